@@ -128,6 +128,13 @@ class ClusterTime:
         """Returns the time by which data may be deleted for its age."""
         return self.now_ms() - self.unconfirmed_ms
 
+    def real_wait_ms(self, wait_ms: float) -> float:
+        """Returns how soon the confirmed time may have advanced by this much."""
+        if self.unconfirmed_ms <= 0:
+            return wait_ms
+        confirmed_in_ms = self.own.save().grace_left_ms + 5 * STEP_MS_MAX
+        return min(wait_ms, max(wait_ms - self.unconfirmed_ms, confirmed_in_ms))
+
     def offset_ms(self) -> int:
         """Returns the system clock minus `now_ms()`."""
         return self._clock.wall_ms() - self._clock.monotonic_ms() - self._base_ms

@@ -45,6 +45,12 @@ class Catalog(Tables):
     def apply(self, command: c.CatalogCommand, stamp: c.CatalogStamp) -> c.CatalogReply:
         """Applies one committed command. `take_changes` then reports what it changed."""
         self.stamp(log_time_ms=stamp.log_time_ms, wall_ms=stamp.wall_ms)
+        if isinstance(command, c.CommandBatch):
+            replies = tuple(map(self._apply, command.commands))
+            return c.BatchApplied(version=self.version, replies=replies)
+        return self._apply(command)
+
+    def _apply(self, command: c.CatalogCommand) -> c.CatalogReply:
         self.changed = False
         if not self.cluster_id and not isinstance(command, c.Found):
             reply: c.CatalogReply = c.CatalogRefused(
@@ -56,7 +62,7 @@ class Catalog(Tables):
             assert not isinstance(reply, c.CatalogRefused), (
                 f"{command} refused, but changed: {reply}"
             )
-            self.put(replace(self.counters, version=self.version + 1))
+            self._counters.put(replace(self.counters, version=self.version + 1))
         return replace(reply, version=self.version)
 
     @property

@@ -22,7 +22,7 @@ from cluster.v1 import catalog_pb2 as pb
 
 M = TypeVar("M", bound=Message)
 
-_Plan = list[tuple[str, str, Any]]  # (field, how, type); how: plain, enum, one, list, rows
+_Plan = list[tuple[str, str, Any]]  # (field, how, type); how: plain, enum, one, list, rows, any
 
 _BASES = (c.CatalogCommand, c.CatalogReply, m.GroupOwner)  # only their subclasses are stored
 
@@ -118,7 +118,8 @@ class Codec:
             hint = hints[field.name]
             if isinstance(hint, types.GenericAlias) or get_origin(hint) is tuple:
                 (element, _) = get_args(hint)
-                plan.append((field.name, "rows" if element in self._messages else "list", element))
+                how = "rows" if element in self._messages else "list"
+                plan.append((field.name, "any" if element in _BASES else how, element))
             elif hint in self._messages:
                 plan.append((field.name, "one", hint))
             elif issubclass(hint, IntEnum):
@@ -134,7 +135,9 @@ class Codec:
         message.SetInParent()  # an empty submessage may be a row, so it must appear on the wire
         for name, how, _ in self._plans[type(value)]:
             part = getattr(value, name)
-            if how == "list":
+            if how == "plain":
+                setattr(message, name, part)
+            elif how == "list":
                 getattr(message, name).extend(part)
             elif how == "rows":
                 target = getattr(message, name)
@@ -142,6 +145,9 @@ class Codec:
                     self._write(target.add(), row)
             elif how == "one":
                 self._write(getattr(message, name), part)
+            elif how == "any":
+                for one in part:
+                    getattr(message, name).add(kind=type(one).__name__, body=self._encode(one))
             else:
                 setattr(message, name, part)
 
@@ -149,7 +155,9 @@ class Codec:
         parts: dict[str, Any] = {}
         for name, how, kind in self._plans[cls]:
             part = getattr(message, name)
-            if how == "list":
+            if how == "plain":
+                parts[name] = part
+            elif how == "list":
                 parts[name] = tuple(part)
             elif how == "rows":
                 parts[name] = tuple(self._read(kind, row) for row in part)
@@ -158,7 +166,7 @@ class Codec:
             elif how == "enum":
                 parts[name] = kind(part)  # raises ValueError for an unknown value, as intended
             else:
-                parts[name] = part
+                parts[name] = tuple(self._decode(one.kind, one.body, kind) for one in part)
         return cls(**parts)
 
 

@@ -219,6 +219,13 @@ class FinishOperation(CatalogCommand):
     message: str = ""
 
 
+class CommandBatch(CatalogCommand):
+    """Applies independent commands in order, from features.SHARED_GROUPS on. Each may be refused
+    alone."""
+
+    commands: tuple[CatalogCommand, ...]
+
+
 # ----------------------------------------------------------------------------------------- replies
 
 
@@ -242,6 +249,10 @@ class CatalogRefused(CatalogReply):
 
 class Done(CatalogReply):
     pass
+
+
+class BatchApplied(CatalogReply):
+    replies: tuple[CatalogReply, ...]
 
 
 class Founded(CatalogReply):

@@ -85,7 +85,8 @@ class LeaderBalance:
         self._changed = True  # the catalog or a leader changed since the last idle round
         self._usable_before: list[int] = []
         self._first_new_group_id = 0  # groups from this id on were created since the last round
-        machine.on_change(self._something_changed)
+        self._edits = 0
+        machine.on_change(self._catalog_changed)
         machine.on_leadership(self._leadership_changed)
         host.peers.watch_leaders(self._something_changed)
 
@@ -106,6 +107,10 @@ class LeaderBalance:
         await self._move_all(moves)
         self._changed |= bool(moves)  # check again even if every transfer failed
         return len(moves) == self._options.moves_max
+
+    def _catalog_changed(self, _changes: object) -> None:
+        self._changed |= self._edits != self._catalog.edits
+        self._edits = self._catalog.edits
 
     def _something_changed(self, _what: object) -> None:
         self._changed = True

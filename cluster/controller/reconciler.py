@@ -39,6 +39,7 @@ class Reconciler:
         self._propose = propose
         self._silent_since: dict[int, float] = {}
         self._idle_view: object = None  # the inputs of the last round that found nothing to do
+        self._edits = 0
         self._wakeup = asyncio.Event()
         machine.on_change(self._catalog_changed)
         machine.on_leadership(self._leadership_changed)
@@ -60,7 +61,9 @@ class Reconciler:
             self._wakeup.clear()
 
     def _catalog_changed(self, changes: Changes) -> None:
-        self._wakeup.set()
+        if self._edits != self._catalog.edits:
+            self._edits = self._catalog.edits
+            self._wakeup.set()
 
     def _leadership_changed(self, term: int, is_leader: bool) -> None:
         self._silent_since.clear()  # a new leader gives every node the full timeout
@@ -70,7 +73,7 @@ class Reconciler:
 
     async def _round(self) -> None:
         view = self._cluster_view()
-        seen = (self._catalog.version, view.alive, view.dead, view.full)
+        seen = (self._catalog.edits, view.alive, view.dead, view.full)
         busy = self._catalog.unsettled_groups() or self._catalog.running_operations()
         if busy or seen != self._idle_view:
             # Operations come first, so that their totals include the moves about to be planned.

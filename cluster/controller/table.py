@@ -34,7 +34,7 @@ class Table(Generic[Row]):
         self.block_rows = block_rows
         self.rows: dict[int, Row] = {}
         self._number = number
-        self._rows_max = rows_max
+        self.rows_max = rows_max
         self._dirty: dict[int, None] = {}
         self._listeners: list[Callable[[Row | None, Row | None], None]] = []
 
@@ -79,7 +79,7 @@ class Table(Generic[Row]):
         number = self._number(row)
         self._replace(number, row)
         self._dirty[number // self.block_rows] = None
-        if 0 < self._rows_max < len(self.rows):
+        if 0 < self.rows_max < len(self.rows):
             self.drop(self.rows[min(self.rows)])
 
     def drop(self, row: Row) -> None:

@@ -49,7 +49,14 @@ class Changes:
 
 class Tables:
     """All rows of the catalog. They change only through `put` and `drop`, which select the table by
-    the row's type."""
+    the row's type.
+
+    `edits` rises with each change of a row in memory, other than a tombstone or a number that is
+    taken. Unlike the version, it ignores pages, which may change thousands of times per second. It
+    differs between nodes, and serves caches.
+    """
+
+    edits = 0
 
     def __init__(self) -> None:
         self.pages = Pages()  # for the rows of a subclass that are too many for memory
@@ -58,6 +65,7 @@ class Tables:
 
     def _clear(self) -> None:
         """Creates empty tables."""
+        self.edits += 1
         self._tables: dict[type[Any], Table[Any]] = {}
         self._counters = self._add(Table("counters", Counters, lambda _: 0, block_rows=1))
         self._members = self._add(Table("members", Member, lambda row: row.node_id, block_rows=64))
@@ -245,19 +253,23 @@ class Tables:
 
     def put(self, row: object) -> None:
         """Inserts a row, replacing any with the same number."""
-        self._tables[type(row)].put(row)
+        table = self._tables[type(row)]
+        table.put(row)
         self.changed = True
+        self.edits += not table.rows_max
 
     def drop(self, row: object) -> None:
         self._tables[type(row)].drop(row)
         self.changed = True
+        self.edits += 1
 
     def take_number(self, counter: str, count: int = 1, *, of: type[Any] = Counters) -> int:
         """Allocates `count` numbers that are never reused, and returns the first. `of` is the row
         type of the single-row table that holds the counter."""
         row = self._tables[of].rows.get(0) or of()
         number: int = getattr(row, counter)
-        self.put(replace(row, **{counter: number + count}))
+        self._tables[of].put(replace(row, **{counter: number + count}))
+        self.changed = True
         return number
 
     def stamp(self, *, log_time_ms: int, wall_ms: int) -> None:

@@ -16,6 +16,7 @@ from math import ceil, inf
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptRow
 from node.base.background.timing import every
+from node.log.queue_opening import due_opening
 from node.partition.commands import Command
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.policies.topics import maintained_settings
@@ -45,7 +46,7 @@ class _Findings:
 
 
 class LeaderMaintenance:
-    """Proposes trims, expiries, settings and version upgrades.
+    """Proposes trims, expiries, settings, version upgrades and the opening of queues.
 
     `damaged` starts the repair of a replica whose index cannot be read.
     """
@@ -110,6 +111,9 @@ class LeaderMaintenance:
         store = local.store
         self._propose(local, store.due_machine_version(self._catalog.counters.machine_version))
         self._propose(local, store.due_configure(settings.machine))
+        if self._replicas.is_catalog_current and (opening := due_opening(self._catalog, local)):
+            local.moves_back()
+            self._propose(local, opening)
         has_retention = (
             settings.retention_ms or settings.retention_bytes or settings.retention_consumed
         )
@@ -127,13 +131,18 @@ class LeaderMaintenance:
     def time_to_work_ms(self, local: LocalReplica) -> float:
         """Proposes what is due in an instance, and returns for how long it may then be unloaded.
         Idle producers need no wake-up, since they expire at the next load. Raises CorruptRow."""
-        machine = local.store.machine
-        if machine.transactions.open or local.group_id in self._replicas.attention.supervised:
+        machine, replicas = local.store.machine, self._replicas
+        if machine.transactions.open or local.group_id in replicas.attention.supervised:
+            return 0
+        if not replicas.is_catalog_current:
             return 0
         if (settings := maintained_settings(self._catalog, local.topic)) is None:
             return inf
         self.look_at(local)
-        if self._findings[local.group_id].fruitless_drop_scans < _DROP_SCANS:
+        found = self._findings[local.group_id]
+        while 0 < found.fruitless_drop_scans < _DROP_SCANS:  # Any deletion would restart them.
+            self._drop(local)
+        if found.fruitless_drop_scans < _DROP_SCANS:
             return 0
         if local.store.is_trim_partial or local.store.is_correcting:
             return 0
@@ -150,7 +159,10 @@ class LeaderMaintenance:
         return found.quiet_state == self._state(local)
 
     def _state(self, local: LocalReplica) -> tuple[int, ...]:
-        return local.store.leader_term, local.store.machine.applied_index, self._catalog.version
+        catalog, store = self._catalog, local.store
+        changes = catalog.edits if local.group is local.raft else catalog.alterations
+        is_current = self._replicas.is_catalog_current
+        return store.leader_term, store.machine.applied_index, changes, is_current
 
     def _drop(self, local: LocalReplica) -> None:
         """Looks for the state of deleted subscriptions, unless nothing has been deleted or added

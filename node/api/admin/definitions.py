@@ -13,7 +13,7 @@ from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.log.topics import AdminTopics
 from node.store.metadata.catalog_access import CatalogAccess
-from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics.kafka_configs import with_kafka_configs
 from node.store.metadata.topics.model import SETTINGS_BYTES_MAX
@@ -54,17 +54,18 @@ class TopicDefinitions:
         )
         return await self._topics.create_topic(create, call, amend=amend)
 
-    async def define_stream(
-        self, request: own.DefineStreamRequest, call: Call
-    ) -> pb.CreateTopicResponse:
+    async def define_stream(self, request: own.DefineStreamRequest, call: Call) -> Empty:
+        """Raises RequestRefused ALREADY_EXISTS if another topic has the name."""
+
+        def make() -> t.CreateTopic:
+            command = self._topics.create_command(name, pb.TopicConfig(), prefers_shared=True)
+            return replace(command, settings=command.settings + mark)
+
         await self.ensure_streams()
+        name = full_name(request.name)
         mark = own.StoredRedisKey(redis_key=request.redis_key).SerializeToString()
-        return await self._topics.create_topic(
-            pb.CreateTopicRequest(name=request.name),
-            call,
-            amend=lambda command: replace(command, settings=command.settings + mark),
-            prefers_shared=True,
-        )
+        await self._access.create(make, t.TopicCreated, Deadline.of(call))
+        return Empty()
 
     async def ensure_streams(self) -> None:
         await self._router.ensure_cluster_version(features.REDIS_STREAMS)

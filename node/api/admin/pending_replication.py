@@ -36,8 +36,14 @@ class PendingReplication:
     def __init__(self, cluster: Cluster, access: CatalogAccess, tasks: TaskGroup) -> None:
         self._access = access
         self._woken = asyncio.Event()
-        cluster.on_change(lambda _changes: self._woken.set())
+        self._edits = 0
+        cluster.on_change(self._catalog_changed)
         tasks.start(while_leading(cluster.machine, self._run), name="pending replication")
+
+    def _catalog_changed(self, _changes: object) -> None:
+        if self._edits != self._access.catalog.edits:
+            self._edits = self._access.catalog.edits
+            self._woken.set()
 
     async def _run(self) -> None:
         while True:

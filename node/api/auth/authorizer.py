@@ -106,8 +106,8 @@ class Authorizer:
         return permission.via_subscription or rule.subscription in ("", permission.subscription)
 
     def _indexes_of(self, principal: Principal) -> Iterator[_RuleIndex]:
-        if self._version != self._catalog.version:
-            self._version = self._catalog.version
+        if self._version != self._catalog.edits:
+            self._version = self._catalog.edits
             self._indexes.clear()
         for name in (principal.name, *principal.groups):
             index = self._indexes.get(name)

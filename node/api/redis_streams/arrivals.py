@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
 from node.store.metadata.partition_router import PartitionRouter
 
 
 class TopicArrivals:
-    """A change of the catalog costs one lookup for each awaited name, and wakes no other reader."""
+    """An edit of the catalog costs one lookup for each awaited name, and wakes no other reader. A
+    change of a shared topic costs only its own."""
 
     def __init__(self, router: PartitionRouter) -> None:
         self._catalog = router.catalog
         self._awaited: dict[str, tuple[object, dict[asyncio.Event, None]]] = {}
-        router.watch_catalog(self._wake)
+        router.watch_edits(lambda: self._wake(self._awaited))
+        router.watch_catalog(self._wake_shared)
 
     @contextmanager
     def watching(self, names: Sequence[str]) -> Iterator[asyncio.Event]:
@@ -33,8 +35,13 @@ class TopicArrivals:
                 if not events:
                     self._awaited.pop(name, None)
 
-    def _wake(self) -> None:
+    def _wake_shared(self) -> None:
+        if awaited := self._awaited:
+            changed = self._catalog.changed_shared.values()
+            self._wake({topic.name: None for topic in changed if topic.name in awaited})
+
+    def _wake(self, names: Iterable[str]) -> None:
         find = self._catalog.topic_by_name
-        for name in [name for name, (seen, _) in self._awaited.items() if find(name) is not seen]:
+        for name in [name for name in names if find(name) is not self._awaited[name][0]]:
             for changed in self._awaited.pop(name)[1]:
                 changed.set()

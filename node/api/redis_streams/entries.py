@@ -15,7 +15,7 @@ from node.api.access.reply_topics import may_name_reply
 from node.api.access.rules import PRODUCE, READ_TOPIC, AccessRule
 from node.api.access.ticket import Ticket
 from node.api.auth.namespace_usage import NamespaceUsage
-from node.api.auth.permissions import Action
+from node.api.auth.permissions import Action, Permission
 from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
 from node.api.redis_streams.arrivals import TopicArrivals
@@ -49,7 +49,7 @@ from node.partition.redis_streams.ids import IdMode as IdMode
 from node.partition.redis_streams.ids import RefPolicy as RefPolicy
 from node.partition.redis_streams.ids import pack_id as pack_id
 from node.partition.redis_streams.ids import unpack_id as unpack_id
-from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.partition_router import PartitionRouter, require_topic
 from node.store.metadata.topics.model import SubscriptionKind, Topic
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica import codec
@@ -71,7 +71,8 @@ _CHOSEN_IDS = (IdMode.EXPLICIT, IdMode.NEXT_SEQUENCE)
 class EntryWriter:
     """Adds entries to one stream for one caller, without admitting each of them anew.
 
-    It is valid until the catalog changes, and at most until credentials are next reviewed.
+    It is valid until the catalog changes in more than other shared topics, and at most until
+    credentials are next reviewed.
     """
 
     def __init__(
@@ -94,7 +95,7 @@ class EntryWriter:
         self._may_trim = may_trim
         self._may_choose_ids = may_trim or key_of_stream(topic) is not None
         self.record_bytes_max = min(self.limits.record_bytes_max, self.limits.batch_bytes_max)
-        self._catalog_version = admission.catalog.version
+        self._catalog_version, self._edits = admission.catalog.version, admission.catalog.edits
         self._now = asyncio.get_running_loop().time
         self._valid_until = self._now() + REVIEW_EVERY_S
 
@@ -140,7 +141,7 @@ class EntryWriter:
     def _accepts(self, size: int) -> bool:
         context = self._context
         return (
-            self._catalog.version == self._catalog_version
+            (self._catalog.version == self._catalog_version or self._is_unaffected())
             and self._now() <= self._valid_until
             and self._service.has_room
             and size <= self.record_bytes_max
@@ -150,6 +151,13 @@ class EntryWriter:
                 or not self._quotas.wait_s(context.principal, Traffic.PRODUCE)
             )
         )
+
+    def _is_unaffected(self) -> bool:
+        catalog = self._catalog
+        if catalog.edits != self._edits or catalog.topic(self.topic.number) is not self.topic:
+            return False
+        self._catalog_version = catalog.version
+        return True
 
 
 class AdmittedEntries(NamedTuple):
@@ -188,15 +196,18 @@ class StreamEntriesApi:
         drafts: Sequence[NewEntry],
         complete: Callable[[int], Awaitable[Sequence[NewEntry]]],
         context: RequestContext,
+        *,
+        creates: bool = False,
     ) -> AdmittedEntries:
         """Admits entries, and waits until the caller's quota and the node have room. The caller
         may then `queue` them. `complete` gives the drafts their records, whose form depends on the
-        largest size that the topic allows."""
+        largest size that the topic allows. If the caller `creates` a missing topic next, this node
+        need not make sure that it is missing."""
         with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
             may_trim = any(entry.trim is not None for entry in drafts)
             if may_trim:  # A refused XADD must not create its stream.
                 await authorize_removal(self._admission, ticket, topic)
-            found, group_id = await self._find(ticket, topic, partition, (PRODUCE,))
+            found, group_id = await self._find(ticket, topic, partition, (PRODUCE,), creates)
             # A chosen id moves the last id as XSETID does, and the highest one ends all appends.
             if key_of_stream(found) is None and any(one.mode in _CHOSEN_IDS for one in drafts):
                 may_trim = True
@@ -359,11 +370,19 @@ class StreamEntriesApi:
         return await run()
 
     async def _find(
-        self, ticket: Ticket, name: str, partition: int, rules: Sequence[AccessRule]
+        self,
+        ticket: Ticket,
+        name: str,
+        partition: int,
+        rules: Sequence[AccessRule],
+        creates: bool = False,
     ) -> tuple[Topic, int]:
         request, deadline = wire.ProduceRequest(topic=name), Deadline.of(ticket.context)
         await self._admission.authorize(ticket, request, *rules)
-        topic = await self._router.topic(request.topic, None, deadline)
+        if creates and ticket.context.has(Permission(Action.CREATE, name)):
+            topic = require_topic(self._router.catalog, name, None)
+        else:
+            topic = await self._router.topic(request.topic, None, deadline)
         topic = await self._router.with_partition(topic, partition, deadline)
         return topic, self._router.group_id(topic, partition)
 

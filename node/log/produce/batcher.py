@@ -121,6 +121,19 @@ class PartitionBatcher:
         self._expected = 0
         self._loop = asyncio.get_running_loop()
 
+    @property
+    def is_idle(self) -> bool:
+        return not (self._is_busy or self.budget.requests)
+
+    @property
+    def identity(self) -> tuple[int, int]:
+        """The producer id and the next sequence, with which an idle batcher can be continued."""
+        return self._producer_id, self._sequence
+
+    @identity.setter
+    def identity(self, value: tuple[int, int]) -> None:
+        self._producer_id, self._sequence = value
+
     def add(self, record: PendingRecord) -> None:
         """The caller must `flush` after its last record."""
         size = len(record.data) + RECORD_OVERHEAD_BYTES

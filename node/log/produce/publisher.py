@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import zlib
+from collections import OrderedDict
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 
@@ -26,11 +27,14 @@ from node.log.produce.publications import (
 )
 from node.log.produce.service import ProduceService, draining, no_room
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.shared.model import FIRST_INSTANCE_ID
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.producer_ids import ProducerIds
 from quorumq.v1.records_pb2 import Record
 
 _BATCHERS_PRUNED_MIN = 64
+IDLE_BATCHERS_MAX = 512  # of shared topics, after a pruning
+IDENTITIES_MAX = 30_000  # of the batchers that were dropped
 
 
 class Publisher:
@@ -70,8 +74,10 @@ class Publisher:
             bytes_max=partition_bytes_max,
         )
         # Idle batchers stay, because their producer ids occupy the partitions until they expire.
+        # Of a million shared topics, only the recent ones keep a batcher, or at least its identity.
         # The keys are the group id, and whether the batcher has an identity.
         self._batchers: dict[tuple[int, bool], PartitionBatcher] = {}
+        self._identities: OrderedDict[int, tuple[int, int]] = OrderedDict()  # by group
         self._prune_at = _BATCHERS_PRUNED_MIN
         self._is_stopping = False
 
@@ -281,15 +287,26 @@ class Publisher:
         key = topic.group_ids[partition], has_identity
         if (batcher := self._batchers.get(key)) is None:
             if len(self._batchers) >= self._prune_at:
-                is_deleted = self._router.is_deleted
-                self._batchers = {
-                    k: kept for k, kept in self._batchers.items() if not is_deleted(k[0])
-                }
-                self._prune_at = max(_BATCHERS_PRUNED_MIN, 2 * len(self._batchers))
+                self._prune()
             ids = self._producer_ids if has_identity else None
             batcher = self._new_batcher(topic.number, partition, producer_ids=ids)
+            if has_identity and key[0] in self._identities:
+                batcher.identity = self._identities.pop(key[0])
             self._batchers[key] = batcher
         return batcher
+
+    def _prune(self) -> None:
+        """Drops the batchers of deleted topics, and the oldest idle ones of shared topics."""
+        batchers, is_deleted = self._batchers, self._router.is_deleted
+        for key in [key for key in batchers if key[0] < FIRST_INSTANCE_ID and is_deleted(key[0])]:
+            del batchers[key]
+        idle = [key for key, one in batchers.items() if key[0] >= FIRST_INSTANCE_ID and one.is_idle]
+        for key in idle[: max(0, len(idle) - IDLE_BATCHERS_MAX)]:
+            if (identity := batchers.pop(key).identity)[0]:
+                self._identities[key[0]] = identity
+        while len(self._identities) > IDENTITIES_MAX:
+            self._identities.popitem(last=False)
+        self._prune_at = max(_BATCHERS_PRUNED_MIN, 2 * len(batchers))
 
     def _check_room(self, batchers: Sequence[PartitionBatcher], encoded: Sequence[bytes]) -> None:
         sizes: dict[PartitionBatcher, int] = {}

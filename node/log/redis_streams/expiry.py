@@ -31,7 +31,7 @@ from node.v1 import entries_pb2 as pb
 
 ChangeStream = Callable[[LocalReplica, pb.ChangeEntriesRequest], Awaitable[pb.EntryResult]]
 
-_DELETIONS_AT_ONCE = 16
+_DELETIONS_AT_ONCE = 128  # Those of shared topics share entries of the controller.
 _LAG_MS_MAX = 5_000  # Confirmed time that lags by more will catch up at once, after a clock jump.
 _WAIT_S_MAX = 86_400.0
 
@@ -158,7 +158,7 @@ class StreamExpiry:
         expiry = store.machine.entries.expiry
         if expiry.deadline_ms == EXPIRED:
             async with self._deletions:
-                await self._access.command(lambda: deletion, Done, Deadline(HOLD_S))
+                await self._access.submit(lambda: deletion, Done, Deadline(HOLD_S))
         elif expiry.undecided:
             await await_transactions(store, lambda: bool(expiry.undecided))
         else:

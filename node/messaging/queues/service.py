@@ -121,7 +121,8 @@ class NamedQueues:
             if is_new:  # This wait can be long, and must not count as the queue's idle time.
                 await self._replicated.spread()
             if (info := await queue.confirm(spec, call)) is not None:
-                await self._replicated.spread()
+                if not is_new:
+                    await self._replicated.spread()
                 return pb.DeclareQueueResponse(queue=info, already_existed=not is_new)
         raise RequestRefused("OPERATION_CONFLICT", f"queue {key} was deleted", retriable=True)
 

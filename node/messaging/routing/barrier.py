@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from typing import NoReturn, TypeVar
@@ -23,6 +24,7 @@ from cluster import features
 from cluster.api import Cluster, ControllerUnavailable, PeerError, PeerMethod, peer_method
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.tasks import TaskGroup
+from node.base.background.rounds import SharedRounds
 from node.base.background.timing import QUICK_RETRY_S, retry
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
@@ -60,6 +62,7 @@ class TopologyBarrier:
         self._is_wanted = asyncio.Event()
         self._renewed = asyncio.Event()
         self._spread_version = 0
+        self._spreads = SharedRounds(tasks, "spread", self._spread)
         self._granted_at: dict[int, float] = {}  # by node
         # Earlier leaders may have granted a lease to any node until this time.
         self._leader_changed_at = self._now()
@@ -105,9 +108,15 @@ class TopologyBarrier:
         # After this time, every lease is younger than the change, whether or not a leader answers.
         with suppress(TimeoutError):
             async with asyncio.timeout(_OUTSTANDING_S):
-                ask = partial(self._ask_leader, _SPREAD, Empty(), LEASE_S)
-                version = (await retry(ask, on=PeerError, pause_s=QUICK_RETRY_S)).version
+                ask = partial(self._spreads.ask, version)
+                await retry(ask, on=PeerError, pause_s=QUICK_RETRY_S)
         self._spread_version = max(self._spread_version, version)
+
+    async def _spread(self, versions: Sequence[int]) -> Sequence[int]:
+        if max(versions) > self._spread_version:
+            spread = await self._ask_leader(_SPREAD, Empty(), LEASE_S)
+            self._spread_version = max(self._spread_version, spread.version)
+        return versions
 
     async def _renew(self) -> NoReturn:
         while True:

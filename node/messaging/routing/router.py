@@ -43,6 +43,7 @@ KEYS_MAX = 1_000  # of one message
 STEPS_MAX = 250_000  # of one published message; see StepBudget
 # Counts the keys and the queues of the cached routes.
 CACHED_ITEMS_MAX = 50_000
+_ITEMS_PER_ROUTE = 3  # for the route itself
 # These are the estimated costs of visiting an exchange and of looking up a queue.
 _EXCHANGE_US = 5
 _QUEUE_US = 8
@@ -122,7 +123,7 @@ _HEADERS_PER_STEP, _HEADER_US = 100, 5
 class _Message:
     """Gives exchanges the parts of a message, and notes whether they read more than its keys."""
 
-    __slots__ = ("_headers", "_pairs", "_record", "budget", "is_cacheable", "keys")
+    __slots__ = ("_headers", "_pairs", "_record", "budget", "is_cacheable", "keys", "misses_queue")
 
     def __init__(
         self, keys: Sequence[str], headers: Headers, record: LazyRecord, steps_max: float
@@ -130,6 +131,7 @@ class _Message:
         self.budget = StepBudget(steps_max)
         self.keys = tuple(dict.fromkeys(keys))
         self.is_cacheable = True
+        self.misses_queue = False
         self._headers = headers
         self._record = record
         self._pairs: dict[Pair, None] | None = None
@@ -151,7 +153,10 @@ class _Message:
 
 
 class ExchangeRouter:
-    """Caches the routes that do not depend on headers, until the catalog changes."""
+    """Caches the routes that do not depend on headers, until the catalog changes.
+
+    A new shared queue affects only those that name a missing queue, which are `_incomplete`.
+    """
 
     def __init__(
         self,
@@ -164,13 +169,18 @@ class ExchangeRouter:
         self._catalog = catalog
         self._queues = queues
         self._transient = transient
-        self._version = 0
+        self._version = self._alterations = 0
+        self._incomplete: dict[tuple[str, str, tuple[str, ...]], None] = {}  # among the routes
         self._routes: dict[tuple[str, str, tuple[str, ...]], Route] = {}
         self._cached_items = 0
 
     def cached(self, namespace: str, exchange: str, keys: tuple[str, ...]) -> Route | None:
         if self._version != self._catalog.version:
-            self._forget()
+            if self._alterations != self._catalog.alterations:
+                self._forget()
+            self._version = self._catalog.version
+            while self._incomplete:
+                del self._routes[self._incomplete.popitem()[0]]
         return self._routes.get((namespace, exchange, keys))
 
     def route(
@@ -215,11 +225,13 @@ class ExchangeRouter:
             return route
         # A reply address may never be used again.
         if message.is_cacheable and not any(target.is_mailbox for target in route.targets):
-            items = len(keys) + len(route.destinations)
+            items = _ITEMS_PER_ROUTE + len(keys) + len(route.destinations)
             if self._cached_items + items > CACHED_ITEMS_MAX:
                 self._forget()
             self._cached_items += items
             self._routes[namespace, exchange, keys] = route
+            if message.misses_queue:
+                self._incomplete[namespace, exchange, keys] = None
         return route
 
     def queue(self, key: str) -> RoutedQueue | None:
@@ -232,7 +244,9 @@ class ExchangeRouter:
 
     def _forget(self) -> None:
         self._version, self._cached_items = self._catalog.version, 0
+        self._alterations = self._catalog.alterations
         self._routes.clear()
+        self._incomplete.clear()
 
     def _walk(self, first: StoredExchange, message: _Message) -> Steps[list[RoutedQueue]]:
         """Visits each exchange once, which ends cycles, and lists each queue once.
@@ -244,6 +258,7 @@ class ExchangeRouter:
         yield from self._follow([first], message, found, seen, postponed)
         prompt = len(found)
         yield from self._follow(postponed, message, found, seen, None)
+        message.misses_queue = None in found.values()
         return [
             queue if place < prompt else replace(queue, is_delayed=True)
             for place, queue in enumerate(found.values())

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from google.protobuf.message import DecodeError
 
 from node.messaging.schedules.timeline import next_at_ms
+from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.model import SCHEDULE_KIND, StoredObject
-from node.store.metadata.topics.tables import TopicTables
 from node.v1.schedules_pb2 import StoredSchedule
 
 
@@ -44,7 +44,7 @@ class Schedule:
 class ScheduleDirectory:
     """A schedule's key is its namespace with its escaped id."""
 
-    def __init__(self, catalog: TopicTables) -> None:
+    def __init__(self, catalog: TopicCatalog) -> None:
         self._catalog = catalog
         self._version = 0
         self._schedules: dict[str, Schedule] = {}
@@ -55,10 +55,10 @@ class ScheduleDirectory:
 
     def all(self) -> Mapping[str, Schedule]:
         """Returns a snapshot by key, which includes pending and recently finished schedules."""
-        if self._version != self._catalog.version:
+        if self._version != self._catalog.alterations:
             rows = self._catalog.objects_of(SCHEDULE_KIND)
             self._schedules = {row.name: one for row in rows if (one := self.decode(row))}
-            self._version = self._catalog.version
+            self._version = self._catalog.alterations
         return self._schedules
 
     def decode(self, row: StoredObject) -> Schedule | None:

@@ -76,7 +76,7 @@ class ScheduleTimer:
         self._workers = Counter[str]()  # by topic id
         self._retries: dict[int, _Retry] = {}
         self._is_stopped = False
-        router.watch_catalog(self._changed.set)
+        router.watch_edits(self._changed.set)
         tasks.start(while_leading(cluster.machine, self._run), name="schedules")
 
     def stop(self) -> None:

@@ -180,11 +180,12 @@ async def _open(
     def complete(bytes_max: int) -> Awaitable[list[NewEntry]]:
         return session.api.work.run(_completed(wanted, bytes_max))
 
-    def open_writer() -> Awaitable[AdmittedEntries]:
-        return api.open_writer(*session.stream(key), drafts, complete, session.new_context())
+    def open_writer(*, creates: bool = False) -> Awaitable[AdmittedEntries]:
+        context = session.new_context()
+        return api.open_writer(*session.stream(key), drafts, complete, context, creates=creates)
 
     api, drafts = session.api.stream_entries, [one.entry for one in wanted]
-    if (opened := await unless_missing(open_writer())) is not None or not creates:
+    if (opened := await unless_missing(open_writer(creates=creates))) is not None or not creates:
         return opened
     await session.create_stream(key)
     return await open_writer()

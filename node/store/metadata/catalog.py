@@ -8,10 +8,10 @@ from __future__ import annotations
 from typing import ClassVar
 
 from cluster.controller.catalog import Catalog, Handlers
+from cluster.controller.commands import CatalogCommand, CatalogReply
 from node.store.metadata.objects import apply as apply_objects
 from node.store.metadata.objects import commands as o
 from node.store.metadata.restore import apply as apply_restore
-from node.store.metadata.restore import commands as r
 from node.store.metadata.routing import apply as apply_routing
 from node.store.metadata.routing import commands as x
 from node.store.metadata.routing.tables import RoutingTables
@@ -28,6 +28,7 @@ from node.store.metadata.topics.model import TopicCounters
 # A restored or salvaged catalog skips this many producer ids, which may have been issued since.
 PRODUCER_ID_MARGIN = 1 << 32
 _FORGOTTEN_SUBSCRIPTIONS_MAX = 1 << 20
+_CREATIONS = t.CreateTopic, o.DeclareQueue
 
 
 class TopicCatalog(RoutingTables, Catalog):
@@ -55,9 +56,7 @@ class TopicCatalog(RoutingTables, Catalog):
         s.AddAcls: apply_security.add_acls,
         s.RemoveAcls: apply_security.remove_acls,
         s.ChangeQuota: apply_security.change_quota,
-        r.CreateHiddenTopic: apply_restore.create_hidden_topic,
-        r.EndHiddenTopic: apply_restore.end_hidden_topic,
-        r.ImportRows: apply_restore.import_rows,
+        **apply_restore.HANDLERS,
         o.PutObject: apply_objects.put_object,
         o.DeleteObject: apply_objects.delete_object,
         o.DeclareQueue: apply_objects.declare_queue,
@@ -70,6 +69,20 @@ class TopicCatalog(RoutingTables, Catalog):
         x.ImportTopology: apply_routing.import_topology,
         ForgetNotices: apply_shared.forget_notices,
     }
+
+    _shared_alterations = 0
+
+    @property
+    def alterations(self) -> int:
+        """Rises like `edits`, and with every change of a shared topic other than its creation."""
+        return self.edits + self._shared_alterations
+
+    def _apply(self, command: CatalogCommand) -> CatalogReply:
+        changes, topics = self.shared.changes, self.shared.counters.topics
+        reply = super()._apply(command)
+        is_creation = type(command) in _CREATIONS and self.shared.counters.topics > topics
+        self._shared_alterations += self.shared.changes != changes and not is_creation
+        return reply
 
     @property
     def is_unused(self) -> bool:

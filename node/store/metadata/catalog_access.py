@@ -3,8 +3,11 @@ with retries, and refusals translated into public errors."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from operator import attrgetter
 from typing import TypeVar
 
 from cluster.api import ControllerAccess, ControllerUnavailable
@@ -18,6 +21,8 @@ from cluster.controller.model import (
     RUNNING_OPERATIONS_MAX,
 )
 from cluster.interfaces import shown as shown
+from cluster.tasks import TaskGroup
+from node.base.background.rounds import SharedRounds
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.store.metadata.catalog import TopicCatalog
@@ -26,12 +31,14 @@ from node.store.metadata.objects.model import ALL_OBJECTS_BYTES_MAX, OBJECTS_MAX
 from node.store.metadata.partition_router import full_name, require_topic
 from node.store.metadata.routing import commands as x
 from node.store.metadata.routing.apply import full_routing_limit
+from node.store.metadata.shared import model as shared_model
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics.apply import subscription_limits
 from node.store.metadata.topics.model import (
     GROWTHS_MAX,
+    INTERNAL_TOPICS,
+    SHARED_TOPIC,
     TOPICS_MAX,
-    TRANSACTIONS_TOPIC,
     Subscription,
     Topic,
     is_short_name,
@@ -39,11 +46,16 @@ from node.store.metadata.topics.model import (
 )
 
 R = TypeVar("R", bound=c.CatalogReply)
+Q = TypeVar("Q")
 T = TypeVar("T")
 
 # A read waits this long for the controller, and then uses the local catalog. Metadata therefore
 # stays available while the controller has no leader.
 FRESH_S = 1.0
+
+_COMMANDS_PER_BATCH = 64
+_BATCHED_BYTES_MAX = 4 << 10  # of the settings and attributes in one command
+_LATE_S = 0.01  # A shared round reports its own failure first, which names the cause.
 
 # The catalog's refusal reasons that have a different name in the public API.
 _PUBLIC_REASONS: dict[str, str] = {
@@ -67,11 +79,23 @@ def public_reason(reason: str) -> str:
 
 
 class CatalogAccess:
-    """Reads this node's replica of the catalog, and changes it through the controller."""
+    """Reads this node's replica of the catalog, and changes it through the controller.
 
-    def __init__(self, controller: ControllerAccess, catalog: TopicCatalog) -> None:
+    With `tasks`, concurrent callers share their catch-ups, and the entries that create and delete
+    shared topics. `is_leased` returns whether this node is sure to know all policies, and has
+    recently reached the controller.
+    """
+
+    def __init__(
+        self, controller: ControllerAccess, catalog: TopicCatalog, tasks: TaskGroup | None = None
+    ) -> None:
         self.controller = controller
         self.catalog = catalog
+        self.is_leased: Callable[[], bool] = lambda: False
+        self._refreshes = SharedRounds(tasks, "catalog refresh", self._refresh)
+        self._batches = SharedRounds(
+            tasks, "catalog commands", self._propose_all, items_max=_COMMANDS_PER_BATCH
+        )
 
     # Reads
 
@@ -79,9 +103,13 @@ class CatalogAccess:
         """Waits until the local catalog includes everything that was committed before the call.
         Raises RequestRefused NO_LEADER at the deadline."""
         try:
-            await self.controller.refresh(timeout_ms=int(deadline.left_s() * 1000))
+            await _take_part(self._refreshes, deadline, deadline)
         except ControllerUnavailable as error:
             raise RequestRefused("NO_LEADER", str(error)) from error
+
+    async def _refresh(self, deadlines: Sequence[Deadline]) -> Sequence[None]:
+        await self.controller.refresh(timeout_ms=_earliest_ms(deadlines))
+        return [None] * len(deadlines)
 
     async def fresh(self, deadline: Deadline) -> bool:
         """Tries `current` for at most FRESH_S. Returns False if the catalog may be stale."""
@@ -100,19 +128,20 @@ class CatalogAccess:
         return found(lambda: self.topic_here(full, topic_id), is_fresh=is_fresh)
 
     async def replicated_topic(self, name: str, topic_id: str | None, deadline: Deadline) -> Topic:
-        """Works like `topic`, but also finds the internal one, for calls that manage replicas."""
-        if name != TRANSACTIONS_TOPIC:
+        """Works like `topic`, but also finds the internal ones, for calls that manage replicas."""
+        if name not in INTERNAL_TOPICS:
             return await self.topic(name, topic_id, deadline)
         await self.fresh(deadline)
         return self.replicated_topic_here(name, topic_id)
 
     def replicated_topic_here(self, full: str, topic_id: str | None) -> Topic:
-        """Works like `topic_here`, but also finds the internal topic."""
-        if full != TRANSACTIONS_TOPIC:
+        """Works like `topic_here`, but also finds the internal topics."""
+        if full not in INTERNAL_TOPICS:
             return self.topic_here(full, topic_id)
-        topic = self.catalog.transactions_topic()
+        topic = self.catalog.internal_topic(full)
         if topic is None or topic_id not in (None, topic.topic_id):
-            raise RequestRefused("TOPIC_NOT_FOUND", f"the next transaction creates {full}")
+            creator = "shared queue or stream" if full == SHARED_TOPIC else "transaction"
+            raise RequestRefused("TOPIC_NOT_FOUND", f"the next {creator} creates {full}")
         return topic
 
     def topic_here(self, full: str, topic_id: str | None) -> Topic:
@@ -168,11 +197,33 @@ class CatalogAccess:
         was done, or with OUTCOME_UNKNOWN, after which the call may be repeated.
         """
         await self.current(deadline)
+        return await self.submit(make, reply_type, deadline)
+
+    async def create(
+        self, make: Callable[[], c.CatalogCommand], reply_type: type[R], deadline: Deadline
+    ) -> R:
+        """Works like `command`, but creates a shared topic without catching up first. The catalog
+        itself finds a name that is taken, and `make` must depend on nothing else but policies."""
+        command = None
+        if self.is_leased():
+            with suppress(RequestRefused):
+                command = make()
+        if command is None or not self._is_batched(command):
+            return await self.command(make, reply_type, deadline)
+        first = [command]
+        return await self.submit(lambda: first.pop() if first else make(), reply_type, deadline)
+
+    async def submit(
+        self, make: Callable[[], c.CatalogCommand], reply_type: type[R], deadline: Deadline
+    ) -> R:
+        """Works like `command`, for one that does not depend on a current catalog."""
         while True:
             command = make()
-            timeout_ms = int(deadline.left_s() * 1000)
             try:
-                reply = await self.controller.propose(command, timeout_ms=timeout_ms)
+                if self._is_batched(command):
+                    reply = await _take_part(self._batches, (command, deadline), deadline)
+                else:
+                    (reply,) = await self._propose_all([(command, deadline)])
             except ControllerUnavailable as error:
                 raise refused_of(error) from error
             if isinstance(reply, reply_type):
@@ -182,6 +233,26 @@ class CatalogAccess:
                 raise self._refused(command, reply)
             # The local catalog now includes the conflicting change, so `make` will see it.
 
+    def _is_batched(self, command: c.CatalogCommand) -> bool:
+        """Returns whether the command is small, and creates or deletes a shared topic."""
+        match command:
+            case t.CreateTopic():
+                return command.is_shared and len(command.settings) <= _BATCHED_BYTES_MAX
+            case o.DeclareQueue():
+                size = len(command.put.value) + len(command.subscription.settings)
+                return size <= _BATCHED_BYTES_MAX and self._is_batched(command.topic)
+            case t.DeleteTopic() if topic := self.catalog.topic_by_id(command.topic_id):
+                return topic.is_shared
+        return False
+
+    async def _propose_all(
+        self, wanted: Sequence[tuple[c.CatalogCommand, Deadline]]
+    ) -> Sequence[c.CatalogReply]:
+        commands, deadlines = zip(*wanted, strict=True)
+        command = c.CommandBatch(commands=commands) if len(commands) > 1 else commands[0]
+        reply = await self.controller.propose(command, timeout_ms=_earliest_ms(deadlines))
+        return reply.replies if isinstance(reply, c.BatchApplied) else [reply] * len(commands)
+
     def _refused(self, command: c.CatalogCommand, reply: c.CatalogRefused) -> RequestRefused:
         is_full = reply.reason == c.CatalogReason.QUOTA
         return RequestRefused(
@@ -190,6 +261,24 @@ class CatalogAccess:
             limit=full_limit(self.catalog, command) if is_full else None,
             retriable=True if reply.reason == c.CatalogReason.STALE else None,
         )
+
+
+async def _take_part(rounds: SharedRounds[Q, T], item: Q, deadline: Deadline) -> T:
+    """Tries again if a round has ended at the earlier deadline of another caller."""
+    try:
+        async with asyncio.timeout_at(deadline.at + _LATE_S):
+            while True:
+                try:
+                    return await rounds.ask(item)
+                except ControllerUnavailable:
+                    if deadline.left_s() < _LATE_S:
+                        raise
+    except TimeoutError:
+        raise ControllerUnavailable("the controller did not answer in time") from None
+
+
+def _earliest_ms(deadlines: Sequence[Deadline]) -> int:
+    return int(min(deadlines, key=attrgetter("at")).left_s() * 1000)
 
 
 def found(lookup: Callable[[], T], *, is_fresh: bool) -> T:
@@ -208,6 +297,8 @@ def full_limit(catalog: TopicCatalog, command: c.CatalogCommand) -> tuple[str, i
     """Returns the name and value of the limit that the command would exceed, if any."""
     limits: list[tuple[str, int, int]] = []  # usage after the command
     match command:
+        case t.CreateTopic(is_shared=True):
+            limits = _shared_limits(catalog, command)
         case t.CreateTopic():
             limits = [("topics", TOPICS_MAX, catalog.topic_count + 1)]
             limits += _partition_limits(catalog, command, command.partitions)
@@ -224,13 +315,15 @@ def full_limit(catalog: TopicCatalog, command: c.CatalogCommand) -> tuple[str, i
             topic = catalog.topic_by_id(command.topic_id)
             used = subscription_limits(catalog, topic.number if topic else 0, command.kind)
             limits = [(name, limit, count + 1) for name, limit, count in used]
-        case o.PutObject():
+        case o.PutObject() if not catalog.is_paged(command.kind, command.topic_id):
             old = catalog.objects.get((command.kind, command.name))
             size = catalog.object_bytes + len(command.value) - len(old.value if old else b"")
             limits = [
                 ("catalog_objects", OBJECTS_MAX, len(catalog.objects) + (old is None)),
                 ("catalog_object_bytes", ALL_OBJECTS_BYTES_MAX, size),
             ]
+        case o.DeclareQueue() if command.topic.is_shared:
+            limits = _shared_limits(catalog, command.topic)
         case o.DeclareQueue():
             subscription = replace(command.subscription, topic_id=command.put.topic_id)
             return (
@@ -250,6 +343,13 @@ def full_limit(catalog: TopicCatalog, command: c.CatalogCommand) -> tuple[str, i
         case c.StartOperation():
             limits = _operation_limits(catalog)
     return next(((name, value) for name, value, wanted in limits if wanted > value), None)
+
+
+def _shared_limits(catalog: TopicCatalog, command: t.CreateTopic) -> list[tuple[str, int, int]]:
+    """Once there is a shared group, only the quota of the namespace counts the partition."""
+    count, own = catalog.shared.counters.topics + 1, _partition_limits(catalog, command, 1)
+    limit = "shared_topics", shared_model.SHARED_TOPICS_MAX, count
+    return [limit, *(own[2:] if catalog.shared_groups() else own)]
 
 
 def _partition_limits(

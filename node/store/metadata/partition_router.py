@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache, lru_cache, partial
 from typing import Any, Generic, get_type_hints
 
@@ -79,6 +79,13 @@ class PartitionOperation(Generic[Q, R]):
     edits_request: bool = False
 
 
+@dataclass(slots=True)
+class _EpochWait:
+    epoch: int
+    changed: asyncio.Event = field(default_factory=asyncio.Event)
+    waiters: int = 0
+
+
 class LeaderNotReady(Exception):
     """An operation raises this if it has done nothing and should be retried shortly."""
 
@@ -98,9 +105,10 @@ class PartitionRouter:
         self.attention = replicas.attention
         self.instances = Instances(cluster, catalog, replicas)
         self._leaderships = Leaderships(cluster, catalog)
-        self._epoch_waits: dict[int, tuple[int, asyncio.Event]] = {}  # by topic number
+        self._epoch_waits: dict[int, _EpochWait] = {}  # by topic number
         self._guards: list[tuple[tuple[str, ...], Callable[[LocalReplica], None]]] = []
-        self.watch_catalog(self._end_epoch_waits)
+        self.watch_edits(lambda: self._end_epoch_waits(list(self._epoch_waits)))
+        self.watch_catalog(self._end_shared_epoch_waits)
 
     # Topics
 
@@ -144,13 +152,17 @@ class PartitionRouter:
         while (current := self.catalog.topic(topic.number)) is not None:
             if current.partition_epoch > topic.partition_epoch:
                 return current
-            wait = current.partition_epoch, asyncio.Event()
-            _, changed = self._epoch_waits.setdefault(topic.number, wait)
+            wait = self._epoch_waits.setdefault(topic.number, _EpochWait(current.partition_epoch))
+            wait.waiters += 1
             try:
                 async with asyncio.timeout_at(None if deadline is None else deadline.at):
-                    await changed.wait()
+                    await wait.changed.wait()
             except TimeoutError:
                 raise growth_unfinished(topic) from None
+            finally:
+                wait.waiters -= 1
+                if not wait.waiters and not wait.changed.is_set():
+                    del self._epoch_waits[topic.number]
         raise topic_deleted()
 
     async def growths(self, topic: Topic) -> AsyncIterator[tuple[Topic, range]]:
@@ -177,12 +189,29 @@ class PartitionRouter:
         """Calls `changed` after each change of the catalog. It must be quick and must not wait."""
         self._cluster.on_change(lambda _changes: changed())
 
-    def _end_epoch_waits(self) -> None:
-        for number, (epoch, changed) in list(self._epoch_waits.items()):
-            topic = self.catalog.topic(number)
-            if topic is None or topic.partition_epoch != epoch:
+    def watch_edits(self, changed: Callable[[], None]) -> None:
+        """Works like `watch_catalog`, but leaves out the changes of nothing but shared topics."""
+        seen = 0
+
+        def compare() -> None:
+            nonlocal seen
+            if seen != self.catalog.edits:
+                seen = self.catalog.edits
+                changed()
+
+        self.watch_catalog(compare)
+
+    def _end_shared_epoch_waits(self) -> None:
+        if waits := self._epoch_waits:
+            numbers = {topic.number: None for topic in self.catalog.changed_shared.values()}
+            self._end_epoch_waits([number for number in numbers if number in waits])
+
+    def _end_epoch_waits(self, numbers: Iterable[int]) -> None:
+        for number in numbers:
+            wait, topic = self._epoch_waits[number], self.catalog.topic(number)
+            if topic is None or topic.partition_epoch != wait.epoch:
                 del self._epoch_waits[number]
-                changed.set()
+                wait.changed.set()
 
     async def is_producer_id(self, producer_id: int, deadline: Deadline) -> bool:
         """Returns whether the controller has allocated the id. Raises RequestRefused NO_LEADER."""

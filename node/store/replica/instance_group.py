@@ -30,6 +30,7 @@ class InstanceGroup:
         self.group_id = self.store.group_id
         self._now = asyncio.get_running_loop().time
         self.used_at = self._now()
+        self.reads = 0  # calls of `read_index` that wait
         self._ended = ended
         self._end_reason: BaseException | None = None
         self._proposed_term = self._proposed_index = self._proposed_bytes = 0
@@ -102,8 +103,12 @@ class InstanceGroup:
 
     async def read_index(self) -> int:
         """Works like `Group.read_index`."""
-        self.touch()
-        await self.host.read_index()
+        self.reads += 1
+        try:
+            await self.host.read_index()
+        finally:
+            self.reads -= 1
+            self.touch()
         if self._end_reason is not None:
             raise NotLeader(str(self._end_reason))
         return self.applied_index

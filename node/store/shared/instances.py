@@ -122,8 +122,9 @@ class Instances:
             loaded.timer = self._check_in(loaded.busy_pause_s, group_id)
         else:
             if group.is_leader:
-                now_ms = self._cluster.time.now_ms()
-                due_at_ms = 0 if rest_ms == inf else now_ms + int(rest_ms) - WAKE_EARLY_MS
+                time, due_at_ms = self._cluster.time, 0
+                if rest_ms != inf:
+                    due_at_ms = time.now_ms() + int(time.real_wait_ms(rest_ms)) - WAKE_EARLY_MS
                 self.parked(group.host.group_id, group.store.number, due_at_ms)
             group.end()
 
@@ -134,10 +135,12 @@ class Instances:
     def _rest_ms(self, loaded: _Loaded) -> float:
         group, store = loaded.group, loaded.group.store
         # The dispatcher is a listener and the only granter. Any other listener is a waiting reader.
-        if len(store.listeners) > len(store.granters):
+        if group.reads or len(store.listeners) > len(store.granters):
             return 0
         rest_ms, used_at, is_brief = inf, group.used_at, loaded.is_brief
-        for rest in self.rests if group.is_leader else ():
+        # Only the restore may act on a hidden topic, which is woken when it is revealed.
+        is_served = group.is_leader and not self._catalog.is_hidden(store.number)
+        for rest in self.rests if is_served else ():
             try:
                 if not (rest_ms := min(rest_ms, rest(loaded.local))):
                     break

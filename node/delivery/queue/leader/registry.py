@@ -29,6 +29,7 @@ from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.scheduling.batch_reader import BatchCache, BatchReader
 from node.log.partition_growth.order import GrowthOrder
 from node.log.produce.overflow import Overflow
+from node.log.queue_opening import due_opening
 from node.partition.commands import Append
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.matching import MATCHED_PER_TURN
@@ -59,7 +60,7 @@ class DispatcherRegistry:
         self.budget = WorkBudget()
         self._context = DispatcherContext(
             settings_of,
-            lambda: router.catalog.version,
+            lambda: router.catalog.alterations,
             random,
             self.growth_order,
             on_dead_letters,
@@ -71,6 +72,7 @@ class DispatcherRegistry:
         self._dispatchers: dict[int, Dispatcher] = {}  # by group
         self._repairs = KeyedTasks(tasks, "repair")  # by group and entry, or 0 for derived rows
         router.instances.rests.append(self._time_to_work_ms)
+        router.watch_catalog(self._stir_changed)
 
     def dispatcher(self, group_id: int) -> Dispatcher:
         """Returns a partition's dispatcher. Raises NotLeader unless this node leads it."""
@@ -91,7 +93,7 @@ class DispatcherRegistry:
             text = f"node {self._router.node_id} has not heard of the subscription yet"
             raise RequestRefused("NO_LEADER", text)
         if self._is_opening(dispatcher.local, subscription_id):
-            raise RequestRefused("NO_LEADER", "the partition was just added, and is not ready yet")
+            raise RequestRefused("NO_LEADER", "the partition has yet to open the queue")
         return dispatcher.local, dispatcher.queue(subscription_id)
 
     def admit(self, local: LocalReplica, append: Append) -> tuple[QueueLeader, Overflow] | bool:
@@ -99,10 +101,12 @@ class DispatcherRegistry:
         return not len(local.store.machine.queues) or self._dispatcher(local).admit(append)
 
     def _is_opening(self, local: LocalReplica, subscription_id: str) -> bool:
-        """Returns whether node/log/partition_growth has yet to open the queue here."""
+        """Returns whether this leader has yet to open the queue, which it does by itself."""
         if local.store.machine.queues.get(subscription_id) is not None:
             return False
         catalog = self._router.catalog
+        if (due := due_opening(catalog, local)) and due.subscription_id == subscription_id:
+            return True
         topic, row = catalog.topic(local.topic), catalog.subscription_by_id(subscription_id)
         return topic is not None and row is not None and topic.was_added_after(local.partition, row)
 
@@ -118,6 +122,10 @@ class DispatcherRegistry:
             known = Dispatcher(local, topic_id, reader, self._context)
             self._dispatchers[local.group_id] = known
         return known
+
+    def _stir_changed(self) -> None:
+        changed = filter(self._dispatchers.__contains__, self._router.catalog.changed_shared)
+        self._router.attention.stirred.update(dict.fromkeys(changed))
 
     def _time_to_work_ms(self, local: LocalReplica) -> float:
         return self._dispatcher(local).time_to_work_ms() if len(local.store.machine.queues) else inf
@@ -156,18 +164,18 @@ class DispatcherRegistry:
         """
         router = self._router
         catalog, stirred = router.catalog, router.attention.stirred
-        version = policy_changes = 0
+        edits = policy_changes = 0
         async for elapsed_ms in every(_TICK_S):
             self._run_ms += elapsed_ms
             for group_id in stirred:
                 if (known := self._dispatchers.get(group_id)) is not None and known.has_ended:
                     del self._dispatchers[group_id]
-            # Any change of the catalog may affect the settings of any queue.
-            due = router.led_among(stirred) if version == catalog.version else router.consumed()
+            # Any edit of the catalog may affect the settings of any queue.
+            due = router.led_among(stirred) if edits == catalog.edits else router.consumed()
             stirred.clear()
             # After a change of policies, the name of every queue has to be matched again.
             per_turn = 1_000 if policy_changes == catalog.policy_changes else MATCHED_PER_TURN
-            version, policy_changes = catalog.version, catalog.policy_changes
+            edits, policy_changes = catalog.edits, catalog.policy_changes
             async for local in PacedItems(due, per_turn):
                 if len(local.store.machine.queues) and local.group.is_leader:
                     for leader in self._dispatcher(local).tick(elapsed_ms, self._run_ms):

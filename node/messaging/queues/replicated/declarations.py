@@ -25,6 +25,7 @@ from node.store.metadata.subscription_names import named_subscription
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import subscription_settings as settings
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic, namespace_of
+from node.store.metadata.topics.names import SEPARATOR
 from node.store.metadata.topics.topic_settings import feature_level_of, settings_of, violations
 from node.v1.objects_pb2 import QueueDefinition
 from quorumq.v1 import admin_pb2 as pb
@@ -46,6 +47,9 @@ class QueueDeclarations:
     One catalog command creates a queue's topic, subscription and object. The object is marked
     until every partition has opened the subscription, and whoever finds the mark completes that
     step. A node can therefore die at any point without leaving an unusable queue.
+
+    A queue with a new shared topic needs no mark, because the leader loads such a topic at once,
+    and opens the queue no later than its first use (node/log/queue_opening.py).
     """
 
     def __init__(
@@ -83,9 +87,14 @@ class QueueDeclarations:
     async def declare(self, key: str, name: str, spec: QueueSpec, call: Call) -> NamedQueue | None:
         """Returns the new queue, or None after a lost race. `spec.topic` is a full name."""
         deadline = Deadline.of(call)
-        stored = await self._objects.write(partial(self._declaration, key, name, spec), deadline)
-        if stored is None:
+        # Such a name may stand for a subscription that this node has yet to learn of.
+        write = self._objects.write if SEPARATOR in name else self._objects.create
+        if (stored := await write(partial(self._declaration, key, name, spec), deadline)) is None:
             return None
+        queue = self.directory.get(key)
+        # Typed settings are confirmed by the leader, which opens the queue on that occasion.
+        if queue is not None and not queue.is_opening and spec.config is None:
+            await self._begin(queue, deadline)
         queue = await self._opened(key, deadline)
         return queue if queue and queue.subscription_id == stored.subscription_id else None
 
@@ -126,14 +135,19 @@ class QueueDeclarations:
     async def _opened(self, key: str, deadline: Deadline) -> NamedQueue | None:
         """Returns the queue once all of its partitions can deliver."""
         while (queue := self.directory.get(key)) is not None and queue.is_opening:
-            try:
-                await self._subscriptions.begin(*self._rows(queue), deadline)
-            except RequestRefused:
-                if self._object_of(queue) is not None:
-                    raise
-            else:
+            if await self._begin(queue, deadline):
                 await self._objects.write(partial(self._end_of_opening, queue), deadline)
         return queue
+
+    async def _begin(self, queue: NamedQueue, deadline: Deadline) -> bool:
+        """Opens the queue in all of its partitions. Returns False if it was deleted meanwhile."""
+        try:
+            await self._subscriptions.begin(*self._rows(queue), deadline)
+        except RequestRefused:
+            if self._object_of(queue) is not None:
+                raise
+            return False
+        return True
 
     def _end_of_opening(self, opened: NamedQueue, request_id: int) -> o.PutObject | None:
         queue = self.directory.get(opened.key)
@@ -171,16 +185,17 @@ class QueueDeclarations:
         if row is not None and row.kind is not SubscriptionKind.QUEUE:
             text = f"subscription {subscription} of {topic_name} is a stream, not a queue"
             raise RequestRefused("ALREADY_EXISTS", text)
+        subject = named_subject(key, queue_kind(spec.subscription_config.declared), name)
+        if served := spec.attributes.get(HOLDING_ATTRIBUTE):
+            subject = named_subject(served.decode(), ResourceKind.TOPIC)
+        new_topic = _NO_TOPIC if topic else self._new_topic(topic_name, spec, subject)
         definition = QueueDefinition(
             name=name,
             owns_topic=topic is None,
             owns_subscription=row is None,
-            is_opening=True,
+            is_opening=not new_topic.is_shared,
             attributes=_checked(spec.attributes),
         )
-        subject = named_subject(key, queue_kind(spec.subscription_config.declared), name)
-        if served := spec.attributes.get(HOLDING_ATTRIBUTE):
-            subject = named_subject(served.decode(), ResourceKind.TOPIC)
         return o.DeclareQueue(
             put=o.PutObject(
                 kind=QUEUE_KIND,
@@ -191,7 +206,7 @@ class QueueDeclarations:
                 subscription_id=row.subscription_id if row else "",
                 request_id=request_id,
             ),
-            topic=_NO_TOPIC if topic else self._new_topic(topic_name, spec, subject),
+            topic=new_topic,
             subscription=_new_subscription(topic_name, subscription, spec, topic is None),
         )
 

@@ -11,17 +11,18 @@ from dataclasses import dataclass
 
 from google.protobuf.message import DecodeError
 
+from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.store.metadata.public_rows import topic_config
 from node.store.metadata.subscription_names import subscription_name
 from node.store.metadata.topics import subscription_settings
 from node.store.metadata.topics.model import SubscriptionKind, namespace_of
 from node.store.metadata.topics.names import unescape
-from node.store.metadata.topics.tables import TopicTables
 from node.v1.objects_pb2 import QueueDefinition
 from quorumq.v1 import admin_pb2 as pb
 
 SUBSCRIPTION = "queue"
+CACHED_QUEUES_MAX = 2_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -47,16 +48,16 @@ class NamedQueue:
 
 
 class QueueDirectory:
-    """Builds each queue once for each version of the catalog."""
+    """Caches recently used queues until the catalog is altered."""
 
-    def __init__(self, catalog: TopicTables) -> None:
+    def __init__(self, catalog: TopicCatalog) -> None:
         self._catalog = catalog
         self._version = 0
         self._queues: dict[str, NamedQueue] = {}
 
     def get(self, key: str) -> NamedQueue | None:
-        if self._version != self._catalog.version:
-            self._version = self._catalog.version
+        if self._version != self._catalog.alterations or len(self._queues) > CACHED_QUEUES_MAX:
+            self._version = self._catalog.alterations
             self._queues.clear()
         queue = self._queues.get(key)
         if queue is None and (queue := self._build(key)) is not None:

@@ -17,6 +17,7 @@ from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.unused import reap
+from node.log.queue_opening import due_opening
 from node.log.read.held_back import await_purge_end, held_back_records
 from node.messaging.queues.replicated.declarations import QueueDeclarations
 from node.partition import commands
@@ -70,7 +71,11 @@ class QueueViews:
 
     async def _leader(self, local: LocalReplica, subscription_id: str) -> QueueLeader:
         """Returns the queue's leader once its counts are current. Raises RequestRefused."""
-        await local.group.read_index()
+        if (opening := due_opening(self._router.catalog, local)) is None:
+            await local.group.read_index()
+        else:
+            local.moves_back()
+            await propose(local, opening)
         try:
             _, leader = self._dispatchers.queue_leader(local.group_id, subscription_id)
         except RequestRefused as refused:

@@ -97,8 +97,8 @@ class TransientDirectory:
 
     def all(self) -> Sequence[TransientTarget]:
         """Returns the queues in order of creation, and forgets those that were deleted."""
-        if self._listed_version != self._catalog.version:
-            self._listed_version = self._catalog.version
+        if self._listed_version != self._catalog.edits:
+            self._listed_version = self._catalog.edits
             rows = self._catalog.objects_of_topic("")
             self._listed = [self._target(row) for row in rows if row.kind == QUEUE_KIND]
             self._targets = {target.key: target for target in self._listed}

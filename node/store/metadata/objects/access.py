@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 
 from cluster import features
 from cluster.api import RandomSource
@@ -63,6 +64,20 @@ class ObjectStore:
         request_id = self._random.randrange(1, NUMBER_MAX)
         reply = await self._command(lambda: make(request_id), o.ObjectStored, deadline)
         return None if reply is None else reply.row
+
+    async def create(
+        self, make: Callable[[int], CatalogCommand | None], deadline: Deadline
+    ) -> StoredObject | None:
+        """Works like `write`, with the shortcut of `CatalogAccess.create`."""
+        request_id = self._random.randrange(1, NUMBER_MAX)
+
+        def required() -> CatalogCommand:
+            return _required(make(request_id))
+
+        if self.is_enabled:
+            with suppress(_NothingToDo):  # That may be outdated.
+                return (await self._access.create(required, o.ObjectStored, deadline)).row
+        return await self.write(make, deadline)
 
     async def delete(self, find: Callable[[], StoredObject | None], deadline: Deadline) -> bool:
         """Deletes the object that `find` returns from the current catalog, if there is one."""

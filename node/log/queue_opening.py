@@ -1,0 +1,47 @@
+"""Finds a queue that the catalog has, but that its creator has not opened in a partition yet.
+
+The leader opens it, because the creator may have died. Its expiry would then never begin. The
+subscriptions of added partitions have to inherit more, which partition_growth/ does.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from google.protobuf.message import DecodeError
+
+from cluster import features
+from node.partition.commands import OpenQueue
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.topics.model import Subscription, SubscriptionKind
+from node.store.replica.local import LocalReplica
+from node.v1.objects_pb2 import QueueDefinition
+from quorumq.v1.messaging_pb2 import StartPosition
+
+
+def due_opening(catalog: TopicCatalog, local: LocalReplica) -> OpenQueue | None:
+    """Returns the command for such a queue, which the leader must precede with `moves_back`."""
+    machine = local.store.machine
+    if catalog.count_subscriptions(SubscriptionKind.QUEUE, local.topic) <= len(machine.queues):
+        return None
+    topic = catalog.topic(local.topic)
+    if topic is None or topic.is_hidden or machine.machine_version < features.MANY_QUEUES:
+        return None
+    for row in catalog.queues_of(local.topic):
+        is_open = machine.queues.get(row.subscription_id) is not None
+        if is_open or topic.was_added_after(local.partition, row):
+            continue
+        start = StartPosition.FromString(row.start).WhichOneof("at")
+        # A queue that is missing after a change may have been deleted ahead of this catalog.
+        is_first = start == "earliest" and not machine.queues.changes
+        if is_first or (start not in ("offset", "time_ms") and _is_marked(catalog, row)):
+            position = machine.first_offset if start == "earliest" else machine.stable_offset
+            return OpenQueue(local.store.stamp(), row.subscription_id, position)
+    return None
+
+
+def _is_marked(catalog: TopicCatalog, row: Subscription) -> bool:
+    if (stored := catalog.queue_object_of(row.subscription_id)) is not None:
+        with suppress(DecodeError):  # Only a restore can store an unchecked value.
+            return QueueDefinition.FromString(stored.value).is_opening
+    return False
