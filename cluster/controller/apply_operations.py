@@ -173,8 +173,8 @@ def _start_move(tables: Tables, command: StartOperation) -> CatalogReply:
         return _refused(
             CatalogReason.GROUP_NOT_FOUND, f"no partition {command.partition} of {command.owner}"
         )
-    group = tables.group(owner.group_ids[command.partition])
-    assert group is not None, f"{owner.name} lacks partition {command.partition}"
+    if (group := tables.group(owner.group_ids[command.partition])) is None:
+        return _refused(CatalogReason.OPERATION_CONFLICT, f"{owner.name} has no group of its own")
     nodes = tables.desired_machines(group)
     if command.node_id not in nodes or command.to_node_id in nodes:
         wrong = (

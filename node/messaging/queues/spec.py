@@ -23,6 +23,7 @@ class QueueSpec:
     # These fields override the defaults of a queue's topic.
     topic_config: pb.TopicConfig = field(default_factory=pb.TopicConfig)
     attributes: Mapping[str, bytes] = field(default_factory=dict)  # by protocol
+    prefers_shared: bool = True  # unless `topic_config` or a policy has a placement
     # By default the topic has the queue's name, and the subscription is called `queue`.
     topic: str = ""
     subscription: str = ""

@@ -20,7 +20,7 @@ import asyncio
 import contextlib
 import logging
 import struct
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain
 
@@ -132,6 +132,10 @@ class LocalReplicas:
         self._has_work = asyncio.Event()
         self.is_catalog_current = False  # The catalog of a restarted node may be outdated.
         self._unopened: dict[int, None] = {}  # ids of replicas that this software cannot open
+        # It returns True if it has begun to fill the storage of a new replica; see `reserve`.
+        self.prepares: Callable[[CatalogGroup, int], bool] = lambda _row, _replica_id: False
+        self._reserved: set[int] = set()  # groups
+        self._prepared: set[int] = set()  # replicas that are not open yet
         cluster.on_change(self._catalog_changed)
         cluster.watch_leaders(self._leader_changed)
 
@@ -190,8 +194,10 @@ class LocalReplicas:
             with contextlib.suppress(ControllerUnavailable):
                 await self._cluster.controller.refresh()
                 self.is_catalog_current = True
-        for group_id in range(CONTROLLER_GROUP_ID + 1, self._catalog.counters.next_group_id):
-            if group_id % _GROUPS_PER_YIELD == 0:
+        end = self._catalog.counters.next_group_id
+        issued = range(CONTROLLER_GROUP_ID + 1, end)
+        for count, group_id in enumerate(chain(issued, self._stored_from(end))):
+            if count % _GROUPS_PER_YIELD == 0:
                 await asyncio.sleep(0)
             try:
                 if group_id in self._replicas or not self._is_stored(self._identity(group_id)):
@@ -200,8 +206,35 @@ class LocalReplicas:
                 pass  # `_reconcile` reads it again and raises the error.
             self._schedule((group_id,))
 
+    def _stored_from(self, first: int) -> Iterator[int]:
+        """Finds the groups of moved topics, whose ids do not come from the counter."""
+        try:
+            while row := next(self._engine.scan(first.to_bytes(8), b"\xff" * 8), None):
+                first = int.from_bytes(row[0][:8]) + 1
+                yield first - 1
+        except CorruptRow as error:
+            logger.warning("unassigned replicas from group %d on are kept: %s", first, error)
+
+    def reserve(self, group_id: int, replica_id: int) -> None:
+        """Empties a group's storage, and leaves it to the caller until `release`.
+
+        The data is marked as that of an earlier replica, so a restart deletes it.
+        """
+        self._reserved.add(group_id)
+        self._purge(self._engine.new_batch(), group_id, replica_id - 1, deleted=False)
+
+    def release(self, group_id: int, replica_id: int, last_batch: WriteBatch | None) -> None:
+        """Completes the replica's storage with a batch. With None, the replica starts empty."""
+        if last_batch is not None:
+            identity = REPLICA_IDENTITY.pack(replica_id, False)
+            last_batch.put(keys.group_key(group_id, keys.IDENTITY), identity)
+            self._engine.write(last_batch)
+            self._prepared.add(replica_id)
+        self._reserved.remove(group_id)
+        self._schedule((group_id,))
+
     async def _reconcile(self, group_id: int) -> None:
-        if group_id == CONTROLLER_GROUP_ID:
+        if group_id == CONTROLLER_GROUP_ID or group_id in self._reserved:
             return
         row, assigned = self._assignment(group_id)
         local = self._replicas.get(group_id)
@@ -216,6 +249,8 @@ class LocalReplicas:
             return
         if assigned in self._unopened or identity >= (assigned, True):
             return  # In the second case, the catalog is replaying a deleted replica.
+        if identity[0] != assigned and self.prepares(row, assigned):
+            return
         try:
             await self._create(row, assigned)
         except StorageError as error:
@@ -256,7 +291,8 @@ class LocalReplicas:
         )
         self._replicas[row.group_id] = LocalReplica(group, store, log, row.owner, row.partition)
         self.opened += 1
-        is_new = replica_id in row.founding and log.last_index == 0
+        is_new = replica_id in self._prepared or (replica_id in row.founding and not log.last_index)
+        self._prepared.discard(replica_id)
         if is_new and self._cluster.may_lead(row.node_of(row.desired[0])):
             if row.desired[0] == replica_id:
                 group.campaign()  # A new topic need not wait for an election timeout.

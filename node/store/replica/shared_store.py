@@ -5,8 +5,9 @@ the group's own partition, which has no records. Applying a command loads its in
 checkpoint allows it to be unloaded again. What a replica has loaded never changes a result.
 
 An instance is *awake* from its first command or a wake-up until the leader *parks* it with the time
-of its next work. A new leader therefore loads only those that are awake or due. Besides the pages
-of instance.py, the group has these:
+of its next work. A new leader therefore loads only those that are awake or due. A *sealed* instance
+is moving to a group of its own, and can only be deleted. Besides the pages of instance.py and
+instance_sizes.py, the group has these:
 
     g                                    SharedGroupState
     d  wall time u64, topic number u64   the instance is due
@@ -33,7 +34,9 @@ from node.store.replica.instance import (
     segment_name,
     stored_machine,
 )
+from node.store.replica.instance_sizes import InstanceSizes
 from node.store.replica.store import PartitionStore, is_recovery
+from node.store.replica.transfers import RecentTransfers, marks_of
 from node.store.storage.checkpoints import CheckpointStore
 from node.store.storage.record_index import OFFSET_MAX
 from node.v1.shared_pb2 import InstanceChanges, InstanceHead, SharedGroupState
@@ -71,6 +74,7 @@ class SharedStore(PartitionStore):
     - `id_of(number)` returns the id of a topic's instance.
     - `held` has the instances that this node's services use, with the function that ends such a
       use. Only they follow the group's leadership.
+    - `sealed` has the term in which each instance was sealed.
     - `may_create` is set by a leader whose catalog is current. With an older catalog, it could take
       a deleted instance for a new one.
     """
@@ -87,9 +91,12 @@ class SharedStore(PartitionStore):
         self.id_of = id_of
         self.awake: dict[int, None] = {}
         self.held: dict[int, tuple[InstanceStore, Callable[[], None]]] = {}
+        self.sealed: dict[int, int] = {}
         self.may_create = False
         self.pages = Pages()
         self.pages.attach(checkpoints)
+        self.sizes = InstanceSizes(self.pages)
+        self.transfers = RecentTransfers()
         self._engine = reader
         self._checkpoints = checkpoints
         self._arguments = {
@@ -117,13 +124,16 @@ class SharedStore(PartitionStore):
             if tag == _FOR_INSTANCE:
                 self.machine.skip(entry.index)
                 _, number = _ADDRESS.unpack_from(data)
+                assert number not in self.sealed, f"a command for the sealed instance {number}"
                 store = self._changed[number] = self.instance(number)
                 self.awake[number] = None
                 applied.append(store)
+                marks = marks_of(store.machine)
                 replies.append(store.apply_command(entry, data[_ADDRESS.size :], batch))
+                self.transfers.note(number, entry.index, marks, store.machine)
             elif tag == _CHANGES:
                 self.machine.skip(entry.index)
-                self._change(InstanceChanges.FromString(bytes(data[1:])), batch)
+                self._change(InstanceChanges.FromString(bytes(data[1:])), entry.term, batch)
                 replies.append(None)
             else:
                 replies += super().apply((entry,), batch)
@@ -140,7 +150,12 @@ class SharedStore(PartitionStore):
         return bool(self.held)
 
     def freeze(self) -> FrozenState:
-        state = SharedGroupState(awake=self.awake, recoveries=self._recoveries)
+        state = SharedGroupState(
+            awake=self.awake,
+            recoveries=self._recoveries,
+            sealed=self.sealed,
+            seal_terms=self.sealed.values(),
+        )
         self.pages.put(_STATE, state.SerializeToString())
         self._saving, self._changed, self._loads = self._changed, {}, 0
         deleted, self._deleted = self._deleted, []
@@ -166,8 +181,10 @@ class SharedStore(PartitionStore):
     def _adopt(self, meta: CheckpointMeta | None, machine: PartitionMachine) -> None:
         self.end_uses()
         self.pages.reset()
+        self.transfers = RecentTransfers(meta.index if meta else 0)
         state = SharedGroupState.FromString(self.pages.get(_STATE) or b"")
         self.awake, self._recoveries = dict.fromkeys(state.awake), state.recoveries
+        self.sealed = dict(zip(state.sealed, state.seal_terms, strict=True))
         self._loaded, self._changed, self._deleted = OrderedDict(), {}, []
         super()._adopt(meta, machine)
 
@@ -198,11 +215,19 @@ class SharedStore(PartitionStore):
         store.used_at_ms = self._clock.monotonic_ms()
         return store
 
+    def may_serve(self, number: int) -> bool:
+        """Returns whether an instance that the catalog lists may be used. Raises CorruptRow."""
+        return number not in self.sealed and (self.may_create or self.exists(number))
+
     def exists(self, number: int) -> bool:
         """Returns whether the instance has had a command. Raises CorruptRow."""
         if (store := self._loaded.get(number)) is not None:
             return store.machine.applied_index > 0
         return self.pages.get(head_name(number)) is not None
+
+    def key_prefix(self, number: int) -> bytes:
+        """Returns the key of an instance's head in the engine, until the next catch-up."""
+        return self._checkpoints.page_key(head_name(number))
 
     def _read(self, number: int) -> InstanceStore:
         if is_new := (data := self.pages.get(head_name(number))) is None:
@@ -224,10 +249,11 @@ class SharedStore(PartitionStore):
         return store
 
     def _new_index(self, number: int, *, is_new: bool = False) -> InstanceIndex:
-        prefix = self._checkpoints.page_key(head_name(number))
-        return InstanceIndex(self._engine, prefix, is_new=is_new)
+        return InstanceIndex(self._engine, self.key_prefix(number), is_new=is_new)
 
     def _follow_recoveries(self, store: InstanceStore) -> None:
+        if store.number in self.sealed:
+            return  # All copies of it must be equal, whenever they are made.
         for _ in range(self._recoveries - store.recoveries):
             store.machine.lost_majority()
         store.recoveries = self._recoveries
@@ -249,19 +275,31 @@ class SharedStore(PartitionStore):
         if is_saved and not store.paged_names and self._loaded.get(number) is store:
             del self._loaded[number]
 
-    def _change(self, changes: InstanceChanges, batch: WriteBatch) -> None:
+    def _change(self, changes: InstanceChanges, term: int, batch: WriteBatch) -> None:
+        for size in changes.sizes:
+            if size.number in self.awake:
+                self.sizes.set(size.number, size.namespace, size.stored_bytes)
         for number, due_at_ms in zip(changes.parked, changes.due_at_ms, strict=True):
             self.awake.pop(number, None)
             self._set_due(number, due_at_ms)
         self.awake.update(dict.fromkeys(changes.woken))
+        for number in changes.sealed:
+            self._changed[number] = self.instance(number)  # It may not have had a command.
+            self.sealed.setdefault(number, term)
+            self._retire(number)
         for number in changes.deleted:
             self._delete(number, batch)
 
-    def _delete(self, number: int, batch: WriteBatch) -> None:
+    def _retire(self, number: int) -> None:
         if number in self.held:
             self.held[number][1]()
         self.awake.pop(number, None)
         self._set_due(number, 0)
+        self.sizes.set(number)
+
+    def _delete(self, number: int, batch: WriteBatch) -> None:
+        self._retire(number)
+        self.sealed.pop(number, None)
         self._changed.pop(number, None)
         if (store := self._loaded.pop(number, None)) is not None:
             self._deleted.append((number, store))

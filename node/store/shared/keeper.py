@@ -1,7 +1,8 @@
 """Makes the leader of a shared group act for the instances that no client is using.
 
-It handles the catalog's notices, loads the instances that are awake or due, and parks those that
-have been unloaded. All of that follows from replicated state, so a new leader simply continues.
+It handles the catalog's notices, loads the instances that are awake or due, parks those that have
+been unloaded, and seals those that are moving. All of that follows from replicated state, so a new
+leader simply continues.
 """
 
 from __future__ import annotations
@@ -18,21 +19,24 @@ from cluster.api import (
     ProposalOutcomeUnknown,
     RaftRefused,
 )
-from cluster.interfaces import CorruptRow
+from cluster.interfaces import CorruptRow, StorageError
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import wait_at_most
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.shared.commands import ForgetNotices
+from node.store.metadata.shared.model import slot_of_instance
+from node.store.metadata.topics.model import namespace_of
 from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.replica.shared_store import SharedStore, encode_changes
 from node.store.shared.instances import Instances
-from node.v1.shared_pb2 import InstanceChanges
+from node.v1.shared_pb2 import InstanceChanges, InstanceSize
 
 _PAUSE_S = 0.1  # Changes that arrive within it share an entry.
 _WAIT_S_MAX = 60.0  # The clock may jump meanwhile.
 _CONTROLLER_MS = 1_000
 _CHANGES_PER_ENTRY = 128  # of each kind
 _LOADS_PER_ROUND = 32
+_TO_LOAD_MAX = 1_024  # Further notices wait on disk.
 # A group has at most this many instances loaded for their own sake, within the last _SETTLE_S.
 _UNSETTLED_MAX = 64
 _SETTLE_S = 10.0
@@ -79,6 +83,7 @@ class SharedKeepers:
 
     def _park(self, group_id: int, number: int, due_at_ms: int) -> None:
         if (keeper := self._keepers.get(group_id)) is not None:
+            keeper.measure(number)
             keeper.parking[number] = due_at_ms
             keeper.woken.set()
 
@@ -98,6 +103,7 @@ class _Keeper:
         self._host, self._store, self._slot = host, host.store, host.partition
         self._term = host.store.leader_term
         self._handled_notices = 0
+        self._sizes: dict[int, InstanceSize] = {}  # of those in `parking`
         self._to_load = dict(self._store.awake)
         self._to_delete: dict[int, None] = {}
         self._next_due = 0, 0  # The index has been followed up to this time and instance.
@@ -115,6 +121,16 @@ class _Keeper:
         counters = self._catalog.shared.counters
         first = max(self._handled_notices, counters.first_notices[self._slot])
         return range(first, counters.next_notices[self._slot])
+
+    def measure(self, number: int) -> None:
+        """Notes the size of an instance that is about to be unloaded."""
+        if number in self._store.awake and (topic := self._catalog.topic(number)) is not None:
+            with suppress(StorageError):  # Reads report and repair a damaged index row.
+                self._sizes[number] = InstanceSize(
+                    number=number,
+                    namespace=namespace_of(topic.name),
+                    stored_bytes=self._store.instance(number).stored_bytes(),
+                )
 
     async def run(self) -> None:
         while self.leads:
@@ -148,24 +164,39 @@ class _Keeper:
         for number, due_at_ms in parking.items():
             if number not in store.held and self._changes_parking(number, due_at_ms):
                 changes.parked.append(number)
+                if number in self._sizes:
+                    changes.sizes.append(self._sizes[number])
                 changes.due_at_ms.append(due_at_ms)
                 self._next_due = min(self._next_due, (due_at_ms, 0) if due_at_ms else _NEVER)
-        notices = self._notices()[:_CHANGES_PER_ENTRY]
+        notices = self._notices()[: _CHANGES_PER_ENTRY if len(self._to_load) < _TO_LOAD_MAX else 0]
         for number in dict.fromkeys(self._catalog.shared.notice(self._slot, n) for n in notices):
-            if self._catalog.topic(number) is None:
+            topic = self._catalog.topic(number)
+            if topic is None or not (topic.is_shared or topic.founders):
                 self._to_delete[number] = None
+            elif topic.founders or topic.is_hidden:
+                continue  # The end of the move or the restore leaves another notice.
             elif number not in store.held or number not in store.awake:
                 changes.woken.append(number)
+        changes.sealed.extend(self._unsealed())
         changes.deleted.extend(islice(self._to_delete, _CHANGES_PER_ENTRY))
         if changes.ByteSize():
             await self._host.group.propose(encode_changes(changes), expected_term=self._term)
+        if changes.sealed:
+            self._host.raft.announce_commit()  # The other founders wait for it.
         self._handled_notices = max(self._handled_notices, notices.stop)
         for number, due_at_ms in parking.items():
             if self.parking.get(number) == due_at_ms and not self._is_parked_again(number, changes):
                 del self.parking[number]
+                self._sizes.pop(number, None)
         for number in changes.deleted:
             del self._to_delete[number]
         self._to_load.update(dict.fromkeys(changes.woken))
+
+    def _unsealed(self) -> list[int]:
+        """With an older catalog, it could seal an empty instance in the place of a moved one."""
+        moving = self._catalog.moving_topics() if self._store.may_create else ()
+        own = (one.number for one in moving if slot_of_instance(one.group_ids[0]) == self._slot)
+        return sorted(number for number in own if number not in self._store.sealed)
 
     def _changes_parking(self, number: int, due_at_ms: int) -> bool:
         """A read loads an instance without waking it, and needs no entry afterwards either."""

@@ -7,7 +7,7 @@ from dataclasses import replace
 from cluster.controller.apply_groups import create_groups, refuse_groups
 from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
 from cluster.controller.model import identity
-from node.store.metadata.shared.commands import ForgetNotices
+from node.store.metadata.shared.commands import ForgetNotices, ReplaceSharedGroup
 from node.store.metadata.shared.model import SHARED_GROUPS, SHARED_TOPICS_MAX, TOPICS_PER_RUN
 from node.store.metadata.topics.commands import CreateTopic
 from node.store.metadata.topics.model import SHARED_TOPIC, Topic, TopicCounters
@@ -57,6 +57,29 @@ def _new_pool(tables: TopicTables, command: CreateTopic) -> Topic:
         created_at_ms=tables.counters.wall_ms,
         group_ids=(),
     )
+
+
+def replace_shared_group(tables: TopicTables, command: ReplaceSharedGroup) -> CatalogReply:
+    pool, lost = tables.shared_groups(), tables.group(command.group_id)
+    if pool is None or lost is None or lost.owner != pool.number:
+        return Done()
+    # The controller adds any missing replicas once there are nodes for them.
+    factor, assignment = len(command.assignment), command.assignment
+    if refused := refuse_groups(
+        tables, partitions=1, replication_factor=factor, assignment=assignment
+    ):
+        return refused
+    tables.drop(lost)
+    (new,) = create_groups(
+        tables,
+        owner=pool.number,
+        replication_factor=factor,
+        assignment=assignment,
+        first_partition=lost.partition,
+    )
+    group_ids = tuple(new if one == lost.group_id else one for one in pool.group_ids)
+    tables.put(replace(pool, group_ids=group_ids))
+    return Done()
 
 
 def forget_notices(tables: TopicTables, command: ForgetNotices) -> CatalogReply:

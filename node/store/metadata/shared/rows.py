@@ -5,6 +5,7 @@
     s  subscription number u64      the number of its topic
     q  queue key                    the number of its topic, unless the key is the topic's name
     c  namespace                    the number of its shared topics
+    h  restore mark                 see restore/apply.py
     n  slot u8, notice number u64   the number of the topic that the notice names
 
 What the cache holds never affects a result.
@@ -23,11 +24,17 @@ from cluster.controller.table import Table
 from cluster.pages import Pages
 from node.store.metadata.objects.model import StoredObject
 from node.store.metadata.shared.model import SharedCounters, SharedRows, slot_of_instance
-from node.store.metadata.topics.model import IdleMark, Subscription, Topic, namespace_of
+from node.store.metadata.topics.model import (
+    IdleMark,
+    Subscription,
+    SubscriptionKind,
+    Topic,
+    namespace_of,
+)
 
 CACHED_TOPICS_MAX = 8_192
 _NAME_END = b"\xff"  # Names are ASCII.
-_by_number = attrgetter("number")
+_by_number, _by_name = attrgetter("number"), attrgetter("name")
 
 
 @dataclass(slots=True)
@@ -39,6 +46,33 @@ class SharedTopic:
     subscription_by_name: dict[str, Subscription] = field(default_factory=dict)
     objects: dict[str, StoredObject] = field(default_factory=dict)  # by queue key
     idle_marks: dict[int, IdleMark] = field(default_factory=dict)
+    queue_count: int = 0  # of its subscriptions
+    # A topic may have thousands of subscriptions, so these are kept until it changes.
+    _sorted: list[Subscription] | None = None
+    _queues: list[Subscription] | None = None
+    _queue_objects: dict[str, StoredObject] | None = None
+
+    def sorted_subscriptions(self) -> list[Subscription]:
+        if self._sorted is None:
+            self._sorted = sorted(self.subscriptions.values(), key=_by_name)
+        return self._sorted.copy()
+
+    def queues(self) -> list[Subscription]:
+        """Returns the queue subscriptions by name."""
+        if self._queues is None:
+            rows = self.subscriptions.values() if self.queue_count else ()
+            self._queues = sorted(filter(_is_queue, rows), key=_by_name)
+        return self._queues.copy()
+
+    def queue_object_of(self, subscription_id: str) -> StoredObject | None:
+        """Returns the oldest object of a subscription."""
+        if self._queue_objects is None:
+            rows = sorted(self.objects.values(), key=_by_number, reverse=True)
+            self._queue_objects = {row.subscription_id: row for row in rows}
+        return self._queue_objects.get(subscription_id)
+
+    def forget_views(self) -> None:
+        self._sorted = self._queues = self._queue_objects = None
 
     def rows(self) -> SharedRows:
         return SharedRows(
@@ -128,6 +162,11 @@ class SharedTopics:
         """Yields the full names above `after` that have the prefix, in order, also hidden ones."""
         return (name[1:].decode() for name, _ in self._scan(b"t", prefix, after))
 
+    def numbers(self, after: int) -> Iterator[int]:
+        """Yields the numbers of the topics above `after`, in order, also hidden ones."""
+        pages = self._pages.scan(b"#" + _u64(after) + b"\0", b"$") if self.factor else ()
+        return (int.from_bytes(name[1:]) for name, _ in pages)
+
     def rows(self, prefix: str = "", after: str = "") -> Iterator[SharedRows]:
         """Yields the rows of the topics that `names` yields."""
         return (self._rows(value) for _, value in self._scan(b"t", prefix, after))
@@ -151,7 +190,8 @@ class SharedTopics:
             self._count(topic, 1)
         else:
             del self._by_name[one.topic.name]
-            assert one.topic.name == topic.name, f"{one.topic.name} became {topic.name}"
+            if one.topic.name != topic.name:  # It was renamed within its namespace.
+                self._pages.put(b"t" + one.topic.name.encode(), None)
         one.topic = topic
         self._pages.put(b"#" + _u64(topic.number), topic.name.encode())
         self._cached[topic.number] = self._by_name[topic.name] = one
@@ -174,6 +214,7 @@ class SharedTopics:
             if row.number not in one.subscriptions:
                 self._pages.put(b"s" + _u64(row.number), _u64(row.topic))
                 self._update(subscriptions=self.counters.subscriptions + 1)
+                one.queue_count += _is_queue(row)
             one.subscriptions[row.number] = one.subscription_by_name[row.name] = row
             self._by_subscription[row.number] = one
         elif isinstance(row, StoredObject):
@@ -188,6 +229,7 @@ class SharedTopics:
         if isinstance(row, Subscription):
             self._pages.put(b"s" + _u64(row.number), None)
             self._update(subscriptions=self.counters.subscriptions - 1)
+            one.queue_count -= _is_queue(row)
             del one.subscriptions[row.number], one.subscription_by_name[row.name]
             del self._by_subscription[row.number]
         elif isinstance(row, StoredObject):
@@ -226,6 +268,7 @@ class SharedTopics:
 
     def _touch(self, one: SharedTopic) -> None:
         self.changes += 1
+        one.forget_views()
         if one.topic.number not in self._unsaved:
             self._released(one)
         self._unsaved[one.topic.number] = one
@@ -264,6 +307,7 @@ class SharedTopics:
             {row.name: row for row in rows.subscriptions},
             {row.name: row for row in rows.objects},
             {row.subscription: row for row in rows.idle_marks},
+            sum(map(_is_queue, rows.subscriptions)),
         )
         self._cached[one.topic.number] = self._by_name[one.topic.name] = one
         self._by_subscription.update(dict.fromkeys(one.subscriptions, one))
@@ -277,6 +321,10 @@ class SharedTopics:
 
 
 _NO_COUNTERS = SharedCounters()
+
+
+def _is_queue(row: Subscription) -> bool:
+    return row.kind is SubscriptionKind.QUEUE
 
 
 def _u64(number: int) -> bytes:

@@ -46,6 +46,7 @@ from node.store.metadata.topics.model import (
     PRODUCER_IDS_MAX,
     QUEUES_PER_TOPIC_MAX,
     SETTINGS_BYTES_MAX,
+    SHARED_TOPIC,
     STREAMS_MAX,
     STREAMS_PER_TOPIC_MAX,
     SUBSCRIPTIONS_MAX,
@@ -135,6 +136,8 @@ def alter_topic(tables: TopicTables, command: AlterTopic) -> CatalogReply:
         return LONG_SETTINGS
     operation_id = ""
     if factor != topic.replication_factor:
+        if topic.is_shared:  # The factor of the shared groups has changed meanwhile.
+            return _refused(CatalogReason.STALE, f"{topic.name} has the factor of its shared group")
         started = start_replication_change(tables, topic, factor)
         if isinstance(started, CatalogRefused):
             return started
@@ -156,7 +159,7 @@ def may_raise_replication(tables: TopicTables, topic: Topic, factor: int) -> boo
     if factor <= topic.replication_factor or topic.is_hidden or topic.pending_partitions:
         return False
     added = (factor - topic.replication_factor) * len(topic.group_ids)
-    return refuse_replication(tables, factor, added=added) is None
+    return not topic.is_shared and refuse_replication(tables, factor, added=added) is None
 
 
 def raise_replication(tables: TopicTables, command: RaiseReplication) -> CatalogReply:
@@ -178,6 +181,8 @@ def delete_topic(tables: TopicTables, command: DeleteTopic) -> CatalogReply:
         if tables.was_deleted(command.topic_id):
             return Done()
         return unknown_topic(tables, command.topic_id)
+    if topic.name == SHARED_TOPIC:
+        return _refused(CatalogReason.OPERATION_CONFLICT, f"{topic.name} holds the shared topics")
     has_holding_queues = tables.counters.machine_version >= features.DELAYED_TOPICS
     if has_holding_queues and (holding := holding_topic(tables, topic.name)) is not None:
         delete_topic(tables, DeleteTopic(topic_id=holding.topic_id))

@@ -12,6 +12,7 @@ from node.store.metadata.topics.commands import BeginGrowth, FinishGrowth
 from node.store.metadata.topics.model import (
     GROWTHS_MAX,
     PARTITIONS_PER_TOPIC_MAX,
+    SHARED_TOPIC,
     Topic,
     TopicGrowth,
 )
@@ -24,6 +25,9 @@ def begin_growth(tables: SecurityTables, command: BeginGrowth) -> CatalogReply:
         return unknown_topic(tables, command.topic_id)
     if topic.pending_partitions or command.partitions <= topic.partitions:
         return Done()
+    if topic.is_shared or topic.name == SHARED_TOPIC:
+        message = f"partitions cannot be added to {topic.name} while it uses shared groups"
+        return CatalogRefused(reason=CatalogReason.OPERATION_CONFLICT, message=message)
     if refused := refuse_growth(tables, topic, command.partitions, command.assignment):
         return refused
     tables.put(replace(topic, pending_partitions=command.partitions))

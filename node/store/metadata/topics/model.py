@@ -103,6 +103,7 @@ class Topic(GroupOwner):
     growths: tuple[TopicGrowth, ...] = ()  # oldest first
     pending_partitions: int = 0  # the count that an unfinished growth will reach
     is_shared: bool = False  # Its only partition is an instance in a shared group.
+    founders: tuple[int, ...] = ()  # the replicas that copy that instance, during a move
 
     @property
     def is_internal(self) -> bool:

@@ -75,6 +75,7 @@ class TopicTables(Tables):
         self.object_changes += 1
         self._forget_policies()
         self._numbers = self._add(Table("numbers", TopicCounters, lambda _: 0, block_rows=1))
+        self._sorted_names: list[str] | None = None
         self._topics = self._add(Table("topics", Topic, lambda row: row.number, block_rows=16))
         self._deleted_topics = self._add(
             Table(
@@ -95,6 +96,7 @@ class TopicTables(Tables):
         self._topic_by_id = self._topics.unique(lambda row: row.topic_id)
         self._topics_by_namespace = self._topics.grouped(lambda row: namespace_of(row.name))
         self._topics_by_growing = self._topics.grouped(lambda row: row.pending_partitions > 0)
+        self._topics_by_moving = self._topics.grouped(lambda row: bool(row.founders))
         self._topics.follow(self._topic_changed)
         self._deleted_by_id = self._deleted_topics.unique(lambda row: row.topic_id)
         self._subscription_by_id = self._subscriptions.unique(lambda row: row.subscription_id)
@@ -137,6 +139,7 @@ class TopicTables(Tables):
         self.policy_results: dict[str, object] = {}
 
     def _topic_changed(self, old: Topic | None, new: Topic | None) -> None:
+        self._sorted_names = None
         if new is not None and new.name == SHARED_TOPIC:
             self.shared.set_factor(new.replication_factor)
         if old is not None:
@@ -157,6 +160,7 @@ class TopicTables(Tables):
             if row.kind in (POLICY_KIND, OPERATOR_POLICY_KIND):
                 self._forget_policies()
             elif row.kind == QUEUE_KIND:
+                self._sorted_names = None
                 self.policy_results.pop(row.topic_id, None)
                 self.policy_results.pop(row.subscription_id, None)
 
@@ -188,6 +192,32 @@ class TopicTables(Tables):
             self._shared_changed(home.topic)
         else:
             super().drop(row)
+            if isinstance(row, Topic) and row.founders:  # Its instance still exists.
+                self.shared.add_notice(row)
+
+    def unshare(self, topic: Topic) -> None:
+        """Replaces a shared topic by this dedicated one, and brings its rows into memory."""
+        home = self.shared.numbered(topic.number)
+        assert home is not None, f"{topic.name} is not shared"
+        rows = home.rows()
+        parts = rows.subscriptions + rows.objects + rows.idle_marks
+        for row in parts:
+            self.shared.drop(home, row)
+        self.shared.drop_topic(home)
+        self._shared_changed(topic)
+        for moved in (topic, *parts):
+            self.put(moved)
+
+    def moving_topics(self) -> list[Topic]:
+        """Returns the topics that have left a shared group, but whose data is still copied."""
+        return list(self._topics_by_moving.get(True, {}).values())
+
+    def is_pinned(self, group: CatalogGroup) -> bool:
+        """The founders of a moving topic copy from the replicas of its shared group."""
+        if (pool := self.shared_groups()) is None or group.owner != pool.number:
+            return False
+        slots = (slot_of_instance(topic.group_ids[0]) for topic in self.moving_topics())
+        return group.partition in slots
 
     def _home_of(self, row: Subscription | StoredObject | IdleMark) -> SharedTopic | None:
         """Returns the shared topic among whose rows this one is stored, if any."""
@@ -250,6 +280,16 @@ class TopicTables(Tables):
     def topic_by_name(self, name: str) -> Topic | None:
         topic = self._topic_by_name.get(name) or _topic_of(self.shared.named(name))
         return None if topic is None or topic.is_hidden or name in INTERNAL_TOPICS else topic
+
+    def dedicated_topic(self, name: str) -> Topic | None:
+        return self._topic_by_name.get(name)
+
+    def sorted_names(self) -> list[str]:
+        """Returns the names of the visible topics and of their queues. The list is shared."""
+        if self._sorted_names is None:
+            names = {topic.name for topic in self.topics()}
+            self._sorted_names = sorted(names.union(o.name for o in self.objects_of(QUEUE_KIND)))
+        return self._sorted_names
 
     def internal_topic(self, name: str) -> Topic | None:
         return self._topic_by_name.get(name) if name in INTERNAL_TOPICS else None
@@ -325,7 +365,7 @@ class TopicTables(Tables):
     def subscriptions_of(self, topic: int) -> list[Subscription]:
         """Returns the subscriptions of a topic, sorted by name."""
         if (home := self._shared_topic(topic)) is not None:
-            return [row for _, row in sorted(home.subscription_by_name.items())]
+            return home.sorted_subscriptions()
         rows = self._subscriptions_by_topic.get(topic)
         if rows is None:
             return []
@@ -335,10 +375,8 @@ class TopicTables(Tables):
 
     def queues_of(self, topic: int) -> list[Subscription]:
         """Returns the queue subscriptions of a topic by name, without visiting its streams."""
-        if self._shared_topic(topic) is not None:
-            return [
-                row for row in self.subscriptions_of(topic) if row.kind is SubscriptionKind.QUEUE
-            ]
+        if (home := self._shared_topic(topic)) is not None:
+            return home.queues()
         rows = self._subscriptions_by_topic_and_kind.get((topic, SubscriptionKind.QUEUE), {})
         return sorted(rows.values(), key=lambda row: row.name)
 
@@ -347,7 +385,8 @@ class TopicTables(Tables):
         if topic is None:
             return len(self._subscriptions_by_kind.get(kind, ()))
         if (home := self._shared_topic(topic)) is not None:
-            return sum(row.kind is kind for row in home.subscriptions.values())
+            queues = home.queue_count
+            return queues if kind is SubscriptionKind.QUEUE else len(home.subscriptions) - queues
         return len(self._subscriptions_by_topic_and_kind.get((topic, kind), ()))
 
     def is_deleted(self, subscription_id: str) -> bool:
@@ -387,11 +426,10 @@ class TopicTables(Tables):
 
     def queue_object_of(self, subscription_id: str) -> StoredObject | None:
         """Returns the oldest object that makes a subscription a named queue."""
-        rows = self._objects_by_subscription.get(subscription_id, {})
         if subscription_id not in self._subscription_by_id:
             home = self.shared.with_subscription(number_of(subscription_id))
-            objects = home.objects.values() if home else ()
-            rows = {row.number: row for row in objects if row.subscription_id == subscription_id}
+            return None if home is None else home.queue_object_of(subscription_id)
+        rows = self._objects_by_subscription.get(subscription_id, {})
         return next((rows[n] for n in sorted(rows) if rows[n].kind == QUEUE_KIND), None)
 
     def _is_visible(self, row: StoredObject) -> bool:

@@ -1,0 +1,98 @@
+"""Applies the catalog commands that move a shared topic to a Raft group of its own.
+
+The group takes the id of the instance, so receipts, sessions and transactions stay valid.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
+from cluster.controller.model import PARTITIONS_MAX, REPLICAS_MAX, CatalogGroup, ObservedReplicas
+from node.store.metadata.objects.model import ALL_OBJECTS_BYTES_MAX, OBJECTS_MAX
+from node.store.metadata.shared.commands import BeginMove, FinishMove
+from node.store.metadata.topics.apply import unknown_topic
+from node.store.metadata.topics.model import (
+    STREAMS_MAX,
+    SUBSCRIPTIONS_MAX,
+    TOPICS_MAX,
+    SubscriptionKind,
+    Topic,
+)
+from node.store.metadata.topics.tables import TopicTables
+
+
+def begin_move(tables: TopicTables, command: BeginMove) -> CatalogReply:
+    if (topic := tables.topic_by_id(command.topic_id)) is None:
+        return unknown_topic(tables, command.topic_id)
+    if not topic.is_shared:
+        return Done()
+    if refused := refuse_move(tables, topic):
+        return refused
+    host = tables.host_group(topic.group_ids[0])
+    assert host is not None, f"{topic.name} has no shared group"
+    if not host.is_settled():  # A replica that is leaving or arriving may never get the seal.
+        message = f"the replicas of the shared group of {topic.name} are being moved"
+        return CatalogRefused(reason=CatalogReason.STALE, message=message)
+    first = tables.take_number("next_replica_id", len(host.desired))
+    founders = tuple(range(first, first + len(host.desired)))
+    sources = filter(None, map(host.replica, host.desired))
+    tables.put(
+        CatalogGroup(
+            group_id=topic.group_ids[0],
+            owner=topic.number,
+            partition=0,
+            generation=1,
+            founding=(),  # A replica that has no copy must start without a configuration.
+            desired=founders,
+            desired_learners=(),
+            replicas=tuple(replace(one, replica_id=n) for n, one in enumerate(sources, first)),
+            observed=ObservedReplicas(voters=founders),
+            machine_version=tables.counters.machine_version,
+        )
+    )
+    tables.unshare(replace(topic, is_shared=False, founders=founders))
+    return Done()
+
+
+def finish_move(tables: TopicTables, command: FinishMove) -> CatalogReply:
+    if (topic := tables.topic_by_id(command.topic_id)) is not None and topic.founders:
+        tables.put(replace(topic, founders=()))
+        tables.shared.add_notice(topic)
+    return Done()
+
+
+def refuse_move(tables: TopicTables, topic: Topic) -> CatalogRefused | None:
+    """Returns a refusal if a shared topic cannot get a group of its own."""
+    if topic.is_hidden:
+        message = f"topic {topic.name} is being restored from a backup"
+        return CatalogRefused(reason=CatalogReason.OPERATION_CONFLICT, message=message)
+    if (full := exceeded_limit(tables, topic)) is not None:
+        message = (
+            f"{topic.name} needs a Raft group of its own, but the limit {full[0]}_max of {full[1]}"
+            " is reached"
+        )
+        return CatalogRefused(reason=CatalogReason.QUOTA, message=message)
+    return None
+
+
+def exceeded_limit(tables: TopicTables, topic: Topic) -> tuple[str, int] | None:
+    """Returns the name and value of a limit on dedicated topics that a move would exceed."""
+    if (home := tables.shared.numbered(topic.number)) is None:
+        return None
+    count, queue, stream = (
+        tables.count_subscriptions,
+        SubscriptionKind.QUEUE,
+        SubscriptionKind.STREAM,
+    )
+    object_bytes = sum(len(row.value) for row in home.objects.values())
+    limits = (
+        ("topics", TOPICS_MAX, tables.topic_count + 1),
+        ("partitions", PARTITIONS_MAX, tables.partition_count + 1),
+        ("replicas", REPLICAS_MAX, tables.replica_count + topic.replication_factor),
+        ("subscriptions", SUBSCRIPTIONS_MAX, count(queue) + count(queue, topic.number)),
+        ("streams", STREAMS_MAX, count(stream) + count(stream, topic.number)),
+        ("catalog_objects", OBJECTS_MAX, len(tables.objects) + len(home.objects)),
+        ("catalog_object_bytes", ALL_OBJECTS_BYTES_MAX, tables.object_bytes + object_bytes),
+    )
+    return next(((name, value) for name, value, wanted in limits if wanted > value), None)

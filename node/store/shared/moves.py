@@ -1,0 +1,127 @@
+"""Carries out this node's part in moving shared topics to Raft groups of their own.
+
+    BeginMove ──► the keeper seals ──► each founder copies ──► election ──► FinishMove ──► deletion
+
+A move only goes forward, and each step follows from replicated state. To the services, it looks
+like a change of leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import closing, suppress
+from itertools import count
+
+from cluster.api import Cluster, ControllerUnavailable
+from cluster.controller.model import CatalogGroup
+from cluster.interfaces import CorruptRow, WriteBatch
+from cluster.tasks import TaskGroup
+from node.base.background.keyed_tasks import KeyedTasks
+from node.base.background.timing import RETRY_S, SLOW_RETRY_S, backoff_s
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.shared.commands import FinishMove
+from node.store.metadata.shared.model import slot_of_instance
+from node.store.metadata.topics.model import Topic
+from node.store.replica.local import LocalReplica, LocalReplicas
+from node.store.replica.shared_store import SharedStore
+from node.store.shared.seed import Seed
+
+logger = logging.getLogger(__name__)
+
+_COPIES_MAX = 4  # at the same time
+_FIRST_PAUSE_S, _PAUSE_S_MAX = 0.01, 0.2
+_DAMAGED_PAUSE_S = 10.0
+
+
+class Moves:
+    """Fills the founding replicas on this node, and finishes the moves of the groups led here."""
+
+    def __init__(
+        self, cluster: Cluster, catalog: TopicCatalog, replicas: LocalReplicas, tasks: TaskGroup
+    ) -> None:
+        self._cluster = cluster
+        self._catalog = catalog
+        self._replicas = replicas
+        self._engine = cluster.platform.engine
+        self._founding = KeyedTasks(tasks, "found")
+        self._finishing = KeyedTasks(tasks, "finish move")
+        self._slots = asyncio.Semaphore(_COPIES_MAX)
+        replicas.prepares = self._prepares
+        cluster.watch_leaders(self._leader_changed)
+
+    def _moving(self, number: int) -> Topic | None:
+        topic = self._catalog.topic(number)
+        return topic if topic is not None and topic.founders else None
+
+    def _prepares(self, row: CatalogGroup, replica_id: int) -> bool:
+        if (topic := self._moving(row.owner)) is None or replica_id not in topic.founders:
+            return False
+        self._replicas.reserve(row.group_id, replica_id)
+        self._founding.start(row.group_id, self._found, topic, replica_id)
+        return True
+
+    async def _found(self, topic: Topic, replica_id: int) -> None:
+        """A founder that the others have outrun starts empty, and catches up with them."""
+        group_id, last_batch, attempts = topic.group_ids[0], None, count(1)
+        while last_batch is None and self._moving(topic.number):
+            if (source := self._source(topic)) is None:
+                await asyncio.sleep(backoff_s(next(attempts), _FIRST_PAUSE_S, _PAUSE_S_MAX))
+                continue
+            try:
+                async with self._slots:
+                    last_batch = await self._copy(topic, source)
+            except (CorruptRow, ValueError) as error:
+                logger.error("%s cannot be copied from its shared group: %s", topic.name, error)
+                await asyncio.sleep(_DAMAGED_PAUSE_S)
+            if last_batch is None:
+                self._replicas.reserve(group_id, replica_id)
+                await asyncio.sleep(RETRY_S)
+        self._replicas.release(group_id, replica_id, last_batch)
+
+    def _source(self, topic: Topic) -> LocalReplica | None:
+        """Returns the replica of the shared group if it has the sealed instance.
+
+        After a restart, the checkpoint may still list an instance whose records are deleted. A
+        current catalog then says that the move is over.
+        """
+        pool = self._catalog.shared_groups()
+        if pool is None or not self._replicas.is_catalog_current or not self._moving(topic.number):
+            return None
+        host = self._replicas.get(pool.group_ids[slot_of_instance(topic.group_ids[0])])
+        if host is None or host.raft.failure is not None or host.raft.is_salvaged:
+            return None
+        assert isinstance(host.store, SharedStore)
+        return host if topic.number in host.store.sealed else None
+
+    async def _copy(self, topic: Topic, source: LocalReplica) -> WriteBatch | None:
+        """Returns the batch that completes the replica, or None if the copy was abandoned."""
+        await self._cluster.checkpoint(source.raft, lambda: None)
+        if self._source(topic) is not source:
+            return None
+        assert isinstance(source.store, SharedStore)
+        with closing(Seed(self._engine, source.store, topic.number)) as seed:
+            for _ in seed.copy(topic.founders):
+                await asyncio.sleep(0)
+                while self._is_disk_busy and self._catalog.topic(topic.number):  # noqa: ASYNC110
+                    await asyncio.sleep(RETRY_S)
+                if self._catalog.topic(topic.number) is None:
+                    return None
+            return seed.last_batch
+
+    @property
+    def _is_disk_busy(self) -> bool:
+        return self._engine.pressure >= 1.0 or not self._cluster.has_room(self._cluster.node_id)
+
+    def _leader_changed(self, group_id: int) -> None:
+        if (local := self._replicas.get(group_id)) is not None and self._moving(local.topic):
+            self._finishing.start(group_id, self._finish, local)
+
+    async def _finish(self, local: LocalReplica) -> None:
+        """A leader has committed an entry, so a majority has everything before it on disk."""
+        while local.raft.is_leader and (topic := self._moving(local.topic)):
+            with suppress(ControllerUnavailable):
+                await self._cluster.controller.propose(FinishMove(topic_id=topic.topic_id))
+                logger.info("topic %s has moved to a group of its own", topic.name)
+                return
+            await asyncio.sleep(SLOW_RETRY_S)
