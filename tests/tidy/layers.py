@@ -38,6 +38,7 @@ _CONTROLLER_MACHINE = _each(
 _CATALOG_MACHINE = _each(
     "node.store.metadata",
     "catalog holding_queues restore routing security objects.apply objects.commands objects.model "
+    "renaming sweeps "
     "shared topics.apply topics.commands topics.growth topics.model topics.slot_map topics.tables",
 )
 

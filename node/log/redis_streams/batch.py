@@ -59,7 +59,10 @@ class NewEntry(NamedTuple):
 
 
 class EntryBatch:
-    def __init__(self, limits: BatchLimits) -> None:
+    """Takes the full name under which the callers have found the `topic`."""
+
+    def __init__(self, limits: BatchLimits, topic: str = "") -> None:
+        self.topic = topic
         self.size = 0
         self._bytes_max = min(limits.batch_bytes_max, _BATCH_BYTES_MAX)
         self._records: list[bytes] = []
@@ -110,7 +113,7 @@ class EntryBatch:
         return True
 
     def request(self) -> pb.ChangeEntriesRequest:
-        request = pb.ChangeEntriesRequest(batch=batch_of(self._records))
+        request = pb.ChangeEntriesRequest(batch=batch_of(self._records), topic=self.topic)
         add = request.change.add
         add.SetInParent()
         if self._operands:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from cluster.api import Codec
 from node.store.metadata.objects import commands as object_commands
 from node.store.metadata.objects import model as object_model
+from node.store.metadata.renaming import commands as renaming_commands
 from node.store.metadata.restore import commands as restore_commands
 from node.store.metadata.routing import commands as routing_commands
 from node.store.metadata.routing import model as routing_model
@@ -12,9 +13,10 @@ from node.store.metadata.security import commands as security_commands
 from node.store.metadata.security import model as security_model
 from node.store.metadata.shared import commands as shared_commands
 from node.store.metadata.shared import model as shared_model
+from node.store.metadata.sweeps import model as sweep_model
 from node.store.metadata.topics import commands, model
 from node.v1 import catalog_pb2 as pb
-from node.v1 import objects_pb2, restore_pb2, routing_pb2, security_pb2, shared_pb2
+from node.v1 import definitions_pb2, objects_pb2, policies_pb2, restore_pb2, routing_pb2, security_pb2, shared_pb2
 
 CATALOG_CODEC = Codec(
     (commands, pb),
@@ -28,4 +30,6 @@ CATALOG_CODEC = Codec(
     (routing_model, routing_pb2),
     (shared_commands, shared_pb2),
     (shared_model, shared_pb2),
+    (renaming_commands, definitions_pb2),
+    (sweep_model, policies_pb2),
 )

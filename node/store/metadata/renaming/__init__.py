@@ -1,0 +1,1 @@
+"""Holds the catalog command that gives a topic another name."""

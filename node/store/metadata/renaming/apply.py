@@ -1,0 +1,50 @@
+"""Renames a topic, deterministically. Its number, id and partitions stay the same."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
+from node.store.metadata.holding_queues import holding_topic
+from node.store.metadata.renaming.commands import RenameTopic
+from node.store.metadata.topics.apply import LONG_SETTINGS, delete_topic
+from node.store.metadata.topics.commands import DeleteTopic, TopicReason
+from node.store.metadata.topics.model import SETTINGS_BYTES_MAX, Topic, is_topic_name, namespace_of
+from node.store.metadata.topics.tables import TopicTables
+
+
+def rename_topic(tables: TopicTables, command: RenameTopic) -> CatalogReply:
+    topic, replaced = tables.topic_by_id(command.topic_id), tables.topic_by_name(command.name)
+    if topic is not None and (topic.name, topic.settings) == (command.name, command.settings):
+        return Done()
+    if topic is None or topic.settings_version != command.settings_version:
+        return CatalogRefused(reason=CatalogReason.STALE, message="the topic has changed")
+    if command.replaced_id != (replaced.topic_id if replaced else ""):
+        return CatalogRefused(reason=CatalogReason.STALE, message=f"{command.name} has changed")
+    if refused := _refuse(tables, topic, command):
+        return refused
+    if replaced is not None:
+        delete_topic(tables, DeleteTopic(topic_id=replaced.topic_id))
+    version = topic.settings_version + 1
+    tables.put(
+        replace(topic, name=command.name, settings=command.settings, settings_version=version)
+    )
+    return Done()
+
+
+def _refuse(tables: TopicTables, topic: Topic, command: RenameTopic) -> CatalogRefused | None:
+    name = command.name
+    is_neighbour = name != topic.name and namespace_of(name) == namespace_of(topic.name)
+    if not (is_topic_name(name) and is_neighbour):
+        message = f"{topic.name} cannot become {name[:401]!r}"
+        return CatalogRefused(reason=TopicReason.BAD_NAME, message=message)
+    if len(command.settings) > SETTINGS_BYTES_MAX:
+        return LONG_SETTINGS
+    if topic.is_hidden or tables.hidden_topic(name) is not None:
+        message = f"{topic.name if topic.is_hidden else name} is being restored from a backup"
+    elif tables.objects_of_topic(topic.topic_id) or holding_topic(tables, topic.name):
+        # These rows contain the topic's name, in forms that only their protocols can rewrite.
+        message = f"{topic.name} has a queue, a schedule or delayed messages of another protocol"
+    else:
+        return None
+    return CatalogRefused(reason=CatalogReason.OPERATION_CONFLICT, message=message)

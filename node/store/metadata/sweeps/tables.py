@@ -1,0 +1,71 @@
+"""Holds the catalog's sweeps, and applies their commands deterministically."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+
+from cluster.controller.commands import CatalogReply, Done
+from cluster.controller.table import Table
+from node.store.metadata.objects.model import OPERATOR_POLICY_KIND, POLICY_KIND, StoredObject
+from node.store.metadata.routing.tables import RoutingTables
+from node.store.metadata.sweeps.model import CHANGED_POLICIES_MAX, AdvanceSweep, Sweep, WakeAll
+from node.store.metadata.topics.model import namespace_of
+
+_POLICY_KINDS = POLICY_KIND, OPERATOR_POLICY_KIND
+
+
+class SweepTables(RoutingTables):
+    """Extends `put` and `drop`, so that no command can change a policy without a sweep."""
+
+    def _clear(self) -> None:
+        super()._clear()
+        sweeps = self._add(Table("sweeps", Sweep, lambda row: row.number, block_rows=1))
+        self.sweeps: Mapping[int, Sweep] = sweeps.rows
+
+    def put(self, row: object) -> None:
+        if isinstance(row, StoredObject) and row.kind in _POLICY_KINDS:
+            self._policy_changed(row)
+        super().put(row)
+
+    def drop(self, row: object) -> None:
+        if isinstance(row, StoredObject) and row.kind in _POLICY_KINDS:
+            self._policy_changed(row)
+        super().drop(row)
+
+    def _policy_changed(self, row: StoredObject) -> None:
+        if self.shared.count_in(namespace_of(row.name)):
+            self.request_sweep(filter(None, (self.objects.get((row.kind, row.name)), row)))
+
+    def request_sweep(self, policies: Iterable[StoredObject], *, wakes_all: bool = False) -> None:
+        """Leaves the running sweep alone, so that frequent changes cannot keep it from ending."""
+        number = min(len(self.sweeps), 1)
+        sweep = self.sweeps.get(number) or Sweep(number=number, version=self.version)
+        changed = tuple(dict.fromkeys((*sweep.policies, *policies)))
+        if wakes_all or sweep.wakes_all or len(changed) > CHANGED_POLICIES_MAX:
+            self.put(replace(sweep, policies=(), wakes_all=True))
+        else:
+            self.put(replace(sweep, policies=changed))
+
+
+def wake_all(tables: SweepTables, _command: WakeAll) -> CatalogReply:
+    if tables.shared.counters.topics:
+        tables.request_sweep((), wakes_all=True)
+    return Done()
+
+
+def advance_sweep(tables: SweepTables, command: AdvanceSweep) -> CatalogReply:
+    sweep = tables.sweeps.get(0)
+    if sweep is None or (sweep.version, sweep.after) != (command.version, command.before):
+        return Done()
+    for topic in map(tables.topic, command.topics):
+        if topic is not None and topic.is_shared:
+            tables.shared.add_notice(topic)
+    if command.after:
+        tables.put(replace(sweep, after=command.after))
+    elif (following := tables.sweeps.get(1)) is not None:
+        tables.drop(following)
+        tables.put(replace(following, number=0, version=tables.version))
+    else:
+        tables.drop(sweep)
+    return Done()
