@@ -31,6 +31,7 @@ from node.store.replica.sweeper import CompactionSweeper
 from node.store.replica.time_corrector import TimeCorrector
 from node.store.replica.uptime import Uptime
 from node.store.shared.keeper import SharedKeepers
+from node.store.shared.moves import Moves
 from node.store.storage.checkpoints import CheckpointStore
 from node.store.storage.raft_log import RaftLog
 from node.store.storage.reclaim import Reclaimer, ReclaimOptions
@@ -93,6 +94,7 @@ class Broker:
         )
         self.router.instances.rests.append(self.maintenance.time_to_work_ms)
         SharedKeepers(cluster, catalog, self.replicas, self.router.instances, self._tasks)
+        Moves(cluster, catalog, self.replicas, self._tasks)
 
     async def start(self) -> None:
         """Returns when this node belongs to a cluster. Its groups elect their leaders

@@ -145,7 +145,7 @@ class Services:
         self._random = cluster.platform.random
         self._wall_ms = cluster.time.now_ms
         self._tasks = TaskGroup("services", on_failure=cluster.task_failed)
-        self._access = CatalogAccess(cluster.controller, router.catalog)
+        self._access = CatalogAccess(cluster.controller, router.catalog, self._tasks)
         self._objects = ObjectStore(router, self._access, self._random)
         self._window = FanOutWindow(lambda group_id: router.leadership(group_id) is not None)
         self._build_dead_letters()
@@ -254,6 +254,7 @@ class Services:
         cluster, router, counters, tasks = self._cluster, self._router, self._counters, self._tasks
         admin, dispatchers = self._admin, self._consuming.dispatchers
         barrier = TopologyBarrier(cluster, tasks)
+        self._access.is_leased = barrier.is_current
         self._transient = transient = TransientQueues(
             cluster,
             router,
