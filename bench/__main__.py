@@ -33,7 +33,7 @@ from bench.machine import NoYardstick
 from bench.profiler import NoProfiler, Profiler
 from bench.run import Options, measure
 from bench.security_cost import COMPARED, security_cost
-from bench.targets import SCENARIOS
+from bench.targets import PHASES, SCENARIOS
 from bench.worst_input.command import worst_input
 from clients.conformance.driver import LANGUAGES, AdapterFailed, LibraryError
 from quorumq import QuorumqError
@@ -89,6 +89,21 @@ _DECORATORS = (
         metavar="HOST:PORT,...",
         default="",
         help="Measure this cluster instead of a new one.",
+    ),
+)
+_MANY_QUEUES_OPTIONS = (
+    click.Option(
+        ["--protocol"],
+        type=click.Choice(("redis", "amqp")),
+        default="redis",
+        show_default=True,
+        help="Whether many-queues uses Redis streams or AMQP queues.",
+    ),
+    click.Option(
+        ["--phase", "phases"],
+        type=click.Choice(PHASES),
+        multiple=True,
+        help="A phase of many-queues to run after the creation. Repeatable. [default: all]",
     ),
 )
 
@@ -181,6 +196,8 @@ main.add_command(counts)
 main.add_command(worst_input)
 for _name in SCENARIOS:
     main.add_command(_scenario(_name))
+for _name in ("many-queues", "profile"):
+    main.commands[_name].params += _MANY_QUEUES_OPTIONS
 
 
 def _options(
@@ -193,6 +210,8 @@ def _options(
     settings: tuple[str, ...],
     secure: bool,
     nodes_external: str,
+    protocol: str = "redis",
+    phases: tuple[str, ...] = (),
 ) -> Options:
     if secure and nodes_external:
         raise click.UsageError(
@@ -208,6 +227,8 @@ def _options(
         settings=dict(setting.partition("=")[::2] for setting in settings),
         external=nodes_external,
         secure=secure,
+        protocol=protocol,
+        phases=phases,
     )
 
 

@@ -38,6 +38,8 @@ class Options:
     kafka: bool = False
     amqp: bool = False
     redis: bool = False
+    protocol: str = "redis"
+    phases: tuple[str, ...] = ()
 
     def cluster(self) -> MeasuredCluster:
         if self.external:
@@ -89,6 +91,8 @@ async def measure(
             scale=options.scale,
             replication_factor=min(options.nodes, REPLICATION_FACTOR_MAX),
             profiler=profiler,
+            protocol=options.protocol,
+            phases=options.phases,
         )
         result: Result = await module.run(setup)
         gaps = await loop_gaps(cluster)

@@ -30,6 +30,8 @@ class Setup:
     scale: float = 1.0
     replication_factor: int = 3
     profiler: Profiler | None = None
+    protocol: str = "redis"  # This and the phases concern only many-queues.
+    phases: tuple[str, ...] = ()
 
     @property
     def reference_s(self) -> float:

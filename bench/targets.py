@@ -56,6 +56,8 @@ class Scenario:
     redis: bool = False
 
 
+PHASES = ("create", "existing", "idle", "latency", "kill", "catch-up", "backup", "expire")
+
 # Buffers that fill slowly, and a constant on the disk, would hide growth.
 _SMALL_BUFFERS = {
     "tail_budget_bytes": "1MiB",
@@ -238,6 +240,23 @@ SCENARIOS: Mapping[str, Scenario] = {
     "redis-backlog": Scenario(
         "memory with a Redis stream of 10,000,000 entries, of which 1,000,000 are pending",
         (Target("rss_mb", "<=", 400),),
+        redis=True,
+    ),
+    "many-queues": Scenario(
+        "creation, memory, failover, backup and expiry of 1,000,000 streams or queues",
+        (
+            Target("created_per_s", ">=", 2_000),
+            Target("cpu_ratio", "<=", 3),
+            Target("creation_rss_mb", "<=", 400),
+            Target("idle_rss_mb", "<=", 400),
+            Target("idle_cpu_percent", "<=", 5),
+            Target("first_ratio", "<=", 2),
+            Target("resume_ms", "<=", 2_000),
+            Target("restart_ms", "<=", 5_000),
+            Target("catch_up_rss_mb", "<=", 400),
+            Target("restore_rss_mb", "<=", 400),
+        ),
+        amqp=True,
         redis=True,
     ),
     "restart": Scenario(

@@ -13,6 +13,7 @@ from uuid import uuid4
 
 from bench.cluster import ClusterFailed, MeasuredCluster
 from bench.health import whole
+from bench.queue_load import Connect, connector
 from bench.usage import peak_rss_mb
 
 
@@ -40,10 +41,10 @@ class AmqpNodes(Protocol):
     def pids(self) -> Mapping[int, int]: ...
 
     @property
-    def first_url(self) -> str: ...
+    def urls(self) -> list[str]: ...
 
     async def leader_url(self, queue: str) -> str:
-        """Returns the URL of the node that leads a queue that was declared at `first_url`."""
+        """Returns the URL of the node that leads a queue that was declared at the first."""
 
 
 @dataclass(frozen=True)
@@ -53,11 +54,11 @@ class RabbitmqAmqpNodes:
     name: str = "RabbitMQ"
 
     @property
-    def first_url(self) -> str:
-        return f"amqp://guest:guest@127.0.0.1:{self.port}/"
+    def urls(self) -> list[str]:
+        return [f"amqp://guest:guest@127.0.0.1:{self.port + n}/" for n in range(len(self.pids))]
 
     async def leader_url(self, queue: str) -> str:
-        return self.first_url  # The declaration asks for a leader on the client's node.
+        return self.urls[0]  # The declaration asks for a leader on the client's node.
 
 
 @dataclass(frozen=True)
@@ -70,8 +71,8 @@ class QuorumqAmqpNodes:
         return self.cluster.pids
 
     @property
-    def first_url(self) -> str:
-        return next(iter(self.cluster.amqp_urls.values()))
+    def urls(self) -> list[str]:
+        return list(self.cluster.amqp_urls.values())
 
     async def leader_url(self, queue: str) -> str:
         async with await self.cluster.access.connect(self.cluster.servers) as client:
@@ -122,12 +123,15 @@ class AmqpDriver:
     def peak_rss_mb(self) -> float:
         return max(map(peak_rss_mb, self.nodes.pids.values()))
 
+    def writable_nodes(self) -> list[Connect]:
+        return [connector("amqp", url) for url in self.nodes.urls]
+
     @asynccontextmanager
     async def queue(self, *, limited: bool = False) -> AsyncIterator[DrivenQueue]:
         """Declares a quorum queue with three replicas, and deletes it on exit. A `limited` queue
         has a delivery limit and a message TTL."""
         name = uuid4().hex
-        anywhere = DrivenQueue(self._program, self.name, self.nodes.first_url, name)
+        anywhere = DrivenQueue(self._program, self.name, self.nodes.urls[0], name)
         await anywhere.run("declare", limited=limited)
         queue = DrivenQueue(self._program, self.name, await self.nodes.leader_url(name), name)
         yield queue

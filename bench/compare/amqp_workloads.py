@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 from bench.compare.amqp_driver import AmqpDriver, ClientReport, DrivenQueue
+from bench.compare.creation import Creation
 from bench.compare.driver import NamedDriver
 from bench.compare.workloads import ComparedWorkload, WorkerDrain
 
@@ -78,6 +79,7 @@ def amqp_workloads() -> list[ComparedWorkload]:
         sixteen_workers(),
         AmqpDrain("16-workers-limits", limits, 16, 1, limited=True),
         PollingDrain("get", "basic.get and ack", 1, None),
+        Creation("queues"),
     ]
 
 

@@ -32,6 +32,7 @@ def _bulk_strings(*words: bytes) -> bytes:
 # A replica answers the first request for its offset before it flushes, and would report the flush
 # only with its next heartbeat, up to a second later. With WAIT in front, WAITAOF asks it again.
 _WAIT_FOR_QUORUM = command(b"WAIT", b"1", b"0") + command(b"WAITAOF", b"1", b"1", b"0")
+_ADD_TO_KEY = b"*5\r\n$4\r\nXADD\r\n$%d\r\n%b\r\n" + _bulk_strings(b"*", _FIELD, _VALUE)
 
 
 class LineReceiver(asyncio.Protocol):
@@ -72,16 +73,54 @@ class LineReceiver(asyncio.Protocol):
             self._waiter.set_result(None)
 
 
-class StreamClient:
-    """Works on one stream. Every method returns once its change is flushed on a quorum, for which
-    Redis needs WAITAOF in the same round trip."""
+class _Connection:
+    """Every request returns once its change is flushed on a quorum, for which Redis needs WAITAOF
+    in the same round trip."""
+
+    def __init__(
+        self, transport: asyncio.Transport, replies: LineReceiver, needs_wait: bool
+    ) -> None:
+        self._transport, self._replies = transport, replies
+        self._wait = _WAIT_FOR_QUORUM if needs_wait else b""
+        self._wait_lines = _WAIT_LINES if needs_wait else 0
+
+    async def _integer(self, request: bytes) -> int:
+        await self._exchange(request, _INTEGER_LINES)
+        return int(b"".join(self._replies.chunks).split()[0][1:])
+
+    async def _exchange(self, request: bytes, lines: int) -> None:
+        self._replies.clear()
+        self._transport.write(request + self._wait)
+        await self._replies.wait(lines + self._wait_lines)
+
+
+class KeysClient(_Connection):
+    """Works on any stream, as a QueueClient."""
+
+    async def send(self, name: bytes) -> None:
+        await self._exchange(_ADD_TO_KEY % (len(name), name), _ADD_LINES)
+
+    create = send
+
+    async def length(self, name: bytes) -> int:
+        return await self._integer(command(b"XLEN", name))
+
+    async def delete(self, name: bytes) -> None:
+        await self._integer(command(b"DEL", name))
+
+    async def expire(self, name: bytes, at_ms: int) -> None:
+        if not await self._integer(command(b"PEXPIREAT", name, b"%d" % at_ms)):
+            raise ClusterFailed(f"the stream {name.decode()} does not exist")
+
+
+class StreamClient(_Connection):
+    """Works on one stream."""
 
     def __init__(
         self, transport: asyncio.Transport, replies: LineReceiver, key: bytes, needs_wait: bool
     ) -> None:
-        self._transport, self._replies, self._key = transport, replies, key
-        self._wait = _WAIT_FOR_QUORUM if needs_wait else b""
-        self._wait_lines = _WAIT_LINES if needs_wait else 0
+        super().__init__(transport, replies, needs_wait)
+        self._key = key
         self._add = command(b"XADD", key, b"*", _FIELD, _VALUE)
         self._ack = _bulk_strings(b"XACK", key, GROUP)
 
@@ -110,24 +149,27 @@ class StreamClient:
     async def delete(self) -> None:
         await self._integer(command(b"DEL", self._key))
 
-    async def _integer(self, request: bytes) -> int:
-        await self._exchange(request, _INTEGER_LINES)
-        return int(b"".join(self._replies.chunks).split()[0][1:])
-
-    async def _exchange(self, request: bytes, lines: int) -> None:
-        self._replies.clear()
-        self._transport.write(request + self._wait)
-        await self._replies.wait(lines + self._wait_lines)
-
 
 @asynccontextmanager
 async def stream_client(
     endpoint: str, key: str, *, needs_wait: bool
 ) -> AsyncIterator[StreamClient]:
+    async with _connection(endpoint) as (transport, replies):
+        yield StreamClient(transport, replies, key.encode(), needs_wait)
+
+
+@asynccontextmanager
+async def keys_client(endpoint: str, *, needs_wait: bool) -> AsyncIterator[KeysClient]:
+    async with _connection(endpoint) as (transport, replies):
+        yield KeysClient(transport, replies, needs_wait)
+
+
+@asynccontextmanager
+async def _connection(endpoint: str) -> AsyncIterator[tuple[asyncio.Transport, LineReceiver]]:
     host, _, port = endpoint.rpartition(":")
     loop = asyncio.get_running_loop()
     transport, replies = await loop.create_connection(LineReceiver, host, int(port))
     try:
-        yield StreamClient(transport, replies, key.encode(), needs_wait)
+        yield transport, replies
     finally:
         transport.abort()

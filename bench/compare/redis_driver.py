@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from uuid import uuid4
 
+from bench import queue_load
 from bench.cluster import MeasuredCluster
 from bench.compare.driver import NODES
 from bench.compare.processes import unused_ports
@@ -31,6 +32,10 @@ class StreamDriver(ABC):
     async def create(self, key: str) -> Connect:
         """Creates a stream that has one entry, and returns a function that connects to it."""
 
+    @abstractmethod
+    def writable_nodes(self) -> list[queue_load.Connect]:
+        """Returns a function for each node that can create a stream."""
+
     @asynccontextmanager
     async def stream(self) -> AsyncIterator[Connect]:
         """Creates a stream as `create` does, and deletes it on exit."""
@@ -46,6 +51,9 @@ class RedisDriver(StreamDriver):
     def __init__(self, primary: str) -> None:
         self._primary = primary
 
+    def writable_nodes(self) -> list[queue_load.Connect]:
+        return [queue_load.connector("redis", self._primary, needs_wait=True)]
+
     async def create(self, key: str) -> Connect:
         connect = partial(stream_client, self._primary, key, needs_wait=True)
         async with connect() as client:
@@ -58,6 +66,10 @@ class ListenerDriver(StreamDriver):
 
     def __init__(self, cluster: MeasuredCluster) -> None:
         self._cluster = cluster
+
+    def writable_nodes(self) -> list[queue_load.Connect]:
+        endpoints = self._cluster.redis_endpoints.values()
+        return [queue_load.connector("redis", endpoint) for endpoint in endpoints]
 
     async def create(self, key: str) -> Connect:
         endpoints = self._cluster.redis_endpoints

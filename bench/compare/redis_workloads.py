@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from time import perf_counter
 
 from bench.cluster import ClusterFailed
+from bench.compare.creation import Creation
 from bench.compare.driver import NamedDriver
 from bench.compare.redis_client import StreamClient
 from bench.compare.redis_driver import StreamDriver
@@ -74,4 +75,5 @@ def redis_workloads() -> list[ComparedWorkload]:
         StreamAdding("bulk", f"XADD in pipelines of {PIPELINE:,}", 1, PIPELINE),
         StreamAdding("64-connections", "XADD from 64 connections", 64, 1),
         GroupDrain("read-group", reading, 1, READ_COUNT, "entries/s"),
+        Creation("streams"),
     ]

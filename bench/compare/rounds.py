@@ -15,6 +15,7 @@ from bench.compare.activemq_driver import JmsDriver, jms_drivers
 from bench.compare.activemq_workloads import activemq_workloads
 from bench.compare.amqp_driver import AmqpDriver, QuorumqAmqpNodes, RabbitmqAmqpNodes
 from bench.compare.amqp_workloads import CONNECTIONS, amqp_workloads, hold_connections
+from bench.compare.creation import Creation
 from bench.compare.driver import NODES, KafkaProtocolDriver, NamedDriver
 from bench.compare.floor_driver import floor_cluster
 from bench.compare.install import (
@@ -59,10 +60,13 @@ async def compare_with(
     assert task is not None
     for number in (signal.SIGTERM, signal.SIGHUP):  # Cancellation stops the nodes.
         asyncio.get_running_loop().add_signal_handler(number, task.cancel)
-    rows = []
+    rows, peaks_mb = [], dict[str, float]()
+    has_peaks = not names and peer in (KAFKA_PROTOCOL, AMQP_PROTOCOL, ACTIVEMQ_PROTOCOL)
     remark = ", same client" if peer in SAME_CLIENT else ""
     async with _drivers(peer, cache) as drivers:
         for workload in selected_workloads(peer, names):
+            if has_peaks and isinstance(workload, Creation):  # Its queues would set the peaks.
+                peaks_mb = {driver.name: await _peak_memory_mb(driver) for driver in drivers}
             if warmup_s and not isinstance(workload, LeaderKill):
                 for driver in drivers:
                     await _measure(workload, driver, warmup_s, "warm-up")
@@ -74,8 +78,8 @@ async def compare_with(
                 )
                 for driver, theirs in zip(drivers[1:], others, strict=True)
             ]
-        if names or peer not in (KAFKA_PROTOCOL, AMQP_PROTOCOL, ACTIVEMQ_PROTOCOL):
-            return rows, {}
+        if peaks_mb or not has_peaks:
+            return rows, peaks_mb
         return rows, {driver.name: await _peak_memory_mb(driver) for driver in drivers}
 
 

@@ -29,7 +29,8 @@ RELATIVE_SPEEDS_MIN: Mapping[str, Mapping[str, float]] = {
         "16-workers": 1,
         "16-workers-limits": 1,
         "get": 1,
+        "creation": 10,
     },
-    REDIS_PROTOCOL: {"bulk": 1, "64-connections": 0.7, "read-group": 0.9},
+    REDIS_PROTOCOL: {"bulk": 1, "64-connections": 0.7, "read-group": 0.9, "creation": 0.2},
     ACTIVEMQ_PROTOCOL: {"64-producers": 1, "consume": 1, "16-workers": 1},
 }

@@ -8,11 +8,10 @@ import json
 import os
 import sys
 import tempfile
-from pathlib import Path
 from time import perf_counter
 from typing import Any
 
-from bench.cluster import ClusterFailed
+from bench.cluster import ClusterFailed, MeasuredCluster
 from bench.filling import fill
 from bench.scenarios.produce import PARTITIONS, RECORD_BYTES, SENDS_A_TURN, opened
 from bench.setup import Result, Setup, metered
@@ -45,7 +44,9 @@ async def run(setup: Setup) -> Result:
             with tempfile.TemporaryDirectory(prefix="quorumq-backup-") as folder:
                 async with setup.measured() as usage, asyncio.TaskGroup() as tasks:
                     began = perf_counter()
-                    backup = tasks.create_task(_back_up(setup, Path(folder)))
+                    backup = tasks.create_task(
+                        run_command(setup.cluster, "backup", "create", folder)
+                    )
                     during_per_s = await _produce_until(producer, backup)
                     seconds = perf_counter() - began
             after_per_s = await _produce_for(producer, setup.seconds / 2)
@@ -79,13 +80,14 @@ def _added_memory(alone: dict[str, Any], during: dict[str, Any]) -> dict[str, fl
     return {"added_rss_mb": round(max(0.1, *growth), 1)} if growth else {}
 
 
-async def _back_up(setup: Setup, folder: Path) -> dict[str, Any]:
-    access, environment = setup.cluster.root_access, dict(os.environ)
+async def run_command(cluster: MeasuredCluster, *arguments: str) -> dict[str, Any]:
+    """Runs `quorumq` and returns its output. Raises ClusterFailed."""
+    access, environment = cluster.root_access, dict(os.environ)
     if access.token:
         environment |= {"QUORUMQ_CA_FILE": access.ca_file, "QUORUMQ_TOKEN": access.token}
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "node", "--server", setup.cluster.servers, "-o", "json"),
-        *("backup", "create", str(folder)),
+        *(sys.executable, "-m", "node", "--server", cluster.servers, "-o", "json"),
+        *arguments,
         env=environment,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
@@ -97,7 +99,7 @@ async def _back_up(setup: Setup, folder: Path) -> dict[str, Any]:
             process.kill()
             await process.wait()
     if process.returncode:
-        raise ClusterFailed(f"the backup failed: {errors.decode()[-1000:]}")
+        raise ClusterFailed(f"{' '.join(arguments[:2])} failed: {errors.decode()[-1000:]}")
     summary: dict[str, Any] = json.loads(output)
     return summary
 
