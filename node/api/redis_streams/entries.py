@@ -101,7 +101,8 @@ class EntryWriter:
 
     @property
     def is_deleted(self) -> bool:
-        return self._catalog.topic(self.topic.number) is None
+        topic = self._catalog.topic(self.topic.number)
+        return topic is None or topic.name != self.topic.name
 
     def offer(self, entry: NewEntry, report: Reporter[T]) -> asyncio.Future[T] | None:
         """Queues an entry, or returns None if it needs `StreamEntriesApi.open_writer`."""
@@ -126,11 +127,11 @@ class EntryWriter:
             self.takes_runs = False
             return None
         self.count(len(records), size)
-        return self._service.add_plain(self.group_id, self.limits, records, report)
+        return self._service.add_plain(self.group_id, self.topic.name, self.limits, records, report)
 
     def queue(self, entry: NewEntry, report: Reporter[T]) -> asyncio.Future[T]:
         self.count(1, len(entry.record))
-        return self._service.add(self.group_id, self.limits, entry, report)
+        return self._service.add(self.group_id, self.topic.name, self.limits, entry, report)
 
     def count(self, entries: int, size: int) -> None:
         context = self._context
@@ -459,11 +460,11 @@ def _as_one_change(
 
 
 def _batches(writer: EntryWriter, entries: Iterable[NewEntry]) -> Iterator[EntryBatch]:
-    batch = EntryBatch(writer.limits)
+    batch = EntryBatch(writer.limits, writer.topic.name)
     for entry in entries:
         if not batch.add(entry):
             yield batch
-            batch = EntryBatch(writer.limits)
+            batch = EntryBatch(writer.limits, writer.topic.name)
             batch.add(entry)
     yield batch
 

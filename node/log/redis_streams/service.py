@@ -130,30 +130,35 @@ class RedisStreamService:
                 raise no_room("this node holds as many unanswered entries as it may") from None
 
     def add(
-        self, group_id: int, limits: BatchLimits, entry: NewEntry, report: Reporter[T]
+        self, group_id: int, name: str, limits: BatchLimits, entry: NewEntry, report: Reporter[T]
     ) -> asyncio.Future[T]:
         """Queues a valid entry. The future gets what `report` makes of its outcome."""
         lane = self._lanes.get(group_id)
-        if not (lane and lane[-1].batch.add(entry)):
-            lane = self._begin_batch(group_id, limits)
+        if not (lane and lane[-1].batch.topic == name and lane[-1].batch.add(entry)):
+            lane = self._begin_batch(group_id, name, limits)
             lane[-1].batch.add(entry)
         self._budget.add(len(entry.record) + _ENTRY_BYTES)
         return lane[-1].expect(report)
 
     def add_plain(
-        self, group_id: int, limits: BatchLimits, records: Sequence[bytes], report: Reporter[T]
+        self,
+        group_id: int,
+        name: str,
+        limits: BatchLimits,
+        records: Sequence[bytes],
+        report: Reporter[T],
     ) -> asyncio.Future[T]:
         """Does the same for entries with automatic ids and no trim, which fit into one batch."""
         lane, size = self._lanes.get(group_id), sum(map(len, records))
-        if not (lane and lane[-1].batch.add_plain(records, size)):
-            lane = self._begin_batch(group_id, limits)
+        if not (lane and lane[-1].batch.topic == name and lane[-1].batch.add_plain(records, size)):
+            lane = self._begin_batch(group_id, name, limits)
             lane[-1].batch.add_plain(records, size)
         self._budget.add(size + len(records) * _ENTRY_BYTES)
         return lane[-1].expect(report)
 
-    def _begin_batch(self, group_id: int, limits: BatchLimits) -> deque[_WaitingBatch]:
+    def _begin_batch(self, group_id: int, name: str, limits: BatchLimits) -> deque[_WaitingBatch]:
         lane = self._lanes[group_id]
-        lane.append(_WaitingBatch(EntryBatch(limits), Deadline(HOLD_S)))
+        lane.append(_WaitingBatch(EntryBatch(limits, name), Deadline(HOLD_S)))
         self._budget.take(0)
         return lane
 
@@ -218,6 +223,11 @@ class RedisStreamService:
             return await self._router.ask(group_id, self._change, request, deadline)
         except DeletedInDoubt as refused:  # The change must not be repeated in a successor.
             raise RequestRefused("OUTCOME_UNKNOWN", refused.error.message) from None
+        except RequestRefused as refused:
+            is_missing = refused.reason == "TOPIC_NOT_FOUND"
+            if is_missing and (topic := self._router.catalog.topic_by_name(request.topic)):
+                await self._router.latest(topic)  # The leader has learned of a RENAME first.
+            raise
 
     async def _store_next(self, group_id: int, lane: deque[_WaitingBatch]) -> None:
         if len(lane[0].callers) > 1:

@@ -11,15 +11,18 @@ from cluster.controller.catalog import Catalog, Handlers
 from cluster.controller.commands import CatalogCommand, CatalogReply
 from node.store.metadata.objects import apply as apply_objects
 from node.store.metadata.objects import commands as o
+from node.store.metadata.renaming.apply import rename_topic
+from node.store.metadata.renaming.commands import RenameTopic
 from node.store.metadata.restore import apply as apply_restore
 from node.store.metadata.routing import apply as apply_routing
 from node.store.metadata.routing import commands as x
-from node.store.metadata.routing.tables import RoutingTables
 from node.store.metadata.security import apply as apply_security
 from node.store.metadata.security import commands as s
 from node.store.metadata.shared import apply as apply_shared
 from node.store.metadata.shared.commands import ForgetNotices
 from node.store.metadata.shared.model import FIRST_INSTANCE_ID, topic_of_instance
+from node.store.metadata.sweeps.model import AdvanceSweep, WakeAll
+from node.store.metadata.sweeps.tables import SweepTables, advance_sweep, wake_all
 from node.store.metadata.topics import apply as apply_topics
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import growth as apply_growth
@@ -31,7 +34,7 @@ _FORGOTTEN_SUBSCRIPTIONS_MAX = 1 << 20
 _CREATIONS = t.CreateTopic, o.DeclareQueue
 
 
-class TopicCatalog(RoutingTables, Catalog):
+class TopicCatalog(SweepTables, Catalog):
     handlers: ClassVar[Handlers] = {
         **Catalog.handlers,
         t.CreateTopic: apply_topics.create_topic,
@@ -40,6 +43,9 @@ class TopicCatalog(RoutingTables, Catalog):
         t.BeginGrowth: apply_growth.begin_growth,
         t.FinishGrowth: apply_growth.finish_growth,
         t.DeleteTopic: apply_topics.delete_topic,
+        RenameTopic: rename_topic,
+        WakeAll: wake_all,
+        AdvanceSweep: advance_sweep,
         t.CreateSubscription: apply_topics.create_subscription,
         t.AlterSubscription: apply_topics.alter_subscription,
         t.DeleteSubscription: apply_topics.delete_subscription,
