@@ -116,6 +116,10 @@ class Tables:
         """Returns all owners, ordered by number."""
         return ()
 
+    def is_pinned(self, group: CatalogGroup) -> bool:
+        """Returns whether the group's owner needs the replicas to stay where they are for now."""
+        return False
+
     # --- lookups ---------------------------------------------------------------------------------
 
     @property

@@ -19,7 +19,8 @@ from node.store.metadata.routing import commands as x
 from node.store.metadata.security import apply as apply_security
 from node.store.metadata.security import commands as s
 from node.store.metadata.shared import apply as apply_shared
-from node.store.metadata.shared.commands import ForgetNotices
+from node.store.metadata.shared import commands as shared
+from node.store.metadata.shared import moving as apply_moves
 from node.store.metadata.shared.model import FIRST_INSTANCE_ID, topic_of_instance
 from node.store.metadata.sweeps.model import AdvanceSweep, WakeAll
 from node.store.metadata.sweeps.tables import SweepTables, advance_sweep, wake_all
@@ -73,7 +74,10 @@ class TopicCatalog(SweepTables, Catalog):
         x.AddBindings: apply_routing.add_bindings,
         x.DropBindings: apply_routing.drop_bindings,
         x.ImportTopology: apply_routing.import_topology,
-        ForgetNotices: apply_shared.forget_notices,
+        shared.ForgetNotices: apply_shared.forget_notices,
+        shared.ReplaceSharedGroup: apply_shared.replace_shared_group,
+        shared.BeginMove: apply_moves.begin_move,
+        shared.FinishMove: apply_moves.finish_move,
     }
 
     _shared_alterations = 0

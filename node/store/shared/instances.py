@@ -85,7 +85,7 @@ class Instances:
             return None
         shared = host.store
         assert isinstance(shared, SharedStore)
-        if not (shared.may_create or shared.exists(number)):
+        if not shared.may_serve(number):
             return None
         group = InstanceGroup(host.raft, shared, number, self._ended)
         local = LocalReplica(group, group.store, host.log, number, 0)

@@ -221,7 +221,7 @@ class QueueDeclarations:
         config.MergeFrom(overrides)
         if wrong := violations(config, feature_level_max=feature_level_of(self._catalog)):
             raise settings.bad_config(*wrong[0])
-        return self._topics.create_command(name, config, queue, prefers_shared=True)
+        return self._topics.create_command(name, config, queue, prefers_shared=spec.prefers_shared)
 
     def _change(
         self, key: str, change: Callable[[NamedQueue], QueueChange], request_id: int
