@@ -324,6 +324,9 @@ def _refuse_desired_state(
         return _refused(CatalogReason.BAD_REQUEST, f"bad replica set {voters}, learners {learners}")
     if _shares_a_machine(tables, voters):
         return _refused(CatalogReason.BAD_REQUEST, f"two of the replicas {voters} are on one node")
+    if tables.is_pinned(group):
+        message = f"the replicas of group {group.group_id} are being copied: try again shortly"
+        return _refused(CatalogReason.OPERATION_CONFLICT, message)
     if group.group_id != CONTROLLER_GROUP_ID and learners:
         return _refused(CatalogReason.BAD_REQUEST, "only the controller has desired learners")
     if group.group_id == CONTROLLER_GROUP_ID:

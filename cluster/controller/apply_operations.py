@@ -33,6 +33,7 @@ from cluster.controller.model import (
     OPERATION_KEPT_MS,
     OPERATIONS_MAX,
     RUNNING_OPERATIONS_MAX,
+    CatalogGroup,
     GroupOwner,
     MemberState,
     Operation,
@@ -175,23 +176,9 @@ def _start_move(tables: Tables, command: StartOperation) -> CatalogReply:
         )
     if (group := tables.group(owner.group_ids[command.partition])) is None:
         return _refused(CatalogReason.OPERATION_CONFLICT, f"{owner.name} has no group of its own")
-    nodes = tables.desired_machines(group)
-    if command.node_id not in nodes or command.to_node_id in nodes:
-        wrong = (
-            f"node {command.to_node_id} has a replica already"
-            if command.node_id in nodes
-            else f"node {command.node_id} has no replica to move"
-        )
-        where = ", ".join(map(str, nodes))
-        return _refused(CatalogReason.BAD_REQUEST, f"{wrong}: they are on nodes {where}")
-    target = tables.member(command.to_node_id)
-    if target is None or target.parent_id:
-        return _refused(
-            CatalogReason.NODE_NOT_FOUND, f"the cluster has no node {command.to_node_id}"
-        )
-    if target.state != MemberState.ACTIVE:
-        return _refused(CatalogReason.OPERATION_CONFLICT, f"node {target.node_id} is not active")
-    worker = least_loaded_worker(tables, target.node_id)
+    if refused := refuse_replica_move(tables, group, command.node_id, command.to_node_id):
+        return refused
+    worker = least_loaded_worker(tables, command.to_node_id)
     moved = tuple(
         worker if tables.machine_of(n) == command.node_id else n for n in group.desired_nodes()
     )
@@ -201,6 +188,27 @@ def _start_move(tables: Tables, command: StartOperation) -> CatalogReply:
     if isinstance(done, CatalogRefused):
         return done
     return _started(_put(tables, replace(command, steps_total=1)))
+
+
+def refuse_replica_move(
+    tables: Tables, group: CatalogGroup, node_id: int, to_node_id: int
+) -> CatalogRefused | None:
+    """Returns a refusal unless a replica of the group can move between these machines."""
+    nodes = tables.desired_machines(group)
+    if node_id not in nodes or to_node_id in nodes:
+        wrong = (
+            f"node {to_node_id} has a replica already"
+            if node_id in nodes
+            else f"node {node_id} has no replica to move"
+        )
+        where = ", ".join(map(str, nodes))
+        return _refused(CatalogReason.BAD_REQUEST, f"{wrong}: they are on nodes {where}")
+    target = tables.member(to_node_id)
+    if target is None or target.parent_id:
+        return _refused(CatalogReason.NODE_NOT_FOUND, f"the cluster has no node {to_node_id}")
+    if target.state != MemberState.ACTIVE:
+        return _refused(CatalogReason.OPERATION_CONFLICT, f"node {target.node_id} is not active")
+    return None
 
 
 def _start_redrive(tables: Tables, command: StartOperation) -> CatalogReply:

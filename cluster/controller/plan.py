@@ -295,6 +295,7 @@ class Moves:
             group.group_id != CONTROLLER_GROUP_ID
             and group.group_id not in self._touched
             and group.is_settled()
+            and not self._catalog.is_pinned(group)
         )
 
     def _is_progressing(self, group: CatalogGroup) -> bool:

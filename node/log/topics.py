@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import replace
+from itertools import filterfalse
 
 from cluster import features
 from cluster.api import Cluster
@@ -15,6 +17,9 @@ from node.base.rpc.errors import RequestRefused, ignoring
 from node.base.rpc.field_masks import merged, refuse_others, refuse_unknown_fields
 from node.base.rpc.paging import page
 from node.log.partition_growth.driver import GrowthDriver
+from node.log.placement.choice import default_factor, is_placed_shared, shared_factors
+from node.log.placement.dedication import check_dedication, dedicate
+from node.log.placement.lost_groups import replace_lost_groups
 from node.store.metadata.assignment import assign_replicas
 from node.store.metadata.catalog_access import CatalogAccess, full_limit
 from node.store.metadata.partition_router import PartitionRouter, full_name
@@ -22,11 +27,13 @@ from node.store.metadata.policies.matching import ResourceKind, Subject
 from node.store.metadata.policies.subjects import named_subject
 from node.store.metadata.policies.topics import policy_factor, topic_factor
 from node.store.metadata.public_rows import topic_config, topic_info
+from node.store.metadata.shared.apply import lacks_groups
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics.growth import grown
 from node.store.metadata.topics.model import (
+    INTERNAL_TOPICS,
     REPLICATION_FACTOR,
-    TRANSACTIONS_TOPIC,
+    SHARED_TOPIC,
     Topic,
     TopicGrowth,
     is_short_name,
@@ -92,6 +99,8 @@ class AdminTopics:
             await self._router.ensure_cluster_version(features.KEPT_BACKLOG)
         if config.compaction:
             await self._router.ensure_cluster_version(features.COMPACTION)
+        if config.placement == pb.PLACEMENT_SHARED:
+            await self._router.ensure_cluster_version(features.SHARED_GROUPS)
 
     async def _create(self, make: Callable[[], t.CreateTopic], deadline: Deadline) -> str:
         """Returns the new topic's id, or "" if it exists. The caller then compares the settings."""
@@ -108,31 +117,38 @@ class AdminTopics:
         *,
         prefers_shared: bool = False,
     ) -> t.CreateTopic:
-        """`queue` is the one for which the topic is created. Raises NOT_ENOUGH_NODES."""
+        """`queue` is the one for which the topic is created. Raises RequestRefused."""
         partitions = config.partitions if config.HasField("partitions") else 1
         subject = queue or named_subject(name, ResourceKind.TOPIC)
-        by_policy = policy_factor(self._access.catalog, subject)
-        factor = max(config.replication_factor, by_policy) or self._replication_factor(config)
         catalog = self._access.catalog
-        is_shared = (
-            config.placement == pb.PLACEMENT_SHARED if config.placement else prefers_shared
-        ) and (
-            catalog.counters.machine_version >= features.SHARED_GROUPS
-            and partitions == 1
-            and not config.compaction
-            and max(config.replication_factor, by_policy) in (0, catalog.shared.factor)
-        )
+        if is_placed_shared(catalog, config, subject, by_default=prefers_shared):
+            return self._shared_command(name, config)
+        by_policy = policy_factor(catalog, subject)
+        factor = max(config.replication_factor, by_policy) or self._replication_factor(config)
         pending = 0 if by_policy else _pending_default(config, factor)
-        rotation = self._access.catalog.numbers.next_topic
-        assignment = assign_replicas(self._cluster, partitions, factor, rotation)
+        rotation = catalog.numbers.next_topic
         return t.CreateTopic(
             name=name,
             partitions=partitions,
             replication_factor=factor,
             settings=_settings(config, self._feature_level, pending),
-            assignment=assignment,
-            is_shared=is_shared,
-            group_settings=_settings(pb.TopicConfig(), 1, pending) if is_shared else b"",
+            assignment=assign_replicas(self._cluster, partitions, factor, rotation),
+        )
+
+    def _shared_command(self, name: str, config: pb.TopicConfig) -> t.CreateTopic:
+        catalog = self._access.catalog
+        factor, final = shared_factors(catalog)
+        pending = final if final > factor else 0
+        adds_group = lacks_groups(catalog) and factor <= catalog.active_machine_count()
+        rotation = catalog.numbers.next_topic
+        return t.CreateTopic(
+            name=name,
+            partitions=1,
+            replication_factor=factor,
+            settings=_settings(config, self._feature_level, pending),
+            assignment=assign_replicas(self._cluster, 1, factor, rotation) if adds_group else (),
+            is_shared=True,
+            group_settings=_settings(pb.TopicConfig(), 1, pending) if adds_group else b"",
         )
 
     def _preview(self, command: t.CreateTopic) -> pb.TopicInfo:
@@ -153,6 +169,7 @@ class AdminTopics:
                 settings_version=0,
                 created_at_ms=0,
                 group_ids=(),
+                is_shared=command.is_shared,
             )
         )
 
@@ -163,7 +180,7 @@ class AdminTopics:
     def _replication_factor(self, config: pb.TopicConfig) -> int:
         if config.HasField("replication_factor"):
             return config.replication_factor
-        return max(1, min(REPLICATION_FACTOR, self._access.catalog.active_machine_count()))
+        return default_factor(self._access.catalog)
 
     async def _await_leaders(self, topic: Topic, deadline: Deadline) -> None:
         """Returns when every partition has a leader, or at the deadline."""
@@ -184,6 +201,13 @@ class AdminTopics:
             await self._growth.check(
                 replace(topic, replication_factor=command.replication_factor), partitions
             )
+        if _needs_own_group(topic, command, partitions, request):
+            check_dedication(self._access.catalog, topic)
+            if not request.validate_only:
+                await dedicate(self._access, topic, deadline)
+                request = deepcopy(request)
+                request.config.ClearField("placement")  # It may be SHARED, from a description.
+            topic = replace(topic, is_shared=False)
         if request.validate_only:
             return pb.AlterTopicResponse(topic=_altered(topic, command, partitions))
         reply = await self._access.command(
@@ -204,6 +228,14 @@ class AdminTopics:
                 return row.operation_id
         return None
 
+    async def prepare_alteration(
+        self, name: str, topic_id: str | None, request: pb.AlterTopicRequest, deadline: Deadline
+    ) -> None:
+        """Moves a shared topic if `alter_command` needs that. Raises RequestRefused."""
+        topic, command, partitions = self._alteration(name, topic_id, request)
+        if _needs_own_group(topic, command, partitions, request):
+            await dedicate(self._access, topic, deadline)
+
     def alter_command(
         self, name: str, topic_id: str | None, request: pb.AlterTopicRequest
     ) -> tuple[Topic, t.AlterTopic]:
@@ -211,6 +243,10 @@ class AdminTopics:
         topic, command, partitions = self._alteration(name, topic_id, request)
         if partitions != topic.partitions:
             _refuse_violations([("config.partitions", "can be raised only by AlterTopic")])
+        if topic.is_shared and _needs_own_group(topic, command, partitions, request):
+            if not request.validate_only:
+                _refuse_violations([("config.placement", "must become DEDICATED first")])
+            check_dedication(self._access.catalog, topic)
         return topic, command
 
     def _alteration(
@@ -229,6 +265,8 @@ class AdminTopics:
         for field in named if topic.is_internal else ():
             if field != "replication_factor":
                 wrong.append((f"config.{field}", "cannot be changed in an internal topic"))
+        if new.placement == pb.PLACEMENT_SHARED and not (topic.is_shared or topic.founders):
+            wrong.append(("config.placement", "a dedicated topic cannot become shared"))
         if new.partitions < topic.partitions:
             wrong.append(("config.partitions", f"may only rise, from {topic.partitions}"))
         level = with_defaults(old).feature_level
@@ -260,7 +298,8 @@ class AdminTopics:
     async def delete_topic(
         self, request: pb.DeleteTopicRequest, call: Call
     ) -> pb.DeleteTopicResponse:
-        """A repeat succeeds if it has a `topic_id`."""
+        """A repeat succeeds if it has a `topic_id`. Of the topic of the shared groups, it deletes
+        only what was in the lost partitions."""
         deadline = Deadline.of(call)
         name, topic_id = _managed_name(request.name), _topic_id(request)
         await self._access.current(deadline)
@@ -273,6 +312,10 @@ class AdminTopics:
         if topic.is_internal and all(map(self._has_replica, topic.group_ids)):
             text = f"{name} can be deleted only after all replicas of a partition were removed"
             raise RequestRefused("OPERATION_CONFLICT", text)
+        if topic.name == SHARED_TOPIC:
+            lost = list(filterfalse(self._has_replica, topic.group_ids))
+            await replace_lost_groups(self._cluster, self._access, lost, deadline)
+            return pb.DeleteTopicResponse(topic_id=topic.topic_id)
         command = t.DeleteTopic(topic_id=topic.topic_id)
         await self._access.command(lambda: command, c.Done, deadline)
         return pb.DeleteTopicResponse(topic_id=command.topic_id)
@@ -336,8 +379,24 @@ def _refuse_other_settings(topic: Topic, config: pb.TopicConfig, by_policy: int)
 
 
 def _managed_name(name: str) -> str:
-    """Returns the full name, for the calls that also apply to the internal topic."""
-    return name if name == TRANSACTIONS_TOPIC else full_name(name)
+    """Returns the full name, for the calls that also apply to the internal topics."""
+    return name if name in INTERNAL_TOPICS else full_name(name)
+
+
+def _needs_own_group(
+    topic: Topic, command: t.AlterTopic, partitions: int, request: pb.AlterTopicRequest
+) -> bool:
+    """Returns whether an alteration has to wait for the topic's move."""
+    paths = request.update_mask.paths
+    is_asked = request.config.placement == pb.PLACEMENT_DEDICATED and (
+        not paths or "placement" in paths
+    )
+    return (topic.is_shared or bool(topic.founders)) and (
+        is_asked
+        or partitions > topic.partitions
+        or command.replication_factor != topic.replication_factor
+        or pb.TopicConfig.FromString(command.settings).compaction
+    )
 
 
 def _pending_default(config: pb.TopicConfig, factor: int) -> int:

@@ -92,10 +92,11 @@ class Admin(ServiceCalls):
         partitions: int = 1,
         config: pb.TopicConfig | None = None,
         validate_only: bool = False,
-        **settings: int | timedelta,
+        **settings: int | timedelta | str,
     ) -> pb.TopicInfo:
-        """`settings` are fields of TopicConfig, for example retention_ms=86_400_000. Equal settings
-        again are OK, others raise AlreadyExists. Returns when its partitions have leaders."""
+        """`settings` are fields of TopicConfig, for example retention_ms=86_400_000 or
+        placement="shared". Equal settings again are OK, others raise AlreadyExists. Returns when
+        its partitions have leaders."""
         wanted = config_message(pb.TopicConfig, {"partitions": partitions, **settings})
         if config is not None:
             wanted.MergeFrom(config)
@@ -106,10 +107,10 @@ class Admin(ServiceCalls):
         return response.topic
 
     async def alter_topic(
-        self, /, name: str, *, reset: Sequence[str] = (), **settings: int | timedelta
+        self, /, name: str, *, reset: Sequence[str] = (), **settings: int | timedelta | str
     ) -> pb.AlterTopicResponse:
         """Change the settings given; those named in `reset` go back to their defaults. A higher
-        `partitions` adds partitions."""
+        `partitions` adds partitions, and placement="dedicated" takes it out of its shared group."""
         check_not_text("reset", reset)
         request = pb.AlterTopicRequest(
             name=name,

@@ -28,10 +28,14 @@ from typing import (
     overload,
 )
 
+from quorumq.v1.admin_pb2 import PLACEMENT_DEDICATED, PLACEMENT_SHARED
+
 Duration = float | timedelta  # a number is in milliseconds
 
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
+
+PLACEMENTS = {"dedicated": PLACEMENT_DEDICATED, "shared": PLACEMENT_SHARED}
 
 _MILLISECOND = timedelta(milliseconds=1)
 _DURATION = "a number of milliseconds or a timedelta"
@@ -83,17 +87,26 @@ def milliseconds(name: str, duration: Duration | None) -> int | None:
 
 
 def config_message(kind: Callable[..., T], settings: Mapping[str, Any]) -> T:
-    """Builds a protobuf message from keyword arguments, converting those that are durations."""
+    """Builds a protobuf message from keyword arguments, converting durations and a placement."""
     fields = {
         name: milliseconds(name, value) if name.endswith("_ms") else value
         for name, value in settings.items()
     }
+    if isinstance(placement := fields.get("placement"), str):
+        fields["placement"] = placement_number(placement)
     for name, value in fields.items():
         try:
             kind(**{name: value})
         except TypeError:
             raise wrong_type(name, type(getattr(kind(), name)).__name__, value) from None
     return kind(**fields)
+
+
+def placement_number(placement: str) -> int:
+    """Converts "shared" or "dedicated", and also accepts the names of the enum."""
+    if (number := PLACEMENTS.get(placement.removeprefix("PLACEMENT_").lower())) is None:
+        raise ValueError(f"placement is one of {', '.join(PLACEMENTS)}, not {placement!r}")
+    return number
 
 
 def check_positive(name: str, value: int) -> None:

@@ -67,7 +67,8 @@ class AdminLeaders:
     async def _group_id(self, request: pb.TransferLeaderRequest, deadline: Deadline) -> int:
         if request.topic:
             topic = await self._access.replicated_topic(request.topic, None, deadline)
-            return self._router.group_id(topic, request.partition)
+            # A shared topic is led wherever its shared group is.
+            return self._access.catalog.host_of(self._router.group_id(topic, request.partition))
         if request.partition:
             raise RequestRefused("PARTITION_NOT_FOUND", "the controller has partition 0 only")
         return CONTROLLER_GROUP_ID

@@ -17,6 +17,7 @@ from node.delivery.queue.session.settlements import RANGES_MAX, SETTLEMENTS_MAX
 from node.delivery.subscriptions.consumers import RELEASES_MAX
 from node.partition import commands
 from node.partition.coordinator import rows as transactions
+from node.store.metadata.shared.model import SHARED_TOPICS_MAX
 from node.store.metadata.topics import model as topic_model
 from node.store.metadata.topics.subscription_settings import LEASED_RECORDS_MAX
 
@@ -50,6 +51,7 @@ LIMITS = {
     "headers_per_record_max": ingest.HEADERS_MAX,
     "headers_per_batch_max": ingest.HEADERS_PER_BATCH_MAX,
     "topics_max": topic_model.TOPICS_MAX,
+    "shared_topics_max": SHARED_TOPICS_MAX,
     "partitions_max": model.PARTITIONS_MAX,
     "partitions_per_topic_max": topic_model.PARTITIONS_PER_TOPIC_MAX,
     "growths_per_topic_max": topic_model.GROWTHS_MAX,

@@ -29,9 +29,11 @@ from node.base.rpc.fan_out import ask_each
 from node.base.rpc.field_masks import refuse_unknown_fields
 from node.base.rpc.paging import after_of, page_size, token_of
 from node.delivery.dead_letters.selection import SELECTED_RECORDS_MAX, encode_arguments
-from node.store.metadata.catalog_access import CatalogAccess, found
+from node.log.placement.dedication import dedicate
+from node.store.metadata.catalog_access import CatalogAccess, found, public_reason
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.public_rows import operation_message
+from node.store.metadata.shared.moving import refuse_replica_change
 from node.store.metadata.topics.model import Topic
 from quorumq.v1 import admin_pb2 as pb
 
@@ -213,6 +215,12 @@ class AdminOperations:
         self._router.group_id(topic, request.partition)
         for node_id in (request.from_node_id, request.to_node_id):
             self._member(node_id)
+        if topic.is_shared:
+            # A mistaken request must not take the topic out of its shared group for good.
+            nodes = request.from_node_id, request.to_node_id
+            if refused := refuse_replica_change(self._access.catalog, topic, *nodes):
+                raise RequestRefused(public_reason(refused.reason), refused.message)
+            await dedicate(self._access, topic, deadline)
         start = c.StartOperation(
             kind=OperationKind.MOVE_REPLICA,
             node_id=request.from_node_id,

@@ -13,6 +13,7 @@ from cluster.controller.model import MemberState
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each
+from node.log.placement.dedication import dedicate
 from node.log.topics import AdminTopics
 from node.store.metadata.assignment import assign_replicas
 from node.store.metadata.catalog_access import CatalogAccess
@@ -58,6 +59,11 @@ class AdminPlacement:
             config = pb.TopicConfig(replication_factor=factor)
             alter = pb.AlterTopicRequest(name=topic.name, topic_id=topic.topic_id, config=config)
             await self._topics.alter_topic(alter, call)
+        elif topic.is_shared:
+            host = self._access.catalog.host_group(topic.group_ids[0])
+            if host is None or all(nodes == host.desired_nodes() for nodes in placed):
+                return Empty()
+            await dedicate(self._access, topic, deadline)
 
         async def move(pair: tuple[own.ReplicaAssignment, tuple[int, ...]]) -> None:
             partition, node_ids = pair[0].partition, pair[1]
@@ -103,7 +109,7 @@ class AdminPlacement:
 
     def _check(self, partition: int, node_ids: tuple[int, ...], topic: Topic | None) -> None:
         catalog = self._access.catalog
-        group = None if topic is None else catalog.group(self._router.group_id(topic, partition))
+        group = topic and catalog.host_group(self._router.group_id(topic, partition))
         if not node_ids or len(set(node_ids)) < len(node_ids):
             raise _bad_assignment(partition, "name at least one node, and none twice")
         for node_id in node_ids:

@@ -135,7 +135,7 @@ class DestinationApi:
         self._admission = admission
         self.hides_names = admission.hides_names
         self._create_topic = admission.change(
-            "CreateTopic", admin.topics.create_topic, CREATE_TOPIC
+            "CreateTopic", partial(admin.topics.create_topic, prefers_shared=True), CREATE_TOPIC
         )
         self._delete_topic = admission.change(
             "DeleteTopic", self._delete_unused_topic, DELETE_TOPIC

@@ -17,7 +17,7 @@ import click
 from node.cli.framework import failures
 from node.cli.framework.output import FIND_HASHED_NAME
 from node.cli.framework.session import run
-from node.store.metadata.topics.model import TRANSACTIONS_TOPIC, is_short_name
+from node.store.metadata.topics.model import INTERNAL_TOPICS, is_short_name
 from quorumq import Client, QuorumqError
 
 T = TypeVar("T")
@@ -46,7 +46,7 @@ def topic_candidates(text: str) -> list[str]:
 
     A slash may end a namespace, or belong to the name of a queue or a virtual host.
     """
-    if text == TRANSACTIONS_TOPIC:
+    if text in INTERNAL_TOPICS:
         return [text]
     parts = text.split("/")
     is_valid = len(parts) <= 2 and all(map(is_short_name, parts))

@@ -38,6 +38,11 @@ _KNOWN_WITHOUT_LEADER = ("partition", "leader", "replicas", "recovered_at_ms", "
 retention_options = options(
     click.option("--replication-factor", type=int, help="Number of replicas per partition."),
     click.option(
+        "--placement",
+        type=click.Choice(["shared", "dedicated"]),
+        help="Share a Raft group with others, which costs nothing while idle, or have one's own.",
+    ),
+    click.option(
         "--retention-bytes",
         metavar="SIZE",
         help="Maximum size of each partition, such as 1GB. 0 means unlimited.",

@@ -17,9 +17,10 @@ from node.store.metadata.topics.names import escape
 from quorumq.v1 import policies_pb2 as pb
 
 _REMOVING_FIELDS = ("message_ttl_ms", "length_max", "length_bytes_max", "idle_expiry_ms")
+_STORAGE_FIELDS = ("replication_factor", "placement")
 _USABLE_FIELDS = {
     pb.POLICY_TARGET_ALL: tuple(pb.PolicySettings.DESCRIPTOR.fields_by_name),
-    pb.POLICY_TARGET_TOPICS: (*RETENTION_FIELDS, "replication_factor"),
+    pb.POLICY_TARGET_TOPICS: (*RETENTION_FIELDS, *_STORAGE_FIELDS),
     pb.POLICY_TARGET_EXCHANGES: ("alternate_exchange",),
 }
 
@@ -27,7 +28,7 @@ _USABLE_FIELDS = {
 def policy_warnings(policy: pb.Policy, active_nodes: int) -> Iterator[str]:
     settings = policy.settings
     given = [field.name for field, _ in settings.ListFields()]
-    usable = _USABLE_FIELDS.get(policy.target, (*QUEUE_FIELDS, "replication_factor"))
+    usable = _USABLE_FIELDS.get(policy.target, (*QUEUE_FIELDS, *_STORAGE_FIELDS))
     if not given:
         yield "the policy has no settings, but still takes the place of those with a lower priority"
     if unused := [name for name in given if name not in usable]:

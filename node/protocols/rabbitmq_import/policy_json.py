@@ -18,6 +18,7 @@ from node.protocols.rabbitmq_import.definitions import Definition, InvalidDefini
 from node.store.metadata.policies.matching import Matched, PolicySet, ResourceKind, Subject
 from node.store.metadata.policies.precedence import combine
 from node.store.metadata.topics.subscription_settings import RETRY_DELAY_MS_MAX
+from quorumq.arguments import PLACEMENTS
 from quorumq.routing import OVERFLOWS
 from quorumq.v1 import policies_pb2 as pb
 
@@ -63,7 +64,11 @@ _NAMES = {
     "alternate-exchange": "alternate_exchange",
 }
 _RETRY_TYPE = "delayed-retry-type"
-_CHOICES = {"overflow": (*OVERFLOWS,), _RETRY_TYPE: ("all", "failed", "returned", "disabled")}
+_CHOICES = {
+    "overflow": (*OVERFLOWS,),
+    "placement": (*PLACEMENTS,),  # RabbitMQ lacks it.
+    _RETRY_TYPE: ("all", "failed", "returned", "disabled"),
+}
 _DAY_MS = 86_400_000
 _AGE_UNITS = {
     **{"Y": 365 * _DAY_MS, "M": 30 * _DAY_MS, "D": _DAY_MS},
@@ -155,6 +160,9 @@ def _keys_of(values: dict[str, Any]) -> dict[str, Any]:
     for name, number in OVERFLOWS.items():
         if values.get("overflow") == number:
             definition["overflow"] = name
+    for name, number in PLACEMENTS.items():
+        if values.get("placement") == number:
+            definition["placement"] = name
     if (delay := values.get("retry_delay_ms")) is not None:
         definition[_RETRY_TYPE] = "all" if delay else "disabled"
         if not delay:
@@ -179,6 +187,8 @@ def _settings_of(definition: Mapping[str, Any], *, is_for_streams: bool) -> pb.P
         values["retention_ms"] = min(int(age[1]) * _AGE_UNITS[age[2]], _NUMBER_MAX // 1_000 * 1_000)
     if "overflow" in definition:
         values["overflow"] = OVERFLOWS[definition["overflow"]]
+    if "placement" in definition:
+        values["placement"] = PLACEMENTS[definition["placement"]]
     if not 0 <= values.get("delivery_limit", 0) <= _DELIVERY_LIMIT_MAX:
         del values["delivery_limit"]  # There is no limit.
     if values.get("ack_timeout_ms") == 0:

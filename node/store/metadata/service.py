@@ -10,7 +10,7 @@ from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.store.metadata.catalog_access import CatalogAccess, shown
 from node.store.metadata.partition_router import PartitionRouter, full_name
-from node.store.metadata.topics.model import TRANSACTIONS_TOPIC, Topic
+from node.store.metadata.topics.model import INTERNAL_TOPICS, Topic
 from node.store.metadata.topics.topic_settings import with_defaults
 from node.store.metadata.workers import by_node
 from quorumq.v1 import admin_pb2 as pb
@@ -59,7 +59,7 @@ class MetadataService:
     def _lookup(self, name: str) -> pb.TopicMetadata | None:
         """Describes a topic, or returns None if the local catalog lacks it."""
         try:
-            if name == TRANSACTIONS_TOPIC:  # Recovery needs its replicas.
+            if name in INTERNAL_TOPICS:  # Recovery needs their replicas.
                 return self._describe(self._access.replicated_topic_here(name, None))
             topic = self._access.catalog.topic_by_name(full_name(name))
         except RequestRefused as refused:

@@ -23,6 +23,7 @@ _RANGES = {
     "retry_delay_ms_max": (0, RETRY_DELAY_MS_MAX),
     "replication_factor": (1, REPLICATION_FACTOR_MAX),
     "overflow": (1, 3),
+    "placement": (1, 2),
 }
 
 

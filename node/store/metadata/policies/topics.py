@@ -75,6 +75,13 @@ def policy_factor(catalog: TopicTables, subject: Subject | None) -> int:
     return min(wanted.value, catalog.active_machine_count()) if wanted else 0
 
 
+def policy_placement(catalog: TopicTables, subject: Subject | None, asked: int) -> int:
+    """Returns the placement for a new topic, or 0 if neither its request nor a policy has one."""
+    policy, operator = policies_of(catalog).matching(subject)
+    by_policy, by_operator = (one.settings.placement if one else 0 for one in (policy, operator))
+    return by_operator or asked or by_policy
+
+
 def topic_factor(catalog: TopicTables, topic: Topic) -> int:
     """Works like `policy_factor`. A holding queue gets the replicas of the topic that it serves."""
     if (served := held_for(catalog, topic.name)) is not None:

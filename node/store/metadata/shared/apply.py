@@ -23,10 +23,10 @@ def choose_slot(tables: TopicTables, command: CreateTopic) -> int | CatalogRefus
     if command.partitions != 1:
         return CatalogRefused(reason=CatalogReason.BAD_CONFIG, message="it has several partitions")
     if counters.topics >= SHARED_TOPICS_MAX:
-        message = f"the cluster has {SHARED_TOPICS_MAX} shared topics, the maximum"
+        message = f"the limit shared_topics_max of {SHARED_TOPICS_MAX} is reached"
         return CatalogRefused(reason=CatalogReason.QUOTA, message=message)
     factor = command.replication_factor
-    if pool is not None and (pool.partitions == SHARED_GROUPS or pool.replication_factor != factor):
+    if pool is not None and not (lacks_groups(tables) and pool.replication_factor == factor):
         return counters.topics_ever // TOPICS_PER_RUN % pool.partitions
     if refused := refuse_groups(
         tables, partitions=1, replication_factor=factor, assignment=command.assignment
@@ -42,6 +42,11 @@ def choose_slot(tables: TopicTables, command: CreateTopic) -> int | CatalogRefus
     )
     tables.put(replace(pool, partitions=pool.partitions + 1, group_ids=pool.group_ids + group_ids))
     return pool.partitions
+
+
+def lacks_groups(tables: TopicTables) -> bool:
+    """Returns whether the next shared topic needs an assignment for another shared group."""
+    return (pool := tables.shared_groups()) is None or pool.partitions < SHARED_GROUPS
 
 
 def _new_pool(tables: TopicTables, command: CreateTopic) -> Topic:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from cluster.controller.apply_operations import refuse_replica_move
 from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
 from cluster.controller.model import PARTITIONS_MAX, REPLICAS_MAX, CatalogGroup, ObservedReplicas
 from node.store.metadata.objects.model import ALL_OBJECTS_BYTES_MAX, OBJECTS_MAX
@@ -76,15 +77,20 @@ def refuse_move(tables: TopicTables, topic: Topic) -> CatalogRefused | None:
     return None
 
 
+def refuse_replica_change(
+    tables: TopicTables, topic: Topic, node_id: int, to_node_id: int
+) -> CatalogRefused | None:
+    """Returns the refusal that the move of a replica would get once the topic has its group."""
+    host = tables.host_group(topic.group_ids[0])
+    return None if host is None else refuse_replica_move(tables, host, node_id, to_node_id)
+
+
 def exceeded_limit(tables: TopicTables, topic: Topic) -> tuple[str, int] | None:
     """Returns the name and value of a limit on dedicated topics that a move would exceed."""
     if (home := tables.shared.numbered(topic.number)) is None:
         return None
-    count, queue, stream = (
-        tables.count_subscriptions,
-        SubscriptionKind.QUEUE,
-        SubscriptionKind.STREAM,
-    )
+    count = tables.count_subscriptions
+    queue, stream = SubscriptionKind.QUEUE, SubscriptionKind.STREAM
     object_bytes = sum(len(row.value) for row in home.objects.values())
     limits = (
         ("topics", TOPICS_MAX, tables.topic_count + 1),

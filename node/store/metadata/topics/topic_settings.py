@@ -38,6 +38,7 @@ _RANGES: dict[str, tuple[int, int, bool]] = {
     "compaction": (0, 1, False),
     "compaction_lag_ms": (0, 2**53 - 1, False),
     "tombstone_retention_ms": (0, 2**53 - 1, False),
+    "placement": (1, 2, True),
 }
 _LIMITS, _MACHINE = BatchLimits(), commands.Settings()
 _DEFAULTS: dict[str, int] = {

@@ -1,0 +1,60 @@
+"""Decides whether a new topic is shared."""
+
+from __future__ import annotations
+
+from cluster import features
+from node.base.rpc.errors import RequestRefused
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.policies.matching import Subject
+from node.store.metadata.policies.topics import policy_factor, policy_placement
+from node.store.metadata.topics.model import REPLICATION_FACTOR
+from node.store.metadata.topics.replication import pending_factor
+from node.store.metadata.topics.subscription_settings import bad_config
+from quorumq.v1 import admin_pb2 as pb
+
+
+def default_factor(catalog: TopicCatalog) -> int:
+    return max(1, min(REPLICATION_FACTOR, catalog.active_machine_count()))
+
+
+def shared_factors(catalog: TopicCatalog) -> tuple[int, int]:
+    """Returns the replication factor of the shared groups, and the one that they will have once the
+    cluster has enough nodes."""
+    if (pool := catalog.shared_groups()) is None:
+        return default_factor(catalog), REPLICATION_FACTOR
+    return pool.replication_factor, pending_factor(pool) or pool.replication_factor
+
+
+def is_placed_shared(
+    catalog: TopicCatalog, config: pb.TopicConfig, subject: Subject, *, by_default: bool
+) -> bool:
+    """Raises RequestRefused if `config` asks for a shared topic that cannot be one."""
+    placement = policy_placement(catalog, subject, config.placement)
+    if not (placement == pb.PLACEMENT_SHARED if placement else by_default):
+        return False
+    obstacle = _obstacle(catalog, config, policy_factor(catalog, subject))
+    if obstacle is not None and config.placement == pb.PLACEMENT_SHARED:
+        raise obstacle
+    return obstacle is None
+
+
+def _obstacle(
+    catalog: TopicCatalog, config: pb.TopicConfig, by_policy: int
+) -> RequestRefused | None:
+    if catalog.counters.machine_version < features.SHARED_GROUPS:
+        text = "shared placement needs a newer version of quorumq on all nodes"
+        feature = f"machine_version_{features.SHARED_GROUPS}"
+        return RequestRefused("FEATURE_NOT_ENABLED", text, feature=feature)
+    if config.partitions > 1:
+        why = "a shared topic has one partition"
+    elif config.compaction:
+        why = "a shared topic cannot be compacted"
+    elif not (wanted := max(config.replication_factor, by_policy)):
+        return None
+    elif wanted != (factors := shared_factors(catalog))[0]:
+        why = f"a shared topic has {factors[0]} replicas, but this one needs {wanted}"
+    elif wanted == by_policy or wanted == factors[1] or config.placement == pb.PLACEMENT_SHARED:
+        return None
+    else:  # Its creator did not agree to the replicas that it would get later.
+        why = f"a shared topic will have {factors[1]} replicas"
+    return bad_config("config.placement", why)

@@ -1,0 +1,117 @@
+"""Starts the moves of shared topics to groups of their own; store/shared/moves.py does the rest."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from itertools import islice
+
+from cluster.api import Changes, Cluster
+from cluster.controller.commands import Done
+from cluster.tasks import TaskGroup
+from node.base.background.leading import while_leading
+from node.base.background.timing import QUICK_RETRY_S, SLOW_RETRY_S, poll_until
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused, ignoring
+from node.log.placement.choice import shared_factors
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.catalog_access import CatalogAccess, public_reason
+from node.store.metadata.partition_router import topic_deleted
+from node.store.metadata.policies.matching import MATCHED_PER_TURN, policies_of
+from node.store.metadata.policies.topics import topic_factor
+from node.store.metadata.shared.commands import BeginMove
+from node.store.metadata.shared.moving import exceeded_limit, refuse_move
+from node.store.metadata.topics.model import Topic
+
+logger = logging.getLogger(__name__)
+
+_POLICY_MOVE_S = 30.0
+
+
+def check_dedication(catalog: TopicCatalog, topic: Topic) -> None:
+    """Raises RequestRefused if the topic is shared and could not be moved now."""
+    if topic.is_shared and (refused := refuse_move(catalog, topic)) is not None:
+        limit = exceeded_limit(catalog, topic)
+        raise RequestRefused(public_reason(refused.reason), refused.message, limit=limit)
+
+
+async def dedicate(access: CatalogAccess, topic: Topic, deadline: Deadline) -> Topic:
+    """Returns the topic once it has Raft groups of its own. Raises RequestRefused."""
+    catalog, number = access.catalog, topic.number
+
+    def current() -> Topic:
+        if (found := catalog.topic(number)) is None:
+            raise topic_deleted()
+        return found
+
+    def may_begin() -> bool:
+        host = catalog.host_group(topic.group_ids[0]) if current().is_shared else None
+        return host is None or host.is_settled()
+
+    def make() -> BeginMove:
+        check_dedication(catalog, current())
+        if not may_begin():
+            text = f"the replicas of the shared group of {topic.name} are being moved"
+            raise RequestRefused("OPERATION_CONFLICT", text, retriable=True)
+        return BeginMove(topic_id=topic.topic_id)
+
+    if current().is_shared:
+        await poll_until(may_begin, QUICK_RETRY_S, Deadline(deadline.left_s() / 2))
+        await access.command(make, Done, deadline)
+    if not await poll_until(lambda: not current().founders, QUICK_RETRY_S, deadline):
+        text = (
+            f"{topic.name} is moving to a Raft group of its own, which will finish by itself."
+            " Repeat the request then"
+        )
+        raise RequestRefused("OUTCOME_UNKNOWN", text, retriable=True)
+    return current()
+
+
+class PolicyMoves:
+    """Moves the shared topics for which a policy demands more replicas than the shared groups have.
+
+    It runs while this node leads the controller. PendingReplication then raises their factors.
+    """
+
+    def __init__(self, cluster: Cluster, access: CatalogAccess, tasks: TaskGroup) -> None:
+        self._access = access
+        self._catalog = access.catalog
+        self._woken = asyncio.Event()
+        self._inputs: tuple[int, ...] = ()
+        cluster.on_change(self._catalog_changed)
+        tasks.start(while_leading(cluster.machine, self._run), name="policy moves")
+
+    def _catalog_changed(self, changes: Changes) -> None:
+        inputs = self._catalog.policy_changes, self._catalog.shared.factor
+        if changes.nodes or inputs != self._inputs:
+            self._inputs = inputs
+            self._woken.set()
+
+    async def _run(self) -> None:
+        catalog, covered = self._catalog, None
+        while True:
+            self._woken.clear()
+            factor, nodes = shared_factors(catalog)[1], catalog.active_machine_count()
+            if covered != (state := (catalog.policy_changes, factor, nodes)):
+                try:
+                    await self._move_due(factor, nodes)
+                except RequestRefused as refused:
+                    logger.warning("a shared topic lacks the replicas of its policy: %s", refused)
+                    if refused.reason != "QUOTA":
+                        await asyncio.sleep(SLOW_RETRY_S)
+                        continue
+                covered = state
+            await self._woken.wait()
+
+    async def _move_due(self, factor: int, nodes: int) -> None:
+        catalog, after = self._catalog, 0
+        wanted = (one.settings.replication_factor for one in policies_of(catalog).policies)
+        if min(max(wanted, default=0), nodes) <= factor:
+            return
+        while numbers := list(islice(catalog.shared.numbers(after), MATCHED_PER_TURN)):
+            for topic in filter(None, map(catalog.topic, numbers)):
+                if not topic.is_hidden and topic_factor(catalog, topic) > factor:
+                    with ignoring("TOPIC_NOT_FOUND", "TOPIC_REPLACED"):
+                        await dedicate(self._access, topic, Deadline(_POLICY_MOVE_S))
+            after = numbers[-1]
+            await asyncio.sleep(0)

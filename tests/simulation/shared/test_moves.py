@@ -1,0 +1,201 @@
+"""Checks that a shared topic keeps its records and its clients when it gets a group of its own."""
+
+import asyncio
+
+import pytest
+
+from cluster.controller import commands as c
+from cluster.controller.model import OperationKind
+from node.base.rpc.errors import RequestRefused
+from node.store.metadata.shared import moving
+from node.store.metadata.shared.commands import BeginMove
+from node.store.metadata.topics import commands as t
+from node.store.shared import seed
+from node.store.storage import keys
+from quorumq.v1 import admin_pb2 as pb
+from tests.simulation.amqp.harness import simulate as simulate_amqp
+from tests.simulation.redis.harness import simulate
+from tests.simulation.shared.admin import NAME, Call, admin_of, alter, topic_of
+from tests.simulation.shared.harness import restart_all, shared_replicas, until_parked
+
+
+@pytest.fixture(autouse=True)
+def small_batches(monkeypatch):
+    monkeypatch.setattr(seed, "_BATCH_BYTES", 1)
+
+
+async def fill(client, count):
+    for number in range(1, count + 1):
+        assert await client.call("XADD", "s", number, "f", number) == b"%d-0" % number
+
+
+async def assert_entries(client, count):
+    entries = [[b"%d-0" % n, [b"f", b"%d" % n]] for n in range(1, count + 1)]
+    assert await client.call("XRANGE", "s", "-", "+") == entries
+
+
+async def until_left(cluster, topic):
+    def has_left():
+        stores = [local.store for local in shared_replicas(cluster)]
+        return not any(store.sealed or store.exists(topic.number) for store in stores)
+
+    await cluster.until(has_left, "the deletion of the instance")
+
+
+async def until_equal(cluster, topic, next_offset):
+    def offsets():
+        replicas = cluster.replicas(topic.group_ids[0])
+        return [local.store.machine.next_offset for local in replicas]
+
+    await cluster.until(lambda: offsets() == [next_offset] * 3, "three equal replicas")
+    for local in cluster.replicas(topic.group_ids[0]):
+        assert len(local.store.read(0, bytes_max=1 << 20)) == next_offset
+
+
+def test_a_stream_keeps_its_entries_its_group_and_its_blocked_reader():
+    async def scenario(cluster):
+        client = cluster.connect(1)
+        await fill(client, 5)
+        await client.call("XGROUP", "CREATE", "s", "g", 0)
+        await client.call("XREADGROUP", "GROUP", "g", "me", "COUNT", 2, "STREAMS", "s", ">")
+        readers = [cluster.connect(n).send("XREAD", "BLOCK", 0, "STREAMS", "s", 5) for n in (1, 2)]
+        before = topic_of(cluster)
+        epoch = cluster.brokers()[0].router.leadership(before.group_ids[0])[1]
+        preview = await alter(cluster, placement=pb.PLACEMENT_DEDICATED, validate_only=True)
+        assert not preview.config.placement
+        assert topic_of(cluster).is_shared
+
+        moved = await alter(cluster, placement=pb.PLACEMENT_DEDICATED)
+        assert (moved.topic_id, moved.config.placement) == (before.topic_id, 0)
+        assert await client.call("XADD", "s", 6, "f", 6) == b"6-0"
+        assert cluster.brokers()[0].router.leadership(before.group_ids[0])[1] > epoch
+        for reader in readers:
+            assert await asyncio.wait_for(reader, 5) == [[b"s", [[b"6-0", [b"f", b"6"]]]]]
+        await until_left(cluster, before)
+        await until_equal(cluster, before, 6)
+        await restart_all(cluster)
+        await assert_entries(client := cluster.connect(3), 6)
+        assert await client.call("XACK", "s", "g", "1-0", "2-0", "3-0") == 2
+        with pytest.raises(RequestRefused, match="cannot become shared"):
+            await alter(cluster, placement=pb.PLACEMENT_SHARED)
+
+    simulate(scenario)
+
+
+def test_a_consumer_keeps_its_deliveries_while_partitions_are_added():
+    async def scenario(cluster):
+        channel = await cluster.channel(2)
+        await channel.declare("s")
+        await channel.consume("s")
+        channel.publish("s", b"before")
+        (first,) = await channel.take()
+        assert (await alter(cluster, partitions=3)).config.partitions == 3
+        channel.ack(first.delivery_tag)
+        for number in range(6):
+            channel.publish("s", b"%d" % number)
+        bodies = [one.body for one in await channel.take(6)]
+        assert sorted(bodies) == [b"%d" % number for number in range(6)]
+
+    simulate_amqp(scenario)
+
+
+def test_a_topic_without_any_command_moves_and_a_full_cluster_refuses(monkeypatch):
+    async def scenario(cluster):
+        config = pb.TopicConfig(placement=pb.PLACEMENT_SHARED)
+        for name in ("s", "t"):
+            request = pb.CreateTopicRequest(name=name, config=config)
+            await admin_of(cluster).topics.create_topic(request, Call())
+        assert (await alter(cluster, compaction=True)).config.compaction
+        await until_left(cluster, topic_of(cluster))
+        assert (await alter(cluster, replication_factor=1)).config.replication_factor == 1
+        group_id = topic_of(cluster).group_ids[0]
+        await cluster.until(lambda: len(cluster.replicas(group_id)) == 1, "one replica")
+
+        monkeypatch.setattr(moving, "TOPICS_MAX", 1)
+        with pytest.raises(RequestRefused, match="topics_max of 1") as refused:
+            await alter(cluster, "t", partitions=2)
+        assert refused.value.reason == "QUOTA"
+        assert topic_of(cluster, "default/t").is_shared
+
+    simulate(scenario)
+
+
+def test_the_catalog_refuses_what_needs_a_group_that_a_topic_lacks():
+    async def scenario(cluster):
+        await fill(cluster.connect(), 1)
+        topic, broker = topic_of(cluster), cluster.brokers()[0]
+
+        for command in (
+            t.BeginGrowth(topic_id=topic.topic_id, partitions=2, assignment=(1, 2, 3)),
+            t.AlterTopic(
+                topic_id=topic.topic_id,
+                settings_version=1,
+                settings=topic.settings,
+                replication_factor=1,
+            ),
+            c.StartOperation(kind=OperationKind.MOVE_REPLICA, owner=topic.number, node_id=1),
+            t.DeleteTopic(topic_id=broker.catalog.shared_groups().topic_id),
+        ):
+            assert isinstance(await broker.controller.propose(command), c.CatalogRefused)
+        assert topic_of(cluster) == topic
+
+    simulate(scenario)
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize("wipe", [False, True])
+def test_a_founder_that_misses_the_move_catches_up(wipe):
+    async def scenario(cluster):
+        await fill(cluster.connect(1), 5)
+        await until_parked(cluster)
+        await cluster.nodes[3].crash(wipe=wipe)
+        await alter(cluster, placement=pb.PLACEMENT_DEDICATED)
+        await until_left(cluster, topic_of(cluster))
+        cluster.nodes[3].start()
+        await until_equal(cluster, topic_of(cluster), 5)
+
+    simulate(scenario)
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize("seed", range(12))
+def test_crashes_at_any_point_lose_nothing_and_a_deletion_leaves_nothing(seed):
+    async def scenario(cluster):
+        await fill(cluster.connect(1), 8)
+        topic, is_deleted = topic_of(cluster), seed % 3 == 0
+        await cluster.brokers()[0].controller.propose(BeginMove(topic_id=topic.topic_id))
+        await asyncio.sleep(cluster.random.uniform(0, 0.15))
+        if is_deleted:
+            await cluster.nodes[3].crash()
+            request = pb.DeleteTopicRequest(name=NAME)
+            await admin_of(cluster).topics.delete_topic(request, Call())
+            cluster.nodes[3].start()
+            await asyncio.sleep(5)
+        else:
+            for _ in range(2):
+                await restart_all(cluster)
+                await asyncio.sleep(cluster.random.uniform(0, 0.5))
+            await assert_entries(cluster.connect(2), 8)
+            await until_equal(cluster, topic, 8)
+        await until_left(cluster, topic)
+        for broker in cluster.brokers() if is_deleted else ():
+            stored = [key for key, _ in broker.engine.scan(*keys.group_bounds(topic.group_ids[0]))]
+            assert stored in ([], [keys.group_key(topic.group_ids[0], keys.IDENTITY)])
+
+    simulate(scenario, seed=seed, checkpoint_entries_max=5)
+
+
+@pytest.mark.longer
+def test_appends_during_a_move_are_stored_once():
+    async def scenario(cluster):
+        client = cluster.connect(2)
+        await client.call("XADD", "s", "0-1", "f", 0)
+        await client.call("XDEL", "s", "0-1")
+        writer = asyncio.create_task(fill(client, 200))
+        await asyncio.sleep(0.05)
+        await alter(cluster, placement=pb.PLACEMENT_DEDICATED)
+        assert not writer.done()
+        await writer
+        await assert_entries(client, 200)
+
+    simulate(scenario)
