@@ -563,6 +563,10 @@ class Cluster:
         """Tries to repair corrupt data from another replica. Returns whether it is now readable."""
         return await self.host.repair(group, error.index if isinstance(error, CorruptEntry) else 0)
 
+    async def repair_pages(self, group: Group, begin: bytes, end: bytes) -> bool:
+        """Does the same for the entries and rows among the pages with begin <= name < end."""
+        return await self.host.repair_pages(group, begin, end)
+
     async def checkpoint(self, group: Group, freezing: Callable[[], None]) -> None:
         """Stores the replica's present state. See Checkpointer.checkpoint."""
         await self.host.checkpointer.checkpoint(group, freezing)

@@ -7,19 +7,24 @@ accepted only within the machine's row range.
 A row shares a file block with many others, and a corrupt block cannot be scanned even after its
 rows are overwritten. Replaced rows are therefore read back. If that still fails, only this replica
 stops, and the rest of its group continues to serve.
+
+A machine may also keep entries and rows among its pages. Those are repaired one by one, so that
+nothing that this replica has deleted comes back.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Hashable, Mapping
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 
 from cluster.calls import PeerCalls, peer_method
 from cluster.group import Group
-from cluster.interfaces import CorruptEntry, CorruptRow, Engine, PeerError
+from cluster.interfaces import CorruptEntry, CorruptPage, CorruptRow, Engine, PeerError
+from cluster.pages import PAGE
 from cluster.raft.messages import Entry
 from cluster.tasks import TaskGroup
 from cluster.v1 import calls_pb2 as pb
@@ -30,6 +35,7 @@ _REPAIR = peer_method("replica.repair", pb.RepairRequest, pb.RepairResponse)
 _TIMEOUT_S = 2.0
 _RETRY_DELAY_S = 1.0  # after a failed attempt, since readers keep requesting the entry
 _ROWS_PER_BATCH = 1_000
+_PAGE_BYTES_PER_BATCH = 512 << 10
 
 Row = tuple[int, bytes, bytes]  # as yielded by Machine.history
 
@@ -56,7 +62,7 @@ class EntryRepairer:
         self._groups = groups
         self._node_of = node_of
         self._failed = failed
-        self._running: dict[tuple[int, int], asyncio.Task[bool]] = {}
+        self._running: dict[Hashable, asyncio.Task[bool]] = {}
         calls.serve(_REPAIR, self._serve)
 
     async def repair(self, group: Group, index: int) -> bool:
@@ -65,16 +71,27 @@ class EntryRepairer:
 
         Concurrent callers share one attempt, as do those that arrive shortly after it has failed.
         """
-        key = (group.group_id, index)
+        attempt = partial(self._repair_entry, index=index) if index else self._repair_rows
+        return await self._share(group, index, attempt)
+
+    async def repair_pages(self, group: Group, begin: bytes, end: bytes) -> bool:
+        """Does the same for the pages with begin <= name < end, of which there must be one. With an
+        empty `end`, it stops after the first batch."""
+        attempt = partial(self._repair_pages, begin=begin, end=end)
+        return await self._share(group, (begin, end), attempt)
+
+    async def _share(
+        self, group: Group, what: Hashable, attempt: Callable[[Group], Coroutine[None, None, bool]]
+    ) -> bool:
+        key = (group.group_id, what)
         task = self._running.get(key)
         if task is None:
-            attempt = self._repair_entry(group, index) if index else self._repair_rows(group)
-            task = self._tasks.start(attempt, name=f"repair-{key[0]}-{index}")
+            task = self._tasks.start(attempt(group), name=f"repair-{group.group_id}-{what}")
             self._running[key] = task
             task.add_done_callback(partial(self._attempt_ended, key))
         return await asyncio.shield(task)
 
-    def _attempt_ended(self, key: tuple[int, int], task: asyncio.Task[bool]) -> None:
+    def _attempt_ended(self, key: Hashable, task: asyncio.Task[bool]) -> None:
         if task.cancelled() or task.exception() is not None or task.result():
             del self._running[key]
         else:
@@ -87,6 +104,9 @@ class EntryRepairer:
         if group is None or group.failure is not None or index > group.applied_index:
             raise PeerError("NOT_FOUND", f"group {group_id}: entry {index} is not applied here")
         try:
+            if request.asks_pages:
+                pages = self._local_pages(group, request.first_page, request.end_page)
+                return pb.RepairResponse(rows=[pb.DerivedRow(key=k, value=v) for k, v in pages])
             if request.asks_rows:
                 rows = self._local_rows(group, index)
                 return pb.RepairResponse(
@@ -102,7 +122,7 @@ class EntryRepairer:
     async def _repair_entry(self, group: Group, index: int) -> bool:
         if index > group.applied_index:
             return False
-        async for node_id, answer in self._ask_replicas(group, index):
+        async for node_id, answer in self._ask_replicas(group, pb.RepairRequest(index=index)):
             entry = _decode_entry(index, answer.entry)
             if entry is not None:
                 batch = self._engine.new_batch()
@@ -143,7 +163,8 @@ class EntryRepairer:
     async def _fetch_rows(self, group: Group, above: int, begin: bytes) -> list[Row]:
         """Fetches a batch of rows from key `begin` on. Returns [] if no other replica has any."""
         _, end = group.machine.row_range()
-        async for node_id, answer in self._ask_replicas(group, above, asks_rows=True):
+        request = pb.RepairRequest(index=above, asks_rows=True)
+        async for node_id, answer in self._ask_replicas(group, request):
             rows = [(row.entry_index, row.key, row.value) for row in answer.rows]
             keys = [key for _, key, _ in rows]
             if keys and begin <= keys[0] and keys[-1] < end and keys == sorted(keys):
@@ -173,11 +194,64 @@ class EntryRepairer:
             return False
         return True
 
+    async def _repair_pages(self, group: Group, begin: bytes, end: bytes) -> bool:
+        """Scans the pages in batches, and fetches copies from each damaged one on."""
+        has_pages = False
+        while group.failure is None:
+            try:
+                pages = self._local_pages(group, begin, end)
+                if not (pages or has_pages):
+                    raise CorruptPage("a page is missing", begin, is_located=True)
+            except CorruptPage as error:
+                if not (pages := await self._fetch_pages(group, error, end)):
+                    logger.error("group %d: %s, and no replica has it", group.group_id, error)
+                    return False
+            except CorruptRow:
+                return False  # The store has reported the loss of its checkpoint.
+            if not (pages and end):
+                return True
+            has_pages, begin = True, pages[-1][0][len(PAGE) :] + b"\0"
+            await asyncio.sleep(0)
+        return False
+
+    def _local_pages(self, group: Group, begin: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
+        """Returns a batch, which ends before a damaged page. Raises CorruptRow if that is first."""
+        found, size = list[tuple[bytes, bytes]](), 0
+        try:
+            for page in islice(group.snapshots.pages(self._engine, begin, end), _ROWS_PER_BATCH):
+                found.append(page)
+                if (size := size + len(page[1])) >= _PAGE_BYTES_PER_BATCH:
+                    break
+        except CorruptPage:
+            if not found:
+                raise
+        return found
+
+    async def _fetch_pages(
+        self, group: Group, damage: CorruptPage, end: bytes
+    ) -> list[tuple[bytes, bytes]]:
+        """Returns the local pages from the damage on, once copies have made them readable."""
+        request = pb.RepairRequest(asks_pages=True, first_page=damage.name, end_page=end)
+        has_copies = False
+        async for node_id, answer in self._ask_replicas(group, request):
+            has_copies |= bool(answer.rows)
+            with suppress(CorruptRow, ValueError):
+                batch = self._engine.new_batch()
+                group.snapshots.repair_pages(batch, [(row.key, row.value) for row in answer.rows])
+                self._engine.write(batch)
+                if pages := self._local_pages(group, damage.name, end):
+                    text = "group %d: %s. It is repaired from node %d"
+                    logger.warning(text, group.group_id, damage, node_id)
+                    return pages
+        if has_copies and not damage.is_located:
+            self._failed(group, damage)
+        return []
+
     async def _ask_replicas(
-        self, group: Group, index: int, *, asks_rows: bool = False
+        self, group: Group, request: pb.RepairRequest
     ) -> AsyncIterator[tuple[int, pb.RepairResponse]]:
         """Yields (node id, response) from each other replica that answers, until this one stops."""
-        request = pb.RepairRequest(group_id=group.group_id, index=index, asks_rows=asks_rows)
+        request.group_id = group.group_id
         for member in group.configuration.members():
             node_id = self._node_of(member)
             if member == group.replica_id or not node_id:

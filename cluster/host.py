@@ -121,6 +121,7 @@ class Host:
             served_max=options.catch_ups_max,
             chunk_bytes=options.catch_up_chunk_bytes,
             repair=self.repair,
+            repair_pages=self.repair_pages,
             renew=self.checkpointer.renew,
         )
         self._intake = Intake(engine, self.peers, room_bytes_min=options.room_bytes_min)
@@ -555,6 +556,10 @@ class Host:
         """Repairs a corrupt entry, or the derived rows if `index` is 0, from another replica.
         Returns whether the data is now readable."""
         return await self._repairer.repair(group, index)
+
+    async def repair_pages(self, group: Group, begin: bytes, end: bytes) -> bool:
+        """Does the same for the entries and rows among the pages with begin <= name < end."""
+        return await self._repairer.repair_pages(group, begin, end)
 
     async def catch_up(self, request: CatchUpRequest) -> AsyncIterator[CatchUpChunk]:
         group = self.groups.get(request.group_id)

@@ -63,6 +63,18 @@ class CorruptRow(StorageError):
     """
 
 
+class CorruptPage(CorruptRow):
+    """A page is damaged, and another replica may have a copy.
+
+    `name` is that of the page if `is_located`. Otherwise a scan failed at or after that name.
+    """
+
+    def __init__(self, message: str, name: bytes, *, is_located: bool) -> None:
+        super().__init__(message)
+        self.name = name
+        self.is_located = is_located
+
+
 class WriteBatch(Protocol):
     """A list of writes that is applied atomically and in order."""
 
@@ -221,6 +233,9 @@ class LogStore(Protocol):
     def entry(self, index: int, snapshot: EngineSnapshot | None = None) -> Entry | None:
         """Returns an entry of the log or history, or None if deleted. Raises CorruptEntry."""
 
+    def cached(self, index: int) -> Entry | None:
+        """Returns an entry of the log if it is in memory."""
+
     def tail_start(self, bytes_max: int) -> int:
         """Returns approximately the lowest index, at least first_index, from which the rest of the
         log fits in `bytes_max`."""
@@ -293,8 +308,15 @@ class SnapshotStore(PageStore, Protocol):
     def stage_fetched(self, batch: WriteBatch, fetched: Iterable[tuple[bytes, bytes]]) -> None:
         """Adds the results of another replica's `segments` and `pages`, for `replace`."""
 
-    def pages(self, reader: EngineReader) -> Iterator[tuple[bytes, bytes]]:
-        """Yields all pages as they are stored. Raises CorruptRow."""
+    def pages(
+        self, reader: EngineReader, begin: bytes = b"", end: bytes = b""
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Verifies and yields the pages as they are stored, with PAGE before their names. An empty
+        `end` is no limit. Raises CorruptPage, or CorruptRow if no repair is possible."""
+
+    def repair_pages(self, batch: WriteBatch, copies: Iterable[tuple[bytes, bytes]]) -> None:
+        """Replaces damaged pages by results of another replica's `pages`. Raises CorruptRow or
+        ValueError if a copy is damaged too, or a damaged page depends on the checkpoint."""
 
     def staged(self) -> Iterator[tuple[bytes, bytes]]:
         """Yields the staged segments whose batches have been written. Raises CorruptRow."""

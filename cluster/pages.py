@@ -8,11 +8,25 @@ state at the checkpoint's index, and a restart replays the log on top of them as
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from heapq import merge
 from typing import Any, Final, Protocol
 
 PAGE: Final = b"~"  # It precedes the name of a page wherever segments and pages are mixed.
 CHANGED_PAGES_MAX = 4_096  # With this many in memory, a checkpoint is requested.
+
+
+@dataclass(slots=True)
+class PageUsage:
+    """Describes the disk space of a group's pages, so that the node can reclaim it.
+
+    The machine supplies `live_bytes`, which is an estimate. The store adds to the deletions, and
+    whoever compacts them resets them. `deleted_bytes` has only what a catch-up has discarded.
+    """
+
+    live_bytes: Callable[[], int] = int
+    deleted_bytes: int = 0
+    deleted_pages: int = 0
 
 
 class PageStore(Protocol):

@@ -15,7 +15,7 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing
-from itertools import chain, islice, takewhile
+from itertools import islice, takewhile
 
 from cluster.checkpointer import yield_until_writable
 from cluster.group import OF_ONE_GROUP, Group
@@ -24,6 +24,7 @@ from cluster.interfaces import (
     CatchUpRequest,
     CheckpointMeta,
     CorruptEntry,
+    CorruptPage,
     CorruptRow,
     Engine,
     EngineSnapshot,
@@ -48,8 +49,8 @@ _SEGMENT_BYTES = 256  # the fixed cost of a segment in a chunk, since pages are 
 class CatchUpServer:
     """Serves up to `served_max` catch-ups at a time, and rejects further ones with BUSY.
 
-    `repair` fixes a corrupt entry or rows (cluster/entry_repair.py). `renew` rewrites a corrupt
-    checkpoint.
+    `repair` fixes a corrupt entry or rows, and `repair_pages` pages (cluster/entry_repair.py).
+    `renew` rewrites a corrupt checkpoint.
     """
 
     def __init__(
@@ -59,10 +60,12 @@ class CatchUpServer:
         served_max: int,
         chunk_bytes: int,
         repair: Callable[[Group, int], Awaitable[bool]],
+        repair_pages: Callable[[Group, bytes, bytes], Awaitable[bool]],
         renew: Callable[[Group], None],
     ) -> None:
         self._engine = engine
         self._repair = repair
+        self._repair_pages = repair_pages
         self._renew = renew
         self._served_max = served_max
         self._chunk_bytes = chunk_bytes
@@ -92,7 +95,11 @@ class CatchUpServer:
                 await asyncio.sleep(0)
             yield CatchUpChunk(done=True)
         except CorruptRow as error:
-            await self._repair(group, 0)  # for the next attempt; this snapshot does not change
+            # The repair is for the next attempt; this snapshot does not change.
+            if isinstance(error, CorruptPage):
+                await self._repair_pages(group, error.name, b"")
+            else:
+                await self._repair(group, 0)
             raise PeerError("CORRUPT", f"group {group.group_id}: {error}") from error
         finally:
             self._serving -= 1
@@ -138,23 +145,26 @@ class CatchUpServer:
         return entry
 
     def _segment_chunks(self, group: Group, snapshot: EngineSnapshot) -> Iterator[CatchUpChunk]:
-        """Yields the checkpoint's segments. If one is corrupt, it starts a rewrite for the next
-        attempt and raises PeerError."""
+        """Yields the checkpoint's segments and pages. Raises CorruptRow for a page."""
         part: list[tuple[bytes, bytes]] = []
         size = 0
+        for name, data in self._segments(group, snapshot):
+            part.append((name, data))
+            size += len(data) + _SEGMENT_BYTES
+            if size >= self._chunk_bytes:
+                yield CatchUpChunk(segments=part)
+                part, size = [], 0
+        if part:
+            yield CatchUpChunk(segments=part)
+
+    def _segments(self, group: Group, snapshot: EngineSnapshot) -> Iterator[tuple[bytes, bytes]]:
+        """A corrupt segment starts a rewrite for the next attempt, and raises PeerError."""
         try:
-            snapshots = group.snapshots
-            for name, data in chain(snapshots.segments(snapshot), snapshots.pages(snapshot)):
-                part.append((name, data))
-                size += len(data) + _SEGMENT_BYTES
-                if size >= self._chunk_bytes:
-                    yield CatchUpChunk(segments=part)
-                    part, size = [], 0
+            yield from group.snapshots.segments(snapshot)
         except CorruptRow as error:
             self._renew(group)
             raise PeerError("CORRUPT", str(error)) from error
-        if part:
-            yield CatchUpChunk(segments=part)
+        yield from group.snapshots.pages(snapshot)
 
 
 class CatchUpFetcher:
@@ -217,6 +227,14 @@ class CatchUpFetcher:
                 pause_s = min(2 * pause_s, 2.0)
             except OF_ONE_GROUP as error:
                 self._failed(group, error)
+            self._discard_segments(group)
+
+    def _discard_segments(self, group: Group) -> None:
+        """No attempt reuses them, and their pages may be all records of the group."""
+        if group.failure is None and not group.checkpointing:
+            batch = self._engine.new_batch()
+            group.snapshots.abandon(batch)
+            self._engine.write(batch)
 
     def _install_request(self, group: Group) -> InstallSnapshot | None:
         return group.core.install if group.failure is None else None

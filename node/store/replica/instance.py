@@ -4,6 +4,7 @@
     i  topic number u64, s, segment name     a large segment of the machine's checkpoint
     i  topic number u64, r, base offset u64  a row of the record index
     i  topic number u64, e, base offset u64  the command that appended the row's batch
+    x  topic number u64                      the serial above which removals await sweeper.py
 
 Applying an append copies it out of the log, so that one backlog does not keep the entries of other
 instances. Like the rows of a dedicated partition, these two kinds are written at once, and replay
@@ -12,7 +13,7 @@ writes them again. The others change only at a checkpoint.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from typing import Any
@@ -24,9 +25,11 @@ from cluster.interfaces import (
     EngineSnapshot,
     Entry,
     EntryKind,
+    StorageError,
     WriteBatch,
 )
 from cluster.pages import Pages
+from node.partition.commands import Append
 from node.partition.machine import PartitionMachine
 from node.partition.state import FrozenPartition, UnknownFormat
 from node.store.replica import codec
@@ -40,7 +43,12 @@ _INLINE_BYTES_MAX = 512
 _INLINE_SEGMENTS_MAX = 24
 _BLIND_DELETES_MAX = 8
 _POINT_DELETES_MAX = 512  # Thousands of instances trim, and every range tombstone slows all reads.
-_CACHED_BYTES_MAX = 4 << 10
+_RECENT_APPENDS_MAX = 256
+BATCH_OVERHEAD_BYTES = 100  # the keys, the row and the header of the command, once compressed
+_PAGES_OVERHEAD_BYTES = 100  # the key of the head, and the group's small pages about the instance
+_SEGMENT_PAGE_BYTES = 1 << 10
+
+UNSWEPT = b"x"
 
 Segment = tuple[bytes, bytes | None]
 
@@ -51,6 +59,10 @@ def head_name(number: int) -> bytes:
 
 def segment_name(number: int, name: bytes) -> bytes:
     return head_name(number) + b"s" + name
+
+
+def unswept_name(number: int) -> bytes:
+    return UNSWEPT + number.to_bytes(8)
 
 
 class InstanceIndex(RecordIndex):
@@ -64,20 +76,18 @@ class InstanceIndex(RecordIndex):
         self.command: bytes | memoryview = b""
         self.unwritten: list[int] = []  # base offsets
         self._command_prefix = prefix + b"e"
-        self._last_command = -1, b""
         self._is_floor_checked = is_new
 
     def put(self, batch: WriteBatch, row: RecordRow) -> None:
         super().put(batch, row)
-        batch.put(self._command_key(row.base_offset), seal(self.command))
+        self.put_command(batch, row, self.command)
         self.unwritten.append(row.base_offset)
-        if len(self.command) <= _CACHED_BYTES_MAX:
-            self._last_command = row.base_offset, bytes(self.command)
+
+    def put_command(self, batch: WriteBatch, row: RecordRow, data: bytes | memoryview) -> None:
+        batch.put(self._command_key(row.base_offset), seal(data))
 
     def command_of(self, row: RecordRow, reader: EngineReader | None = None) -> bytes | None:
         """Raises CorruptRow or ValueError if the command is damaged."""
-        if self._last_command[0] == row.base_offset:
-            return self._last_command[1]
         stored = (reader or self._reader).get(self._command_key(row.base_offset))
         return None if stored is None else unseal(stored)
 
@@ -141,6 +151,10 @@ class InstanceStore(PartitionStore):
         self.recoveries = head.recoveries
         self.saved: dict[bytes, bytes | None] = dict(zip(head.names, head.segments, strict=True))
         self.saved.update(dict.fromkeys(head.paged_names))
+        self.saved_bytes = 0  # `disk_bytes` as the stored head has it
+        self._measured = 0, 0  # the applied index, and the size of the records then
+        # Where the log has the latest appends, whose cache then serves their deliveries.
+        self._recent: dict[int, tuple[int, int]] = {}  # the entry and its header's size, by index
         self.applied_bytes = 0  # since it was loaded
         self.used_at_ms = 0  # monotonic time
         if self.machine.time_corrections:
@@ -156,6 +170,10 @@ class InstanceStore(PartitionStore):
         own = Entry(self.machine.applied_index + 1, entry.term, EntryKind.COMMAND, b"", 0, command)
         self.applied_bytes += len(data)
         self.index.command = data
+        if type(command) is Append:
+            self._recent[own.index] = entry.index, len(entry.data) - len(data)
+            if len(self._recent) > _RECENT_APPENDS_MAX:
+                del self._recent[next(iter(self._recent))]
         reply = self.apply((own,), batch)[0]
         self.index.command = b""
         return reply
@@ -163,51 +181,108 @@ class InstanceStore(PartitionStore):
     def command_data(
         self, row: RecordRow, snapshot: EngineSnapshot | None = None
     ) -> bytes | memoryview | None:
+        index, header_bytes = self._recent.get(row.entry_index, (0, 0))
+        if index and (entry := self._log.cached(index)) is not None:
+            return memoryview(entry.data)[header_bytes:]
+        return self.stored_command(row, snapshot)
+
+    def stored_command(
+        self, row: RecordRow, snapshot: EngineSnapshot | None = None
+    ) -> bytes | None:
+        """Reads the instance's own copy, which a sweep may have shrunk. Raises CorruptEntry."""
         try:
             return self.index.command_of(row, snapshot)
         except (CorruptRow, ValueError) as error:
             raise CorruptEntry(f"instance {self.number}: {error}", index=row.entry_index) from error
 
+    def damaged_pages(self, error: StorageError) -> tuple[bytes, bytes]:
+        """Returns the range of page names in which to repair what a read has raised."""
+        prefix = head_name(self.number)
+        if isinstance(error, CorruptEntry):
+            with suppress(CorruptRow):
+                if row := self._first_row_above(self._reader, error.index - 1):
+                    name = prefix + b"e" + row.base_offset.to_bytes(8)
+                    return name, name + b"\0"
+        return prefix + b"r", prefix + b"s"
+
+    def disk_bytes(self) -> int:
+        """Estimates the space that the instance takes once it is saved."""
+        if self._measured[0] != self.machine.applied_index:
+            with suppress(CorruptRow):
+                self._measured = self.machine.applied_index, self._record_bytes()
+        return self._measured[1] + state_bytes(self.saved)
+
+    def _record_bytes(self) -> int:
+        machine = self.machine
+        records = machine.count_records(0, machine.next_offset)
+        if not records or (first := self._locate_batch(machine.first_offset)) is None:
+            return 0
+        batches = min(records, machine.applied_index - first.entry_index + 1)
+        size = machine.stored_bytes_ever - first.start_bytes + batches * BATCH_OVERHEAD_BYTES
+        return max(0, size)
+
     def set_leader_term(self, term: int) -> None:
+        if self.leader_term and not term:
+            self._attention.forget(self.group_id)
         super().set_leader_term(term)
         if not term:
             self._due_trims = None  # It refers to this store, which would outlive its unloading.
 
     def _note_change(self) -> None:
-        if self.leader_term:
+        if self.leader_term:  # After a move, a follower's id is that of another replica.
             super()._note_change()
-        else:
-            self._attention.forget(self.group_id)
 
     def save(self, frozen: FrozenPartition, recoveries: int, pages: Pages) -> Iterator[Segment]:
+        return self.save_under(InstanceHead(recoveries=recoveries), frozen, pages)
+
+    def save_under(
+        self, head: InstanceHead, frozen: FrozenPartition, pages: Pages
+    ) -> Iterator[Segment]:
         """Yields the pages that store a frozen state, and adds them to the checkpoint's."""
-        saved = self.saved
-        for name, data in frozen.changed_segments():
-            has_page = name in saved and saved[name] is None
-            if data is None:
-                saved.pop(name, None)
-            elif has_page or len(data) > _INLINE_BYTES_MAX or len(saved) > _INLINE_SEGMENTS_MAX:
-                saved[name], has_page = None, True
-            else:
-                saved[name] = data
-            if has_page:
-                yield pages.add_frozen(segment_name(self.number, name), data)
-        inline = {name: data for name, data in saved.items() if data is not None}
-        head = InstanceHead(
-            applied_index=frozen.applied_index,
-            recoveries=recoveries,
-            names=inline,
-            segments=inline.values(),
-            paged_names=self.paged_names,
-        )
+        for name, data in save_segments(self.number, frozen, self.saved, head):
+            yield pages.add_frozen(name, data)
         yield pages.add_frozen(head_name(self.number), head.SerializeToString())
+
+
+def state_bytes(saved: Mapping[bytes, bytes | None]) -> int:
+    """Estimates the space of an instance without its records."""
+    sizes = (_SEGMENT_PAGE_BYTES if data is None else len(data) for data in saved.values())
+    return sum(sizes) + _PAGES_OVERHEAD_BYTES
+
+
+def save_segments(
+    number: int, frozen: FrozenPartition, saved: dict[bytes, bytes | None], head: InstanceHead
+) -> Iterator[Segment]:
+    """Updates `saved` and then `head`, and yields the pages of the large segments."""
+    for name, data in frozen.changed_segments():
+        has_page = name in saved and saved[name] is None
+        if data is None:
+            saved.pop(name, None)
+        elif has_page or len(data) > _INLINE_BYTES_MAX or len(saved) > _INLINE_SEGMENTS_MAX:
+            saved[name], has_page = None, True
+        else:
+            saved[name] = data
+        if has_page:
+            yield segment_name(number, name), data
+    head.applied_index = frozen.applied_index
+    for name, data in saved.items():
+        if data is None:
+            head.paged_names.append(name)
+        else:
+            head.names.append(name)
+            head.segments.append(data)
 
 
 def stored_machine(number: int, head: InstanceHead, pages: Pages) -> PartitionMachine:
     """Restores an instance's machine. Raises CorruptRow, UnknownFormat or NewerMachineVersion."""
+    return PartitionMachine.restored(head.applied_index, stored_segments(number, head, pages))
+
+
+def stored_segments(number: int, head: InstanceHead, pages: Pages) -> list[tuple[bytes, bytes]]:
+    """Raises CorruptRow or UnknownFormat."""
     segments = list(zip(head.names, head.segments, strict=True))
     for name in head.paged_names:
         if (data := pages.get(segment_name(number, name))) is None:
             raise UnknownFormat(f"instance {number} lacks its segment {name!r}")
         segments.append((name, data))
-    return PartitionMachine.restored(head.applied_index, segments)
+    return segments

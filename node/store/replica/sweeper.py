@@ -3,12 +3,15 @@
 A batch without survivors loses its index row and its entry. Any other is rewritten in place, under
 the same entry index, so that entries still rise with offsets. Only the log's history is changed,
 which Raft never replays or compares. Each step is one atomic write and may be repeated.
+
+An instance of a shared group has a page while it needs a sweep, so it need not stay loaded.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
 
@@ -21,8 +24,11 @@ from node.base.work.budget import BYTES_PER_US, STORED_BATCH_US
 from node.base.work.runners import BACKGROUND_PAUSE_S, WorkPace
 from node.partition.commands import Append
 from node.store.replica import codec
+from node.store.replica.instance import UNSWEPT, InstanceStore, unswept_name
 from node.store.replica.local import LocalReplica, LocalReplicas
-from node.store.replica.store import row_bytes, stored_batch
+from node.store.replica.shared_store import SharedStore
+from node.store.replica.store import PartitionStore, row_bytes, stored_batch
+from node.store.storage.keys import prefix_end
 from node.store.storage.log_sizes import STORED_OVERHEAD_BYTES
 from node.store.storage.record_index import OFFSET_MAX, RecordRow
 
@@ -31,6 +37,7 @@ logger = logging.getLogger(__name__)
 # Each rewrite shrinks a batch by this share, so all of them write at most three times its size.
 _SAVING_MIN = 0.25
 _STEP_ROWS, _STEP_RECORDS, _STEP_BYTES = 200, 5_000, 1 << 20
+_INSTANCES_PER_STEP = 64
 _ROOM_BYTES_MIN = 64 << 20  # a rewrite takes space before RocksDB frees any
 
 
@@ -52,9 +59,14 @@ class CompactionSweeper:
         self._damaged = damaged
         self._interval_s = interval_ms / 1000
         self._pace = WorkPace(BACKGROUND_PAUSE_S)
+        self._swept_indexes: dict[int, int] = {}  # where each shared group last had nothing to do
 
     async def run(self) -> None:
         async for _ in every(self._interval_s):
+            for local in self._replicas.all():
+                if isinstance(local.store, SharedStore):
+                    with suppress(CorruptRow):  # The damaged page stops the node.
+                        await self._sweep_instances(local, local.store)
             for local in [one for one in self._replicas.all() if one.store.machine.compacted]:
                 try:
                     await self._sweep(local)
@@ -83,7 +95,7 @@ class CompactionSweeper:
                 if local.group.failure is not None:
                     return  # it may have been deleted, so nothing of it may be written
                 may_rewrite = self._has_room
-                rows, blocked = _next_rows(local, offset, end)
+                rows, blocked = _next_rows(local.store, offset, end, local.log.first_index)
                 work = self._reclaim(local, rows, may_rewrite=may_rewrite)
                 if not may_rewrite:
                     resume_offset = min(resume_offset, offset)
@@ -117,7 +129,8 @@ class CompactionSweeper:
             )
             if emptied[-1][0]:
                 emptied.append(([], []))
-            if entry is not None and may_rewrite and (new := _without(entry, row, removed)):
+            if entry is not None and may_rewrite and (data := _without(entry.data, row, removed)):
+                new = Entry.create(index=entry.index, term=entry.term, kind=entry.kind, data=data)
                 rewritten.append((new, entry.size - new.size))
         batch, log_bytes = self._engine.new_batch(), local.log.log_bytes
         for new, saved_bytes in rewritten:
@@ -133,32 +146,110 @@ class CompactionSweeper:
         self._counters.compaction_reclaimed_bytes += log_bytes - local.log.log_bytes
         return work
 
+    async def _sweep_instances(self, local: LocalReplica, shared: SharedStore) -> None:
+        index, begin, is_done = shared.machine.applied_index, UNSWEPT, True
+        if self._swept_indexes.get(local.group_id) == index:
+            return
+        while local.group.failure is None:
+            pages = shared.pages.scan(begin, prefix_end(UNSWEPT))
+            names = [name for name, _ in islice(pages, _INSTANCES_PER_STEP)]
+            del pages
+            if not names:
+                break
+            for name in names:
+                is_done &= await self._sweep_instance(local, shared, int.from_bytes(name[1:]))
+            begin = names[-1] + b"\0"
+            shared.unload_unused()
+        if is_done:
+            self._swept_indexes[local.group_id] = index
+
+    async def _sweep_instance(self, local: LocalReplica, shared: SharedStore, number: int) -> bool:
+        """Returns whether nothing is left to do. Between two steps, the instance may be unloaded or
+        deleted, and a catch-up may replace all pages."""
+        name, own_machine, is_done = unswept_name(number), shared.machine, True
+
+        def current() -> InstanceStore | None:
+            is_same = local.group.failure is None and shared.machine is own_machine
+            return shared.instance(number) if is_same and shared.exists(number) else None
+
+        await self._pace.spend(STORED_BATCH_US)
+        if (store := current()) is None:
+            if local.group.failure is None and shared.machine is own_machine:
+                shared.pages.put(name, None)
+            return False
+        serial, swept = store.machine.compacted.serial, shared.pages.get(name) or b""
+        changed = store.machine.compacted.changed_ranges(int.from_bytes(swept), OFFSET_MAX)
+        for offset, end in list(changed):
+            while offset < end:
+                await poll_until(lambda: self._engine.pressure < 1.0, QUICK_RETRY_S)
+                if (store := current()) is None:
+                    return False
+                is_done &= (may_rewrite := self._has_room)
+                try:
+                    rows, _ = _next_rows(store, offset, end, OFFSET_MAX)
+                    work = self._reclaim_pages(store, rows, may_rewrite=may_rewrite)
+                except (CorruptEntry, CorruptRow, BatchRefused) as error:
+                    # A read repairs what it needs, and a trim frees the rest.
+                    logger.warning("instance %d is not swept completely: %s", number, error)
+                    break
+                offset = rows[-1].next_offset if rows else end
+                await self._pace.spend(work)
+        if not is_done or (store := current()) is None:
+            return False
+        is_done = store.machine.compacted.serial == serial
+        shared.pages.put(name, None if is_done else serial.to_bytes(8))
+        return is_done
+
+    def _reclaim_pages(
+        self, store: InstanceStore, rows: list[RecordRow], *, may_rewrite: bool
+    ) -> int:
+        """Works like `_reclaim` for an instance."""
+        machine, batch, work = store.machine, self._engine.new_batch(), STORED_BATCH_US
+        saved_bytes = 0
+        for row in rows:
+            work += STORED_BATCH_US
+            if row.base_offset >= machine.next_offset:
+                break  # A replay or a catch-up has written it ahead of the machine.
+            if machine.live_offset(row.base_offset) >= row.next_offset:
+                store.index.delete(batch, row.base_offset, row.base_offset + 1)
+                saved_bytes += row_bytes(row)
+                continue
+            removed = machine.compacted.bits(row.base_offset, row.record_count)
+            if removed and may_rewrite and (data := store.stored_command(row)) is not None:
+                work += len(data) // BYTES_PER_US + row.record_count
+                if smaller := _without(data, row, removed):
+                    store.index.put_command(batch, row, smaller)
+                    saved_bytes += len(data) - len(smaller)
+        if saved_bytes:
+            self._engine.write(batch)
+        self._counters.compaction_reclaimed_bytes += saved_bytes
+        return work
+
 
 def _next_rows(
-    local: LocalReplica, offset: int, end: int
+    store: PartitionStore, offset: int, end: int, tail_index: int
 ) -> tuple[list[RecordRow], RecordRow | None]:
     """Returns the rows of one step, and the row after them if its entry is in the Raft tail."""
-    machine, rows = local.store.machine, list[RecordRow]()
+    machine, rows = store.machine, list[RecordRow]()
     records = size = 0
-    for row in islice(local.store.index.rows(max(offset, machine.first_offset)), _STEP_ROWS):
+    for row in islice(store.index.rows(max(offset, machine.first_offset)), _STEP_ROWS):
         if row.base_offset >= end or records >= _STEP_RECORDS or size >= _STEP_BYTES:
             break
-        if row.entry_index >= local.log.first_index:
+        if row.entry_index >= tail_index:
             return rows, row
         rows.append(row)
         records, size = records + row.record_count, size + row_bytes(row)
     return rows, None
 
 
-def _without(entry: Entry, row: RecordRow, removed: int) -> Entry | None:
-    """Returns the entry without the removed records, or None if a rewrite is not worthwhile."""
-    batch = stored_batch(row, entry.data)
+def _without(data: bytes | memoryview, row: RecordRow, removed: int) -> bytes | None:
+    """Returns the command without the removed records, or None if a rewrite is not worthwhile."""
+    batch = stored_batch(row, data)
     survivors = row.record_count - removed.bit_count()
     if batch_count(batch) == survivors:
         return None
     if (smaller := shrunk(batch, removed, saving_min=_SAVING_MIN)) is None:
         return None
-    append = codec.decode(entry.data)
-    assert isinstance(append, Append), f"entry {entry.index} holds no records"
-    data = codec.encode(replace(append, batch=smaller))
-    return Entry.create(index=entry.index, term=entry.term, kind=entry.kind, data=data)
+    append = codec.decode(data)
+    assert isinstance(append, Append), f"entry {row.entry_index} holds no records"
+    return codec.encode(replace(append, batch=smaller))

@@ -18,15 +18,17 @@ from dataclasses import dataclass
 from cluster.interfaces import (
     CheckpointMeta,
     Configuration,
+    CorruptPage,
     CorruptRow,
     Engine,
     EngineReader,
     WriteBatch,
 )
-from cluster.pages import PAGE
+from cluster.pages import PAGE, PageUsage
 from node.store.storage import keys
 from node.store.storage.deleting import delete_all
 from node.store.storage.log_meta import seal, unseal
+from node.store.storage.record_index import decode_row
 
 _VERSION = 1
 # Version, generation, index, term, live index, bytes of the configuration, number of segments.
@@ -59,6 +61,7 @@ class CheckpointStore:
         """Loads the meta row. Raises CorruptCheckpoint. `damaged` receives the error of a corrupt
         page, which cannot be written again from memory."""
         self.is_checkpoint_requested = False
+        self.usage = PageUsage()
         self._damaged = damaged
         self._engine = engine
         self._group_id = group_id
@@ -75,6 +78,7 @@ class CheckpointStore:
         self._page_prefix = self._prefix_of(self._epoch)
         self._staged_pages: dict[bytes, bytes | None] = {}
         self._is_fetching = False
+        self._fetched_bytes = 0
 
     def meta(self, reader: EngineReader | None = None) -> CheckpointMeta | None:
         return self._manifest.meta if reader is None else self._read_manifest(reader).meta
@@ -113,13 +117,44 @@ class CheckpointStore:
         except (CorruptRow, ValueError) as error:
             raise self._corrupt_page(error) from error
 
-    def pages(self, reader: EngineReader) -> Iterator[tuple[bytes, bytes]]:
+    def pages(
+        self, reader: EngineReader, begin: bytes = b"", end: bytes = b""
+    ) -> Iterator[tuple[bytes, bytes]]:
         prefix = self.page_key(b"", reader)
+        rows = reader.scan(prefix + begin, prefix + end if end else keys.prefix_end(prefix))
+        name = None
         try:
-            for key, row in reader.scan(prefix, keys.prefix_end(prefix)):
-                yield PAGE + key[len(prefix) :], row
-        except CorruptRow as error:
-            raise self._corrupt_page(error) from error
+            for key, row in rows:
+                name = key[len(prefix) :]
+                check_page(name, row)
+                yield PAGE + name, row
+                begin, name = name + b"\0", None
+        except (CorruptRow, ValueError) as error:
+            del rows  # The traceback would keep the database locked.
+            if name is not None and not keys.record_page_kind(name):
+                raise self._corrupt_page(error) from error
+            what = f"a page of group {self._group_id}: {error}"
+            raise CorruptPage(what, name or begin, is_located=name is not None) from error
+
+    def repair_pages(self, batch: WriteBatch, copies: Iterable[tuple[bytes, bytes]]) -> None:
+        for marked_name, copy in copies:
+            name = marked_name[len(PAGE) :]
+            if not keys.record_page_kind(name):
+                self.page(name)
+            elif self._needs_copy(name):
+                check_page(name, copy)
+                batch.put(self._page_prefix + name, copy)
+
+    def _needs_copy(self, name: bytes) -> bool:
+        """An absent page was trimmed or is not written yet, unless it is the command of a row."""
+        try:
+            if (row := self._engine.get(self._page_prefix + name)) is not None:
+                check_page(name, row)
+                return False
+            row_name = name[:9] + keys.RECORD + name[10:]
+            return self._engine.get(self._page_prefix + row_name) is not None
+        except (CorruptRow, ValueError):
+            return True
 
     def stage_fetched(self, batch: WriteBatch, fetched: Iterable[tuple[bytes, bytes]]) -> None:
         segments, prefix = [], self._prefix_of(self._stored_epoch + 1)
@@ -128,12 +163,14 @@ class CheckpointStore:
         for name, data in fetched:
             if name.startswith(PAGE):
                 batch.put(prefix + name[len(PAGE) :], data)
+                self._fetched_bytes += len(name) + len(data)
             else:
                 segments.append((name, data))
         self.stage(batch, segments)
 
     def adopt_fetched_pages(self) -> None:
         if self._is_fetching:
+            self.usage.deleted_bytes += self.usage.live_bytes()
             self._epoch = self._stored_epoch + 1
             self._page_prefix = self._prefix_of(self._epoch)
 
@@ -167,6 +204,7 @@ class CheckpointStore:
         for name, row in self._staged_pages.items():
             if row is None:
                 batch.delete(self._page_prefix + name)
+                self.usage.deleted_pages += 1
             else:
                 batch.put(self._page_prefix + name, row)
         self._staged, self._staged_pages, self._is_fetching = {}, {}, False
@@ -179,13 +217,14 @@ class CheckpointStore:
         if self._epoch != self._stored_epoch:
             self._delete_pages(batch, self._stored_epoch)
             batch.put(self._epoch_key, seal(self._epoch.to_bytes(4)))
-            self._stored_epoch = self._epoch
+            self._stored_epoch, self._fetched_bytes = self._epoch, 0
         self.put(batch, meta)
 
     def abandon(self, batch: WriteBatch) -> None:
         if self._is_fetching or self._has_leftovers:
             self._delete_pages(batch, self._stored_epoch + 1)
-        self._staged_pages, self._is_fetching = {}, False
+        self.usage.deleted_bytes += self._fetched_bytes
+        self._staged_pages, self._is_fetching, self._fetched_bytes = {}, False, 0
         if self._staged or self._has_leftovers:
             delete_all(self._engine, batch, self._staged_key(b""), self._end)
             self._staged, self._has_leftovers = {}, False
@@ -193,10 +232,14 @@ class CheckpointStore:
     def drop(self, batch: WriteBatch) -> None:
         delete_all(self._engine, batch, self._prefix, self._end)
         batch.delete(self._meta_key)
+        batch.delete(self._epoch_key)
         pages = keys.group_key(self._group_id, keys.CHECKPOINT_PAGE)
         delete_all(self._engine, batch, pages, keys.prefix_end(pages))
         self._manifest = _Manifest(0, None, {})
         self._staged, self._has_leftovers = {}, False
+        self._staged_pages, self._is_fetching = {}, False
+        self._epoch = self._stored_epoch = 0
+        self._page_prefix = self._prefix_of(0)
 
     def _prefix_of(self, epoch: int) -> bytes:
         return keys.group_key(self._group_id, keys.CHECKPOINT_PAGE) + epoch.to_bytes(4)
@@ -237,6 +280,14 @@ class CheckpointStore:
             ) from error
         except CorruptRow as error:
             raise CorruptCheckpoint(f"checkpoint of group {self._group_id}: {error}") from error
+
+
+def check_page(name: bytes, row: bytes) -> None:
+    """Raises ValueError or CorruptRow if a stored page is damaged."""
+    if keys.record_page_kind(name) == keys.RECORD:
+        decode_row(name, row)
+    else:
+        unseal(row)
 
 
 def _encode(manifest: _Manifest) -> bytes:

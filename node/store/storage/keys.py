@@ -77,5 +77,12 @@ def index_key(prefix: bytes, index: int) -> bytes:
     return prefix + index.to_bytes(8, "big")
 
 
+def record_page_kind(name: bytes) -> bytes:
+    """Returns RECORD or ENTRY for the page of an instance's index row or command, and b"" for any
+    other. Those are equal on all replicas, whatever their checkpoints (replica/instance.py)."""
+    kind = name[9:10]
+    return kind if len(name) == 18 and name[:1] == b"i" and kind in (RECORD, ENTRY) else b""
+
+
 def segment_key(prefix: bytes, generation: int, name: bytes) -> bytes:
     return prefix + generation.to_bytes(4, "big") + name

@@ -148,6 +148,9 @@ class RaftLog:
             raise self._corrupt(index)
         return found
 
+    def cached(self, index: int) -> Entry | None:
+        return self._cache.get(index)
+
     def tail_start(self, bytes_max: int) -> int:
         return max(self._meta.first_index, self._sizes.start_of_last(bytes_max))
 

@@ -10,6 +10,9 @@ collection in automatic compactions, and compacts the groups that deleted most.
 Rewriting needs space before it frees any, and exhausting the disk would stop the node. A compaction
 may therefore use only part of the free space. Files without live values go first, and their space
 lets the next compaction do more.
+
+Pages count as live data too. Every scan steps over the deleted ones until they are compacted, so a
+group that has deleted many is compacted even if that frees little.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from cluster.interfaces import StorageError
+from cluster.pages import PageUsage
 from node.base.background.timing import every
 from node.base.config import default_of
 from node.store.storage import keys
@@ -30,6 +34,9 @@ _INTERVAL_S = 10.0
 _GARBAGE_BYTES_MIN = 1 << 20  # A compaction that frees less is not worth its cost.
 _RESERVED_BYTES = 8 << 20  # for writes during a compaction, whose failure would stop the node
 DELETED_GROUPS_MAX = 20_000  # remembered for compaction
+# So many deleted pages start a compaction while more follow, and so many once that has ended.
+_DELETED_PAGES_MAX, _DELETED_PAGES_MIN = 50_000, 1_000
+_REWRITTEN_BYTES_PER_PAGE = 512  # Each of them justifies rewriting this much live data.
 _ALL_GROUPS = 0  # stands for all groups; no group has this id
 
 
@@ -69,6 +76,24 @@ class ReclaimOptions:
     disk_free_bytes_min: int = default_of("disk_free_bytes_min")
 
 
+@dataclass(slots=True)
+class _Paged:
+    """Follows the pages of a group. The numbers are those of the previous look."""
+
+    usage: PageUsage
+    live_bytes: int = 0
+    deleted_pages: int = 0
+    needs_compaction: bool = False
+
+    def look(self) -> None:
+        usage, live_bytes = self.usage, self.usage.live_bytes()
+        usage.deleted_bytes += max(0, self.live_bytes - live_bytes)
+        count = usage.deleted_pages
+        least = _DELETED_PAGES_MIN if count == self.deleted_pages else _DELETED_PAGES_MAX
+        self.needs_compaction = count >= max(least, live_bytes // _REWRITTEN_BYTES_PER_PAGE)
+        self.live_bytes, self.deleted_pages = live_bytes, count
+
+
 class Reclaimer:
     """Compacts one group at a time, starting with the one that deleted most.
 
@@ -87,9 +112,16 @@ class Reclaimer:
         # little.
         self._unfinished: dict[int, tuple[int, int]] = {}
         self._compacted_all = False
+        self._paged: dict[int, _Paged] = {}
+
+    def follow_pages(self, group_id: int, usage: PageUsage) -> None:
+        """Counts the pages of a group until it is deleted."""
+        self._paged[group_id] = _Paged(usage)
 
     def deleted(self, group_id: int, log_bytes: int) -> None:
         """Records that all data of a group was deleted."""
+        if (paged := self._paged.pop(group_id, None)) is not None:
+            log_bytes += paged.live_bytes + paged.usage.deleted_bytes
         if log_bytes < _GARBAGE_BYTES_MIN:
             return  # it would never be compacted on its own, so its entry would stay forever
         self._deleted[group_id] = self._deleted.get(group_id, 0) + log_bytes
@@ -99,48 +131,62 @@ class Reclaimer:
 
     async def run(self) -> None:
         async for _ in every(_INTERVAL_S):
+            for paged in self._paged.values():
+                paged.look()
             while await self.look():
                 pass
 
     async def look(self) -> bool:
         """Runs the most urgent compaction, and returns whether there was one."""
         logs = {log.group_id: log for log in self._logs()}
-        live_bytes = sum(log.log_bytes for log in logs.values())
+        live = {group_id: log.log_bytes for group_id, log in logs.items()}
+        for group_id, paged in self._paged.items():
+            live[group_id] = live.get(group_id, 0) + paged.live_bytes
+        live[_ALL_GROUPS] = live_bytes = sum(live.values())
         free = self._files.disk_free_bytes()
         short = free < 2 * self._options.disk_free_bytes_min
         is_due = self._is_garbage_due(live_bytes, short=short)
         # Garbage collection may rewrite a quarter of all live data.
         await self._set_garbage_collection(is_due and live_bytes // 4 <= self._rewrite_budget(free))
-        if not is_due:
+        deleted = self._deleted_bytes(logs.values(), live, free, short=short) if is_due else {}
+        if (group_id := self._most_urgent(deleted, is_due=is_due)) is None:
             return False
-        deleted = self._deleted_bytes(logs.values(), free, short=short)
-        group_id = max(deleted, key=deleted.__getitem__, default=_ALL_GROUPS)
-        if deleted.get(group_id, 0) < _GARBAGE_BYTES_MIN:
-            if self._compacted_all or self._unfinished:
-                return False
-            # Deletions from before this process started were not counted, so compact everything.
-            self._compacted_all = True
-            group_id = _ALL_GROUPS
         self._deleted.pop(group_id, None)
         self._unfinished.pop(group_id, None)
         if group_id in logs:
             logs[group_id].deleted_bytes = 0
-        live_by_group = {
-            _ALL_GROUPS: live_bytes,
-            **{log.group_id: log.log_bytes for log in logs.values()},
-        }
-        if not await self._compact(group_id, live_by_group, free):
+        if group_id in self._paged:
+            paged = self._paged[group_id]
+            paged.usage.deleted_bytes = paged.usage.deleted_pages = 0
+            paged.needs_compaction = False
+        if not await self._compact(group_id, live, free):
             self._unfinished[group_id] = max(deleted.get(group_id, 0), _GARBAGE_BYTES_MIN), free
         return True
 
+    def _most_urgent(self, deleted: Mapping[int, int], *, is_due: bool) -> int | None:
+        group_id = max(deleted, key=deleted.__getitem__, default=_ALL_GROUPS)
+        if deleted.get(group_id, 0) >= _GARBAGE_BYTES_MIN:
+            return group_id
+        for group_id, paged in self._paged.items():
+            if paged.needs_compaction:
+                return group_id
+        if not is_due or self._compacted_all or self._unfinished:
+            return None
+        # Deletions from before this process started were not counted, so compact everything.
+        self._compacted_all = True
+        return _ALL_GROUPS
+
     def _deleted_bytes(
-        self, logs: Iterable[ReclaimableLog], free: int, *, short: bool
+        self, logs: Iterable[ReclaimableLog], live: Mapping[int, int], free: int, *, short: bool
     ) -> dict[int, int]:
         """Returns the deleted bytes of each group that qualifies for a compaction."""
         deleted = dict(self._deleted)
-        for log in logs:
-            if log.deleted_bytes * (4 if short else 1) >= log.log_bytes:
-                deleted[log.group_id] = deleted.get(log.group_id, 0) + log.deleted_bytes
+        counted = {log.group_id: log.deleted_bytes for log in logs}
+        for group_id, paged in self._paged.items():
+            counted[group_id] = counted.get(group_id, 0) + paged.usage.deleted_bytes
+        for group_id, size in counted.items():
+            if size * (4 if short else 1) >= live.get(group_id, 0):
+                deleted[group_id] = deleted.get(group_id, 0) + size
         for group_id, (size, free_before) in self._unfinished.items():
             if free >= free_before + _GARBAGE_BYTES_MIN:  # A retry needs more space.
                 deleted[group_id] = deleted.get(group_id, 0) + size

@@ -167,6 +167,7 @@ def catch_up_server(
         served_max=served_max,
         chunk_bytes=100,
         repair=host.repair,
+        repair_pages=host.repair_pages,
         renew=lambda _group: None,
     )
     return local.group, server

@@ -99,7 +99,7 @@ def group_on(node: Node, replica_id: int, founding: Configuration | None = None)
 
 
 async def served_by(node: Node, served: list[CatchUpChunk], *, chunk_bytes: int) -> None:
-    async def repair(_group: Group, _index: int) -> bool:
+    async def repair(_group: Group, *_where: object) -> bool:
         return False
 
     server = CatchUpServer(
@@ -107,6 +107,7 @@ async def served_by(node: Node, served: list[CatchUpChunk], *, chunk_bytes: int)
         served_max=1,
         chunk_bytes=chunk_bytes,
         repair=repair,
+        repair_pages=repair,
         renew=lambda _group: None,
     )
     request = CatchUpRequest(GROUP, 1, 2, applied_index=0, staged_index=0)
