@@ -11,7 +11,7 @@ An unknown id is accepted only at sequence 0, and only above the highest id that
 lower id may have been forgotten, and its apparent first batch may be a repeat.
 
 Self-fencing producers, such as Kafka's, follow other rules: see SequenceRules. Once forgotten,
-their repeats look like new batches, so they are never evicted to make room.
+their repeats look like new batches, so they must be idle for longer before they are evicted.
 """
 
 from __future__ import annotations
@@ -32,6 +32,9 @@ from node.partition.commands import (
     SequenceRules,
 )
 from node.partition.state import VERSION_BYTE, SegmentReader
+
+# By default, Kafka's Java client retries a batch for two minutes, and librdkafka for five.
+RETRIES_END_MS = 360_000
 
 _BATCH = struct.Struct("<QIQQ")  # base_sequence, record_count, base_offset, append_time_ms
 _HEAD = struct.Struct("<QIQQQBH")  # id, epoch, next_sequence, last_offset + 1, log time, lengths
@@ -173,11 +176,15 @@ class Producers(BucketTable[int, KnownProducer]):
         known = self._rows(bucket)
         return sorted(i for i, p in known.items() if p.log_time_ms <= idle_since_ms)
 
-    def evictable_in(self, bucket: int, idle_since_ms: int) -> list[tuple[int, int]]:
-        """Works like `idle_in`, but returns the log time and id of evictable producers."""
-        known = self._rows(bucket).items()
-        found = ((p.log_time_ms, i) for i, p in known if p.is_evictable)
-        return [one for one in found if one[0] <= idle_since_ms]
+    def evictable_in(self, bucket: int, log_time_ms: int) -> list[tuple[bool, int, int]]:
+        """Returns the producers that may make room, each as whether its repeat would be stored
+        again, its log time and its id. They sort in the order in which they should go."""
+        latest_ms = log_time_ms - RETRIES_END_MS, log_time_ms - PRODUCER_IDLE_MS_MIN
+        return [
+            (not known.is_evictable, known.log_time_ms, producer_id)
+            for producer_id, known in self._rows(bucket).items()
+            if known.log_time_ms <= latest_ms[known.is_evictable]
+        ]
 
     def _check_self_fencing(
         self, sequence: ProducerSequence, known: KnownProducer | None, record_count: int

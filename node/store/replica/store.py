@@ -41,7 +41,6 @@ from node.partition.cleanup.holes import Hole
 from node.partition.cleanup.retention import BatchPlace, first_offset_by_bytes
 from node.partition.commands import (
     EXPIRE_PRODUCERS_MAX,
-    PRODUCER_IDLE_MS_MIN,
     PRODUCERS_MAX,
     Append,
     ChangeGroup,
@@ -492,16 +491,18 @@ class PartitionStore:
     def due_eviction(
         self, is_nameless: Callable[[int], bool], count: int
     ) -> ExpireProducers | None:
-        """Returns a command to forget the `count` evictable nameless producers that have been idle
-        longest, among the next sixteenth of the table."""
+        """Returns a command to forget `count` evictable nameless producers among the next sixteenth
+        of the table. It spares those with an open transaction."""
         producers, stamp = self.machine.producers, self.stamp()
-        idle: list[tuple[int, int]] = []
+        idle: list[tuple[bool, int, int]] = []
         for bucket in _next_buckets(self._expiry_cursor, producers.bucket_count):
-            idle += producers.evictable_in(bucket, stamp.log_time_ms - PRODUCER_IDLE_MS_MIN)
-        nameless = (one for one in sorted(idle) if is_nameless(one[1]))
+            idle += producers.evictable_in(bucket, stamp.log_time_ms)
+        spared = {producer_id for producer_id, _ in self.machine.transactions.open}
+        nameless = (one for one in sorted(idle) if one[2] not in spared and is_nameless(one[2]))
         if not (due := list(itertools.islice(nameless, min(count, EXPIRE_PRODUCERS_MAX)))):
             return None
-        return ExpireProducers(stamp, tuple(one[1] for one in due), stamp.log_time_ms - due[-1][0])
+        idle_ms = stamp.log_time_ms - max(one[1] for one in due)
+        return ExpireProducers(stamp, tuple(one[2] for one in due), idle_ms)
 
     def due_drop(self, is_deleted: Callable[[str], bool]) -> DropPositions | None:
         """Returns a command to remove what is left of deleted subscriptions. State remains if the

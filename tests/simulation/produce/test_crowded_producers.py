@@ -28,8 +28,8 @@ def small_table(monkeypatch):
     monkeypatch.setattr(store, "_CROWDED_PRODUCERS", 3)
 
 
-async def produce(local, producer_id):
-    rules = SequenceRules.RESUMING if producer_id == KAFKA else SequenceRules.OPENED
+async def produce(local, producer_id, *, is_kafka=False):
+    rules = SequenceRules.RESUMING if is_kafka or producer_id == KAFKA else SequenceRules.OPENED
     append = Append(local.store.stamp(), b"batch", 1)
     append.producer = ProducerSequence(producer_id, 1, 0, rules)
     return await local.group.propose(codec.encode(append), expected_term=local.group.term)
@@ -62,6 +62,26 @@ def test_the_producers_that_were_idle_longest_make_room(version):
             assert outcomes == [True, *[Reason.PRODUCER_EXPIRED] * 2, True, True, False]
 
     simulate(scenario, nodes=1, prepare=prepare)
+
+
+@pytest.mark.longer
+def test_kafka_producers_make_room_once_their_retries_have_ended(monkeypatch):
+    monkeypatch.setattr(producers, "RETRIES_END_MS", 100_000)
+
+    async def scenario(cluster):
+        local = cluster.leader((await create(cluster)).group_ids[0])
+        ids = [KAFKA + 256 * number for number in range(6)]
+        for producer_id in ids[:5]:
+            await produce(local, producer_id, is_kafka=True)
+            await asyncio.sleep(1)
+        await asyncio.sleep(90)
+        assert (await produce(local, ids[5], is_kafka=True)).reason is Reason.QUOTA
+        assert (await produce(local, ids[0], is_kafka=True)).duplicate
+        await cluster.until(lambda: local.store.machine.producers.count == 3, "an eviction")
+        replies = [await produce(local, producer_id, is_kafka=True) for producer_id in ids[2:]]
+        assert [one.duplicate for one in replies] == [True, True, True, False]
+
+    simulate(scenario, nodes=1)
 
 
 @pytest.mark.longer
