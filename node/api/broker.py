@@ -31,6 +31,7 @@ from node.api.queues.calls import QueueApi
 from node.api.queues.consuming import ConsumingApi
 from node.api.redis_streams.entries import StreamEntriesApi
 from node.api.redis_streams.groups import StreamGroupApi
+from node.api.redis_streams.renaming import StreamRenamingApi
 from node.api.schedules import ScheduleApi
 from node.api.topics.groups import GroupApi
 from node.api.topics.log_reading import LogReadingApi
@@ -68,6 +69,7 @@ class BrokerApi:
     groups: GroupApi
     stream_groups: StreamGroupApi
     stream_entries: StreamEntriesApi
+    stream_renaming: StreamRenamingApi
     transactions: TransactionApi
     schedules: ScheduleApi
     policies: PolicyApi

@@ -44,6 +44,7 @@ from node.api.queues.calls import QueueApi
 from node.api.queues.consuming import ConsumingApi
 from node.api.redis_streams.entries import StreamEntriesApi
 from node.api.redis_streams.groups import StreamGroupApi
+from node.api.redis_streams.renaming import StreamRenamingApi
 from node.api.schedules import ScheduleApi
 from node.api.topics.groups import GroupApi
 from node.api.topics.log_reading import LogReadingApi
@@ -77,9 +78,11 @@ from node.log.read.offsets import Offsets
 from node.log.read.service import ReadService
 from node.log.read.session import ReadContext
 from node.log.redis_streams.leader import RedisStreamLeader
+from node.log.redis_streams.renaming import StreamRenaming
 from node.log.redis_streams.service import RedisStreamService
 from node.messaging.policies.impact import ImpactEstimator
 from node.messaging.policies.service import PolicyService
+from node.messaging.policies.sweeper import PolicySweeper
 from node.messaging.queues.following.readers import TopicReaders
 from node.messaging.queues.refused_copies import RefusedCopies
 from node.messaging.queues.replicated.declarations import QueueDeclarations
@@ -331,6 +334,7 @@ class Services:
             random=self._random,
             counters=counters,
         )
+        renaming = StreamRenaming(router, access, self._random)
         producers = ProducerService(cluster, router, counters)
         admin = AdminApi(self._admin, admission, self._new_connection_api(), self._routing.barrier)
         routing = RoutingApi(self._routing, queues, admission, usage, self._disk)
@@ -362,6 +366,7 @@ class Services:
             destinations=self._new_destination_api(),
             groups=GroupApi(coordinator, admission),
             stream_entries=StreamEntriesApi(self._entries, router, admission, usage),
+            stream_renaming=StreamRenamingApi(renaming, admission, self._routing.barrier),
             stream_groups=StreamGroupApi(self._stream_groups, admission, admin, self._wall_ms),
             transactions=transactions,
             schedules=self._new_schedule_api(),
@@ -397,6 +402,7 @@ class Services:
         router, queues = self._router, self._queues
         estimator = ImpactEstimator(router, queues, self._consuming.dispatchers.queue_leader)
         service = PolicyService(router, self._objects, estimator, self._routing.barrier.spread)
+        PolicySweeper(self._cluster, self._access, self._tasks)
         return PolicyApi(service, queues, self._admission)
 
     def _new_connection_api(self) -> ConnectionApi:

@@ -290,7 +290,7 @@ class StreamGroupApi:
         """The timeout interrupts only the wait, because a read that has begun delivers entries."""
         backoff_s = 0.0
         while True:
-            lines = {_line(one): one for one in reversed(reads)}
+            lines = {_line(one, ticket.context): one for one in reversed(reads)}
             wait = partial(self._service.wait, list(lines), since_ms, reads[0].step.count)
             woken = None
             with suppress(TimeoutError):
@@ -400,7 +400,8 @@ def _queue_id(row: Subscription) -> str:
     return row.subscription_id
 
 
-def _line(read: StreamRead) -> Line:
+def _line(read: StreamRead, context: RequestContext) -> Line:
     assert read.group is not None, "a read that was not tried"
     has_claim = read.step.HasField("min_idle_ms")
-    return Line(read.group, read.step.min_idle_ms if has_claim else None)
+    topic = full_name(context.qualify(read.ref.topic))
+    return Line(topic, read.group, read.step.min_idle_ms if has_claim else None)

@@ -52,8 +52,9 @@ class Group(NamedTuple):
 
 
 class Line(NamedTuple):
-    """Identifies the blocked readers that wait for the same event."""
+    """Identifies the blocked readers that wait for the same event. `topic` is a full name."""
 
+    topic: str
     group: Group
     min_idle_ms: int | None
 
@@ -266,8 +267,12 @@ class RedisGroupService:
             count=readers[0].records,
             min_idle_ms=line.min_idle_ms,
         )
+        topic = self.router.catalog.topic_by_name(line.topic)
+        should_read = topic is None or line.group.group_id not in topic.group_ids  # after RENAME
         try:
-            should_read = (await self._ask(line.group, self._operations.wait, request)).should_read
+            if not should_read:
+                answer = await self._ask(line.group, self._operations.wait, request)
+                should_read = answer.should_read
         except RequestRefused as refused:
             if not (should_read := refused.reason != "NO_LEADER"):
                 await asyncio.sleep(RETRY_S)

@@ -340,7 +340,8 @@ class ReadSession:
     def _review(self) -> None:
         """Checks that the topic still exists, and that the local replicas can still serve."""
         router = self._router
-        if router.catalog.topic(self._topic.number) is None:
+        topic = router.catalog.topic(self._topic.number)
+        if topic is None or topic.name != self._topic.name:  # Rights belong to the name.
             gone = RequestRefused("TOPIC_NOT_FOUND", f"topic {self._topic.name} was deleted")
             if router.catalog.topic_by_name(self._topic.name) is not None:
                 gone = RequestRefused(

@@ -23,6 +23,7 @@ from node.log.read.held_back import (
 from node.log.redis_streams import index
 from node.log.redis_streams.batch import pause_if_large
 from node.log.redis_streams.pages import fill_between
+from node.log.redis_streams.renaming import await_proposals, has_other_name, require_name
 from node.log.redis_streams.subscribers import add_needed_offset
 from node.partition.commands import (
     Append,
@@ -67,9 +68,13 @@ class RedisStreamLeader:
     async def change(self, local: LocalReplica, request: pb.ChangeEntriesRequest) -> pb.EntryResult:
         await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
         change, store, term = request.change, local.store, local.store.leader_term
+        if is_renamed := has_other_name(self._router, local, request.topic):
+            await await_proposals(local)  # An earlier attempt may be among them.
         latest = store.machine.entries.writers.get(change.writer)
         if latest is not None and latest.number == change.number:
             return pb.EntryResult.FromString(latest.result)  # A full disk must not hide it.
+        if is_renamed:
+            await require_name(self._router, local, request.topic)
         if change.HasField("add"):
             return await self._add_when_decided(local, request)
         end = store.machine.entries.added_end
@@ -165,6 +170,8 @@ class RedisStreamLeader:
             _find_trim_offset(store, trim)
         if any(trim.policy == RefPolicy.ACKED for trim in request.change.add.trims):
             add_needed_offset(self._router, local, request.change)
+        if has_other_name(self._router, local, request.topic):
+            raise LeaderNotReady("the stream has just been renamed")
         append.stamp, append.entries = store.stamp(), request.change.SerializeToString()
         if request.transaction:
             append.transaction = ref = codec.decode_transaction(request.transaction)

@@ -173,7 +173,7 @@ async def _await_any(session: Session, streams: Sequence[_Followed], count: int)
 
 
 async def _await_page(session: Session, stream: _Followed, count: int) -> None:
-    """Outlasts elections, and the deletion and the creation of the stream."""
+    """Outlasts elections, and the deletion, the renaming and the creation of the stream."""
     request = stream.request(count)
     request.wait_ms, names = _WAIT_MS, session.possible_topics(stream.key)
     while not stream.has_entries:
@@ -187,3 +187,5 @@ async def _await_page(session: Session, stream: _Followed, count: int) -> None:
                 continue
             if stream.page is None:
                 await changed.wait()
+            elif changed.is_set():  # The entries may have been added under a new name.
+                stream.page = None

@@ -37,8 +37,7 @@ _REASONS = {
     "quorumq has no Pub/Sub; use XADD and XREAD": """psubscribe publish pubsub punsubscribe spublish
         ssubscribe subscribe sunsubscribe unsubscribe""",
     "quorumq runs no scripts": "eval eval_ro evalsha evalsha_ro fcall fcall_ro function script",
-    "a stream cannot be renamed, copied or moved": """copy dump migrate move rename renamenx restore
-        swapdb""",
+    "a stream cannot be copied or moved": "copy dump migrate move restore swapdb",
     "any node serves any stream, so connect without Sentinel": "sentinel",
     "manage the cluster with the quorumq command": """acl bgrewriteaof bgsave debug failover hotkeys
         latency memory module monitor object psync replconf replicaof save shutdown slaveof slowlog

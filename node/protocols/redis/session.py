@@ -182,11 +182,11 @@ class ClientSession:
     async def create_stream(self, key: bytes) -> None:
         name = self.topic_name(key)
         if self.stream(key)[0] == name:
-            self._refuse_future_partition(key)
+            self.refuse_future_partition(key)
             with ignoring("ALREADY_EXISTS"):
                 await self.keys.create(name, key, self.new_context())
 
-    def _refuse_future_partition(self, key: bytes) -> None:
+    def refuse_future_partition(self, key: bytes) -> None:
         """A stream of such a name would hide the partition once that is added."""
         match = _PARTITION_KEY.fullmatch(key)
         if match and (count := self._partitions(self.topic_name(match[1]))) > 1:

@@ -15,6 +15,7 @@ from node.protocols.redis import (
     group_settling,
     key_commands,
     key_expiry,
+    key_renaming,
     server_commands,
     transactions,
 )
@@ -64,6 +65,7 @@ COMMANDS = {
         *_STREAM_COMMANDS,
         *key_commands.COMMANDS,
         *key_expiry.COMMANDS,
+        *key_renaming.COMMANDS,
         *transactions.COMMANDS,
         *connection_commands.COMMANDS,
         *server_commands.COMMANDS,

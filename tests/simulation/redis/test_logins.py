@@ -37,6 +37,26 @@ async def codes(client, *lines):
     return [str(one).split()[0] if isinstance(one, ErrorReply) else "" for one in replies]
 
 
+def test_renaming_needs_rights_on_both_names_and_is_audited(run, tmp_path):
+    async def scenario(cluster, setup):
+        await setup.user("ada")
+        owner, client = cluster.connect(), cluster.connect()
+        await codes(owner, f"AUTH :token {ROOT_TOKEN}", "XADD a * f v", "XADD b * f v")
+        await client.call("AUTH", ":token", setup.tokens["ada"].secret)
+        for right in ("delete a", "consume a", "create b", "produce b", "delete b"):
+            assert await codes(client, "RENAME a b") == ["NOPERM"], right
+            await setup.grant("ada", right.replace(" ", " default/"))
+        assert await codes(client, "RENAME a b") == [""]
+        entry = json.loads((tmp_path / "audit.log").read_text().splitlines()[-1])
+        assert (entry["operation"], entry["outcome"]) == ("RenameTopic", "OK")
+        assert (entry["request"]["name"], entry["request"]["new_name"]) == (
+            "default/a",
+            "default/b",
+        )
+
+    run(scenario)
+
+
 def test_a_connection_has_the_rights_of_its_latest_login(run):
     async def scenario(cluster, setup):
         request = pb.CreateUserRequest(name="ada", password="correct-horse")

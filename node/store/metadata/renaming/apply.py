@@ -7,13 +7,13 @@ from dataclasses import replace
 from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
 from node.store.metadata.holding_queues import holding_topic
 from node.store.metadata.renaming.commands import RenameTopic
+from node.store.metadata.routing.tables import RoutingTables
 from node.store.metadata.topics.apply import LONG_SETTINGS, delete_topic
 from node.store.metadata.topics.commands import DeleteTopic, TopicReason
 from node.store.metadata.topics.model import SETTINGS_BYTES_MAX, Topic, is_topic_name, namespace_of
-from node.store.metadata.topics.tables import TopicTables
 
 
-def rename_topic(tables: TopicTables, command: RenameTopic) -> CatalogReply:
+def rename_topic(tables: RoutingTables, command: RenameTopic) -> CatalogReply:
     topic, replaced = tables.topic_by_id(command.topic_id), tables.topic_by_name(command.name)
     if topic is not None and (topic.name, topic.settings) == (command.name, command.settings):
         return Done()
@@ -29,10 +29,11 @@ def rename_topic(tables: TopicTables, command: RenameTopic) -> CatalogReply:
     tables.put(
         replace(topic, name=command.name, settings=command.settings, settings_version=version)
     )
+    tables.edits += 1  # The changes of shared topics would not show that a name has gone.
     return Done()
 
 
-def _refuse(tables: TopicTables, topic: Topic, command: RenameTopic) -> CatalogRefused | None:
+def _refuse(tables: RoutingTables, topic: Topic, command: RenameTopic) -> CatalogRefused | None:
     name = command.name
     is_neighbour = name != topic.name and namespace_of(name) == namespace_of(topic.name)
     if not (is_topic_name(name) and is_neighbour):
@@ -42,9 +43,15 @@ def _refuse(tables: TopicTables, topic: Topic, command: RenameTopic) -> CatalogR
         return LONG_SETTINGS
     if topic.is_hidden or tables.hidden_topic(name) is not None:
         message = f"{topic.name if topic.is_hidden else name} is being restored from a backup"
-    elif tables.objects_of_topic(topic.topic_id) or holding_topic(tables, topic.name):
-        # These rows contain the topic's name, in forms that only their protocols can rewrite.
-        message = f"{topic.name} has a queue, a schedule or delayed messages of another protocol"
+    elif _is_named_elsewhere(tables, topic):
+        message = f"{topic.name} has queues, bindings or schedules of another protocol"
     else:
         return None
     return CatalogRefused(reason=CatalogReason.OPERATION_CONFLICT, message=message)
+
+
+def _is_named_elsewhere(tables: RoutingTables, topic: Topic) -> bool:
+    """These rows contain the topic's name, in forms that only their protocols could rewrite."""
+    if tables.objects_of_topic(topic.topic_id) or holding_topic(tables, topic.name):
+        return True
+    return any(tables.bindings_to(row) for row in tables.queues_of(topic.number))

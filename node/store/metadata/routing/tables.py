@@ -83,6 +83,9 @@ class RoutingTables(SecurityTables):
     def bindings_to_queue(self, key: str) -> Mapping[int, StoredBinding]:
         return self._by_destination.get(key, _NONE)
 
+    def bindings_to(self, row: Subscription) -> Mapping[int, StoredBinding]:
+        return self._by_subscription.get(row.subscription_id, _NONE)
+
     def routing_namespaces(self) -> list[str]:
         """Returns the namespaces that have a stored exchange or a binding, in order."""
         return sorted({name for name, _ in (*self._exchange_by_name, *self._by_source)})
@@ -102,7 +105,7 @@ class RoutingTables(SecurityTables):
         """Returns the rows to drop with `row`. Their order does not affect the outcome."""
         match row:
             case Subscription():
-                return self._by_subscription.get(row.subscription_id, _NONE).values()
+                return self.bindings_to(row).values()
             case StoredObject() if row.kind == QUEUE_KIND:
                 return self.bindings_to_queue(row.name).values()
             case StoredExchange():

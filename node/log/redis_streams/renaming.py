@@ -1,0 +1,110 @@
+"""Renames streams, and keeps entries that were sent to the old name out of them afterwards.
+
+The catalog changes the name. An XADD may be under way by then, and whoever renamed the stream may
+read and delete it next. The leader therefore refuses entries for another name, and a renaming waits
+until the leader knows the new one and has applied what it accepted before.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from google.protobuf.empty_pb2 import Empty
+
+from cluster import features
+from cluster.api import NotLeader, RandomSource
+from cluster.controller.commands import Done
+from node.base.background.timing import poll_until
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused, ignoring
+from node.store.metadata.catalog_access import FRESH_S, CatalogAccess
+from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter, topic_deleted
+from node.store.metadata.renaming.commands import RenameTopic
+from node.store.metadata.topics.model import Topic
+from node.store.replica.local import LocalReplica
+from node.v1 import definitions_pb2 as own
+
+_APPLIED_POLL_S = 0.002
+_LEADER_S = 5.0  # A leader that is elected later learns the name long before.
+
+
+class StreamRenaming:
+    def __init__(
+        self, router: PartitionRouter, access: CatalogAccess, random: RandomSource
+    ) -> None:
+        self._router = router
+        self._access = access
+        self._random = random
+        self._settle = router.offer("rename.settle", self._settle_here)
+
+    async def rename(
+        self, request: own.RenameStreamRequest, check: Callable[[Topic], None], deadline: Deadline
+    ) -> bool:
+        """Returns False if the new name is taken and the request `replaces` nothing. `check` may
+        refuse the renamed and the replaced topic. Raises RequestRefused."""
+        await self._router.ensure_cluster_version(features.SHARED_GROUPS)
+        catalog, source = self._access.catalog, list[Topic]()
+        mark = self._random.randrange(1, 1 << 64).to_bytes(8)
+
+        def make() -> RenameTopic:
+            # A second try must not rename a stream that has taken the name meanwhile.
+            topic = self._access.topic_here(request.name, source[0].topic_id if source else None)
+            source.append(topic)
+            check(topic)
+            if (replaced := catalog.topic_by_name(request.new_name)) is not None:
+                if not request.replaces:
+                    raise RequestRefused("ALREADY_EXISTS", f"topic {replaced.name} exists")
+                check(replaced)
+            settings = own.StoredRedisKey.FromString(topic.settings)  # It keeps the other fields.
+            settings.redis_key, settings.renamed_by = request.redis_key, mark
+            return RenameTopic(
+                topic_id=topic.topic_id,
+                settings_version=topic.settings_version,
+                name=request.new_name,
+                settings=settings.SerializeToString(),
+                replaced_id=replaced.topic_id if replaced else "",
+            )
+
+        with ignoring("ALREADY_EXISTS"):
+            await self._access.command(make, Done, deadline)
+            group_ids = source[-1].group_ids
+            await self._router.ask_all(group_ids, self._settle, Empty(), Deadline(_LEADER_S))
+            return True
+        return False
+
+    async def _settle_here(self, local: LocalReplica, _request: Empty) -> Empty:
+        if not await self._access.fresh(Deadline(FRESH_S)):
+            raise LeaderNotReady("the controller does not answer")
+        await await_proposals(local)
+        return Empty()
+
+
+def has_other_name(router: PartitionRouter, local: LocalReplica, name: str) -> bool:
+    """Returns whether the leader's catalog disagrees with the name that a sender gave, if any."""
+    topic = router.catalog.topic(local.topic) if name else None
+    return topic is not None and topic.name != name
+
+
+async def require_name(router: PartitionRouter, local: LocalReplica, name: str) -> None:
+    """Raises RequestRefused TOPIC_NOT_FOUND, unless it is the leader that is behind."""
+    topic = router.catalog.topic(local.topic)
+    try:
+        await router.topic(name, topic.topic_id if topic else "", Deadline(FRESH_S))
+    except RequestRefused as refused:
+        if refused.reason == "NO_LEADER":
+            raise LeaderNotReady(refused.error.message) from refused
+        raise topic_deleted() from None
+
+
+async def await_proposals(local: LocalReplica) -> None:
+    """Returns when all that this leader has proposed is applied. Raises NotLeader."""
+    group = local.group
+    term, index = group.term, group.last_index
+
+    def is_deposed() -> bool:
+        return not group.is_leader or group.term != term
+
+    await poll_until(lambda: is_deposed() or group.applied_index >= index, _APPLIED_POLL_S)
+    if is_deposed():
+        raise NotLeader("leadership was lost meanwhile")
+    await group.read_index()

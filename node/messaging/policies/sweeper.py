@@ -1,0 +1,126 @@
+"""Wakes the parked shared topics that a change of policies or of the clock affects."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable
+from itertools import chain, islice
+
+from cluster.api import Cluster
+from cluster.controller.commands import Done
+from cluster.interfaces import CorruptRow
+from cluster.tasks import TaskGroup
+from node.base.background.leading import while_leading
+from node.base.background.timing import RETRY_S, SLOW_RETRY_S, poll_until
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.policies.matching import (
+    MATCHED_PER_TURN,
+    UNMATCHED,
+    PolicySet,
+    Subject,
+    policies_of,
+    stored_policy,
+)
+from node.store.metadata.policies.precedence import RETENTION_FIELDS
+from node.store.metadata.policies.subjects import queue_subject, topic_subject
+from node.store.metadata.sweeps.model import AdvanceSweep, Sweep
+from node.store.metadata.topics.model import Topic, namespace_of
+from quorumq.v1.policies_pb2 import Policy
+
+logger = logging.getLogger(__name__)
+
+# Only these settings act on a queue or topic that nobody uses.
+REMOVING_FIELDS = (
+    *("message_ttl_ms", "length_max", "length_bytes_max", "overflow", "idle_expiry_ms"),
+    *RETENTION_FIELDS,
+)
+TOPICS_PER_STEP = 64  # Every node decodes these to apply the step.
+_TURNS_PER_STEP = 32
+_PAUSE_S = 0.02  # between two turns
+_NOTICES_MAX = 512  # With more in one shared group, the sweep waits for its leader:
+_NOTICES_WAIT_S = 2.0  # but no longer than this for each step, since there may be none.
+
+
+class PolicySweeper:
+    """Runs while this node leads the controller. The catalog records how far it has come."""
+
+    def __init__(self, cluster: Cluster, access: CatalogAccess, tasks: TaskGroup) -> None:
+        self._access = access
+        self._catalog = access.catalog
+        self._has_work = asyncio.Event()
+        cluster.on_change(lambda _changes: self._has_work.set() if self._catalog.sweeps else None)
+        tasks.start(while_leading(cluster.machine, self._run), name="policy sweeps")
+
+    async def _run(self) -> None:
+        while True:
+            self._has_work.clear()
+            if (sweep := self._catalog.sweeps.get(0)) is None:
+                await self._has_work.wait()
+                continue
+            try:
+                await self._advance(sweep)
+            except (RequestRefused, CorruptRow) as error:
+                logger.warning("waking the topics that a policy affects was interrupted: %s", error)
+                await asyncio.sleep(SLOW_RETRY_S)
+
+    async def _advance(self, sweep: Sweep) -> None:
+        await poll_until(self._has_room, RETRY_S, Deadline(_NOTICES_WAIT_S))
+        after, topics = await self._next_topics(sweep)
+        step = AdvanceSweep(
+            version=sweep.version, before=sweep.after, after=after, topics=tuple(topics)
+        )
+        await self._access.command(lambda: step, Done, Deadline(HOLD_S))
+
+    def _has_room(self) -> bool:
+        counters = self._catalog.shared.counters
+        pairs = zip(counters.first_notices, counters.next_notices, strict=True)
+        return all(end - first < _NOTICES_MAX for first, end in pairs)
+
+    async def _next_topics(self, sweep: Sweep) -> tuple[str, list[int]]:
+        """Returns the last name examined, or "" at the end, and the topics to wake up to there."""
+        catalog, after, found = self._catalog, sweep.after, list[int]()
+        changed = _ChangedPolicies(sweep)
+        if not (sweep.wakes_all or changed.removing or policies_of(catalog).sets(*REMOVING_FIELDS)):
+            return "", found
+        for _ in range(_TURNS_PER_STEP):
+            await asyncio.sleep(_PAUSE_S)
+            names = chain.from_iterable(catalog.shared.names(p, after) for p in changed.prefixes)
+            some = list(islice(names, MATCHED_PER_TURN))
+            for after in some:
+                topic = catalog.topic_by_name(after)
+                if topic is not None and (sweep.wakes_all or self._is_affected(topic, changed)):
+                    found.append(topic.number)
+                    if len(found) == TOPICS_PER_STEP:
+                        return after, found
+            if len(some) < MATCHED_PER_TURN:
+                return "", found
+        return after, found
+
+    def _is_affected(self, topic: Topic, changed: _ChangedPolicies) -> bool:
+        catalog = self._catalog
+        queues = (queue_subject(catalog, row) for row in catalog.queues_of(topic.number))
+        subjects = chain([topic_subject(catalog, topic)], queues)
+        return any(changed.affect(subject, policies_of(catalog)) for subject in subjects)
+
+
+class _ChangedPolicies:
+    def __init__(self, sweep: Sweep) -> None:
+        decoded = (stored_policy(row.kind, row.name, row.value) for row in sweep.policies)
+        policies = list(filter(None, decoded))
+        self.removing = PolicySet(one for one in policies if _removes([one]))
+        self._all = PolicySet(policies)
+        prefixes = {f"{namespace_of(row.name)}/" for row in sweep.policies}
+        self.prefixes = [""] if sweep.wakes_all else sorted(prefixes)
+
+    def affect(self, subject: Subject | None, current: PolicySet) -> bool:
+        """Even a policy without settings may have hidden the one that applies now."""
+        if self.removing.matching(subject) != UNMATCHED:
+            return True
+        return self._all.matching(subject) != UNMATCHED and _removes(current.matching(subject))
+
+
+def _removes(policies: Iterable[Policy | None]) -> bool:
+    return any(one.settings.HasField(name) for one in policies if one for name in REMOVING_FIELDS)

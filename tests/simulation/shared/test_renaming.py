@@ -1,0 +1,181 @@
+"""Checks RENAME and RENAMENX, also against the commands that are under way."""
+
+import asyncio
+
+import pytest
+
+from cluster.controller.commands import Done
+from node.base.rpc.call import Deadline
+from node.log.topics import AdminTopics
+from node.protocols.redis.key_commands import keys_of_topic
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.listing import topic_rows
+from node.store.metadata.renaming.commands import RenameTopic
+from quorumq.v1 import admin_pb2 as admin
+from quorumq.v1 import queues_pb2, routing_pb2
+from tests.simulation.api.adapters import ANYONE, api_of
+from tests.simulation.redis.harness import ErrorReply, simulate
+from tests.simulation.shared.harness import restart_all, until_parked
+
+ENTRY = [b"1-0", [b"f", b"v"]]
+NO_KEY = ErrorReply("ERR no such key")
+
+
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_entries_groups_and_the_deadline_move_and_replace_the_destination(is_shared, monkeypatch):
+    create = AdminTopics.create_command
+
+    def create_placed(self, *args, **options):
+        return create(self, *args, **options | {"prefers_shared": is_shared})
+
+    monkeypatch.setattr(AdminTopics, "create_command", create_placed)
+    new = b"\xff" * 900  # Only the topic's settings have such a key.
+
+    async def scenario(cluster):
+        client = cluster.connect()
+        await client.multi(["XADD", "old", 1, "f", "v"], ["EXPIRE", "old", 40])
+        await client.call("XGROUP", "CREATE", "old", "g", 0)
+        await client.call("XREADGROUP", "GROUP", "g", "c", "STREAMS", "old", ">")
+        await client.call("XADD", new, 9, "replaced", "v")
+        assert cluster.brokers()[0].catalog.topic_by_name("default/old").is_shared == is_shared
+        assert await client.call("RENAMENX", "old", new) == 0
+        assert await client.call("RENAME", "old", new) == "OK"
+        await restart_all(cluster)
+        client = cluster.connect()
+        catalog = cluster.brokers()[0].catalog
+        assert [keys_of_topic(rows.topic) for rows in topic_rows(catalog)] == [[new]]
+        assert await client.call("XRANGE", new, "-", "+") == [ENTRY]
+        assert (await client.call("XPENDING", new, "g"))[:2] == [1, b"1-0"]
+        assert 30 < await client.call("TTL", new) <= 40
+        assert await client.call("XADD", "old", 1, "f", "w") == b"1-0"
+        await asyncio.sleep(41)
+        assert catalog.topic_count + catalog.shared.counters.topics == 1
+
+    simulate(scenario, nodes=1)
+
+
+def test_errors_and_multi():
+    async def scenario(cluster):
+        client, api = cluster.connect(), api_of(cluster)
+        await api.admin.create_topic(admin.CreateTopicRequest(name="native"), ANYONE)
+        await client.multi(["XADD", "gone", 1, "f", "v"], ["PEXPIRE", "gone", 1])
+        assert await client.multi(
+            ["XADD", "a", 1, "f", "v"],
+            ["RENAME", "a", "a"],
+            ["RENAMENX", "a", "a"],
+            ["RENAME", "gone", "a"],
+            ["RENAMENX", "a", "gone"],
+            ["XADD", "a", 1, "f", "w"],
+            ["XRANGE", "gone", "-", "+"],
+            ["RENAMENX", "a", "native"],
+        ) == [b"1-0", "OK", 0, NO_KEY, 1, b"1-0", [ENTRY], 0]
+        for keys in (("a", "native"), ("native", "b")):
+            assert "not created through Redis" in str(await client.send("RENAME", *keys))
+        await client.call("XGROUP", "CREATE", "a", "jobs", 0)
+        await api.queues.declare_queue(queues_pb2.DeclareQueueRequest(name="a::jobs"), ANYONE)
+        binding = {"source": "amq.fanout", "queue": "a::jobs"}
+        await api.routing.bind(routing_pb2.BindRequest(bindings=[binding]), ANYONE)
+        assert "another protocol" in str(await client.send("RENAME", "a", "b"))
+
+    simulate(scenario, nodes=1)
+
+
+def test_blocked_readers_stay_with_their_names():
+    async def scenario(cluster):
+        client = cluster.connect(1)
+        await client.call("XADD", "a", 1, "f", "v")
+        await client.call("XGROUP", "CREATE", "a", "g", "$")
+        old = cluster.connect(2).send("XREAD", "BLOCK", 0, "STREAMS", "a", 1)
+        new = cluster.connect(3).send("XREAD", "BLOCK", 0, "STREAMS", "b", 0)
+        group = cluster.connect(3).send(
+            "XREADGROUP", "GROUP", "g", "c", "BLOCK", 0, "STREAMS", "a", ">"
+        )
+        await asyncio.sleep(0.5)
+        await client.call("RENAME", "a", "b")
+        assert await new == [[b"b", [ENTRY]]]
+        assert "NOGROUP" in str(await asyncio.wait_for(group, 5))
+        await client.call("RENAME", "b", "a")
+        await asyncio.sleep(0.5)
+        await client.call("RENAME", "a", "b")
+        await client.call("XADD", "b", 2, "f", "v")
+        await client.call("XADD", "a", 3, "f", "v")
+        assert await old == [[b"a", [[b"3-0", [b"f", b"v"]]]]]
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.longer)])
+def test_rotating_a_busy_stream_loses_and_repeats_nothing(seed):
+    async def scenario(cluster):
+        added, taken, client = [], [], cluster.connect(1)
+
+        async def write(node_id):
+            writer = cluster.connect(node_id)
+            for number in range(25):
+                values = [b"%d.%d.%d" % (node_id, number, n) for n in range(3)]
+                replies = await writer.pipeline(*(["XADD", "in", "*", "f", v] for v in values))
+                assert all(isinstance(one, bytes) for one in replies), replies
+                added.extend(values)
+
+        async def rotate():
+            if await client.send("RENAME", "in", "out") == "OK":
+                taken.extend(one[1][1] for one in await client.call("XRANGE", "out", "-", "+"))
+
+        writers = asyncio.gather(*map(write, cluster.nodes))
+        while not writers.done():
+            await rotate()
+        await writers
+        await rotate()
+        assert sorted(taken) == sorted(added)
+
+    simulate(scenario, seed=seed)
+
+
+def test_an_entry_that_a_rename_has_overtaken_goes_to_the_old_name():
+    async def scenario(cluster):
+        writer, client = cluster.connect(), cluster.connect()
+        await writer.call("XADD", "a", 1, "f", "v")
+        service, resumed = cluster.nodes[1].services._entries, asyncio.Event()
+        send = service._send
+
+        async def send_late(*args):
+            await resumed.wait()
+            return await send(*args)
+
+        service._send = send_late
+        late = writer.send("XADD", "a", 2, "f", "late")
+        await asyncio.sleep(0.1)
+        await client.call("RENAME", "a", "b")
+        resumed.set()
+        assert await late == b"2-0"
+        assert await client.call("XRANGE", "b", "-", "+") == [ENTRY]
+        assert await client.call("XLEN", "a") == 1
+
+    simulate(scenario, nodes=1)
+
+
+def test_only_one_of_two_equal_requests_succeeds_and_a_repeat_changes_nothing(monkeypatch):
+    commands, command = [], CatalogAccess.command
+
+    async def note(self, make, *args):
+        return await command(self, lambda: commands.append(make()) or commands[-1], *args)
+
+    monkeypatch.setattr(CatalogAccess, "command", note)
+
+    async def scenario(cluster):
+        client, broker = cluster.connect(), cluster.brokers()[0]
+        await client.call("XADD", "a", 1, "f", "v")
+        await until_parked(cluster)
+        replies = await asyncio.gather(
+            *(cluster.connect().send("RENAMENX", "a", "b") for _ in "12")
+        )
+        assert replies == [1, NO_KEY]
+        await client.call("XADD", "a", 2, "f", "v")
+        first = next(one for one in commands if isinstance(one, RenameTopic))
+        await command(
+            CatalogAccess(broker.controller, broker.catalog), lambda: first, Done, Deadline(5)
+        )
+        assert await client.call("XRANGE", "b", "-", "+") == [ENTRY]
+        assert await client.call("XLEN", "a") == 1
+
+    simulate(scenario, nodes=1)
