@@ -3,18 +3,21 @@
 The leader of partition 0 polls the subscription's use a few times per expiry period, and measures
 how long it has stayed the same. It stores the beginning of that time in the catalog, once, so that
 the next leader continues from there. Between polls, the work does not depend on the number of
-subscriptions.
+subscriptions. The instance of a shared topic is followed only while it is loaded, and is parked
+until its next poll.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from math import inf
 
 from cluster import features
 from cluster.controller import commands as c
-from cluster.tasks import TaskGroup
+from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import every
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
@@ -31,6 +34,7 @@ from node.store.metadata.policies.subjects import owning_queue
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics.model import IdleMark, Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.subscription_settings import idle_expiry_ms
+from node.store.replica.local import LocalReplica
 
 logger = logging.getLogger(__name__)
 
@@ -41,6 +45,7 @@ _POLLS = 4  # per expiry period; each one wakes all partitions
 _RECENT_POLL_MS = 3_600_000  # The end of a use is noticed within this time.
 _RETRY_MS = 5_000
 _ASK_S = 5.0
+_STIRRED_PER_TURN = 256
 _ROWS_PER_POLL = 200
 _PLACES_PER_POLL = 5_000  # A place is one subscription in one partition.
 
@@ -73,7 +78,7 @@ class _TopicClocks:
         known = {clock.row.number: clock for clock in self.clocks}
         self.rows, self.clocks = rows, [known.get(row.number) or _Clock(row) for row in rows]
         for clock, row in zip(self.clocks, rows, strict=True):
-            if (period_ms := period_of(row)) != clock.period_ms or clock.row is not row:
+            if (period_ms := period_of(row)) != clock.period_ms or clock.row != row:
                 clock.row, clock.period_ms, clock.poll_at_ms = row, period_ms, 0
         self.schedule()
 
@@ -97,6 +102,11 @@ class IdleSubscriptions:
         self._tasks = tasks
         self._probe = SubscriptionUseProbe(router, dispatchers)
         self._now_ms = 0
+        self._instances: dict[int, _TopicClocks] = {}  # the loaded ones that have clocks, by id
+        self._stirred: dict[int, None] = {}  # Their rows or their leadership may have changed.
+        router.instances.led_watchers.append(self._stirred.setdefault)
+        router.instances.rests.append(self._time_to_poll_ms)
+        router.watch_catalog(self._catalog_changed)
         tasks.start(self._watch(), name="idle subscriptions")
 
     async def _watch(self) -> None:
@@ -107,6 +117,7 @@ class IdleSubscriptions:
             self._now_ms += elapsed_ms
             if (changes := self._changes()) != seen_changes:
                 seen_changes, expiring = changes, {}
+                self._stirred.update((one.group_id, None) for one in self._router.led())
                 subscriptions = list(catalog.subscriptions(with_hidden=True))
                 async for row in PacedItems(subscriptions, MATCHED_PER_TURN):
                     if self._period_ms(row):
@@ -121,15 +132,52 @@ class IdleSubscriptions:
                     continue
                 if clocks.rows is not rows:
                     clocks.follow(rows, self._period_ms)
-                if clocks.poll_at_ms <= self._now_ms:
-                    clocks.is_polling = True
-                    self._tasks.start(self._poll_due(topic, clocks), name=f"poll {topic.name}")
+                self._poll_if_due(clocks)
+            async for group_id in PacedItems(list(self._stirred), _STIRRED_PER_TURN):
+                self._follow_instance(group_id)
+            for clocks in self._instances.values():
+                self._poll_if_due(clocks)
+
+    def _catalog_changed(self) -> None:
+        for group_id in self._catalog.changed_shared:
+            if self._router.led_here(group_id, loads=False):
+                self._stirred[group_id] = None
+
+    def _follow_instance(self, group_id: int) -> None:
+        clocks, rows = self._instances.get(group_id), []
+        if group_id not in self._stirred or (clocks and clocks.is_polling):
+            return
+        del self._stirred[group_id]
+        local = self._router.led_here(group_id, loads=False)
+        if local and local.group is not local.raft and not self._catalog.is_hidden(local.topic):
+            rows = list(filter(self._period_ms, self._catalog.subscriptions_of(local.topic)))
+        if rows:
+            self._instances.setdefault(group_id, _TopicClocks()).follow(rows, self._period_ms)
+        elif clocks:
+            del self._instances[group_id]
+
+    def _time_to_poll_ms(self, local: LocalReplica) -> float:
+        """Each load begins a new grace period, so the last one must pass without a rest."""
+        self._stirred[local.group_id] = None
+        self._follow_instance(local.group_id)
+        if (clocks := self._instances.get(local.group_id)) is None:
+            return inf
+        self._poll_if_due(clocks)
+        left_ms = clocks.poll_at_ms - self._now_ms
+        return left_ms if left_ms > GRACE_MS and not clocks.is_polling else 0
+
+    def _poll_if_due(self, clocks: _TopicClocks) -> None:
+        is_due = clocks.poll_at_ms <= self._now_ms and not clocks.is_polling
+        if is_due and (topic := self._catalog.topic(clocks.rows[0].topic)):
+            with suppress(TaskGroupClosing):
+                self._tasks.start(self._poll_due(topic, clocks), name=f"poll {topic.name}")
+                clocks.is_polling = True
 
     def _changes(self) -> tuple[int, ...]:
         """A policy's expiry also depends on a queue's name and on its number of partitions."""
         catalog = self._catalog
-        by_policy = catalog.version if policies_of(catalog).sets("idle_expiry_ms") else 0
-        return catalog.subscription_changes, by_policy
+        by_policy = catalog.edits if policies_of(catalog).sets("idle_expiry_ms") else 0
+        return catalog.subscription_changes, catalog.policy_changes, by_policy
 
     def _period_ms(self, row: Subscription) -> int:
         if row.kind is SubscriptionKind.QUEUE and policies_of(self._catalog).sets("idle_expiry_ms"):
@@ -163,7 +211,7 @@ class IdleSubscriptions:
             mark = self._observe(clock, digest, wall_ms)
             if self._schedule(clock, wall_ms) and not (has_jumped and clock.is_inherited):
                 expired[f"{clock.row.name} of {topic.name}"] = clock.row
-            elif self._is_news(mark, clock.row):
+            elif self._is_news(mark, clock.row, topic):
                 marks.append(mark)
         await reap("subscription", expired, lambda row: self._delete(topic, row))
         if marks:
@@ -202,10 +250,14 @@ class IdleSubscriptions:
         clock.poll_at_ms = now_ms + (min(step_ms, left_ms) if left_ms else _RETRY_MS)
         return not left_ms
 
-    def _is_news(self, mark: IdleMark, row: Subscription) -> bool:
+    def _is_news(self, mark: IdleMark, row: Subscription, topic: Topic) -> bool:
         stored = self._catalog.idle_mark(row.number)
         if not mark.digest:
             return stored is not None
+        # An instance is polled at every load. Its outdated mark is harmless until the next poll.
+        recent_ms = min(self._period_ms(row) // _POLLS, _RECENT_POLL_MS) // 2
+        if topic.is_shared and stored and 0 <= mark.since_ms - stored.since_ms < recent_ms:
+            return False
         is_enabled = self._catalog.counters.machine_version >= features.IDLE_MARKS
         return is_enabled and mark != stored and self._period_ms(row) > GRACE_MS
 

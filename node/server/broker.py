@@ -30,6 +30,7 @@ from node.store.replica.store import PartitionStore
 from node.store.replica.sweeper import CompactionSweeper
 from node.store.replica.time_corrector import TimeCorrector
 from node.store.replica.uptime import Uptime
+from node.store.shared.clock_steps import wake_parked
 from node.store.shared.keeper import SharedKeepers
 from node.store.shared.moves import Moves
 from node.store.storage.checkpoints import CheckpointStore
@@ -86,13 +87,14 @@ class Broker:
             on_deleted=self.reclaimer.deleted,
             damaged=platform.failed,
         )
-        self._uptime = Uptime(cluster)
+        self._uptime = Uptime(cluster, self._time_went_back)
         self._corrector = TimeCorrector(self.replicas, interval_ms=options.retention_interval_ms)
         self.router = PartitionRouter(cluster, catalog, self.replicas)
         self.maintenance = LeaderMaintenance(
             self.replicas, catalog, damaged=self._repair, interval_ms=options.retention_interval_ms
         )
         self.router.instances.rests.append(self.maintenance.time_to_work_ms)
+        self.router.instances.led_watchers.append(self._corrector.check)
         SharedKeepers(cluster, catalog, self.replicas, self.router.instances, self._tasks)
         Moves(cluster, catalog, self.replicas, self._tasks)
 
@@ -133,6 +135,9 @@ class Broker:
         await self._tasks.cancel_and_wait()
         await self.cluster.stop()
         self.router.instances.close()
+
+    def _time_went_back(self) -> None:
+        self._tasks.start(wake_parked(self.cluster, self.catalog), name="wake parked")
 
     def _repair(self, local: LocalReplica, error: StorageError) -> None:
         logger.warning("group %d: %s", local.group_id, error)

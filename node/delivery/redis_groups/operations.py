@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from math import inf
 from weakref import WeakKeyDictionary
 
 from google.protobuf.empty_pb2 import Empty
@@ -65,6 +66,7 @@ class RedisGroupLeader:
         self.info = offer("pending.info", self._info)
         self.locate = offer("pending.locate", self._locate, edits_request=True)
         self.connected = offer("pending.connected", self._connected)
+        router.instances.rests.append(lambda one: 0 if one.named_readers.has_reports() else inf)
 
     async def _leader(self, local: LocalReplica, subscription_id: str) -> QueueLeader:
         await self._router.ensure_machine_version(local, features.REDIS_STREAMS)

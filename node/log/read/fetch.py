@@ -110,9 +110,12 @@ class FetchService:
         await self._locate([one for one in partitions if one.refused is None])
         if not partitions or any(one.refused for one in partitions):
             return
+        for one in partitions:
+            self._reload(one)
         if deadline.left_s() > 0 and (missing := self._missing_bytes(partitions, min_bytes)) > 0:
             await self._await_bytes(partitions, call, missing, deadline, woken)
         for one in partitions:
+            self._reload(one)
             if one.local is not None:
                 self._update(one, one.local)
                 if one.refused is None and self._is_behind(one, one.local):
@@ -123,12 +126,18 @@ class FetchService:
 
         It advances `one.offset` unless nothing more can be read for now. Raises RequestRefused.
         """
+        self._reload(one)
         if one.local is None:
             return await self._read_remote(one, call, bytes_max)
         return await self._read_local(one, one.local, bytes_max)
 
     def count_sent(self, delivery: wire.Delivery) -> int:
         return self._reading.count_sent(delivery)
+
+    def _reload(self, one: FetchedPartition) -> None:
+        """Replaces a replica that was unloaded or removed during a wait."""
+        if one.local is not None and one.local.group.failure is not None:
+            one.local = local_voter(self._router, one.group_id)
 
     async def _locate(self, partitions: Sequence[FetchedPartition]) -> None:
         unsure, remote = [], 0
@@ -235,7 +244,7 @@ class FetchService:
                 else:  # The end of a transaction reveals records without adding bytes.
                     missing -= _stored_bytes(local, max(one.offset, counted_end), end, missing)
             counted[one] = machine.stored_bytes_ever, end, is_whole
-            if missing <= 0 or machine.first_offset > one.offset:
+            if missing <= 0 or machine.first_offset > one.offset or local.group.failure:
                 woken.set()
 
         tasks = TaskGroup("fetch")

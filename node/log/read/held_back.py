@@ -58,11 +58,13 @@ async def next_change(store: PartitionStore, deadline: Deadline) -> bool:
     if not deadline.left_s():
         return False
     term, changed = store.leader_term, asyncio.Event()
+    if not term:  # An unloaded instance would never change.
+        raise NotLeader("leadership was lost meanwhile")
     store.listeners.append(changed.set)
     try:
         await wait_at_most(deadline.left_s(), changed.wait())
     finally:
         store.listeners.remove(changed.set)
-    if not term or store.leader_term != term:
+    if store.leader_term != term:
         raise NotLeader("leadership was lost meanwhile")
     return changed.is_set()

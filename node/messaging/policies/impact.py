@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import partial
 from math import inf
 from typing import Any
 
@@ -14,7 +15,9 @@ from node.delivery.dead_letters.targets import QueueAddress, address_of
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.messaging.policies.advice import DeadLetterDestinations
 from node.messaging.policies.losses import exclusive_losses, queue_losses, topic_losses
+from node.messaging.policies.sweeper import REMOVING_FIELDS
 from node.messaging.queues.service import NamedQueues
+from node.store.metadata.listing import Scan
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.matching import MATCHED_PER_TURN, PolicySet
 from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS, RETENTION_FIELDS, Settings
@@ -29,6 +32,8 @@ from node.v1.policies_pb2 import PartitionImpactRequest
 from quorumq.v1 import policies_pb2 as pb
 
 RESOURCES_MAX = 100
+SHARED_QUESTIONS_MAX = 1_000
+_UNEXAMINED = "the estimate leaves out {} shared queues and topics, because there are too many"
 _WARNINGS_MAX = 10
 _LENGTHS = ("length_max", "length_bytes_max")
 _SUMS = ("deleted_messages", "deleted_bytes", "dead_lettered_messages")
@@ -50,6 +55,7 @@ class _Estimate:
     warnings: dict[str, None] = field(default_factory=dict)
     # The dead letters of these resources go to a queue with limits.
     endangered: list[pb.ResourceImpact] = field(default_factory=list)
+    unexamined: int = 0  # shared topics that may lose data
 
     def ask(self, resource: pb.ResourceImpact, topic: Topic, asked: PartitionImpactRequest) -> None:
         if asked.limits.ByteSize() or asked.drops_dead_letters:
@@ -99,16 +105,37 @@ class ImpactEstimator:
         estimate = _Estimate(namespace, before, after, destinations)
         topics = sorted(self._catalog.topics_in(namespace), key=lambda topic: topic.name)
         async for topic in PacedItems(topics, MATCHED_PER_TURN):
-            if not topic.is_hidden:
-                self._add_topic(estimate, topic)
-                async for row in PacedItems(
-                    self._catalog.queues_of(topic.number), MATCHED_PER_TURN
-                ):
-                    self._add_queue(estimate, topic, row)
+            await self._add_with_queues(estimate, topic)
+        await self._add_shared_topics(estimate, Deadline(deadline.left_s() / 2))
         await self._add_exchanges(estimate)
         await self._add_exclusive_queues(estimate)
         await self._ask_leaders(estimate, deadline)
         return self._concluded(estimate)
+
+    async def _add_shared_topics(self, estimate: _Estimate, deadline: Deadline) -> None:
+        """Stops at the deadline or after many questions, each of which loads an instance. The
+        other topics then count as incomplete, unless no policy there can remove anything."""
+        catalog, namespace = self._catalog, estimate.namespace
+        left, questions_max = catalog.shared.count_in(namespace), len(estimate.questions)
+        questions_max += SHARED_QUESTIONS_MAX
+        names = partial(catalog.shared.names, f"{namespace}/")
+        async for name in Scan(names, str, "", MATCHED_PER_TURN, 0):
+            if len(estimate.questions) >= questions_max or not deadline.left_s():
+                policies = (*estimate.before.policies, *estimate.after.policies)
+                local = PolicySet(one for one in policies if one.namespace == namespace)
+                if local.sets(*REMOVING_FIELDS, *DEAD_LETTER_FIELDS):
+                    estimate.unexamined = max(1, left)
+                estimate.warnings = {_UNEXAMINED.format(max(1, left)): None, **estimate.warnings}
+                return
+            left -= 1
+            if (topic := catalog.topic_by_name(name)) is not None:
+                await self._add_with_queues(estimate, topic)
+
+    async def _add_with_queues(self, estimate: _Estimate, topic: Topic) -> None:
+        if not topic.is_hidden:
+            self._add_topic(estimate, topic)
+            async for row in PacedItems(self._catalog.queues_of(topic.number), MATCHED_PER_TURN):
+                self._add_queue(estimate, topic, row)
 
     def _add_topic(self, estimate: _Estimate, topic: Topic) -> None:
         subject = topic_subject(self._catalog, topic)
@@ -205,7 +232,7 @@ class ImpactEstimator:
         for name in _SUMS:
             setattr(impact, name, sum(getattr(one, name) for one in affected))
         impact.expiring_queues = sum(one.expires for one in affected)
-        impact.incomplete_resources = sum(one.is_incomplete for one in affected)
+        impact.incomplete_resources = estimate.unexamined + sum(r.is_incomplete for r in affected)
         impact.may_delete_data = bool(
             impact.deleted_messages or impact.expiring_queues or impact.incomplete_resources
         ) or any(one.dead_lettered_messages for one in estimate.endangered)
@@ -226,7 +253,8 @@ def summary_of(impact: pb.PolicyImpact) -> str:
     if impact.warnings and (count := impact.dead_lettered_messages):
         parts.append(f"would dead-letter {count} messages that their target may not keep")
     if impact.incomplete_resources:
-        parts.append(f"affects {impact.incomplete_resources} queues or topics that do not answer")
+        count = impact.incomplete_resources
+        parts.append(f"affects {count} queues or topics that do not answer or were not examined")
     return ", and ".join(parts)
 
 

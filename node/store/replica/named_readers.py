@@ -24,12 +24,19 @@ class NamedReaders:
         """Replaces all that the node has reported for this queue."""
         now = asyncio.get_running_loop().time()
         if subscription_id not in self._reports:
-            self._reports = {
-                known: reports
-                for known, reports in self._reports.items()
-                if any(until > now for until, _ in reports.values())
-            }
+            self._prune(now)
         self._reports.setdefault(subscription_id, {})[node_id] = now + _VALID_S, names
+
+    def has_reports(self) -> bool:
+        self._prune(asyncio.get_running_loop().time())
+        return bool(self._reports)
+
+    def _prune(self, now: float) -> None:
+        self._reports = {
+            known: reports
+            for known, reports in self._reports.items()
+            if any(until > now and names for until, names in reports.values())
+        }
 
     def nodes(self, queue: Queue) -> dict[bytes, int]:
         """Returns the node of each connected consumer, by its name."""

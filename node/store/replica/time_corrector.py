@@ -31,6 +31,11 @@ class TimeCorrector:
         self._requested[group_id] = None
         self._has_requests.set()
 
+    def check(self, group_id: int) -> None:
+        """Corrects an instance that has just been loaded, ahead of its first command."""
+        if (local := self._replicas.get(group_id)) is not None and local.group.is_leader:
+            self._correct(local)
+
     async def run(self) -> None:
         while True:
             await wait_at_most(self._interval_s, self._serve_requests())

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import struct
+from collections.abc import Callable
 
 from cluster.api import Cluster, SavedTime
 from cluster.interfaces import StorageError
@@ -18,6 +19,7 @@ logger = logging.getLogger(__name__)
 
 _TICK_MS = 500
 _GAP_MS_MIN = 2_000
+_STEP_BACK_MS_MIN = 5_000
 _GAPS_MAX = 64
 _SAVE_TICKS = 20  # A crash turns the time since the last save into downtime.
 _ROOM_BYTES_MIN = 16 << 20
@@ -28,9 +30,10 @@ _GAP = struct.Struct("<qq")
 
 class Uptime:
     """Lists the gaps in this node's service, in cluster time. All time before its first start is
-    a gap."""
+    a gap. `went_back` is called when that time has been set back, even across a restart."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, went_back: Callable[[], None] = lambda: None) -> None:
+        self._went_back = went_back
         self._cluster = cluster
         self._engine = cluster.platform.engine
         self._time = cluster.time
@@ -59,6 +62,8 @@ class Uptime:
             ticks += 1
 
     def _advance(self, now_ms: int) -> None:
+        if now_ms < self._until_ms - _STEP_BACK_MS_MIN:
+            self._went_back()
         if now_ms < self._until_ms:
             self._gaps = [(begin, min(end, now_ms)) for begin, end in self._gaps if begin < now_ms]
         elif now_ms - self._until_ms >= _GAP_MS_MIN:

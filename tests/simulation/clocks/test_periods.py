@@ -148,7 +148,7 @@ async def idle_subscription(cluster, period_ms):
     config = {"kind": "SUBSCRIPTION_KIND_QUEUE", "idle_expiry_ms": period_ms}
     request = admin.CreateSubscriptionRequest(topic="q", name="idle", config=config)
     await queue.api.admin.create_subscription(request, ANYONE)
-    return lambda: len(list(cluster.brokers()[0].catalog.subscriptions())) == 2
+    return lambda: cluster.brokers()[0].catalog.shared.counters.subscriptions == 2
 
 
 def test_a_queue_subscription_expires_although_no_leader_lasts_that_long():

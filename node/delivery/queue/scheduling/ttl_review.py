@@ -13,6 +13,7 @@ from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting
 from node.partition.queues.turn import RecordGroup, Sorting
 from node.store.metadata.topics.subscription_settings import QueueSettings
+from node.store.replica.instance import InstanceStore
 from node.store.replica.store import row_features
 from node.store.storage.record_index import RecordRow
 from node.v1.command_pb2 import Columns
@@ -27,7 +28,9 @@ class TtlReview:
     """Computes the expiry of rows again, and moves the records for which it has changed.
 
     The log does not say whether an earlier leader has finished this. A new one therefore reviews
-    the rows that would outlive the TTL of a policy. Its reads raise CorruptRow or CorruptEntry.
+    the rows that would outlive the TTL of a policy. An instance may have been parked during any
+    change, so it also reviews those that would expire too soon. Reads raise CorruptRow or
+    CorruptEntry.
     """
 
     def __init__(self, queue: Queue, reader: BatchReader, settings: QueueSettings) -> None:
@@ -39,8 +42,12 @@ class TtlReview:
         self._pending: OrderedDict[int, tuple[int, bool]] = OrderedDict()
         self._planned: list[tuple[Sorting, bool]] = []
         self._is_urgent = self._has_waited = True
+        self._unloaded_below = queue.next_id if isinstance(reader.store, InstanceStore) else 0
         if self._is_by_policy:
             self._add_all(is_exact=False)
+        elif self._unloaded_below:
+            expiring = (n for n, row in queue.waiting.items() if row.history.expires_at_ms)
+            self._pending = OrderedDict.fromkeys(expiring, (_ALL_BITS, False))
 
     def __bool__(self) -> bool:
         return bool(self._pending or self._planned)
@@ -74,7 +81,9 @@ class TtlReview:
             self._reader.budget.spend(ROW_US)
             row_id, (bits, is_exact) = next(iter(self._pending.items()))
             groups: dict[int, int] = {}
-            if (row := waiting.get(row_id)) and (bits := self._reviewed(row, bits, is_exact)):
+            if (row := waiting.get(row_id)) and row_id < self._unloaded_below:
+                is_exact = is_exact or self._may_expire_early(row)
+            if row and (bits := self._reviewed(row, bits, is_exact)):
                 for stored, share in self._reader.split(row.base_offset, bits):
                     self._add(groups, row, stored, share, now_ms, is_exact=is_exact)
                     bits ^= share
@@ -98,10 +107,18 @@ class TtlReview:
         """Returns the bits to review."""
         if not (bits := bits & row.bits) or _is_deferred(row):
             return 0
-        if is_exact:
-            return bits
+        if is_exact or not self._is_by_policy:
+            return bits if is_exact else 0
         oldest = self._reader.find(row.base_offset + first_bit(bits))
         return bits if self._outlives(row, oldest.append_time_ms) else 0
+
+    def _may_expire_early(self, row: Waiting) -> bool:
+        if not (at_ms := row.history.expires_at_ms):
+            return False
+        oldest = self._reader.find(row.base_offset + first_bit(row.bits))
+        if self._ttl_ms is None or row_features(oldest) & _TIMES:
+            return True
+        return at_ms < oldest.append_time_ms + self._ttl_ms - _SLACK_MS
 
     def _outlives(self, row: Waiting, from_ms: int) -> bool:
         ttl_ms = self._ttl_ms

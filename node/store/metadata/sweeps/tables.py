@@ -20,8 +20,8 @@ class SweepTables(RoutingTables):
 
     def _clear(self) -> None:
         super()._clear()
-        sweeps = self._add(Table("sweeps", Sweep, lambda row: row.number, block_rows=1))
-        self.sweeps: Mapping[int, Sweep] = sweeps.rows
+        self._sweeps = self._add(Table("sweeps", Sweep, lambda row: row.number, block_rows=1))
+        self.sweeps: Mapping[int, Sweep] = self._sweeps.rows
 
     def put(self, row: object) -> None:
         if isinstance(row, StoredObject) and row.kind in _POLICY_KINDS:
@@ -36,6 +36,11 @@ class SweepTables(RoutingTables):
     def _policy_changed(self, row: StoredObject) -> None:
         if self.shared.count_in(namespace_of(row.name)):
             self.request_sweep(filter(None, (self.objects.get((row.kind, row.name)), row)))
+
+    def move_sweep(self, after: str) -> None:
+        """Does not count among the `edits`, each of which makes services review their caches."""
+        self._sweeps.put(replace(self.sweeps[0], after=after))
+        self.changed = True
 
     def request_sweep(self, policies: Iterable[StoredObject], *, wakes_all: bool = False) -> None:
         """Leaves the running sweep alone, so that frequent changes cannot keep it from ending."""
@@ -62,7 +67,7 @@ def advance_sweep(tables: SweepTables, command: AdvanceSweep) -> CatalogReply:
         if topic is not None and topic.is_shared:
             tables.shared.add_notice(topic)
     if command.after:
-        tables.put(replace(sweep, after=command.after))
+        tables.move_sweep(command.after)
     elif (following := tables.sweeps.get(1)) is not None:
         tables.drop(following)
         tables.put(replace(following, number=0, version=tables.version))
