@@ -40,6 +40,8 @@ from node.store.storage.tail_cache import TailBudget
 
 logger = logging.getLogger(__name__)
 
+_TOPIC_BYTES = 400  # an estimate of the catalog's pages for one shared topic
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BrokerOptions(ClusterOptions):
@@ -148,6 +150,8 @@ class Broker:
         failed = self.cluster.platform.failed
         checkpoints = CheckpointStore(self.engine, CONTROLLER_GROUP_ID, failed)
         self.catalog.pages.attach(checkpoints)
+        checkpoints.usage.live_bytes = lambda: self.catalog.shared.counters.topics * _TOPIC_BYTES
+        self.reclaimer.follow_pages(CONTROLLER_GROUP_ID, checkpoints.usage)
         return log, checkpoints
 
     def _new_store(
@@ -158,6 +162,7 @@ class Broker:
         if topic is not None and topic.name == SHARED_TOPIC:
             id_of = partial(instance_id, slot=row.partition)
             new_store = partial(SharedStore, checkpoints=checkpoints, id_of=id_of)
+            self.reclaimer.follow_pages(row.group_id, checkpoints.usage)
         return new_store(
             group_id=row.group_id,
             machine_version=row.machine_version,
