@@ -76,6 +76,7 @@ from node.server.listeners import OptionalListeners
 from node.server.observability import logs
 from node.server.observability.exposition import Sources, metrics_port, read_metrics
 from node.server.observability.health import Health
+from node.server.observability.instance_metrics import InstanceReader
 from node.server.services import ServiceOptions, Services
 from node.server.tls_setup import load_tls
 from node.store.metadata.catalog_access import shown
@@ -380,6 +381,7 @@ class Node:
             counters=self.counters,
             engine=folder.engine,
             replicas=broker.replicas.all,
+            instances=InstanceReader(broker.router),
             is_ready=lambda: self.health.is_ready,
             disk_full=lambda: watch.full,
             inflight_bytes=lambda: services.inflight_bytes,

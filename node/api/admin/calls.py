@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
-from node.api.access.admission import Admission
+from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.rules import (
     ADMIN_CLUSTER,
     AUTHENTICATED,
@@ -28,7 +28,9 @@ from node.api.context import RequestContext
 from node.api.redis_streams.keys import StreamKeysApi
 from node.api.topics.definitions import DefinitionsApi
 from node.api.topics.topology import TopologyApi
+from node.base.rpc.call import Deadline
 from node.messaging.routing.barrier import TopologyBarrier
+from node.store.metadata.catalog_access import FRESH_S
 from quorumq.v1 import admin_pb2 as pb
 
 _DESCRIBE_TOPIC = AccessRule(Action.DESCRIBE)
@@ -49,7 +51,9 @@ class AdminApi:
         connections: ConnectionApi,
         barrier: TopologyBarrier,
     ) -> None:
+        self._admission = admission
         self._catalog = admission.catalog
+        self._catch_up = service.topology.catch_up
         self.list_connections = connections.list_connections
         self.list_consumers = connections.list_consumers
         self.describe_connection = connections.describe_connection
@@ -73,7 +77,7 @@ class AdminApi:
         self.describe_topic = query(
             "DescribeTopic", partitions.describe_topic, AccessRule(Action.DESCRIBE, "name")
         )
-        self.list_topics = query("ListTopics", topics.list_topics, AUTHENTICATED)
+        self.list_topics = query("ListTopics", service.listings.list_topics, AUTHENTICATED)
         self.get_metadata = query(
             "GetMetadata",
             service.metadata.get_metadata,
@@ -111,7 +115,7 @@ class AdminApi:
         )
         self.list_subscriptions = query(
             "ListSubscriptions",
-            subscriptions.list_subscriptions,
+            service.listings.list_subscriptions,
             AccessRule(Action.DESCRIBE, is_optional=True, via_subscription=True),
         )
         self.list_leases = query("ListLeases", consumers.list_leases, DESCRIBE_SUBSCRIPTION)
@@ -122,7 +126,8 @@ class AdminApi:
         self.purge = change("Purge", subscriptions.purge, _ADMIN_SUBSCRIPTION)
         self.browse_records = admission.download("BrowseRecords", records.browse_records, CONSUME)
         self.cancel_records = change("CancelRecords", records.cancel_records, _ADMIN_SUBSCRIPTION)
-        self.redrive = change(
+        self._redrive = partial(
+            change,
             "Redrive",
             service.operations.redrive,
             AccessRule(None, "dead_letter_topic"),
@@ -131,7 +136,6 @@ class AdminApi:
             _redrive_topic_rule,
             AccessRule(None, "allowed_topics"),
             AccessRule(Action.PRODUCE, "destination_topic", is_optional=True),
-            self._redrive_source_rule,
         )
 
     def _add_monitoring_calls(self, service: AdminService, admission: Admission) -> None:
@@ -189,18 +193,29 @@ class AdminApi:
         )
         self.list_operations = query("ListOperations", operations.list_operations, AccessRule(None))
 
-    def _redrive_source_rule(
+    async def redrive(
         self, request: pb.RedriveRequest, context: RequestContext
+    ) -> pb.RedriveResponse:
+        """Finds the sources first, because that takes too long for a rule."""
+        sources: list[str] = []
+        if self._admission.is_enabled and _is_open(request):
+            with AS_REFUSALS, await self._admission.admit("Redrive", context):
+                if not context.has(Permission(Action.ADMIN)):
+                    await self._catch_up(Deadline(FRESH_S))
+                    name = request.dead_letter_topic or request.selection.dead_letter_topic
+                    sources = await sources_of(self._catalog, context.qualify(name))
+        return await self._redrive(partial(self._redrive_source_rule, sources))(request, context)
+
+    def _redrive_source_rule(
+        self, sources: list[str], request: pb.RedriveRequest, context: RequestContext
     ) -> Iterator[Permission]:
         """A redrive writes to the source, and a request without one may write to any topic."""
         if request.discard or request.dry_run or request.destination_topic:
             return
-        is_open = request.subscription and not (request.source_topic or request.allowed_topics)
-        if is_open and not context.has(Permission(Action.ADMIN)):
-            name = request.dead_letter_topic or request.selection.dead_letter_topic
-            sources = sources_of(self._catalog, context.qualify(name))
+        if _is_open(request) and not context.has(Permission(Action.ADMIN)):
             if not all(map(context.may_list, sources)):  # The denial must not name such a topic.
                 who = context.principal.name
+                name = request.dead_letter_topic or request.selection.dead_letter_topic
                 raise denied(f"{who} lacks the right 'produce' on a source of {name}")
             request.allowed_topics.extend(sources)
         if request.allowed_topics:
@@ -219,6 +234,13 @@ class AdminApi:
         on_topic = Permission(action, (operation.owner_name or None) if operation else None)
         # A denial names the cluster, so that it does not reveal the topic.
         yield on_topic if context.has(on_topic) else Permission(action)
+
+
+def _is_open(request: pb.RedriveRequest) -> bool:
+    """Returns whether a redrive returns a queue's messages to sources that it does not name."""
+    has_other_target = request.discard or request.dry_run or request.destination_topic
+    is_named = request.source_topic or request.allowed_topics
+    return bool(request.subscription and not (has_other_target or is_named))
 
 
 def _redrive_topic_rule(

@@ -195,8 +195,8 @@ class AdminCluster:
             live = sum(alive.get(group.node_of(voter), False) for voter in group.observed.voters)
             under_replicated += live < topic.replication_factor
         return leaders, pb.ClusterCounts(
-            topics=catalog.topic_count,
-            partitions=catalog.partition_count,
+            topics=catalog.topic_count + catalog.shared.counters.topics,
+            partitions=catalog.partition_count + catalog.shared.counters.topics,
             under_replicated_partitions=under_replicated,
             leaderless_partitions=leaderless,
             running_operations=len(catalog.running_operations()),

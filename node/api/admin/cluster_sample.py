@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 
 from node.api.admin.dead_letter_census import DeadLetterCensus
 from node.base.work.runners import PacedItems, WorkPace
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.policies.queues import settings_with_policies
+from node.store.metadata.survey import is_surveyed, surveyed_topics
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.tables import TopicTables
 from node.v1 import monitoring_pb2 as own
@@ -17,6 +19,7 @@ from quorumq.v1 import admin_pb2 as pb
 
 ITEMS_PER_TURN = 200
 _ITEM_US = 20
+_SHARED_COST = 4  # Its rows may have to be read from disk.
 
 _TOPIC_SUMS = ("under_replicated_partitions", "record_count", "stored_bytes", "appended_records")
 _MAXIMA = ("oldest_unsettled_ms", "consumers")
@@ -36,9 +39,10 @@ class ClusterSample:
 
 
 async def merge_samples(
-    router: PartitionRouter, samples: Iterable[own.LeaderSample]
+    router: PartitionRouter, samples: Iterable[own.LeaderSample], only: Sequence[Topic] = ()
 ) -> ClusterSample:
-    """Returns an entry for everything in the catalog, whether or not a leader reported it."""
+    """Returns an entry for each surveyed topic, whether or not a leader reported it, and for each
+    other one that was reported. `only` takes the place of the surveyed topics."""
     shares: dict[int, list[own.TopicShare]] = {}
     for sample in samples:
         for share in sample.topics:
@@ -46,7 +50,9 @@ async def merge_samples(
         await asyncio.sleep(0)
     merged, pace = ClusterSample(), WorkPace()
     census = DeadLetterCensus(router.catalog)
-    for topic in list(router.catalog.topics()):
+    topics = only or await surveyed_topics(router.catalog)
+    others = sorted(shares.keys() - {topic.number for topic in topics})
+    for topic in chain(topics, filter(None, map(router.catalog.topic, others))):
         own_shares = shares.get(topic.number, [])
         merged.topics.append(_topic(router, topic, own_shares))
         parts: dict[int, list[tuple[int, own.SubscriptionShare]]] = {}
@@ -54,8 +60,8 @@ async def merge_samples(
             for part in share.subscriptions:
                 parts.setdefault(part.number, []).append((len(share.partitions), part))
         rows = router.catalog.subscriptions_of(topic.number)
-        merged.cost += (1 + topic.partitions) * (1 + len(rows))
-        await pace.spend(_ITEM_US)
+        merged.cost += (1 + topic.partitions) * (1 + len(rows)) + _SHARED_COST * topic.is_shared
+        await pace.spend(_ITEM_US * (1 + _SHARED_COST * topic.is_shared))
         for row in rows:
             own_parts = parts.get(row.number, [])
             merged.subscriptions.append(_subscription(router.catalog, topic, row, own_parts))
@@ -73,6 +79,12 @@ async def merge_samples(
     await asyncio.sleep(0)
     merged.subscriptions.sort(key=_subscription_rank)
     merged.totals = await totals_of(merged.topics, merged.subscriptions)
+    if not (only or is_surveyed(router.catalog)):
+        catalog, totals = router.catalog, merged.totals
+        topic_count = catalog.topic_count + catalog.shared.counters.topics
+        totals.partitions += max(0, topic_count - totals.topics)
+        totals.topics = topic_count
+        totals.subscriptions = catalog.subscription_count + catalog.shared.counters.subscriptions
     return merged
 
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 
 from cluster.api import Cluster
@@ -16,10 +18,12 @@ from node.partition.queues.rows import Row
 from node.store.metadata.objects.group_records import group_members
 from node.store.metadata.objects.group_summary import monitored_subscriptions
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.survey import is_surveyed, surveyed_topics
 from node.store.metadata.topics.model import Subscription, Topic
 from node.store.replica.local import LocalReplica
 from node.store.replica.open_transactions import blocking_transaction
 from node.store.replica.progress import consumers_of
+from node.store.shared.parked import READ_US, ParkedReadings, busiest_instances
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
 
@@ -29,41 +33,78 @@ FAILING_ROWS_MAX = 500
 _STEP_US = 20
 _ROWS_PER_STEP = 50
 
+ParkedShares = ParkedReadings[tuple[int, bytes]]  # the wall time, and a TopicShare
+
 
 class LeaderSampler:
     """Takes one sample, and yields to the event loop every few milliseconds."""
 
-    def __init__(self, cluster: Cluster, router: PartitionRouter) -> None:
+    def __init__(self, cluster: Cluster, router: PartitionRouter, parked: ParkedShares) -> None:
         self._cluster = cluster
         self._router = router
+        self._parked = parked
         self._places = 0
         self._pace = WorkPace()
 
     async def take(self) -> own.LeaderSample:
-        sample = own.LeaderSample()
-        for topic in list(self._router.catalog.topics()):
-            led = [local for local in map(self._router.led_here, topic.group_ids) if local]
+        """Covers the surveyed topics. Among more, it covers the shared ones that are in use."""
+        catalog = self._router.catalog
+        topics = await surveyed_topics(catalog)
+        self._parked.keep({topic.group_ids[0] for topic in topics if topic.is_shared})
+        if not is_surveyed(catalog):
+            loaded = busiest_instances(self._router.led())
+            topics += filter(None, (catalog.topic(local.topic) for local in loaded))
+        return await self.take_of(topics)
+
+    async def take_of(self, topics: Iterable[Topic]) -> own.LeaderSample:
+        sample, led_here = own.LeaderSample(), partial(self._router.led_here, loads=False)
+        for topic in topics:
             await self._pace.spend(_STEP_US)
-            if not led:
-                continue
-            rows = monitored_subscriptions(self._router.catalog, topic)
-            if self._places + len(led) * len(rows) > PLACES_MAX:
-                rows = []
-            self._places += len(led) * len(rows)
-            await self._add_topic(sample.topics.add(number=topic.number), topic, led, rows)
+            if led := [local for local in map(led_here, topic.group_ids) if local]:
+                rows = monitored_subscriptions(self._router.catalog, topic)
+                if self._places + len(led) * len(rows) > PLACES_MAX:
+                    rows = []
+                self._places += len(led) * len(rows)
+                for cost_us in self._add_topic(sample.topics.add(), topic, led, rows):
+                    await self._pace.spend(cost_us)
+            elif topic.is_shared and not topic.is_hidden:
+                readings = self._parked.count
+                self._add_parked(sample, topic)
+                await self._pace.spend((self._parked.count - readings) * READ_US)
         return sample
 
-    async def _add_topic(
+    def _add_parked(self, sample: own.LeaderSample, topic: Topic) -> None:
+        now_ms = self._cluster.time.now_ms()
+
+        def read(local: LocalReplica) -> tuple[int, bytes]:
+            share = own.TopicShare()
+            rows = monitored_subscriptions(self._router.catalog, topic)
+            deque(self._add_topic(share, topic, [local], rows), maxlen=0)
+            return now_ms, share.SerializeToString()
+
+        host = self._router.instances.host(topic.group_ids[0])
+        if host is not None and (known := self._parked.get(topic, read)) is not None:
+            share = sample.topics.add()
+            share.MergeFromString(known[1])
+            at_work = self._cluster.replicas_at_work(host.raft)
+            share.sums.under_replicated_partitions = int(at_work < topic.replication_factor)
+            for part in share.subscriptions:
+                if part.sums.backlog_records or part.sums.oldest_unsettled_ms:
+                    part.sums.oldest_unsettled_ms += max(0, now_ms - known[0])
+
+    def _add_topic(
         self,
         share: own.TopicShare,
         topic: Topic,
         led: Sequence[LocalReplica],
         rows: Sequence[Subscription],
-    ) -> None:
-        sums = share.sums
+    ) -> Iterator[int]:
+        """Yields the cost of each step."""
+        share.number, sums = topic.number, share.sums
         reported: list[LocalReplica] = []
         for local in led:
-            if self._router.led_here(local.group_id) is not local:
+            # A parked instance has the id of its shared group here.
+            if self._router.led_here(local.group_id, loads=False) is None:
                 continue  # The leadership has moved while the event loop ran.
             reported.append(local)
             share.partitions.append(local.partition)
@@ -82,7 +123,7 @@ class LeaderSampler:
                     if present and rows and len(local.store.machine.queues):
                         pending = PendingLetters(self._router.catalog, local).count()
                         share.settled_records += max(0, present - pending)
-            await self._pace.spend(_STEP_US)
+            yield _STEP_US
         for row in rows:
             part = share.subscriptions.add(number=row.number)
             owners: dict[str, None] = {}
@@ -94,7 +135,7 @@ class LeaderSampler:
                     self._add_stream(part.sums, local, row.subscription_id)
                     if (owner := machine.positions.owners.get(row.subscription_id)) is not None:
                         owners[owner.session_id] = None
-                await self._pace.spend(_STEP_US * (1 + visited_rows // _ROWS_PER_STEP))
+                yield _STEP_US * (1 + visited_rows // _ROWS_PER_STEP)
             if any(local.partition == 0 for local in reported):
                 members = group_members(self._router.catalog, topic, row)
                 owners.update((member.member_id, None) for member, _ in members)

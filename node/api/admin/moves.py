@@ -6,16 +6,19 @@ from cluster import features
 from cluster.controller.model import OperationKind
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
+from node.base.work.runners import PacedItems
 from node.delivery.dead_letters.selection import is_move
 from node.delivery.dead_letters.targets import TargetFinder
 from node.delivery.subscriptions.views import SubscriptionViews
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter, full_name
+from node.store.metadata.survey import surveyed_topics
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from quorumq.v1 import admin_pb2 as pb
 
 _COUNT_S = 2.0
+_TOPICS_PER_TURN = 50
 
 
 class MoveChecks:
@@ -67,12 +70,13 @@ class MoveChecks:
         return row
 
 
-def sources_of(catalog: TopicCatalog, dead_letter_topic: str) -> list[str]:
-    """Returns the topics with a queue whose dead letters can reach this one. All names are full."""
+async def sources_of(catalog: TopicCatalog, dead_letter_topic: str) -> list[str]:
+    """Returns the surveyed topics with a queue whose dead letters can reach this one. All names
+    are full."""
     finder = TargetFinder(catalog)
     return [
         topic.name
-        for topic in catalog.topics()
+        async for topic in PacedItems(await surveyed_topics(catalog), _TOPICS_PER_TURN)
         if any(
             dead_letter_topic in finder.targets_of(row) for row in catalog.queues_of(topic.number)
         )

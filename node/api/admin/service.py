@@ -12,6 +12,7 @@ from node.api.admin.dead_letter_summary import DeadLetterSummaries
 from node.api.admin.definitions import TopicDefinitions
 from node.api.admin.history.service import AdminHistory
 from node.api.admin.leaders import AdminLeaders
+from node.api.admin.listings import AdminListings
 from node.api.admin.moves import MoveChecks
 from node.api.admin.operations import AdminOperations
 from node.api.admin.partition_views import PartitionViews
@@ -33,6 +34,7 @@ from node.delivery.subscriptions.service import AdminSubscriptions
 from node.delivery.subscriptions.views import SubscriptionViews
 from node.log.partition_growth.driver import GrowthDriver
 from node.log.partition_growth.subscriptions import AddedSubscriptions
+from node.log.placement.dedication import PolicyMoves
 from node.log.read.offsets import Offsets
 from node.log.topics import AdminTopics
 from node.store.metadata.catalog_access import CatalogAccess
@@ -66,7 +68,9 @@ class AdminService:
         added = AddedSubscriptions(router, subscription_views.begin, tasks)
         growth = GrowthDriver(cluster, router, access, added, tasks)
         replication = PendingReplication(cluster, access, tasks)
+        PolicyMoves(cluster, access, tasks)
         self.topics = AdminTopics(cluster, router, access, growth)
+        self.listings = AdminListings(access)
         self.metadata = MetadataService(cluster, router, access)
         self.topology = Topology(cluster, router, access)
         self.cluster = AdminCluster(cluster, router, access, disk=disk, limits=limits)

@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Container, Sequence
 from dataclasses import fields
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 from google.protobuf.empty_pb2 import Empty
@@ -17,7 +18,7 @@ from google.protobuf.empty_pb2 import Empty
 from cluster.api import Cluster, PeerError, peer_method
 from cluster.tasks import TaskGroup
 from node.api.admin.cluster_sample import ITEMS_PER_TURN, ClusterSample, merge_samples, totals_of
-from node.api.admin.leader_sample import LeaderSampler
+from node.api.admin.leader_sample import LeaderSampler, ParkedShares
 from node.api.admin.worker_totals import node_statistics
 from node.base.counters import Histogram, NodeCounters
 from node.base.rpc.call import Call, Deadline
@@ -25,6 +26,7 @@ from node.base.rpc.errors import RequestRefused, check_within
 from node.base.rpc.fan_out import ask_each
 from node.base.work.runners import PacedItems
 from node.store.metadata.partition_router import PartitionRouter, full_name
+from node.store.metadata.survey import is_surveyed
 from node.store.metadata.workers import by_node
 from node.store.storage.disk_watch import DiskRoom
 from node.v1 import monitoring_pb2 as own
@@ -44,6 +46,7 @@ _RENEWAL_WAIT_S = 0.5
 _QUEUES_PER_TURN = 1_000
 _COUNTERS = peer_method("statistics.counters", Empty, pb.NodeStatistics)
 _SAMPLE = peer_method("statistics.sample", Empty, own.LeaderSample)
+_SAMPLE_OF = peer_method("statistics.sample_of", own.SampledTopics, own.LeaderSample)
 _COUNTER_NAMES = [field.name for field in fields(NodeCounters) if "meaning" in field.metadata]
 
 
@@ -84,8 +87,10 @@ class AdminStatistics:
         self._counted_changes = 0
         self._cached: TimedSample | None = None
         self._renewal: asyncio.Task[None] | None = None
+        self._parked = ParkedShares(router.instances)
         cluster.calls.serve(_COUNTERS, lambda _: self.own_counters())
-        cluster.calls.serve(_SAMPLE, lambda _: LeaderSampler(cluster, router).take())
+        cluster.calls.serve(_SAMPLE, lambda _: self._sampler().take())
+        cluster.calls.serve(_SAMPLE_OF, self._sample_here)
 
     async def get_statistics(
         self, request: pb.GetStatisticsRequest, call: Call
@@ -101,6 +106,9 @@ class AdminStatistics:
         cached = await self.sample(answered, deadline)
         sample = cached.sample
         topics, subscriptions, totals = sample.topics, sample.subscriptions, sample.totals
+        if names and not is_surveyed(self._router.catalog):
+            more = await self._sample_omitted(names, sample, answered, call)
+            topics, subscriptions = topics + more.topics, subscriptions + more.subscriptions
         if names or not call.may_list(None):
             # The empty subscription name requires a right on the topic itself.
             topics = await _kept(
@@ -124,6 +132,27 @@ class AdminStatistics:
         if call.may_list(None):
             self._add_nodes(response, answers)
         return response
+
+    async def _sample_omitted(
+        self, names: set[str], sample: ClusterSample, node_ids: Sequence[int], call: Call
+    ) -> ClusterSample:
+        """Samples those of the named topics that the common sample lacks."""
+        omitted = sorted(filter(call.may_list, names - {one.name for one in sample.topics}))
+        find = self._router.catalog.topic_by_name
+        found = [find(name) async for name in PacedItems(omitted, ITEMS_PER_TURN)]
+        if not (topics := [topic for topic in found if topic is not None]):
+            return ClusterSample()
+        request = own.SampledTopics(numbers=[topic.number for topic in topics])
+        ask = partial(self._cluster.calls.try_ask, method=_SAMPLE_OF, request=request)
+        samples = await ask_each(node_ids, lambda one: ask(one, timeout_s=_SAMPLE_TIMEOUT_S))
+        return await merge_samples(self._router, filter(None, samples), topics)
+
+    def _sampler(self) -> LeaderSampler:
+        return LeaderSampler(self._cluster, self._router, self._parked)
+
+    async def _sample_here(self, request: own.SampledTopics) -> own.LeaderSample:
+        topics = map(self._router.catalog.topic, request.numbers)
+        return await self._sampler().take_of(filter(None, topics))
 
     def _add_nodes(
         self,
@@ -197,6 +226,7 @@ class AdminStatistics:
         shape = (
             *(catalog.numbers.next_topic, catalog.numbers.next_subscription),
             *(catalog.topic_count, catalog.subscription_count, *node_ids),
+            *(catalog.shared.counters.topics, catalog.shared.counters.subscriptions),
         )
         now, previous = asyncio.get_running_loop().time(), self._cached
         if previous is not None and previous.is_valid(now, shape):

@@ -7,14 +7,17 @@ from bisect import bisect_left
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
+from functools import partial
+from itertools import chain, islice
 from typing import NamedTuple
 
 from node.base.rpc.errors import RequestRefused
 from node.messaging.queues.replicated.directory import NamedQueue, QueueDirectory
 from node.messaging.queues.transient.directory import TransientDirectory, TransientTarget
+from node.store.metadata import survey
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.holding_queues import held_for
-from node.store.metadata.objects.model import QUEUE_KIND
+from node.store.metadata.listing import key_prefixes, queue_keys, topic_names
 from node.store.metadata.topics.model import Topic, namespace_of
 from node.store.metadata.topics.names import DEAD_LETTER_QUEUE as DEAD_LETTER_QUEUE
 from node.store.metadata.topics.names import escape, unescape
@@ -28,6 +31,7 @@ DURABLE_PREFIX, VIRTUAL_PREFIX = "durable:", "Consumer."
 ATTRIBUTE = "activemq"
 
 _PATTERN_KEYS = ("/durable.3A", "/Consumer.2E")
+_CACHED_MAX = 1_000
 
 
 def is_pattern(name: str) -> bool:
@@ -108,10 +112,12 @@ def subscriber_of(queue: NamedQueue) -> Subscriber | None:
 
 
 class _Names(NamedTuple):
-    """Holds the sorted names that may be those of topics, and of queues."""
+    """Holds the sorted names that may be those of topics, and of queues. If too many shared topics
+    begin alike, it has only dedicated ones and is not complete."""
 
     topics: list[str]
     queues: list[str]
+    is_complete: bool
 
 
 class DestinationDirectory:
@@ -124,19 +130,24 @@ class DestinationDirectory:
         self._queues = queues
         self._transient = transient
         self._generation: tuple[int, ...] = ()
-        self._names: dict[str, _Names] = {}  # by namespace
-        self._subscribers: dict[str, list[Subscriber]] | None = None  # likewise
+        # These are by namespace and the beginning of names.
+        self._names: dict[tuple[str, str], _Names] = {}
+        self._beginnings: dict[tuple[str, str], bool] = {}
+        self._crowded: dict[tuple[str, str], int] = {}  # the namespace's shared topics back then
+        self._subscribers: dict[str, list[Subscriber]] = {}  # by namespace
 
     @property
     def generation(self) -> tuple[int, ...]:
         """Changes with the topics and replicated queues, but not with the exclusive ones."""
         catalog = self._catalog
-        return catalog.numbers.next_topic, catalog.topic_count, catalog.subscription_changes
+        shared = catalog.shared.changes
+        return catalog.numbers.next_topic, catalog.topic_count, catalog.subscription_changes, shared
 
     @property
     def search_us(self) -> int:
         """Returns the cost of matching one pattern against all names."""
-        return 10 + self._catalog.topic_count
+        shared = min(self._catalog.shared.counters.topics, survey.SURVEYED_MAX)
+        return 10 + self._catalog.topic_count + shared
 
     @property
     def last_topic_number(self) -> int:
@@ -170,23 +181,30 @@ class DestinationDirectory:
 
     def topics(self, namespace: str, pattern: str) -> Iterator[tuple[str, Topic]]:
         """Yields the matching topics with their names."""
-        for name in _matching(self._names_in(namespace).topics, pattern):
+        for name in _matching(self._names_in(namespace, _start_of(pattern)).topics, pattern):
             if (topic := self.topic(namespace, name)) is not None:
                 yield name, topic
 
     def queues(self, namespace: str, pattern: str) -> Iterator[NamedQueue]:
         """Yields the matching queues, without those that serve another destination."""
-        for name in _matching(self._names_in(namespace).queues, pattern):
+        if not (names := self._names_in(namespace, _start_of(pattern))).is_complete:
+            most = survey.SURVEYED_MAX
+            text = f"more than {most} queues begin like {pattern!r}; use a longer beginning"
+            raise RequestRefused("QUOTA", text, limit=("queues_per_pattern", most))
+        for name in _matching(names.queues, pattern):
             if (queue := self.queue(namespace, name)) is not None:
                 yield queue
 
     def has_name_beginning(self, namespace: str, start: str) -> bool:
         """Returns whether the name of a topic or of a replicated queue begins like this."""
-        for names in self._names_in(namespace):
-            place = bisect_left(names, start)
-            if place < len(names) and names[place].startswith(start):
-                return True
-        return False
+        self._forget_outdated()
+        if (namespace, start) not in self._beginnings:
+            catalog, prefixes = self._catalog, key_prefixes(namespace, start)
+            topics = (_topic_name(key) for one in prefixes for key in topic_names(catalog, one))
+            queues = (self._queue_name(key) for one in prefixes for key in queue_keys(catalog, one))
+            names = islice(chain(topics, queues), survey.SURVEYED_MAX)
+            self._beginnings[namespace, start] = any(n and n.startswith(start) for n in names)
+        return self._beginnings[namespace, start]
 
     def temporary_names(self, namespace: str) -> list[str]:
         targets = (target for target in self._transient.all() if target.is_temporary)
@@ -211,33 +229,60 @@ class DestinationDirectory:
                         yield queue, subscriber
 
     def _forget_outdated(self) -> None:
-        if self._generation != self.generation:
-            self._generation, self._names, self._subscribers = self.generation, {}, None
+        cached = len(self._names) + len(self._beginnings)
+        if self._generation != self.generation or cached > _CACHED_MAX:
+            self._generation = self.generation
+            self._names, self._beginnings, self._subscribers = {}, {}, {}
 
-    def _names_in(self, namespace: str) -> _Names:
+    def _names_in(self, namespace: str, start: str) -> _Names:
         """All consumers with a pattern look at these after each change, so they are shared."""
         self._forget_outdated()
-        if (names := self._names.get(namespace)) is None:
-            topics = (_name_of(topic.name) for topic in self._catalog.topics_in(namespace))
-            keys = self._queues.keys_in(namespace)
-            queues = (_name_of(key) for key in keys if held_for(self._catalog, key) is None)
-            names = self._names[namespace] = _Names(
-                sorted({name.removesuffix(TOPIC_SUFFIX) for name in topics} - {""}),
-                sorted(name for name in queues if name and not _is_internal(name)),
+        if (names := self._names.get((namespace, start))) is None:
+            catalog, prefixes = self._catalog, key_prefixes(namespace, start)
+            is_complete = not self._is_crowded(namespace, start)
+            scan = partial(topic_names, catalog, with_shared=is_complete)
+            topics = (_topic_name(key) for prefix in prefixes for key in scan(prefix))
+            keys = (key for one in prefixes if is_complete for key in queue_keys(catalog, one))
+            names = self._names[namespace, start] = _Names(
+                sorted(set(topics) - {""}),
+                sorted(filter(None, map(self._queue_name, keys))),
+                is_complete,
             )
         return names
+
+    def _is_crowded(self, namespace: str, start: str) -> bool:
+        """Returns whether too many shared topics begin like this. That is checked again only after
+        a tenth of the allowed number may have been deleted."""
+        shared, most = self._catalog.shared, survey.SURVEYED_MAX
+        if (count := shared.count_in(namespace)) <= most:
+            return False
+        if abs(count - self._crowded.get((namespace, start), -most)) < most // 10:
+            return True
+        if len(self._crowded) > _CACHED_MAX:
+            self._crowded.clear()
+        names = chain.from_iterable(map(shared.names, key_prefixes(namespace, start)))
+        if next(islice(names, most, None), None) is None:
+            self._crowded.pop((namespace, start), None)
+            return False
+        self._crowded[namespace, start] = count
+        return True
+
+    def _queue_name(self, key: str) -> str:
+        """Returns an empty string for a queue that serves another destination."""
+        name = _name_of(key)
+        return "" if _is_internal(name) or held_for(self._catalog, key) else name
 
     def _subscribers_in(self, namespace: str) -> list[Subscriber]:
         """Returns those that have members."""
         self._forget_outdated()
-        if self._subscribers is None:
-            self._subscribers = {}
-            for row in self._catalog.objects_of(QUEUE_KIND):
-                is_candidate = _PATTERN_KEYS[0] in row.name or _PATTERN_KEYS[1] in row.name
-                queue = self._queues.get(row.name) if is_candidate else None
-                if queue is not None and queue.owns_topic and (one := subscriber_of(queue)):
-                    self._subscribers.setdefault(namespace_of(row.name), []).append(one)
-        return self._subscribers.get(namespace, [])
+        if (found := self._subscribers.get(namespace)) is None:
+            found = self._subscribers[namespace] = []
+            for beginning in _PATTERN_KEYS:
+                for key in list(queue_keys(self._catalog, namespace + beginning)):
+                    queue = self._queues.get(key)
+                    if queue is not None and queue.owns_topic and (one := subscriber_of(queue)):
+                        found.append(one)
+        return found
 
     def _belongs_to_queue(self, topic: Topic) -> bool:
         if settings_of(topic).retention_keeps_backlog:
@@ -247,12 +292,20 @@ class DestinationDirectory:
 
 def _matching(names: list[str], pattern: str) -> Iterator[str]:
     """Looks only at the sorted names that begin like the pattern."""
-    start, wanted = literal_start(pattern).removesuffix("."), pattern.split(".")
+    start, wanted = _start_of(pattern), pattern.split(".")
     for place in range(bisect_left(names, start), len(names)):
         if not names[place].startswith(start):
             return
         if _has_words(wanted, names[place]):
             yield names[place]
+
+
+def _start_of(pattern: str) -> str:
+    return literal_start(pattern).removesuffix(".")
+
+
+def _topic_name(key: str) -> str:
+    return _name_of(key).removesuffix(TOPIC_SUFFIX)
 
 
 def _name_of(key: str) -> str:

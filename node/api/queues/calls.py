@@ -13,9 +13,11 @@ from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
 from node.api.queues.named_queues import NamedQueueApi
 from node.base.rpc.errors import RequestRefused
+from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.messaging.queues.replicated.directory import NamedQueue as Queue
 from node.messaging.queues.service import NamedQueues
 from node.messaging.queues.spec import QueueChange, QueueSpec
+from node.store.metadata.listing import key_prefixes, scan_queue_keys
 from node.v1.objects_pb2 import AuditedQueue
 from quorumq.v1.admin_pb2 import SubscriptionConfig
 from quorumq.v1.queues_pb2 import DeleteQueueRequest
@@ -50,11 +52,29 @@ class QueueApi(NamedQueueApi):
                 require(context, [_describe(queue)])
             return queue
 
-    async def list(self, context: RequestContext, *, prefix: str = "") -> Sequence[Queue]:
-        """Returns the queues that the caller may see, ordered by name."""
+    async def list(
+        self,
+        context: RequestContext,
+        accepts: Callable[[Queue], bool] = lambda _queue: True,
+        *,
+        count: int = PAGE_SIZE_MAX,
+        prefix: str = "",
+        after: str = "",
+    ) -> Sequence[Queue]:
+        """Returns the first accepted queues that the caller may see and that follow the name
+        `after`, in the order of their escaped names."""
         with AS_REFUSALS, await self._admission.admit("ListQueues", context):
-            queues = await self._declarations.list(context.namespace, context)
-            return [q for q in queues if q.name.startswith(prefix) and context.has(_describe(q))]
+            await self._refresh(context)
+            prefixes, found = key_prefixes(context.namespace, prefix), []
+            start = context.queue_key(after) if after else ""
+            async for key in scan_queue_keys(self._admission.catalog, prefixes, start):
+                queue = self._directory.get(key)
+                is_wanted = queue and queue.name.startswith(prefix) and accepts(queue)
+                if queue and is_wanted and context.has(_describe(queue)):
+                    found.append(queue)
+                    if len(found) == count:
+                        break
+            return found
 
     def of_topic(self, topic: str, context: RequestContext) -> Queue | None:
         """Returns a queue on the topic that an admitted caller may see, as this node knows it."""

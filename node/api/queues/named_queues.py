@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import partial
 
 from node.api.access.admission import AS_REFUSALS, Admission
@@ -15,14 +16,14 @@ from node.api.access.queue_rights import (
 )
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
+from node.api.queues.listing import QueueListing
 from node.api.queues.member_queues import MemberQueues
-from node.base.rpc.errors import RequestRefused
-from node.base.rpc.paging import page
+from node.base.rpc.errors import RequestRefused, ignoring
 from node.messaging.queues.handle import QueueHandle
 from node.messaging.queues.service import NamedQueues
 from node.messaging.queues.spec import spec_of
 from node.messaging.queues.transient.owner import QueueLocked, QueueOwner
-from node.store.metadata.topics.model import namespace_of
+from node.store.metadata.survey import is_surveyed
 from quorumq.v1 import queues_pb2 as pb
 
 __all__ = ["NamedQueueApi", "QueueHandle", "QueueLocked", "QueueOwner"]
@@ -42,6 +43,7 @@ class NamedQueueApi:
         self._service = service
         self._admission = admission
         self._members = MemberQueues(service, admission.catalog)
+        self.is_surveyed = partial(is_surveyed, admission.catalog)
         self.list_queues = admission.query("ListQueues", self._list, lambda *_: ())
         self.review_exchange = service.review_exchange
 
@@ -52,13 +54,14 @@ class NamedQueueApi:
         owner: QueueOwner | None = None,
         *,
         is_server_named: bool = False,
+        prefers_shared: bool = True,
     ) -> pb.DeclareQueueResponse:
         """Declares an exclusive queue if there is an `owner`, and otherwise a replicated one.
 
         An adapter sets `is_server_named` if it has generated the name.
         """
         operation = "DeclareQueue" if owner is None else "DeclareExclusiveQueue"
-        declare = partial(self._declare, owner, is_server_named)
+        declare = partial(self._declare, owner, is_server_named, prefers_shared)
         rule = partial(self._declare_rule, is_server_named)
         return await self._admission.change(operation, declare, rule)(request, context)
 
@@ -92,6 +95,13 @@ class NamedQueueApi:
         rule = self._rule(Action.ADMIN if request.force else Action.CONSUME)
         call = self._admission.change("PurgeQueue", partial(self._purge, owner), rule)
         return await call(request, context)
+
+    def shared_count(self) -> int:
+        """Returns the number of shared topics, which stands in for that of very many queues."""
+        return self._admission.catalog.shared.counters.topics
+
+    def shared_namespaces(self) -> list[str]:
+        return self._admission.catalog.shared.namespaces()
 
     # --- for adapters with connections -----------------------------------------------------------
 
@@ -130,6 +140,7 @@ class NamedQueueApi:
         self,
         owner: QueueOwner | None,
         is_server_named: bool,
+        prefers_shared: bool,
         request: pb.DeclareQueueRequest,
         context: RequestContext,
     ) -> pb.DeclareQueueResponse:
@@ -139,7 +150,7 @@ class NamedQueueApi:
         return await self._service.declare(
             key,
             request.name,
-            naming_subscriptions(spec, context),
+            naming_subscriptions(replace(spec, prefers_shared=prefers_shared), context),
             context,
             owner=owner,
             check=check,
@@ -162,21 +173,16 @@ class NamedQueueApi:
     async def _list(
         self, request: pb.ListQueuesRequest, context: RequestContext
     ) -> pb.ListQueuesResponse:
-        namespace = None if request.all_namespaces else context.resolve_namespace(request.namespace)
-        names = set(request.names)
-        visible = [
-            queue
-            for queue in await self._service.list(namespace, context)
-            if queue.name.startswith(request.prefix)
-            and (not names or queue.name in names)
-            and context.has(queue_right(Action.DESCRIBE, queue.key, queue, context))
-        ]
-        chosen, token = page(
-            sorted(visible, key=_place), _place, size=request.page_size, token=request.page_token
-        )
+        await self._refresh(context)
+        listing = QueueListing(self._service, self._admission.catalog, request, context)
+        chosen, token = await listing.page()
         infos = await self._service.describe_all(chosen, context, with_counts=request.with_counts)
         await self._members.complete(chosen, infos, context, with_counts=request.with_counts)
         return pb.ListQueuesResponse(queues=infos, next_page_token=token)
+
+    async def _refresh(self, context: RequestContext) -> None:
+        with ignoring("NO_LEADER"):  # A listing shows what this node knows.
+            await self._service.declarations.current("", context)
 
     async def _delete(
         self, owner: QueueOwner | None, request: pb.DeleteQueueRequest, context: RequestContext
@@ -231,10 +237,6 @@ class NamedQueueApi:
             yield queue_right(Action.ADMIN, key, queue, context)
         namespace = context.resolve_namespace(request.namespace)
         yield from forwarding_rights(self._admission.catalog, namespace, request)
-
-
-def _place(queue: QueueHandle) -> str:
-    return f"{namespace_of(queue.key)}\0{queue.name}"
 
 
 def _no_queue(request: _Named, context: RequestContext) -> RequestRefused:

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Iterable, Sequence
 
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.rules import CREATE_TOPIC, DELETE_TOPIC
 from node.api.admin.service import AdminService
 from node.api.context import RequestContext
 from node.api.topics.topology import TopologyApi
+from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.messaging.routing.barrier import TopologyBarrier
-from node.store.metadata.topics.model import Topic
+from node.store.metadata.listing import Scan, key_prefixes, scan_topics
+from node.store.metadata.listing_pages import before_bookmark, bookmark, bookmarked_number
+from node.store.metadata.shared.model import SharedRows
+from node.store.metadata.survey import is_surveyed
+from node.store.metadata.topics.model import Topic, namespace_of
 from node.v1 import definitions_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
 
-__all__ = ["StreamKeysApi", "Topic", "key_of_stream"]
+__all__ = ["StreamKeysApi", "Topic", "bookmark", "key_of_stream"]
 
 
 def key_of_stream(topic: Topic) -> bytes | None:
@@ -34,6 +39,8 @@ class StreamKeysApi:
         topology: TopologyApi,
         barrier: TopologyBarrier,
     ) -> None:
+        self._admission = admission
+        self._service = service
         self._barrier = barrier
         self._catalog = admission.catalog
         self._topology = topology
@@ -64,13 +71,36 @@ class StreamKeysApi:
         topic = self._catalog.topic_by_name(name)
         return topic is not None and key_of_stream(topic) is not None
 
-    def known_topics(self, context: RequestContext) -> list[Topic]:
-        """Returns what the admitted caller may see, without waiting for recent changes."""
-        return [topic for topic in self._catalog.topics() if context.may_list(topic.name)]
+    async def admit_listing(self, context: RequestContext) -> None:
+        """Precedes `topics`, and waits briefly for changes that were made through other nodes."""
+        with AS_REFUSALS, await self._admission.admit("ListTopics", context):
+            await self._service.topology.catch_up(Deadline.of(context))
 
-    async def topics(self, namespaces: Collection[str], context: RequestContext) -> list[Topic]:
-        topics = await self._topology.all_topics(context)
-        return [topic for topic in topics if topic.name.partition("/")[0] in namespaces]
+    def topics(self, namespace: str, starts: Iterable[str], after: str = "") -> Scan[SharedRows]:
+        """Scans the topics whose unescaped names may begin with one of `starts`, whoever asks."""
+        prefixes = [prefix for start in starts for prefix in key_prefixes(namespace, start)]
+        return scan_topics(self._catalog, prefixes, after)
+
+    def resume(self, cursor: int) -> str | None:
+        """Returns the `after` for a `bookmark`, or None if there has been no such topic. The scan
+        starts over if the topic is gone."""
+        if bookmarked_number(cursor) >= self._catalog.numbers.next_topic:
+            return None
+        return before_bookmark(self._catalog, cursor)
+
+    def random_start(self, namespace: str, random: int) -> str:
+        """Returns an `after` in the namespace, which is empty if that has few topics."""
+        topic = self._catalog.topic(random % self._catalog.numbers.next_topic)
+        is_within = topic is not None and namespace_of(topic.name) == namespace
+        return topic.name if topic and is_within and self.uncounted(namespace) else ""
+
+    def uncounted(self, namespace: str) -> int:
+        """Returns the number of a namespace's shared topics if they are too many to visit."""
+        catalog = self._catalog
+        return 0 if is_surveyed(catalog, namespace) else catalog.shared.count_in(namespace)
+
+    def dedicated_topics(self, namespace: str) -> list[Topic]:
+        return [topic for topic in self._catalog.topics_in(namespace) if not topic.is_hidden]
 
     async def find(self, names: Sequence[str], context: RequestContext) -> list[Topic | None]:
         """Is refused if the caller may not describe one of the topics."""

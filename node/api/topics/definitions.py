@@ -17,6 +17,7 @@ from node.store.metadata.policies.matching import policies_of
 from node.store.metadata.policies.precedence import OPERATOR, POLICY, RETENTION_FIELDS
 from node.store.metadata.policies.subjects import topic_subject
 from node.store.metadata.policies.topics import topic_values
+from node.store.metadata.survey import surveyed_topics
 from node.store.metadata.topics.kafka_configs import kafka_configs_of
 from node.store.metadata.topics.model import Topic
 from node.v1 import definitions_pb2 as own
@@ -70,7 +71,7 @@ class DefinitionsApi:
         await self._require("DescribeLogDirs", context, DESCRIBE_CLUSTER)
         found, pace = {}, WorkPace()
         with AS_REFUSALS:
-            for topic in list(self._admission.catalog.topics()):
+            for topic in await surveyed_topics(self._admission.catalog):
                 if context.may_list(topic.name):
                     found[topic.name] = self._placement.local_bytes(topic)
                 await pace.spend(topic.partitions * _PARTITION_US)

@@ -14,6 +14,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import PacedItems
 from node.store.metadata.holding_queues import held_for
+from node.store.metadata.survey import is_surveyed, surveyed_topics
 from node.store.metadata.topics.model import REPLICATION_FACTOR, Topic
 from node.store.metadata.topics.topic_settings import with_defaults
 from node.store.metadata.topology import PartitionMove, PartitionPlace, Topology
@@ -60,10 +61,16 @@ class TopologyApi:
         return self._topology.controller
 
     async def all_topics(self, context: RequestContext) -> list[Topic]:
-        """Returns the topics that the caller may describe."""
+        """Returns the surveyed topics that the caller may describe."""
         with AS_REFUSALS, await self._admission.admit("ListTopics", context):
             await self._topology.catch_up(Deadline.of(context))
-            return [topic for topic in self._catalog.topics() if context.may_list(topic.name)]
+            topics = PacedItems(await surveyed_topics(self._catalog), _NAMES_PER_TURN)
+            return [topic async for topic in topics if context.may_list(topic.name)]
+
+    def stand_ins(self) -> list[Topic]:
+        """Returns the topic of the shared groups if `all_topics` omits the topics in them."""
+        pool = self._catalog.shared_groups()
+        return [] if pool is None or is_surveyed(self._catalog) else [pool]
 
     def is_holding_queue(self, topic: Topic) -> bool:
         return held_for(self._catalog, topic.name) is not None

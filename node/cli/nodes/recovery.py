@@ -16,7 +16,7 @@ from node.base.background.timing import every
 from node.base.work.steps import slices
 from node.cli.framework.failures import OTHER, CommandFailed
 from node.cli.framework.output import Output
-from node.store.metadata.topics.model import TRANSACTIONS_TOPIC
+from node.store.metadata.topics.model import INTERNAL_TOPICS
 from quorumq import Client, QuorumqError
 from quorumq.v1 import admin_pb2 as pb
 
@@ -151,8 +151,11 @@ async def _find_lost_partitions(
 ) -> None:
     """Sets the plan's partitions that need recovery, and the number of the others."""
     survivors = {node.node_id for node in cluster.nodes} - plan.lost.keys()
-    # Before the first transaction, its metadata has an error and no partitions.
-    names = [*(topic.name for topic in await client.admin.list_topics()), TRANSACTIONS_TOPIC]
+    # Shared topics are recovered with their groups. The metadata of an internal topic that does
+    # not exist yet has an error and no partitions.
+    topics = await client.admin.list_topics()
+    names = [one.name for one in topics if one.config.placement != pb.PLACEMENT_SHARED]
+    names += INTERNAL_TOPICS
     found, others = list[LostPartition](), 0
     for part in slices(names, _TOPICS_PER_REQUEST):
         for topic in (await client.admin.metadata(*part)).topics:

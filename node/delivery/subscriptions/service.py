@@ -10,7 +10,6 @@ from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, ignoring
 from node.base.rpc.fan_out import ask_all
 from node.base.rpc.field_masks import merged, refuse_others, refuse_unknown_fields
-from node.base.rpc.paging import page
 from node.delivery.subscriptions.consumers import subscription_of
 from node.delivery.subscriptions.partition_pages import chosen_partitions
 from node.delivery.subscriptions.views import SubscriptionViews
@@ -295,33 +294,6 @@ class AdminSubscriptions:
                 else answer
                 for partition, answer in zip(chosen, answers, strict=True)
             ],
-        )
-
-    async def list_subscriptions(
-        self, request: pb.ListSubscriptionsRequest, call: Call
-    ) -> pb.ListSubscriptionsResponse:
-        deadline = Deadline.of(call)
-        if request.topic:
-            topics = [await self._access.topic(request.topic, None, deadline)]
-        else:
-            await self._access.fresh(deadline)
-            topics = sorted(self._access.catalog.topics(), key=lambda topic: topic.name)
-        rows = [
-            (topic, row)
-            for topic in topics
-            for row in self._access.catalog.subscriptions_of(topic.number)
-            if call.may_list(topic.name, row.name)
-        ]
-        # The separator sorts before everything that names are made of.
-        chosen, token = page(
-            rows,
-            lambda pair: f"{pair[0].name}\0{pair[1].name}",
-            size=request.page_size,
-            token=request.page_token,
-        )
-        return pb.ListSubscriptionsResponse(
-            subscriptions=[subscription_info(topic, row) for topic, row in chosen],
-            next_page_token=token,
         )
 
 

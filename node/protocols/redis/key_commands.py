@@ -1,9 +1,8 @@
-"""Implements the commands that find, list and delete keys."""
+"""Implements the commands that find and delete keys."""
 
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import compress
@@ -11,39 +10,23 @@ from itertools import compress
 from node.api.redis_streams.keys import Topic, key_of_stream
 from node.base.rpc.errors import ignoring
 from node.base.rpc.fan_out import ask_each
-from node.base.work.steps import Steps, mapped, slices
+from node.base.work.steps import mapped, slices
+from node.protocols.redis import key_listing
 from node.protocols.redis.command import ALL_KEYS, Command
 from node.protocols.redis.handlers import (
     OK,
     SYNTAX,
     CommandError,
     Reply,
-    parse_integer,
     unless_missing,
 )
-from node.protocols.redis.names import NAME_US, key_of
-from node.protocols.redis.patterns import compile_pattern
+from node.protocols.redis.names import NAME_US
 from node.protocols.redis.replies import quoted, status
 from node.protocols.redis.session import DATABASES, ClientSession
 from node.v1.entries_pb2 import StreamDeadline
 
-_SCANNED_TOPICS_MIN = 1_000  # Each call lists the catalog, so small steps would only cost more.
 _PARALLEL_DELETIONS = 16
 _DEADLINE_WAIT_S = 3.0
-_CURSOR = re.compile(rb"[0-9]{1,20}")
-
-
-def keys_of_topic(topic: Topic) -> list[bytes]:
-    """Returns no key if Redis clients cannot name the topic."""
-    key = key_of(topic.name.partition("/")[2])
-    key = key_of_stream(topic) if key is None else key
-    if key is None:
-        return []
-    return [b"%b#%d" % (key, n) for n in range(topic.partitions)] if topic.partitions > 1 else [key]
-
-
-async def _topics(session: ClientSession) -> list[Topic]:
-    return await session.keys.topics([session.namespace], session.new_context())
 
 
 async def find_topics(session: ClientSession, keys: Sequence[bytes]) -> list[Topic | None]:
@@ -123,8 +106,17 @@ async def _flush(session: ClientSession, args: Sequence[bytes], namespaces: list
     if len(args) > 1 or (args and args[0].lower() not in (b"sync", b"async")):
         raise CommandError(SYNTAX)
     await session.keys.catch_up(session.new_context())
-    topics = await session.keys.topics(namespaces, session.new_context())
-    await _delete(session, [topic for topic in topics if key_of_stream(topic) is not None])
+    context = session.new_context()
+    await session.keys.admit_listing(context)
+    for namespace in dict.fromkeys(namespaces):
+        doomed: list[Topic] = []
+        async for rows in session.keys.topics(namespace, [""]):
+            if key_of_stream(rows.topic) is not None and context.may_list(rows.topic.name):
+                doomed.append(rows.topic)
+            if len(doomed) == _PARALLEL_DELETIONS:
+                await _delete(session, doomed)
+                doomed = []
+        await _delete(session, doomed)
     return OK
 
 
@@ -136,52 +128,6 @@ async def _flushall(session: ClientSession, args: Sequence[bytes]) -> Reply:
     return await _flush(session, args, [session.namespace_of(n) for n in range(DATABASES)])
 
 
-async def _matching(session: ClientSession, topics: Iterable[Topic], pattern: bytes) -> list[bytes]:
-    def steps() -> Steps[list[bytes]]:
-        matches, found = compile_pattern(pattern).fullmatch, dict[bytes, None]()
-        for topic in topics:
-            for key in keys_of_topic(topic):
-                if matches(key):
-                    found[key] = None  # An older stream may have the name of a partition.
-                yield 10 + len(key) + len(key) * len(pattern) // 200
-        return list(found)
-
-    return await session.api.work.run(steps())
-
-
-async def _keys(session: ClientSession, args: Sequence[bytes]) -> Reply:
-    return await _matching(session, await _topics(session), args[0])
-
-
-async def _dbsize(session: ClientSession, _args: Sequence[bytes]) -> Reply:
-    return len(await _matching(session, await _topics(session), b"*"))
-
-
-async def _randomkey(session: ClientSession, _args: Sequence[bytes]) -> Reply:
-    keys = await _matching(session, await _topics(session), b"*")
-    return keys[int.from_bytes(session.node.random_bytes(8)) % len(keys)] if keys else None
-
-
-async def _scan(session: ClientSession, args: Sequence[bytes]) -> Reply:
-    """The cursor is the number of a topic. Numbers only rise, so any node can continue a scan."""
-    if not _CURSOR.fullmatch(args[0]) or (cursor := int(args[0])) >> 64:
-        raise CommandError("ERR invalid cursor")
-    pattern, count, kind = b"*", 1, b"stream"
-    for at in range(1, len(args), 2):
-        option = args[at].lower() if at + 1 < len(args) else b""
-        if option == b"match":
-            pattern = args[at + 1]
-        elif option == b"type":
-            kind = args[at + 1].lower()
-        elif option != b"count" or (count := parse_integer(args[at + 1])) < 1:
-            raise CommandError(SYNTAX)
-    topics = [topic for topic in await _topics(session) if topic.number >= cursor]
-    topics.sort(key=lambda topic: topic.number)
-    count = max(count, _SCANNED_TOPICS_MIN)
-    keys = await _matching(session, topics[:count], pattern) if kind == b"stream" else []
-    return [b"%d" % (topics[count].number if len(topics) > count else 0), keys]
-
-
 _ONE_KEY = (1, 1)
 COMMANDS = (
     Command("exists", -2, _exists, "readonly fast", ALL_KEYS),
@@ -191,8 +137,5 @@ COMMANDS = (
     Command("unlink", -2, _del, "write fast", ALL_KEYS),
     Command("flushdb", -1, _flushdb, "write"),
     Command("flushall", -1, _flushall, "write"),
-    Command("keys", 2, _keys, "readonly"),
-    Command("scan", -2, _scan, "readonly"),
-    Command("dbsize", 1, _dbsize, "readonly fast"),
-    Command("randomkey", 1, _randomkey, "readonly"),
+    *key_listing.COMMANDS,
 )

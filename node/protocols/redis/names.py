@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from contextlib import suppress
 
 from node.api.names import NAME_BYTES_MAX, escape, unescape
@@ -25,6 +26,12 @@ def name_of(key: bytes) -> str:
     if len(text.encode()) > NAME_BYTES_MAX:
         text = _LONG + hashlib.sha256(key).hexdigest()
     return escape(text)
+
+
+def text_starts(start: bytes) -> list[str]:
+    """Returns how the unescaped names of the keys with this beginning can begin."""
+    # What follows `#` may be the number of a partition.
+    return [re.split(rb"[\0#\x80-\xff]", start, maxsplit=1)[0].decode(), "\0"]
 
 
 def key_of(name: str) -> bytes | None:

@@ -30,6 +30,11 @@ def compile_pattern(pattern: bytes) -> re.Pattern[bytes]:
     return re.compile(first + middle + (b".*" + others[-1] if others else b""), re.DOTALL)
 
 
+def literal_start(pattern: bytes) -> bytes:
+    """Returns a beginning of everything that the pattern matches."""
+    return re.split(rb"[*?\[\\]", pattern, maxsplit=1)[0]
+
+
 def _class(members: bytes, *, is_negated: bool) -> bytes:
     ranges = b""
     for escaped, first, last, single in _MEMBER.findall(members):

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
-from node.api.redis_streams.keys import Topic
 from node.api.topics.topology import REPLICATION_FACTOR
 from node.base.work.steps import mapped, weighed
 from node.protocols.redis.command import Command, find_command
 from node.protocols.redis.connection_commands import REDIS_VERSION
 from node.protocols.redis.handlers import SYNTAX, CommandError, Reply, parse_integer
-from node.protocols.redis.key_commands import keys_of_topic
+from node.protocols.redis.key_listing import count_keys
 from node.protocols.redis.parser import COMMAND_BYTES_MAX
 from node.protocols.redis.patterns import compile_pattern
 from node.protocols.redis.replies import Members, Text, status
@@ -61,18 +59,13 @@ def _stats(session: ClientSession) -> Iterator[tuple[str, object]]:
 
 
 async def _keyspace(session: ClientSession) -> Iterable[tuple[str, object]]:
-    counts: Counter[str] = Counter()
-
-    def count(topic: Topic) -> None:
-        counts[topic.name.partition("/")[0]] += len(keys_of_topic(topic))
-
-    topics = session.keys.known_topics(session.new_context())
-    await session.api.work.run(weighed(count, topics, lambda one: len(one.name) + one.partitions))
-    return [
-        (f"db{database}", f"keys={keys},expires=0,avg_ttl=0")
-        for database in range(DATABASES)
-        if (keys := counts[session.namespace_of(database)])
-    ]
+    context, rows = session.new_context(), []
+    for database in range(DATABASES):
+        namespace = session.namespace_of(database)
+        is_quick = context.may_list(None) or not session.keys.uncounted(namespace)
+        if is_quick and (keys := await count_keys(session, namespace, context)):
+            rows.append((f"db{database}", f"keys={keys},expires=0,avg_ttl=0"))
+    return rows
 
 
 _SECTIONS: dict[str, Callable[[ClientSession], Iterable[tuple[str, object]]] | None] = {

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 
 from node.api.queues.calls import Queue
 from node.protocols.sqs.call import SqsCall, integer, required
@@ -29,19 +30,22 @@ class QueueListings:
         return {"QueueUrl": self._resolver.url(name, call)}
 
     async def list_queues(self, call: SqsCall) -> Parameters:
-        queues = await self._resolver.visible(call, call.parameters.get("QueueNamePrefix", ""))
-        page = self._page("QueueUrls", queues, call)
+        visible = partial(self._resolver.visible, call, call.parameters.get("QueueNamePrefix", ""))
+        page = await self._page("QueueUrls", visible, call)
         return page if page["QueueUrls"] else {}
 
     async def list_dead_letter_source_queues(self, call: SqsCall) -> Parameters:
         target = await self._resolver.queue_of(call)
-        return self._page("queueUrls", await self._resolver.sources_of(target, call), call)
+        return await self._page("queueUrls", partial(self._resolver.sources_of, target, call), call)
 
-    def _page(self, member: str, queues: Iterable[Queue], call: SqsCall) -> Parameters:
+    async def _page(
+        self, member: str, first: Callable[[str, int], Awaitable[Sequence[Queue]]], call: SqsCall
+    ) -> Parameters:
         size = integer(call.parameters, "MaxResults", 1, PAGE_MAX, PAGE_MAX)
         after = _name_in(call.parameters.get("NextToken", ""))
-        names = sorted(queue.name for queue in queues if queue.name > after)
-        page: Parameters = {member: [self._resolver.url(name, call) for name in names[:size]]}
+        names = [queue.name for queue in await first(after, size + 1)]
+        urls = [self._resolver.url(name, call) for name in sorted(names[:size])]
+        page: Parameters = {member: urls}
         if len(names) > size and "MaxResults" in call.parameters:
             token = f"{_TOKEN_PREFIX}{names[size - 1]}".encode()
             page["NextToken"] = base64.urlsafe_b64encode(token).decode()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from urllib.parse import unquote
 
 from node.api.broker import BrokerApi
@@ -70,19 +70,23 @@ class QueueResolver:
     async def find_by_arn(self, arn: str, call: SqsCall) -> SqsQueue | None:
         return await self.find(self.name_in(arn) or "", call)
 
-    async def visible(self, call: SqsCall, prefix: str = "") -> list[Queue]:
-        """Returns the queues that the caller may see and that SQS can name, ordered by name."""
-        queues = await self._api.queues.list(call.context, prefix=prefix)
-        return [queue for queue in queues if _NAME.fullmatch(queue.name)]
+    async def visible(self, call: SqsCall, prefix: str, after: str, count: int) -> Sequence[Queue]:
+        """Returns the first queues after a name that the caller may see and that SQS can name."""
+        queues = self._api.queues
+        return await queues.list(call.context, _is_named, count=count, prefix=prefix, after=after)
 
-    async def sources_of(self, target: SqsQueue, call: SqsCall) -> list[Queue]:
-        """Returns the visible queues whose dead letters go to this one."""
-        return [
-            queue
-            for queue in await self.visible(call)
-            if queue.subscription_config.dead_letter_topic == target.queue.topic
-            or (queue.name == target.name and self.is_own_target(target))
-        ]
+    async def sources_of(
+        self, target: SqsQueue, call: SqsCall, after: str = "", count: int = 1
+    ) -> Sequence[Queue]:
+        """Returns the first of the visible queues whose dead letters go to this one."""
+
+        def is_source(queue: Queue) -> bool:
+            return _is_named(queue) and (
+                queue.subscription_config.dead_letter_topic == target.queue.topic
+                or (queue.name == target.name and self.is_own_target(target))
+            )
+
+        return await self._api.queues.list(call.context, is_source, count=count, after=after)
 
     def is_own_target(self, queue: SqsQueue) -> bool:
         """Returns whether the queue's RedrivePolicy names the queue itself."""
@@ -126,3 +130,7 @@ class QueueResolver:
         """
         found = _ARN.fullmatch(arn)
         return found[3] if found is not None and found[2] == self.account else None
+
+
+def _is_named(queue: Queue) -> bool:
+    return _NAME.fullmatch(queue.name) is not None

@@ -27,6 +27,7 @@ from node.base.counters import Histogram, NodeCounters, ScheduleGauges
 from node.base.tls.terminator import TlsTerminator
 from node.protocols.http.monitoring import MonitoringPort, node_page
 from node.server.observability.families import counter, gauge
+from node.server.observability.instance_metrics import InstanceReader
 from node.server.observability.replica_metrics import replica_metrics
 from node.server.observability.tls_metrics import tls_metrics
 from node.store.metadata.catalog import TopicCatalog
@@ -52,6 +53,7 @@ class Sources:
     held_requests: Callable[[], int]
     tls: TlsTerminator | None = None
     set_aside_bytes: Callable[[], int] = lambda: 0
+    instances: InstanceReader | None = None
 
 
 class NodeCollector(Collector):
@@ -351,7 +353,9 @@ def metrics_port(sources: Sources, tls: TlsTerminator | None = None) -> Monitori
 
 async def read_metrics(sources: Sources) -> CollectorRegistry:
     """Returns the metrics of this process. They must be collected at once."""
-    of_replicas = await replica_metrics(sources.cluster, sources.catalog, sources.replicas())
+    of_replicas = await replica_metrics(
+        sources.cluster, sources.catalog, sources.replicas(), sources.instances
+    )
     registry = CollectorRegistry(auto_describe=False)  # Registering must not read any metric.
     registry.register(NodeCollector(sources, of_replicas))
     ProcessCollector(registry=registry)  # process_cpu_seconds_total and the like

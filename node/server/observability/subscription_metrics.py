@@ -7,7 +7,8 @@ Above PLACES_MAX a node reports none, because reading them would take too much C
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 from prometheus_client.core import Metric
 
@@ -17,7 +18,7 @@ from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.objects.group_records import group_members
 from node.store.metadata.objects.group_summary import monitored_subscriptions
 from node.store.metadata.policies.queues import settings_with_policies
-from node.store.metadata.topics.model import SubscriptionKind
+from node.store.metadata.topics.model import SubscriptionKind, Topic
 from node.store.replica.local import LocalReplica
 from node.store.replica.progress import consumers_of, progress_of
 
@@ -53,6 +54,43 @@ _DELAY = "Message TTL of a queue that has a dead-letter exchange and is led by t
 Names = tuple[str, str]  # of the topic and the subscription
 
 
+class SubscriptionReading(NamedTuple):
+    """Describes a subscription in one partition. `oldest_ms` is None if all is settled."""
+
+    number: int
+    name: str
+    figures: tuple[int, ...]
+    oldest_ms: int | None
+    is_polled: bool
+    consumers: int | None
+
+
+def read_subscriptions(
+    catalog: TopicCatalog, topic: Topic, local: LocalReplica
+) -> list[SubscriptionReading]:
+    readings = []
+    for row in monitored_subscriptions(catalog, topic):
+        try:
+            progress = progress_of(local, row.subscription_id)
+        except CorruptRow:
+            continue  # until it is repaired
+        count = _consumers(local, row.subscription_id)
+        if not count and local.partition == 0:
+            count = len(group_members(catalog, topic, row)) or count
+        has_unsettled = progress.backlog_records or progress.oldest_unsettled_ms
+        readings.append(
+            SubscriptionReading(
+                row.number,
+                row.name,
+                tuple(getattr(progress, name) for name in _SUMS),
+                progress.oldest_unsettled_ms if has_unsettled else None,
+                local.is_polled(row.subscription_id),
+                count,
+            )
+        )
+    return readings
+
+
 class SubscriptionSums:
     """Sums the figures of each subscription over the partitions that this node leads."""
 
@@ -68,36 +106,36 @@ class SubscriptionSums:
     def add(self, local: LocalReplica) -> int:
         """Returns how many subscriptions it has read."""
         topic = self._catalog.topic(local.topic) if local.store.leader_term else None
-        rows = monitored_subscriptions(self._catalog, topic) if topic else ()
-        self._places += len(rows)
         if topic is None or self._places > PLACES_MAX:
             return 0
-        for row in rows:
-            try:
-                progress = progress_of(local, row.subscription_id)
-            except CorruptRow:
-                continue  # until it is repaired
-            names = (topic.name, row.name)
-            if names not in self._sums and len(self._sums) >= SUBSCRIPTIONS_SHOWN_MAX:
+        readings = read_subscriptions(self._catalog, topic, local)
+        self.add_readings(topic.name, readings)
+        return len(readings)
+
+    def add_readings(
+        self, topic: str, readings: Sequence[SubscriptionReading], age_ms: int = 0
+    ) -> None:
+        """`topic` may be OTHERS, and `age_ms` is the time since the readings were valid."""
+        self._places += len(readings)
+        for one in readings:
+            names = (topic, one.name)
+            is_full = names not in self._sums and len(self._sums) >= SUBSCRIPTIONS_SHOWN_MAX
+            if is_full or topic == OTHERS:
                 names = (OTHERS, OTHERS)
-            elif row.kind is SubscriptionKind.QUEUE:
-                delay_ms = settings_with_policies(self._catalog, row).delay_ms
+            elif (row := self._catalog.subscription(one.number)) is not None:
+                is_queue = row.kind is SubscriptionKind.QUEUE
+                delay_ms = settings_with_policies(self._catalog, row).delay_ms if is_queue else None
                 if delay_ms is not None:
                     self._delay_s[names] = delay_ms / 1000
             known = self._sums.setdefault(names, [0] * len(_SUMS))
-            for i, name in enumerate(_SUMS):
-                known[i] += getattr(progress, name)
-            self._oldest_s[names] = max(
-                self._oldest_s.get(names, 0), progress.oldest_unsettled_ms / 1000
-            )
-            if local.is_polled(row.subscription_id):
+            for i, figure in enumerate(one.figures):
+                known[i] += figure
+            oldest_ms = 0 if one.oldest_ms is None else one.oldest_ms + age_ms
+            self._oldest_s[names] = max(self._oldest_s.get(names, 0), oldest_ms / 1000)
+            if one.is_polled:
                 self._polled[names] = 1
-            count = _consumers(local, row.subscription_id)
-            if not count and local.partition == 0:
-                count = len(group_members(self._catalog, topic, row)) or count
-            if count is not None:
-                self._consumers[names] = max(self._consumers.get(names, 0), count)
-        return len(rows)
+            if one.consumers is not None:
+                self._consumers[names] = max(self._consumers.get(names, 0), one.consumers)
 
     def families(self) -> Iterator[Metric]:
         if self._places > PLACES_MAX:

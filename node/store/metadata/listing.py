@@ -2,15 +2,17 @@
 
 Each function yields what has `prefix` and sorts above `after`. It reads pages from disk and leaves
 the catalog's cache alone. Its iterator must not be used after the event loop has run, so a
-coroutine goes through a `Scan`.
+coroutine goes through a `Scan`, which also takes several prefixes.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from functools import partial
 from heapq import merge
 from itertools import groupby, islice, takewhile
 from typing import Generic, TypeVar
@@ -21,30 +23,53 @@ from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.tables import TopicTables
 
 T = TypeVar("T")
+Prefixes = str | Sequence[str]
 
 ROWS_PER_TURN = 128
 NAMES_PER_TURN = 512
+_ESCAPED_BYTE = re.compile(rb"\A_|[^A-Za-z0-9_-]")
+_UNHASHED_MAX = 131  # A hashed name keeps so many characters of its escaped form.
 
 
-def topic_names(catalog: TopicTables, prefix: str = "", after: str = "") -> Iterator[str]:
+def key_prefixes(namespace: str, start: str) -> list[str]:
+    """Returns the beginnings that `escape` can give the clients' names that begin with `start`."""
+    data = start.encode(errors="replace")
+    escaped = _ESCAPED_BYTE.sub(lambda byte: b".%02X" % ord(byte[0]), data).decode()
+    forms = [escaped[:_UNHASHED_MAX], *([start] if start.isascii() else [])]
+    return disjoint([f"{namespace}/{form}" for form in forms])
+
+
+def disjoint(prefixes: Prefixes) -> list[str]:
+    """Sorts prefixes, and drops those that another one covers."""
+    kept: list[str] = []
+    for prefix in [prefixes] if isinstance(prefixes, str) else sorted(prefixes):
+        if not (kept and prefix.startswith(kept[-1])):
+            kept.append(prefix)
+    return kept
+
+
+def topic_names(
+    catalog: TopicTables, prefix: str = "", after: str = "", *, with_shared: bool = True
+) -> Iterator[str]:
     """Decodes no rows, and therefore includes the shared topics that are being restored."""
-    dedicated = _within([topic.name for topic in catalog.topics()], prefix, after)
-    return merge(dedicated, catalog.shared.names(prefix, after))
+    dedicated = (topic.name for topic in _dedicated(catalog, prefix, after))
+    return merge(dedicated, catalog.shared.names(prefix, after) if with_shared else ())
 
 
 def topic_rows(catalog: TopicTables, prefix: str = "", after: str = "") -> Iterator[SharedRows]:
     """Yields each visible topic with its subscriptions and the objects of its queues."""
-    names = _within([topic.name for topic in catalog.topics()], prefix, after)
-    topics = filter(None, map(catalog.topic_by_name, names))
+    dedicated = (rows_of(catalog, topic) for topic in _dedicated(catalog, prefix, after))
     shared = (rows for rows in catalog.shared.rows(prefix, after) if not rows.topic.is_hidden)
-    return merge((rows_of(catalog, topic) for topic in topics), shared, key=_name_of)
+    return merge(dedicated, shared, key=_name_of)
 
 
-def queue_keys(catalog: TopicTables, prefix: str = "", after: str = "") -> Iterator[str]:
-    """Yields each key under which a queue may exist. Some name only a topic."""
-    keys = [row.name for row in catalog.objects_of(QUEUE_KIND)]
-    dedicated = _within(keys + [topic.name for topic in catalog.topics()], prefix, after)
-    return (key for key, _ in groupby(merge(dedicated, catalog.shared.queue_keys(prefix, after))))
+def queue_keys(
+    catalog: TopicTables, prefix: str = "", after: str = "", others: Sequence[str] = ()
+) -> Iterator[str]:
+    """Yields each key under which a queue may exist, and the sorted `others`. Some keys name only
+    a topic."""
+    in_memory = (_within(keys, prefix, after) for keys in (catalog.sorted_names(), others))
+    return (key for key, _ in groupby(merge(*in_memory, catalog.shared.queue_keys(prefix, after))))
 
 
 def rows_of(catalog: TopicTables, topic: Topic) -> SharedRows:
@@ -96,28 +121,53 @@ class Scan(AsyncIterator[T], Generic[T]):
 
 
 def scan_topics(
-    catalog: TopicTables, prefix: str = "", after: str = "", *, pause_s: float = 0
+    catalog: TopicTables, prefix: Prefixes = "", after: str = "", *, pause_s: float = 0
 ) -> Scan[SharedRows]:
-    return Scan(lambda at: topic_rows(catalog, prefix, at), _name_of, after, ROWS_PER_TURN, pause_s)
+    read = _of_each(partial(topic_rows, catalog), prefix)
+    return Scan(read, _name_of, after, ROWS_PER_TURN, pause_s)
 
 
 def scan_names(
-    catalog: TopicTables, prefix: str = "", after: str = "", *, pause_s: float = 0
+    catalog: TopicTables,
+    prefix: Prefixes = "",
+    after: str = "",
+    *,
+    pause_s: float = 0,
+    with_shared: bool = True,
 ) -> Scan[str]:
-    return Scan(lambda at: topic_names(catalog, prefix, at), str, after, NAMES_PER_TURN, pause_s)
+    read = _of_each(partial(topic_names, catalog, with_shared=with_shared), prefix)
+    return Scan(read, str, after, NAMES_PER_TURN, pause_s)
 
 
 def scan_queue_keys(
-    catalog: TopicTables, prefix: str = "", after: str = "", *, pause_s: float = 0
+    catalog: TopicTables,
+    prefix: Prefixes = "",
+    after: str = "",
+    *,
+    pause_s: float = 0,
+    others: Sequence[str] = (),
+    per_turn: int = ROWS_PER_TURN,
 ) -> Scan[str]:
-    return Scan(lambda at: queue_keys(catalog, prefix, at), str, after, ROWS_PER_TURN, pause_s)
+    read = _of_each(partial(queue_keys, catalog, others=others), prefix)
+    return Scan(read, str, after, per_turn, pause_s)
+
+
+def _of_each(
+    read: Callable[[str, str], Iterator[T]], prefixes: Prefixes
+) -> Callable[[str], Iterator[T]]:
+    ordered = disjoint(prefixes)
+    return lambda after: (item for prefix in ordered for item in read(prefix, after))
 
 
 def _name_of(rows: SharedRows) -> str:
     return rows.topic.name
 
 
-def _within(names: list[str], prefix: str, after: str) -> Iterator[str]:
-    names.sort()
+def _dedicated(catalog: TopicTables, prefix: str, after: str) -> Iterator[Topic]:
+    topics = map(catalog.dedicated_topic, _within(catalog.sorted_names(), prefix, after))
+    return (topic for topic in topics if topic is not None and not topic.is_hidden)
+
+
+def _within(names: Sequence[str], prefix: str, after: str) -> Iterator[str]:
     first = max(bisect_left(names, prefix), bisect_right(names, after))
     return takewhile(lambda name: name.startswith(prefix), islice(names, first, None))

@@ -20,7 +20,7 @@ def progress_of(local: LocalReplica, subscription_id: str) -> pb.SubscriptionPar
     backlog = machine.count_records(position, machine.shared_end)
     # Without a backlog, any later records were redriven to another subscription.
     row = local.store.find(machine.live_offset(position)) if backlog else None
-    age_ms = local.store.stamp().wall_time_ms - row.append_time_ms if row is not None else 0
+    age_ms = _now_ms(local) - row.append_time_ms if row is not None else 0
     return pb.SubscriptionPartition(
         partition=local.partition,
         ack_floor=position,
@@ -38,9 +38,14 @@ def consumers_of(local: LocalReplica, queue: Queue) -> int:
     return len(queue.sessions) + further + len(local.named_readers.nodes(queue))
 
 
+def _now_ms(local: LocalReplica) -> int:
+    store = local.store
+    return store.stamp().wall_time_ms if store.leader_term else store.machine.wall_time_ms
+
+
 def _queue_progress(local: LocalReplica, queue: Queue) -> pb.SubscriptionPartition:
     machine = local.store.machine
-    now_ms = local.store.stamp().wall_time_ms if local.store.leader_term else machine.wall_time_ms
+    now_ms = _now_ms(local)
     floor = queue.settled.floor
     oldest = local.store.find(floor) if floor < machine.stable_offset else None
     return pb.SubscriptionPartition(

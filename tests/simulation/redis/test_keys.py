@@ -3,13 +3,14 @@
 import pytest
 
 from node.api.context import RequestContext
-from node.protocols.redis import key_commands
+from node.protocols.redis import key_listing
+from node.store.metadata.listing import topic_names
 from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.redis.harness import ErrorReply, simulate
 
 
 def test_any_key_works_and_only_streams_can_be_deleted(monkeypatch):
-    monkeypatch.setattr(key_commands, "_SCANNED_TOPICS_MIN", 2)
+    monkeypatch.setattr(key_listing, "SCANNED_TOPICS_MIN", 2)
     keys = [b"", b"a:b/c", b"\xff", b"k" * 1_024, b"other#2"]
 
     async def scenario(cluster):
@@ -47,7 +48,7 @@ def test_databases_are_namespaces():
         for database in (0, 1, 2):
             await client.pipeline(["SELECT", database], ["XADD", "s", "1", "f", database])
         catalog = cluster.brokers()[0].controller.catalog
-        assert sorted(topic.name for topic in catalog.topics()) == ["db2/s", "default/s", "shop/s"]
+        assert list(topic_names(catalog)) == ["db2/s", "default/s", "shop/s"]
         await client.call("FLUSHDB")
         assert (await client.call("INFO", "keyspace")).split()[2:] == [
             b"db%d:keys=1,expires=0,avg_ttl=0" % n for n in (0, 1)

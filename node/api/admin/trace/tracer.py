@@ -14,6 +14,7 @@ from node.delivery.dead_letters.provenance import former_id, is_from
 from node.delivery.dead_letters.targets import TargetFinder
 from node.store.metadata.partition_router import full_name
 from node.store.metadata.policies.queues import settings_with_policies
+from node.store.metadata.survey import is_surveyed, surveyed_shared
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.subscription_settings import queue_settings
 from node.store.metadata.topics.tables import TopicTables
@@ -266,7 +267,9 @@ class Tracer:
     async def _find_origin_of_deleted(self, trace: pb.RecordTrace, topic: Topic) -> None:
         """Finds the origin of a deleted dead letter in the notes of its redriven copy."""
         groups: dict[int, Topic] = {}
-        async for row in PacedItems(list(self._catalog.subscriptions()), _SUBSCRIPTIONS_PER_TURN):
+        shared = await surveyed_shared(self._catalog)
+        rows = [*self._catalog.subscriptions(), *(r for one in shared for r in one.subscriptions)]
+        async for row in PacedItems(rows, _SUBSCRIPTIONS_PER_TURN):
             source = self._catalog.topic(row.topic)
             is_source = topic.name in self._targets.targets_of(row)
             if is_source and source is not None and self._call.may_list(source.name, row.name):
@@ -282,6 +285,8 @@ class Tracer:
             by_dead_letter=True,
         )
         asked, doubts = list(groups)[:PARTITIONS_PER_PAGE], list[str]()
+        if not is_surveyed(self._catalog):
+            doubts.append("There are too many shared topics to search them for a redriven copy.")
         if len(groups) > len(asked):
             doubts.append(f"Only {len(asked)} source partitions were searched for a redriven copy.")
         answers = await ask_each(asked, lambda group_id: self._find_copy(group_id, request, doubts))

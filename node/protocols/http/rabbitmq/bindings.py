@@ -21,7 +21,7 @@ from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq import listing
 from node.protocols.http.rabbitmq.call import ManagementCall, missing, no_content
 from node.protocols.http.rabbitmq.exchanges import exchange_named, named_exchange
-from node.protocols.http.rabbitmq.queues import all_queues, named_queue
+from node.protocols.http.rabbitmq.queues import named_queue
 from quorumq.v1 import routing_pb2 as pb
 from quorumq.v1.queues_pb2 import QueueInfo
 from quorumq.v1.records_pb2 import HEADER_TYPE_BYTES, Header
@@ -33,7 +33,7 @@ async def stored_bindings(call: ManagementCall, **ends: Any) -> list[pb.Binding]
 
 
 async def list_bindings(call: ManagementCall) -> JsonReply:
-    return await _listed(call, await stored_bindings(call), await all_queues(call))
+    return await _listed(call, await stored_bindings(call), await call.queues())
 
 
 async def list_of_queue(call: ManagementCall) -> JsonReply:
@@ -43,7 +43,7 @@ async def list_of_queue(call: ManagementCall) -> JsonReply:
 
 async def list_from_exchange(call: ManagementCall) -> JsonReply:
     if not (name := exchange_named(call.path["name"])):
-        return await _listed(call, [], await all_queues(call))
+        return await _listed(call, [], await call.queues())
     await named_exchange(call, name)
     return await _listed(call, await stored_bindings(call, source=name))
 

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
-from node.base.rpc.errors import bad_request
+from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.protocols.amqp.vhosts import namespace_of
 from node.protocols.http import json_input
@@ -20,10 +20,12 @@ from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq.patterns import PatternMatcher
 from node.protocols.http.server import HttpServer
 from quorumq.v1.policies_pb2 import ListPoliciesRequest, Policy
+from quorumq.v1.queues_pb2 import ListQueuesRequest, QueueInfo
 
 T = TypeVar("T")
 
 ITEM_BYTES = 300  # This estimates the JSON of one list item.
+QUEUES_MAX = 10_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +93,31 @@ class ManagementCall:
                 return items
             request.page_token = page.next_page_token
             await asyncio.sleep(0)
+
+    @property
+    def has_many_queues(self) -> bool:
+        """Returns whether the virtual hosts in scope have too many queues for one document."""
+        return not self.api.queues.is_surveyed(self.namespace or None)
+
+    async def queues(self, *, containing: str = "") -> list[QueueInfo]:
+        """Returns the queues in scope. Among many, it returns only those whose names contain a
+        text, and raises RequestRefused QUOTA without one or if it is too common."""
+        request = ListQueuesRequest(**self.scope)
+        if not self.has_many_queues:
+            return await self.all_pages(self.api.queues.list_queues, request, "queues")
+        request.name_contains, request.page_size = containing, PAGE_SIZE_MAX
+        found: list[QueueInfo] = []
+        while containing and len(found) <= QUEUES_MAX:
+            page = await self.api.queues.list_queues(request, self.context)
+            found += page.queues
+            if not page.next_page_token:
+                return found
+            request.page_token = page.next_page_token
+        text = (
+            f"there are more than {QUEUES_MAX} queues and streams: name a virtual host with fewer,"
+            " search a paged list of queues by `name`, or use `quorumq queue list`"
+        )
+        raise RequestRefused("QUOTA", text, limit=("queues_per_document", QUEUES_MAX))
 
     async def policies(self) -> list[Policy]:
         """Returns the policies and operator policies in scope that the caller may see."""

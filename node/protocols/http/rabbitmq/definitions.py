@@ -22,7 +22,6 @@ from node.protocols.http.rabbitmq.exchanges import all_exchanges, exchange_item
 from node.protocols.http.rabbitmq.local_client import LocalClient
 from node.protocols.http.rabbitmq.overview import versions
 from node.protocols.http.rabbitmq.policies import policy_items
-from node.protocols.http.rabbitmq.queues import all_queues
 from node.protocols.rabbitmq_import.applying import TopologyImporter
 from node.protocols.rabbitmq_import.definitions import DefinitionsFile, InvalidDefinitions
 from node.protocols.rabbitmq_import.plan import ImportPlan
@@ -40,7 +39,7 @@ _ACCESS_SECTIONS = ("users", "permissions", "topic_permissions")
 
 async def export(call: ManagementCall) -> JsonReply:
     """Leaves out exclusive queues with their bindings, and everything about users."""
-    queues = [queue for queue in await all_queues(call) if queue.topic]
+    queues = [queue for queue in await call.queues() if queue.topic]
     exchanges = [one for one in await all_exchanges(call) if not one.predeclared]
     bindings, policies = await stored_bindings(call), await call.policies()
     head = {"rabbit_version": RABBITMQ_VERSION, **versions(call)}

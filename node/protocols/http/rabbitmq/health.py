@@ -44,7 +44,8 @@ async def check_quorum_critical(call: ManagementCall) -> JsonReply:
         return _passed(reason="single node cluster")
     topology, own = call.api.admin.topology, call.server.node.config.machine_id
     critical = []
-    for count, topic in enumerate(await topology.all_topics(call.context), 1):
+    topics = await topology.all_topics(call.context) + topology.stand_ins()
+    for count, topic in enumerate(topics, 1):
         if any(
             _needs(own, [*map(topology.node_of, at.live_replicas)], len(at.replicas))
             for at in topology.places(topic)

@@ -18,7 +18,7 @@ from node.protocols.http.rabbitmq.call import ManagementCall, document, node_nam
 from node.protocols.http.rabbitmq.connections import all_connections
 from node.protocols.http.rabbitmq.exchanges import all_exchanges
 from node.protocols.http.rabbitmq.nodes import own_listeners
-from node.protocols.http.rabbitmq.queues import TOTALS, all_queues, totals_of
+from node.protocols.http.rabbitmq.queues import TOTALS, totals_of
 from quorumq.v1.admin_pb2 import GetStatisticsRequest
 from quorumq.v1.queues_pb2 import QueueInfo
 from quorumq.v1.security_pb2 import WhoAmIRequest
@@ -100,8 +100,9 @@ async def who_am_i(call: ManagementCall) -> JsonReply:
 
 
 async def _overview_totals(call: ManagementCall) -> JsonObject:
-    queues, connections = await all_queues(call), await all_connections(call)
-    uncounted = await _add_sampled_counts(call, queues)
+    connections, is_counted = await all_connections(call), not call.has_many_queues
+    queues = await call.queues() if is_counted else []
+    uncounted = await _add_sampled_counts(call, queues) or not is_counted
     rates = [connection.rates for connection in connections]
     return {
         "queue_totals": {} if uncounted else totals_of(queues),
@@ -113,7 +114,7 @@ async def _overview_totals(call: ManagementCall) -> JsonObject:
             "connections": len(connections),
             "channels": sum(connection.channel_count for connection in connections),
             "consumers": sum(connection.consumer_count for connection in connections),
-            "queues": len(queues),
+            "queues": len(queues) if is_counted else call.api.queues.shared_count(),
             "exchanges": len(await all_exchanges(call)),
         },
     }
@@ -140,9 +141,9 @@ async def _add_sampled_counts(call: ManagementCall, queues: list[QueueInfo]) -> 
 
 async def _vhosts(call: ManagementCall) -> list[JsonObject]:
     """Every virtual host exists, so a list has those that are configured or in use."""
-    with_counts = _wants_counts(call, *TOTALS)
+    with_counts = _wants_counts(call, *TOTALS) and not call.has_many_queues
     queues: dict[str, list[QueueInfo]] = defaultdict(list)
-    listed = await all_queues(call)
+    listed = [] if call.has_many_queues else await call.queues()
     uncounted = await _add_sampled_counts(call, listed) if with_counts else set()
     for queue in listed:
         queues[queue.namespace].append(queue)
@@ -151,6 +152,7 @@ async def _vhosts(call: ManagementCall) -> list[JsonObject]:
         namespaces = {*map(namespace_of, call.server.node.config.amqp_virtual_hosts)} or {
             DEFAULT_NAMESPACE,
             *queues,
+            *(_crowded_namespaces(call) if call.has_many_queues else ()),
             *(exchange.namespace for exchange in await all_exchanges(call)),
         }
     items = []
@@ -161,6 +163,11 @@ async def _vhosts(call: ManagementCall) -> list[JsonObject]:
             item |= totals_of(queues[namespace])
         items.append(item)
     return items
+
+
+def _crowded_namespaces(call: ManagementCall) -> list[str]:
+    """Returns the namespaces with shared topics if the caller may describe the cluster."""
+    return call.api.queues.shared_namespaces() if call.context.may_list(None) else []
 
 
 def _wants_counts(call: ManagementCall, *fields: str) -> bool:

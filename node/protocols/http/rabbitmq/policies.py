@@ -16,7 +16,6 @@ from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq import listing
 from node.protocols.http.rabbitmq.call import Handler, ManagementCall, missing, no_content
 from node.protocols.http.rabbitmq.exchanges import all_exchanges
-from node.protocols.http.rabbitmq.queues import all_queues
 from node.protocols.rabbitmq_import.definitions import Definition, InvalidDefinitions
 from node.protocols.rabbitmq_import.policy_json import (
     EFFECTIVE_KEYS,
@@ -105,7 +104,8 @@ async def _items(
     stored = [one for one in await call.policies() if one.is_operator == is_operator]
     if is_operator or not with_own:
         return await call.convert(len(stored), lambda: [*map(policy_item, stored)])
-    queues, exchanges = await all_queues(call), await all_exchanges(call)
+    queues = [] if call.has_many_queues else await call.queues()
+    exchanges = await all_exchanges(call)
     count = len(stored) + len(queues) + len(exchanges)
     return await call.convert(count, partial(policy_items, stored, queues, exchanges))
 

@@ -1,0 +1,101 @@
+"""Implements ListTopics and ListSubscriptions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.listing import scan_names, scan_topics
+from node.store.metadata.listing_pages import Page, searched_name
+from node.store.metadata.public_rows import subscription_info, topic_info
+from node.store.metadata.shared.model import SharedRows
+from node.store.metadata.topics.model import Subscription, Topic, is_short_name, namespace_of
+from node.store.metadata.topics.names import unescape
+from quorumq.v1 import admin_pb2 as pb
+
+_NAMESPACES_MAX = 64  # A prefix is looked up in each of so many, and is otherwise only a filter.
+
+
+class AdminListings:
+    """Lists what the caller may describe."""
+
+    def __init__(self, access: CatalogAccess) -> None:
+        self._access = access
+        self._catalog = access.catalog
+
+    async def list_topics(self, request: pb.ListTopicsRequest, call: Call) -> pb.ListTopicsResponse:
+        namespace = request.namespace if request.HasField("namespace") else None
+        if namespace is not None and not is_short_name(namespace):
+            raise RequestRefused(
+                "BAD_NAME", f"{namespace!r} is not a namespace: 1 to 200 characters of A-Za-z0-9._-"
+            )
+        await self._access.fresh(Deadline.of(call))
+        catalog, text = self._catalog, request.name_contains.lower()
+        page = Page[Topic](catalog, request.page_size, request.page_token)
+
+        def is_wanted(name: str) -> bool:
+            its_namespace, _, short = name.partition("/")
+            matches = namespace in (None, its_namespace) and short.startswith(request.name_prefix)
+            return matches and (not text or text in searched_name(name)) and call.may_list(name)
+
+        def select(name: str) -> Iterator[tuple[str, Topic]]:
+            if is_wanted(name) and (topic := catalog.topic_by_name(name)) is not None:
+                page.count_row()
+                if topic.is_shared or request.placement != pb.PLACEMENT_SHARED:
+                    yield name, topic
+
+        scan = scan_names(
+            catalog,
+            self._prefixes(namespace, request.name_prefix),
+            page.start,
+            with_shared=request.placement != pb.PLACEMENT_DEDICATED,
+        )
+        await page.fill(scan, select)
+        topics, token = page.result()
+        return pb.ListTopicsResponse(topics=map(topic_info, topics), next_page_token=token)
+
+    def _prefixes(self, namespace: str | None, prefix: str) -> list[str]:
+        if namespace is not None:
+            return [f"{namespace}/{prefix}"]
+        if not prefix:
+            return [""]
+        namespaces = {namespace_of(topic.name) for topic in self._catalog.topics()}
+        namespaces.update(self._catalog.shared.namespaces())
+        if len(namespaces) > _NAMESPACES_MAX:
+            return [""]
+        return [f"{one}/{prefix}" for one in sorted(namespaces)]
+
+    async def list_subscriptions(
+        self, request: pb.ListSubscriptionsRequest, call: Call
+    ) -> pb.ListSubscriptionsResponse:
+        catalog, deadline, text = self._catalog, Deadline.of(call), request.name_contains.lower()
+        first = await self._access.topic(request.topic, None, deadline) if request.topic else None
+        if first is None:
+            await self._access.fresh(deadline)
+        page = Page[tuple[Topic, Subscription]](catalog, request.page_size, request.page_token)
+
+        def wanted(
+            topic: Topic, rows: Iterable[Subscription]
+        ) -> Iterator[tuple[str, tuple[Topic, Subscription]]]:
+            has_text = not text or text in searched_name(topic.name)
+            for row in rows:
+                matches = has_text or text in (unescape(row.name) or row.name).lower()
+                if matches and call.may_list(topic.name, row.name):
+                    # The separator sorts before everything that names are made of.
+                    yield f"{topic.name}\0{row.name}", (topic, row)
+
+        def select(rows: SharedRows) -> Iterator[tuple[str, tuple[Topic, Subscription]]]:
+            page.count_row()
+            return wanted(rows.topic, rows.subscriptions)
+
+        if first := first or catalog.topic_by_name(page.after.partition("\0")[0]):
+            page.add(wanted(first, catalog.subscriptions_of(first.number)))
+        if not request.topic:
+            await page.fill(scan_topics(catalog, "", page.start), select)
+        chosen, token = page.result()
+        return pb.ListSubscriptionsResponse(
+            subscriptions=[subscription_info(topic, row) for topic, row in chosen],
+            next_page_token=token,
+        )

@@ -1,0 +1,129 @@
+"""Chooses the queues of one page of ListQueues.
+
+Pages are in the order of names. The catalog's index has the order of escaped names, so each page
+passes all keys. Among many shared topics that is too slow, and pages follow the index instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+
+from node.api.access.queue_rights import queue_right
+from node.api.auth.permissions import Action
+from node.api.context import RequestContext
+from node.base.rpc.errors import RequestRefused, bad_request
+from node.base.rpc.paging import after_of, page_size, token_of
+from node.base.work.runners import PacedItems
+from node.messaging.queues.handle import QueueHandle
+from node.messaging.queues.service import NamedQueues
+from node.store.metadata import survey
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.listing import NAMES_PER_TURN, ROWS_PER_TURN, key_prefixes, scan_queue_keys
+from node.store.metadata.listing_pages import Page, searched_name
+from node.store.metadata.topics.model import namespace_of
+from node.store.metadata.topics.names import escape, unescape
+from quorumq.v1 import queues_pb2 as pb
+
+_GROWTH_MAX = 4  # A listing keeps its order while the topics grow to this multiple of the limit.
+
+
+class QueueListing:
+    """Serves one request. It raises RequestRefused."""
+
+    def __init__(
+        self,
+        queues: NamedQueues,
+        catalog: TopicCatalog,
+        request: pb.ListQueuesRequest,
+        context: RequestContext,
+    ) -> None:
+        self._queues = queues
+        self._catalog = catalog
+        self._request = request
+        self._context = context
+        namespace = None if request.all_namespaces else context.resolve_namespace(request.namespace)
+        self._namespace = namespace
+        self._prefixes = [""] if namespace is None else key_prefixes(namespace, request.prefix)
+        self._names = set(request.names)
+        self._text = request.name_contains.lower()
+
+    async def page(self) -> tuple[list[QueueHandle], str]:
+        """Returns the queues that the caller may describe, and the token of the next page."""
+        after, shared = after_of(self._request.page_token) or "", self._catalog.shared
+        scope = self._namespace
+        count = shared.counters.topics if scope is None else shared.count_in(scope)
+        if self._names or (not after and count <= survey.SURVEYED_MAX):
+            return await self._by_name(after)
+        if "\0" not in after:
+            return await self._by_key()
+        if count > _GROWTH_MAX * survey.SURVEYED_MAX:
+            raise bad_request("page_token", "too many queues were created since; list them anew")
+        return await self._by_name(after)
+
+    async def _by_name(self, after: str) -> tuple[list[QueueHandle], str]:
+        size, places = page_size(self._request.page_size), dict[str, str]()
+        keys = (
+            PacedItems(self._named_keys(), ROWS_PER_TURN)
+            if self._names
+            else scan_queue_keys(self._catalog, self._prefixes, per_turn=NAMES_PER_TURN)
+        )
+        async for key in keys:
+            places[self._place(key)] = key
+        places.update((self._place(key), key) for key in self._exclusive_keys())
+        later, chosen = sorted(place for place in places if place > after), list[QueueHandle]()
+        async for place in PacedItems(later, ROWS_PER_TURN):
+            if self._is_wanted(key := places[place]) and (queue := self._visible(key)):
+                if len(chosen) == size:
+                    return chosen, token_of(self._place(chosen[-1].key))
+                chosen.append(queue)
+        return chosen, ""
+
+    async def _by_key(self) -> tuple[list[QueueHandle], str]:
+        page = Page[QueueHandle](self._catalog, self._request.page_size, self._request.page_token)
+
+        def select(key: str) -> Iterator[tuple[str, QueueHandle]]:
+            if self._is_wanted(key):
+                page.count_row()
+                if (queue := self._visible(key)) is not None:
+                    yield key, queue
+
+        exclusive = self._exclusive_keys()
+        scan = scan_queue_keys(
+            self._catalog, self._prefixes, page.start, others=exclusive, per_turn=NAMES_PER_TURN
+        )
+        await page.fill(scan, select)
+        return page.result()
+
+    def _named_keys(self) -> Iterator[str]:
+        catalog, namespaces = self._catalog, {self._namespace}
+        if self._namespace is None:
+            namespaces = {namespace_of(topic.name) for topic in catalog.topics()}
+            namespaces.update(catalog.shared.namespaces())
+        for name in self._request.names:
+            with suppress(RequestRefused):  # No queue can have this name.
+                yield from (f"{namespace}/{escape(name)}" for namespace in namespaces)
+
+    def _exclusive_keys(self) -> list[str]:
+        keys = (target.key for target in self._queues.transient.directory.all())
+        return sorted(key for key in keys if self._namespace in (None, namespace_of(key)))
+
+    def _name(self, key: str) -> str:
+        """Looks a queue up only if its key is hashed."""
+        if (name := unescape(key.partition("/")[2])) is not None:
+            return name
+        return queue.name if (queue := self._queues.known(key)) else ""
+
+    def _place(self, key: str) -> str:
+        return f"{namespace_of(key)}\0{self._name(key)}"
+
+    def _is_wanted(self, key: str) -> bool:
+        name = self._name(key)
+        if not name.startswith(self._request.prefix) or (self._names and name not in self._names):
+            return False
+        return not self._text or self._text in searched_name(key) or self._text in name.lower()
+
+    def _visible(self, key: str) -> QueueHandle | None:
+        queue, context = self._queues.known(key), self._context
+        is_visible = queue and context.has(queue_right(Action.DESCRIBE, key, queue, context))
+        return queue if is_visible else None

@@ -1,0 +1,122 @@
+"""Implements the commands that list and count keys. They visit topics in the order of names."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from math import inf
+
+from node.api.context import RequestContext
+from node.api.redis_streams.keys import Topic, bookmark, key_of_stream
+from node.base.work.runners import WorkPace
+from node.protocols.redis.command import Command
+from node.protocols.redis.handlers import SYNTAX, CommandError, Reply, parse_integer
+from node.protocols.redis.names import key_of, text_starts
+from node.protocols.redis.patterns import compile_pattern, literal_start
+from node.protocols.redis.session import ClientSession
+
+KEYS_MAX = 100_000  # in one reply
+SCANNED_TOPICS_MIN, SCANNED_TOPICS_MAX = 1_000, 10_000
+_CURSOR = re.compile(rb"[0-9]{1,20}")
+
+
+def _keys_of_topic(topic: Topic) -> list[bytes]:
+    """Returns no key if Redis clients cannot name the topic."""
+    key = key_of(topic.name.partition("/")[2])
+    key = key_of_stream(topic) if key is None else key
+    if key is None:
+        return []
+    return [b"%b#%d" % (key, n) for n in range(topic.partitions)] if topic.partitions > 1 else [key]
+
+
+async def _matching(
+    session: ClientSession, pattern: bytes, after: str = "", count: float = inf
+) -> tuple[list[bytes], Topic | None]:
+    """Returns the matching keys of `count` topics, and the topic that follows those."""
+    context, pace = session.new_context(), WorkPace()
+    await session.keys.admit_listing(context)
+    matches, found = compile_pattern(pattern).fullmatch, dict[bytes, None]()
+    starts = text_starts(literal_start(pattern))
+    async for rows in session.keys.topics(session.namespace, starts, after):
+        if (count := count - 1) < 0 or len(found) > KEYS_MAX:
+            return list(found), rows.topic
+        for key in _keys_of_topic(rows.topic) if context.may_list(rows.topic.name) else ():
+            if matches(key):
+                found[key] = None  # An older stream may have the name of a partition.
+            await pace.spend(10 + len(key) + len(key) * len(pattern) // 200)
+    return list(found), None
+
+
+async def count_keys(session: ClientSession, namespace: str, context: RequestContext) -> int:
+    """Counts the keys that an admitted caller may see, without waiting for recent changes."""
+    count, pace = session.keys.uncounted(namespace) if context.may_list(None) else 0, WorkPace()
+    numbered: set[bytes] = set()  # An older stream may have the name of a partition.
+
+    async def add(topic: Topic) -> int:
+        keys = _keys_of_topic(topic) if context.may_list(topic.name) else []
+        numbered.update(key for key in keys if b"#" in key)
+        await pace.spend(len(topic.name) + topic.partitions)
+        return sum(b"#" not in key for key in keys)
+
+    if count:
+        for topic in session.keys.dedicated_topics(namespace):
+            count += await add(topic)
+    else:
+        async for rows in session.keys.topics(namespace, [""]):
+            count += await add(rows.topic)
+    return count + len(numbered)
+
+
+async def _keys(session: ClientSession, args: Sequence[bytes]) -> Reply:
+    keys, _ = await _matching(session, args[0])
+    if len(keys) > KEYS_MAX:
+        raise CommandError(f"ERR more than {KEYS_MAX} keys match; use SCAN")
+    return keys
+
+
+async def _dbsize(session: ClientSession, _args: Sequence[bytes]) -> Reply:
+    context = session.new_context()
+    await session.keys.admit_listing(context)
+    return await count_keys(session, session.namespace, context)
+
+
+async def _randomkey(session: ClientSession, _args: Sequence[bytes]) -> Reply:
+    """Chooses among the first keys after a random one if there are very many."""
+    random = int.from_bytes(session.node.random_bytes(8))
+    after = session.keys.random_start(session.namespace, random)
+    count = SCANNED_TOPICS_MIN if session.keys.uncounted(session.namespace) else inf
+    keys, following = await _matching(session, b"*", after, count)
+    if not keys and (after or following):
+        keys, _ = await _matching(session, b"*")
+    return keys[random % len(keys)] if keys else None
+
+
+async def _scan(session: ClientSession, args: Sequence[bytes]) -> Reply:
+    """The cursor stands for the next topic, so any node can continue a scan. If that topic is
+    deleted between two calls, the scan starts over and repeats keys, as Redis may."""
+    if not _CURSOR.fullmatch(args[0]) or (cursor := int(args[0])) >> 64:
+        raise CommandError("ERR invalid cursor")
+    pattern, count, kind = b"*", 1, b"stream"
+    for at in range(1, len(args), 2):
+        option = args[at].lower() if at + 1 < len(args) else b""
+        if option == b"match":
+            pattern = args[at + 1]
+        elif option == b"type":
+            kind = args[at + 1].lower()
+        elif option != b"count" or (count := parse_integer(args[at + 1])) < 1:
+            raise CommandError(SYNTAX)
+    if cursor:  # Another node may have returned it.
+        await session.keys.admit_listing(session.new_context())
+    if kind != b"stream" or (after := session.keys.resume(cursor)) is None:
+        return [b"0", []]
+    count = min(max(count, SCANNED_TOPICS_MIN), SCANNED_TOPICS_MAX)
+    keys, following = await _matching(session, pattern, after, count)
+    return [b"%d" % (bookmark(following) if following else 0), keys]
+
+
+COMMANDS = (
+    Command("keys", 2, _keys, "readonly"),
+    Command("scan", -2, _scan, "readonly"),
+    Command("dbsize", 1, _dbsize, "readonly fast"),
+    Command("randomkey", 1, _randomkey, "readonly"),
+)
