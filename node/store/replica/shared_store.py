@@ -33,6 +33,7 @@ from node.store.replica.instance import (
     head_name,
     segment_name,
     stored_machine,
+    unswept_name,
 )
 from node.store.replica.instance_sizes import InstanceSizes
 from node.store.replica.store import PartitionStore, is_recovery
@@ -43,7 +44,7 @@ from node.v1.shared_pb2 import InstanceChanges, InstanceHead, SharedGroupState
 
 _FOR_INSTANCE, _CHANGES = 1, 2  # An ordinary command begins with another byte.
 _ADDRESS = struct.Struct("<BQ")  # the first of these, and the topic's number
-_STATE = b"g"
+STATE = b"g"
 # A checkpoint is requested after this many loads, which bounds memory and the work of a replay.
 LOADS_PER_CHECKPOINT = 128
 SPARE_INSTANCES = 64  # So many stay loaded although nothing needs them.
@@ -57,6 +58,14 @@ def for_instance(number: int, command: bytes) -> bytes:
 
 def encode_changes(changes: InstanceChanges) -> bytes:
     return _CHANGES.to_bytes() + changes.SerializeToString()
+
+
+def decode_entry(entry: Entry) -> tuple[int, bytes | memoryview] | InstanceChanges | None:
+    """Reverses `for_instance` or `encode_changes`. Returns None for any other entry."""
+    tag = entry.data[0] if entry.kind == EntryKind.COMMAND else 0
+    if tag == _FOR_INSTANCE:
+        return _ADDRESS.unpack_from(entry.data)[1], entry.data[_ADDRESS.size :]
+    return InstanceChanges.FromString(bytes(entry.data[1:])) if tag == _CHANGES else None
 
 
 class _Frozen:
@@ -104,15 +113,22 @@ class SharedStore(PartitionStore):
             for name, value in arguments.items()
             if name not in ("group_id", "is_only_partition")
         }
-        self._recoveries = self._loads = 0
+        self._recoveries = self._loads = self._saved_bytes = 0
         self._loaded: OrderedDict[int, InstanceStore] = OrderedDict()
         self._changed: dict[int, InstanceStore] = {}
         self._saving: dict[int, InstanceStore] = {}  # by the checkpoint that is being built
         self._deleted: list[tuple[int, InstanceStore | InstanceHead]] = []  # Pages are left.
+        checkpoints.usage.live_bytes = self.disk_bytes
 
     @property
     def loaded_count(self) -> int:
         return len(self._loaded)
+
+    def disk_bytes(self) -> int:
+        """Estimates the space of all instances, as of the applied index."""
+        unsaved = (self._saving | self._changed).values()
+        size = self._saved_bytes + sum(one.disk_bytes() - one.saved_bytes for one in unsaved)
+        return max(0, size - sum(gone.saved_bytes for _, gone in self._deleted))
 
     # --- cluster.interfaces.Machine --------------------------------------------------------------
 
@@ -128,9 +144,11 @@ class SharedStore(PartitionStore):
                 store = self._changed[number] = self.instance(number)
                 self.awake[number] = None
                 applied.append(store)
-                marks = marks_of(store.machine)
+                marks, serial = marks_of(store.machine), store.machine.compacted.serial
                 replies.append(store.apply_command(entry, data[_ADDRESS.size :], batch))
                 self.transfers.note(number, entry.index, marks, store.machine)
+                if store.machine.compacted.serial > serial:
+                    self._request_sweep(number, serial)
             elif tag == _CHANGES:
                 self.machine.skip(entry.index)
                 self._change(InstanceChanges.FromString(bytes(data[1:])), entry.term, batch)
@@ -140,10 +158,14 @@ class SharedStore(PartitionStore):
                 if not tag and is_recovery(entry, self._log.term(entry.index - 1)):
                     self._recoveries += 1
                     for store in self._loaded.values():
-                        self._follow_recoveries(store)
+                        self._follow_recoveries(store, batch)
         for store in applied:
             store.index.unwritten.clear()
         return replies
+
+    def _request_sweep(self, number: int, serial: int) -> None:
+        if self.pages.get(unswept_name(number)) is None:
+            self.pages.put(unswept_name(number), serial.to_bytes(8))
 
     @property
     def is_watched(self) -> bool:
@@ -156,33 +178,41 @@ class SharedStore(PartitionStore):
             sealed=self.sealed,
             seal_terms=self.sealed.values(),
         )
-        self.pages.put(_STATE, state.SerializeToString())
         self._saving, self._changed, self._loads = self._changed, {}, 0
         deleted, self._deleted = self._deleted, []
         frozen = [(store, store.machine.freeze()) for store in self._saving.values()]
-        saved = self._save(deleted, frozen, self._recoveries)
+        saved = self._save(deleted, frozen, state, self.machine.applied_index)
         return _Frozen(super().freeze(), chain(self.pages.freeze(), saved))
 
     def _save(
         self,
         deleted: Sequence[tuple[int, InstanceStore | InstanceHead]],
         frozen: list[tuple[InstanceStore, FrozenPartition]],
-        recoveries: int,
+        state: SharedGroupState,
+        index: int,
     ) -> Iterator[Segment]:
         for number, gone in deleted:
+            self._saved_bytes -= gone.saved_bytes
             for name in gone.paged_names:
                 yield self.pages.add_frozen(segment_name(number, name), None)
         while frozen:
-            store, state = frozen.pop()
-            yield from store.save(state, recoveries, self.pages)
+            store, changes = frozen.pop()
+            size = store.disk_bytes()
+            self._saved_bytes += size - store.saved_bytes
+            store.saved_bytes = size
+            head = InstanceHead(recoveries=state.recoveries, group_index=index, saved_bytes=size)
+            yield from store.save_under(head, changes, self.pages)
             del self._saving[store.number]
+        state.saved_bytes = max(0, self._saved_bytes)
+        yield self.pages.add_frozen(STATE, state.SerializeToString())
         self.unload_unused()
 
     def _adopt(self, meta: CheckpointMeta | None, machine: PartitionMachine) -> None:
         self.end_uses()
         self.pages.reset()
         self.transfers = RecentTransfers(meta.index if meta else 0)
-        state = SharedGroupState.FromString(self.pages.get(_STATE) or b"")
+        state = SharedGroupState.FromString(self.pages.get(STATE) or b"")
+        self._saved_bytes = state.saved_bytes
         self.awake, self._recoveries = dict.fromkeys(state.awake), state.recoveries
         self.sealed = dict(zip(state.sealed, state.seal_terms, strict=True))
         self._loaded, self._changed, self._deleted = OrderedDict(), {}, []
@@ -245,18 +275,24 @@ class SharedStore(PartitionStore):
             index=self._new_index(number, is_new=is_new),
             **self._arguments,
         )
-        self._follow_recoveries(store)
+        store.saved_bytes = head.saved_bytes
+        if store.recoveries < self._recoveries:
+            batch = self._engine.new_batch()
+            self._follow_recoveries(store, batch)
+            self._engine.write(batch)
         return store
 
     def _new_index(self, number: int, *, is_new: bool = False) -> InstanceIndex:
         return InstanceIndex(self._engine, self.key_prefix(number), is_new=is_new)
 
-    def _follow_recoveries(self, store: InstanceStore) -> None:
+    def _follow_recoveries(self, store: InstanceStore, batch: WriteBatch) -> None:
         if store.number in self.sealed:
             return  # All copies of it must be equal, whenever they are made.
         for _ in range(self._recoveries - store.recoveries):
             store.machine.lost_majority()
         store.recoveries = self._recoveries
+        # A catch-up may have copied the rows of entries that the recovery has abandoned.
+        store.index.delete(batch, store.machine.next_offset, OFFSET_MAX)
 
     def unload_unused(self) -> None:
         """Unloads the least recently used of the instances that are saved and not held."""
@@ -305,7 +341,7 @@ class SharedStore(PartitionStore):
             self._deleted.append((number, store))
         elif (data := self.pages.get(head_name(number))) is not None:
             self._deleted.append((number, InstanceHead.FromString(data)))
-        else:
+        elif not self._recoveries:  # Otherwise it may have rows of abandoned entries.
             return
         if len(self._deleted) >= LOADS_PER_CHECKPOINT:
             self.pages.request_checkpoint()
@@ -320,18 +356,18 @@ class SharedStore(PartitionStore):
 
     def due_from(self, time_ms: int, number: int) -> Iterator[tuple[int, int]]:
         """Yields the times and the instances from this pair on, in order."""
-        for name, _ in self.pages.scan(_due_name(time_ms, number), b"e"):
+        for name, _ in self.pages.scan(due_name(time_ms, number), b"e"):
             yield int.from_bytes(name[1:9]), int.from_bytes(name[9:])
 
     def _set_due(self, number: int, due_at_ms: int) -> None:
         if (old_ms := self.due_at_ms(number)) == due_at_ms:
             return
         if old_ms:
-            self.pages.put(_due_name(old_ms, number), None)
+            self.pages.put(due_name(old_ms, number), None)
         if due_at_ms:
-            self.pages.put(_due_name(due_at_ms, number), b"")
+            self.pages.put(due_name(due_at_ms, number), b"")
         self.pages.put(b"w" + number.to_bytes(8), due_at_ms.to_bytes(8) if due_at_ms else None)
 
 
-def _due_name(time_ms: int, number: int) -> bytes:
+def due_name(time_ms: int, number: int) -> bytes:
     return b"d" + time_ms.to_bytes(8) + number.to_bytes(8)
