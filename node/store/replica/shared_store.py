@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 from typing import Any
 
+from cluster import features
 from cluster.interfaces import CheckpointMeta, Engine, Entry, EntryKind, FrozenState, WriteBatch
 from cluster.pages import Pages
 from node.partition.machine import PartitionMachine
@@ -262,7 +263,8 @@ class SharedStore(PartitionStore):
     def _read(self, number: int) -> InstanceStore:
         if is_new := (data := self.pages.get(head_name(number))) is None:
             head = InstanceHead()  # The lost replicas may have created it.
-            machine = PartitionMachine(self.machine.machine_version)
+            # The group's own version may rise between the loads on two replicas.
+            machine = PartitionMachine(features.SHARED_GROUPS)
         else:
             head = InstanceHead.FromString(data)
             machine = stored_machine(number, head, self.pages)
@@ -316,8 +318,9 @@ class SharedStore(PartitionStore):
             if size.number in self.awake:
                 self.sizes.set(size.number, size.namespace, size.stored_bytes)
         for number, due_at_ms in zip(changes.parked, changes.due_at_ms, strict=True):
-            self.awake.pop(number, None)
-            self._set_due(number, due_at_ms)
+            if self._may_park(number):
+                self.awake.pop(number, None)
+                self._set_due(number, due_at_ms)
         self.awake.update(dict.fromkeys(changes.woken))
         for number in changes.sealed:
             self._changed[number] = self.instance(number)  # It may not have had a command.
@@ -325,6 +328,12 @@ class SharedStore(PartitionStore):
             self._retire(number)
         for number in changes.deleted:
             self._delete(number, batch)
+
+    def _may_park(self, number: int) -> bool:
+        """A deletion or a seal may have overtaken the change."""
+        if number in self.sealed:
+            return False
+        return number in self.awake or self.exists(number) or self.due_at_ms(number) > 0
 
     def _retire(self, number: int) -> None:
         if number in self.held:

@@ -83,9 +83,7 @@ class SharedKeepers:
 
     def _park(self, group_id: int, number: int, due_at_ms: int) -> None:
         if (keeper := self._keepers.get(group_id)) is not None:
-            keeper.measure(number)
-            keeper.parking[number] = due_at_ms
-            keeper.woken.set()
+            keeper.park(number, due_at_ms)
 
 
 class _Keeper:
@@ -122,7 +120,15 @@ class _Keeper:
         first = max(self._handled_notices, counters.first_notices[self._slot])
         return range(first, counters.next_notices[self._slot])
 
-    def measure(self, number: int) -> None:
+    def park(self, number: int, due_at_ms: int) -> None:
+        if self._store.may_create:
+            self._measure(number)
+            self.parking[number] = due_at_ms
+        else:  # The catalog may lack a change whose notice is already forgotten.
+            self._to_load[number] = None
+        self.woken.set()
+
+    def _measure(self, number: int) -> None:
         """Notes the size of an instance that is about to be unloaded."""
         if number in self._store.awake and (topic := self._catalog.topic(number)) is not None:
             with suppress(StorageError):  # Reads report and repair a damaged index row.
