@@ -78,7 +78,7 @@ def names_of(catalog: Catalog, groups: list[CatalogGroup]) -> str:
     names = []
     for group in groups[:_NAMED_MAX]:
         owner = catalog.owner(group.owner)
-        names.append("the controller" if owner is None else f"{owner.name} {group.partition}")
+        names.append("the controller" if owner is None else f"{owner.label} {group.partition}")
     more = len(groups) - len(names)
     return ", ".join(names) + (f" and {more} more" if more else "")
 

@@ -272,6 +272,11 @@ class GroupOwner:
     replication_factor: int
     group_ids: tuple[int, ...]
 
+    @property
+    def label(self) -> str:
+        """Its name in messages that say what a loss affects."""
+        return self.name
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Operation:

@@ -320,7 +320,8 @@ class AdminOperations:
                 text = "the controller has no leader, and knows who was removed: recover it first"
                 raise RequestRefused("OPERATION_CONFLICT", text)
             topic = await self._access.replicated_topic(request.topic, None, deadline)
-            group_id = self._router.group_id(topic, request.partition)
+            # A shared topic has lost its majority together with the rest of its shared group.
+            group_id = self._access.catalog.host_of(self._router.group_id(topic, request.partition))
         elif request.partition:
             raise RequestRefused("PARTITION_NOT_FOUND", "the controller has partition 0 only")
         note = c.NoteRecovery(group_id=group_id)

@@ -27,6 +27,7 @@ from node.cli.framework.session import (
 from node.cli.framework.target import ClusterTarget
 from node.cli.nodes import recovery, set_aside
 from node.cli.nodes.operations import operate, show_operation, wait_option
+from node.store.metadata.topics.model import SHARED_TOPIC
 from quorumq import Client, QuorumqError
 from quorumq.errors import from_message
 from quorumq.v1 import admin_pb2 as pb
@@ -278,6 +279,8 @@ def warnings_of(cluster: pb.GetClusterResponse) -> list[str]:
         )
     if count := cluster.fragile_topic_count:
         names = list(cluster.fragile_topics)
+        if SHARED_TOPIC in names:
+            names[names.index(SHARED_TOPIC)] += " (all shared queues and streams)"
         if names and count > len(names):
             names.append(f"and {count - len(names):,} more")
         remedy = "Add a third node"

@@ -15,6 +15,7 @@ from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import as_dict, shown_bytes, shown_name, shown_time, table
 from node.cli.framework.session import confirm, current_output, options, run, yes_option
 from node.cli.resources.effective_settings import describe_with_settings
+from node.store.metadata.topics.model import SHARED_TOPIC
 from quorumq import Client
 from quorumq.v1 import admin_pb2 as pb
 
@@ -191,7 +192,10 @@ def _warn_about_compaction(config: pb.TopicConfig, changed: dict[str, Any]) -> N
 @yes_option
 def delete(name: str, yes: bool) -> None:
     """Delete a topic with its records and subscriptions."""
-    confirm(yes, "deleting a topic", f"Delete topic {name} and all its records?")
+    question = f"Delete topic {name} and all its records?"
+    if name == SHARED_TOPIC:
+        question = "Delete the shared queues and streams that have lost all of their replicas?"
+    confirm(yes, "deleting a topic", question)
 
     run(lambda client: client.admin.delete_topic(name), changes=True)
 

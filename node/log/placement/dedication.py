@@ -21,7 +21,10 @@ from node.store.metadata.policies.matching import MATCHED_PER_TURN, policies_of
 from node.store.metadata.policies.topics import topic_factor
 from node.store.metadata.shared.commands import BeginMove
 from node.store.metadata.shared.moving import exceeded_limit, refuse_move
+from node.store.metadata.topics.commands import AlterTopic, TopicAltered
 from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.replication import pending_factor
+from quorumq.v1.admin_pb2 import TopicConfig
 
 logger = logging.getLogger(__name__)
 
@@ -56,6 +59,8 @@ async def dedicate(access: CatalogAccess, topic: Topic, deadline: Deadline) -> T
         return BeginMove(topic_id=topic.topic_id)
 
     if current().is_shared:
+        if pending_factor(current()) > shared_factors(catalog)[1]:
+            await access.command(lambda: _without_pending(current()), TopicAltered, deadline)
         await poll_until(may_begin, QUICK_RETRY_S, Deadline(deadline.left_s() / 2))
         await access.command(make, Done, deadline)
     if not await poll_until(lambda: not current().founders, QUICK_RETRY_S, deadline):
@@ -65,6 +70,17 @@ async def dedicate(access: CatalogAccess, topic: Topic, deadline: Deadline) -> T
         )
         raise RequestRefused("OUTCOME_UNKNOWN", text, retriable=True)
     return current()
+
+
+def _without_pending(topic: Topic) -> AlterTopic:
+    """An operator has chosen a lower factor for the shared groups since the topic was created."""
+    settings = TopicConfig.FromString(topic.settings)
+    settings.ClearField("replication_factor")
+    return AlterTopic(
+        topic_id=topic.topic_id,
+        settings_version=topic.settings_version,
+        settings=settings.SerializeToString(deterministic=True),
+    )
 
 
 class PolicyMoves:

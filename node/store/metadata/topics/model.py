@@ -110,6 +110,11 @@ class Topic(GroupOwner):
         return self.name in INTERNAL_TOPICS
 
     @property
+    def label(self) -> str:
+        is_pool = self.name == SHARED_TOPIC
+        return f"the shared queues and streams in {self.name}" if is_pool else self.name
+
+    @property
     def hash_slots(self) -> int:
         return len(self.slot_map) // 2 or self.partitions * SLOTS_PER_PARTITION
 
