@@ -9,8 +9,9 @@ import pytest_asyncio
 from node.api.names import escape
 from node.base.rpc.backup_methods import IMPORT_CATALOG
 from node.cli.backup import manifest
+from node.cli.backup.abort import unfinished_topics
 from node.cli.backup.errors import BackupDamaged, BackupFailed
-from node.cli.backup.restore import PRODUCER_ID_MARGIN, discard, unfinished_topics
+from node.cli.backup.restore import PRODUCER_ID_MARGIN
 from node.local_cluster import LocalCluster
 from node.v1 import backup_pb2 as pb
 from quorumq import RecordOptions, connect
@@ -331,6 +332,7 @@ async def test_an_unfinished_restore_keeps_its_name_until_it_is_aborted(client, 
     assert [topic.name for topic in newer.topics] == ["default/jobs"]
     with pytest.raises(BackupFailed, match="another restore of default/copy is unfinished"):
         await restore(client, tmp_path, {"jobs": "copy"})
-    (hidden,) = await unfinished_topics(HookedCalls(client))
-    await discard(HookedCalls(client), hidden)
+    hidden = await unfinished_topics(HookedCalls(client))
+    assert len(hidden.names) == 1
+    await hidden.discard(HookedCalls(client))
     await client.admin.create_topic("copy")

@@ -18,6 +18,7 @@ class BackupApi:
     def __init__(
         self, exporter: BackupExporter, importer: BackupImporter, admission: Admission
     ) -> None:
+        reading, writing = exporter.shared, importer.shared
         query, audited, rule = admission.query, admission.change, ADMIN_CLUSTER
         self.export_catalog = audited("ExportCatalog", exporter.export_catalog, rule)
         self.capture_partition = audited("CapturePartition", exporter.capture_partition, rule)
@@ -29,3 +30,12 @@ class BackupApi:
         self.import_catalog = audited("ImportCatalog", importer.import_catalog, rule)
         self.import_partition = query("ImportPartition", importer.import_partition, rule)
         self.end_restore = audited("EndRestore", importer.end_restore, rule)
+        self.list_shared_topics = query("ListSharedTopics", reading.list_shared_topics, rule)
+        self.export_topics = query("ExportTopics", reading.export_topics, rule)
+        self.export_instances = audited("ExportInstances", reading.export_instances, rule)
+        self.list_transfers = query("ListTransfers", reading.list_transfers, rule)
+        self.begin_shared_restore = audited(
+            "BeginSharedRestore", writing.begin_shared_restore, rule
+        )
+        self.import_instances = query("ImportInstances", writing.import_instances, rule)
+        self.end_shared_restore = audited("EndSharedRestore", writing.end_shared_restore, rule)

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from cluster.api import Cluster
 from cluster.interfaces import CorruptRow, EngineSnapshot
 from cluster.tasks import TaskGroup
+from node.api.backup.stored_instances import StoredInstances
 from node.base.rpc.errors import RequestRefused, bad_request, refused_of
 from node.partition.coordinator.rows import transaction_id
 from node.partition.imports import pack_segments
 from node.partition.machine import PartitionMachine
+from node.store.replica.instance import InstanceStore
 from node.store.replica.local import LocalReplica
+from node.store.replica.shared_store import SharedStore
 from node.store.storage.checkpoints import CheckpointStore
 from node.v1 import backup_pb2 as pb
 
@@ -93,9 +96,22 @@ class Captures:
         capture = self.get(local, capture_id)
         if number >= len(capture.pieces):
             raise bad_request("piece", f"the state has {len(capture.pieces)} pieces")
+        return pack_segments(self._segments(local, capture, capture.pieces[number]))
+
+    def is_taking(self, local: LocalReplica) -> bool:
+        captures = self._captures.items()
+        return any(key[0] == local.group_id and one.task is not None for key, one in captures)
+
+    def _segments(
+        self, local: LocalReplica, capture: Capture, names: list[bytes] | None = None
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Yields the named segments of the captured state, by default all."""
         assert capture.checkpoint is not None
-        store = CheckpointStore(self._engine, local.group_id)
-        return pack_segments(store.named_segments(capture.checkpoint, capture.pieces[number]))
+        store, snapshot = CheckpointStore(self._engine, local.raft.group_id), capture.checkpoint
+        if isinstance(local.store, InstanceStore):
+            stored = StoredInstances(store, snapshot, local.store.machine.machine_version)
+            return stored.segments(local.topic, stored.head(local.topic), names)
+        return store.segments(snapshot) if names is None else store.named_segments(snapshot, names)
 
     def release(self, local: LocalReplica, capture_id: str) -> None:
         if (capture := self._captures.pop((local.group_id, capture_id), None)) is not None:
@@ -120,7 +136,7 @@ class Captures:
             await self._freeze(local, capture)
             await self._list_pieces(local, capture)
         except CorruptRow:
-            self._cluster.renew_checkpoint(local.group)
+            self._cluster.renew_checkpoint(local.raft)
             capture.failure = capture_lost()
         except Exception as error:  # It becomes the answer, and refused_of logs a bug.
             capture.failure = refused_of(error)
@@ -128,26 +144,46 @@ class Captures:
 
     async def _freeze(self, local: LocalReplica, capture: Capture) -> None:
         """Takes two snapshots, because a trim may be applied while the checkpoint is written."""
-        index = 0
 
         def freezing() -> None:
-            nonlocal index
             if capture.failure is None:
-                index = local.group.applied_index
                 capture.records = self._engine.snapshot()
                 _summarize(local.store.machine, capture.summary)
 
-        await self._cluster.checkpoint(local.group, freezing)
-        if local.group.failure is not None or local.group.checkpoint_index != index:
+        if not await checkpoint_now(self._cluster, local, freezing):
             raise capture_lost()
         capture.checkpoint = self._engine.snapshot()
 
     async def _list_pieces(self, local: LocalReplica, capture: Capture) -> None:
-        for segments in _pieces(local.group.snapshots.segments(capture.checkpoint)):
+        for segments in _pieces(self._segments(local, capture)):
             packed = pack_segments(segments)
             capture.pieces.append([name for name, _ in segments])
             capture.summary.pieces.add(sha256=hashlib.sha256(packed).hexdigest(), size=len(packed))
             await asyncio.sleep(0)
+
+
+async def checkpoint_now(
+    cluster: Cluster, local: LocalReplica, freezing: Callable[[], None]
+) -> bool:
+    """Returns whether the stored checkpoint has the state in which `freezing` was called."""
+    group, index = local.raft, -1
+
+    def note_index() -> None:
+        nonlocal index
+        index = group.applied_index
+        if local.raft is not local.group or isinstance(local.store, SharedStore):
+            # A backup needs many checkpoints of a shared group, and requested ones keep its log.
+            group.snapshots.is_checkpoint_requested |= group.checkpoint_index != index
+        freezing()
+
+    await cluster.checkpoint(group, note_index)
+    return local.group.failure is None and group.checkpoint_index == index
+
+
+def unrestored_records(machine: PartitionMachine) -> int:
+    """Counts the live offsets that are compacted, aborted, or part of an open transaction."""
+    compacted, _ = machine.compacted.above(machine.first_offset)
+    return compacted + sum(one.records for one in machine.transactions.open.values())
 
 
 def capture_lost() -> RequestRefused:
@@ -168,8 +204,7 @@ def last_transaction(machine: PartitionMachine) -> str:
 
 def _summarize(machine: PartitionMachine, summary: pb.CapturePartitionResponse) -> None:
     summary.ranges.extend(offset for run in machine.live_ranges() for offset in run)
-    summary.compacted_records, _ = machine.compacted.above(machine.first_offset)
-    summary.compacted_records += sum(one.records for one in machine.transactions.open.values())
+    summary.compacted_records = unrestored_records(machine)
     summary.compaction_serial = machine.compaction_serial
     summary.wall_time_ms = machine.wall_time_ms
     summary.next_offset = machine.next_offset

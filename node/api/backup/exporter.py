@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import deepcopy
-from typing import Any, Protocol, TypeVar
+from math import inf
+from typing import Any
 
 from cluster import features
 from cluster.api import Cluster
 from cluster.interfaces import CorruptEntry, CorruptRow, EngineSnapshot
 from cluster.tasks import TaskGroup
+from node.api.backup.batches import BATCHES_MAX, PAGE_BYTES, add_batch, add_gap
 from node.api.backup.captures import Captures, capture_lost, last_transaction, letters_digest
-from node.api.backup.places import group_of
+from node.api.backup.places import routed
+from node.api.backup.shared_exporter import SharedExporter
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import bad_request
 from node.base.rpc.fan_out import ask_each
@@ -32,18 +35,15 @@ from node.store.metadata.security.model import StoredAcl, StoredQuota, StoredTok
 from node.store.metadata.topics.model import NamedProducer, Subscription, Topic
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica
-from node.store.replica.store import row_bytes, row_columns, row_features, stored_batch
+from node.store.replica.store import row_bytes, row_columns, stored_batch
 from node.store.storage.record_index import RecordRow
 from node.v1 import backup_pb2 as pb
 from node.v1.schedules_pb2 import StoredSchedule
-from quorumq.channel import N, WireMessage
 
-PAGE_BYTES = 1 << 20
 LETTER_HOLD_S = 30.0
-_PAGE_BATCHES, _SLICE_BATCHES = 1_000, 100
+_SLICE_BATCHES = 100
 _CATALOG_PAGE_ROWS = 500
 _OFFSETS_MAX = 256
-_GAP_OFFSETS_MAX = 1 << 31
 _ROW_TYPES: dict[str, type[Any]] = {
     "topics": Topic,
     "subscriptions": Subscription,
@@ -56,14 +56,6 @@ _ROW_TYPES: dict[str, type[Any]] = {
     "exchanges": StoredExchange,
     "bindings": StoredBinding,
 }
-
-
-class _PartitionRequest(WireMessage, Protocol):
-    @property
-    def place(self) -> pb.BackupPlace: ...
-
-
-P = TypeVar("P", bound=_PartitionRequest)
 
 
 class BackupExporter:
@@ -82,10 +74,17 @@ class BackupExporter:
         self._router = router
         self._access = access
         self._captures = Captures(cluster, tasks)
-        self.capture_partition = self._routed("capture", self._capture)
-        self.export_state = self._routed("state", self._state)
-        self.export_records = self._routed("records", self._records)
-        self.inspect_partition = self._routed("inspect", self._inspect)
+        self.shared = SharedExporter(cluster, router, access)
+        self.capture_partition = routed(router, access, "capture", self._capture)
+        self.export_state = routed(router, access, "state", self._state)
+        self.export_records = routed(router, access, "records", self._records)
+        self.inspect_partition = routed(router, access, "inspect", self._inspect)
+        router.instances.rests.append(self._rest_ms)
+
+    def _rest_ms(self, local: LocalReplica) -> float:
+        """Unloading an instance would end its hold on letters, and forget where they end."""
+        is_held = asyncio.get_running_loop().time() < local.letters_held_until
+        return 0 if is_held or self._captures.is_taking(local) else inf
 
     async def export_catalog(
         self, request: pb.ExportCatalogRequest, call: Call
@@ -102,8 +101,10 @@ class BackupExporter:
         response.rows.next_producer_id = catalog.numbers.next_producer_id
         row_type = _ROW_TYPES[request.table]
         (rows,) = (table.rows for table in catalog.tables() if table.row_type is row_type)
-        if row_type is Topic and (internal := catalog.transactions_topic()) is not None:
-            rows = {number: row for number, row in rows.items() if number != internal.number}
+        if row_type is Topic:
+            rows = {number: row for number, row in rows.items() if not row.is_internal}
+        if (groups := catalog.shared_groups()) is not None:
+            response.shared_groups.CopyFrom(CATALOG_CODEC.message_of(groups))
         size, after = 0, request.after
         for number in heapq.nsmallest(_CATALOG_PAGE_ROWS, (n for n in rows if n > after)):
             message = CATALOG_CODEC.message_of(rows[number])
@@ -148,20 +149,6 @@ class BackupExporter:
                 stored.awaited_session = ""
                 row.value = stored.SerializeToString()
 
-    def _routed(
-        self,
-        name: str,
-        run: Callable[[LocalReplica, P], Awaitable[N]],
-    ) -> Callable[[P, Call], Awaitable[N]]:
-        operation = self._router.offer(f"backup.{name}", run)
-
-        async def ask(request: P, call: Call) -> N:
-            deadline = Deadline.of(call)
-            group_id = await group_of(self._access, request.place, deadline)
-            return await self._router.ask(group_id, operation, request, deadline)
-
-        return ask
-
     async def _capture(
         self, local: LocalReplica, request: pb.CapturePartitionRequest
     ) -> pb.CapturePartitionResponse:
@@ -182,7 +169,7 @@ class BackupExporter:
         self, local: LocalReplica, request: pb.ExportRecordsRequest
     ) -> pb.ExportRecordsResponse:
         page, offset, size = pb.BackupBatches(), request.first_offset, 0
-        for _ in range(_PAGE_BATCHES // _SLICE_BATCHES):
+        for _ in range(BATCHES_MAX // _SLICE_BATCHES):
             with self._reading(local, request.capture_id) as snapshot:
                 machine = local.store.machine
                 if snapshot is None and machine.compaction_serial != request.compaction_serial:
@@ -193,17 +180,18 @@ class BackupExporter:
                     if row.base_offset >= end:
                         break
                     if _is_compacted_gap(local, snapshot, offset, row.base_offset):
-                        offset = _add_gap(page, offset, row.base_offset, row.append_time_ms)
+                        offset = add_gap(page, offset, row.base_offset, row.append_time_ms)
                     size += row_bytes(row) + len(row.columns)
-                    if len(page.batches) >= _PAGE_BATCHES or (size > PAGE_BYTES and page.batches):
+                    if len(page.batches) >= BATCHES_MAX or (size > PAGE_BYTES and page.batches):
                         return pb.ExportRecordsResponse(batches=page.SerializeToString())
-                    _add_batch(page, local, snapshot, row)
+                    batch = _batch(local, snapshot, row)
+                    add_batch(page, row, batch, _columns(local, snapshot, row))
                     offset = row.next_offset
                 if len(rows) < _SLICE_BATCHES or rows[-1].base_offset >= end:
                     # A later batch may be younger than the capture, so it cannot date this gap.
                     if _is_compacted_gap(local, snapshot, offset, end):
                         time_ms = page.batches[-1].append_time_ms if page.batches else 0
-                        _add_gap(page, offset, end, time_ms)
+                        add_gap(page, offset, end, time_ms)
                     break
             await asyncio.sleep(0)
         return pb.ExportRecordsResponse(batches=page.SerializeToString())
@@ -296,17 +284,6 @@ def _is_compacted_gap(
     return snapshot is not None or machine.compacted.skip(first) >= end
 
 
-def _add_gap(page: pb.BackupBatches, first: int, end: int, append_time_ms: int) -> int:
-    """Adds empty batches for offsets without records, and returns `end`."""
-    for base_offset in range(first, end, _GAP_OFFSETS_MAX):
-        page.batches.add(
-            base_offset=base_offset,
-            record_count=min(_GAP_OFFSETS_MAX, end - base_offset),
-            append_time_ms=append_time_ms,
-        )
-    return end
-
-
 def _batch(local: LocalReplica, snapshot: EngineSnapshot | None, row: RecordRow) -> bytes:
     if snapshot is None:
         return local.store.batch(row)
@@ -325,18 +302,3 @@ def _columns(local: LocalReplica, snapshot: EngineSnapshot | None, row: RecordRo
         return columns
     ids = codec.with_entry_ids(b"", pack_runs(row_ids(store, row, snapshot)))
     return columns if columns.endswith(ids) else columns + ids
-
-
-def _add_batch(
-    page: pb.BackupBatches, local: LocalReplica, snapshot: EngineSnapshot | None, row: RecordRow
-) -> None:
-    page.batches.add(
-        base_offset=row.base_offset,
-        record_count=row.record_count,
-        append_time_ms=row.append_time_ms,
-        created_min_ms=row.created_min_ms,
-        created_max_ms=row.created_max_ms,
-        features=row_features(row),
-        batch=_batch(local, snapshot, row),
-        columns=_columns(local, snapshot, row),
-    )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -26,6 +26,10 @@ _FIRST_VERSIONS = {
 }
 _REFERRED_TO = ("topics", "subscriptions", "exchanges")
 _READS_MAX = 3
+_TOPICS_PER_REQUEST = 2_000
+
+# Takes the internal topic of the shared groups, and returns the rows of some shared topics.
+SharedRows = Callable[[Topic], Awaitable[pb.BackupCatalog]]
 
 
 class PartitionId(NamedTuple):
@@ -54,6 +58,7 @@ class ClusterCatalog:
     cluster_id: str
     machine_version: int
     active_nodes: int
+    shared_factor: int = 0  # the replication factor of the shared groups, if there are any
 
 
 class BackupCalls:
@@ -70,12 +75,12 @@ class BackupCalls:
             error.message = f"all nodes must run a version with backups ({error.message})"
             raise
 
-    async def steady_catalog(self) -> ClusterCatalog:
+    async def steady_catalog(self, shared: SharedRows | None = None) -> ClusterCatalog:
         """Returns the whole catalog without the topics and subscriptions that were deleted while
         its tables were read. It starts again, a few times, if any were created or deleted."""
         for _ in range(_READS_MAX):
-            catalog = await self.catalog()
-            later = (await self.catalog(_REFERRED_TO)).rows
+            catalog = await self.catalog(TABLES, shared)
+            later = (await self.catalog(_REFERRED_TO, shared)).rows
             if all(_numbers(catalog.rows, name) == _numbers(later, name) for name in _REFERRED_TO):
                 return catalog
         for name in _REFERRED_TO:
@@ -91,8 +96,11 @@ class BackupCalls:
         request = pb.InspectPartitionRequest(place=place.message(), hold=hold)
         return await self.call(methods.INSPECT_PARTITION, request)
 
-    async def catalog(self, tables: tuple[str, ...] = TABLES) -> ClusterCatalog:
-        rows = pb.BackupCatalog()
+    async def catalog(
+        self, tables: tuple[str, ...] = TABLES, shared: SharedRows | None = None
+    ) -> ClusterCatalog:
+        """Of the shared topics, the result has only the rows that `shared` returns."""
+        rows, added = pb.BackupCatalog(), pb.BackupCatalog()
         page = pb.ExportCatalogResponse()
         for table in tables:
             if page.machine_version < _FIRST_VERSIONS.get(table, 0):
@@ -104,7 +112,44 @@ class BackupCalls:
                 request.after = page.next_after
                 if not request.after:
                     break
-        return ClusterCatalog(rows, page.cluster_id, page.machine_version, page.active_nodes)
+            if table == "topics" and shared is not None and page.HasField("shared_groups"):
+                added = await shared(page.shared_groups)
+        _add_rows(rows, added)
+        factor = page.shared_groups.replication_factor
+        return ClusterCatalog(
+            rows, page.cluster_id, page.machine_version, page.active_nodes, factor
+        )
+
+    async def shared_topics(self, after: int = 0) -> AsyncIterator[Sequence[Topic]]:
+        """Yields pages of the shared topics with higher numbers, without their settings."""
+        request, end = pb.ListSharedTopicsRequest(after=after), 0
+        while True:
+            page = await self.call(methods.LIST_SHARED_TOPICS, request)
+            yield page.topics
+            request.after, end = page.next_after, end or page.next_topic
+            if not 0 < request.after < end:
+                return
+
+    async def topic_rows(
+        self, *, numbers: Sequence[int] = (), names: Sequence[str] = ()
+    ) -> pb.BackupCatalog:
+        """Returns those of the topics that exist, with their subscriptions and queues."""
+        rows = pb.BackupCatalog()
+        while numbers or names:
+            request = pb.ExportTopicsRequest(numbers=numbers[:_TOPICS_PER_REQUEST])
+            request.names.extend(() if numbers else names[:_TOPICS_PER_REQUEST])
+            page = await self.call(methods.EXPORT_TOPICS, request)
+            rows.MergeFrom(page.rows)
+            numbers, names = numbers[page.count :], names if numbers else names[page.count :]
+        return rows
+
+
+def _add_rows(rows: pb.BackupCatalog, added: pb.BackupCatalog) -> None:
+    """A topic that has moved to a group of its own may be in both."""
+    for name in ("topics", "subscriptions", "objects") if added.topics else ():
+        table, known = getattr(rows, name), _numbers(rows, name)
+        table.extend(row for row in getattr(added, name) if row.number not in known)
+        table.sort(key=lambda row: row.number)
 
 
 def _numbers(rows: pb.BackupCatalog, table: str) -> set[int]:

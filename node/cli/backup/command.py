@@ -7,6 +7,7 @@ import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -15,14 +16,17 @@ import click
 from cluster.controller.model import REPLICATION_FACTOR_MAX
 from cluster.tasks import TaskGroup
 from node.base.background.timing import every
-from node.cli.backup import inventory, manifest, reader
-from node.cli.backup.calls import BackupCalls, ClusterCatalog
+from node.cli.backup import inventory, manifest, packs, reader
+from node.cli.backup.abort import unfinished_topics
+from node.cli.backup.calls import BackupCalls
+from node.cli.backup.comparison import compare
 from node.cli.backup.create import BackupCreation
 from node.cli.backup.errors import BackupDamaged, BackupFailed
 from node.cli.backup.locations import open_store
 from node.cli.backup.manifest import Manifest
 from node.cli.backup.prune import plan_pruning, prune
-from node.cli.backup.restore import BackupRestore, RestoredTopic, discard, unfinished_topics
+from node.cli.backup.restore import BackupRestore, RestoredTopic
+from node.cli.backup.store import BackupStore
 from node.cli.backup.transfer import Pace, TransferProgress
 from node.cli.backup.verify import verify
 from node.cli.framework import failures
@@ -31,6 +35,7 @@ from node.cli.framework.numbers import ByteSize
 from node.cli.framework.output import shown_bytes, shown_time
 from node.cli.framework.session import confirm, current_output, options, run, yes_option
 from node.store.metadata.topics.model import is_topic_name
+from node.v1.backup_pb2 import BackupCatalog
 from quorumq import Client
 
 _DEFAULT_RATE = 32 << 20
@@ -103,10 +108,13 @@ def list_backups(backup_id: str | None, **store_options: Any) -> None:
     store = open_store(**store_options)
     if backup_id:
         keys = ["name", "partitions", "records", "size_bytes"]
-        for topic in manifest.read_manifest(store, backup_id).topics:
+        backup = manifest.read_manifest(store, backup_id)
+        for topic in chain(backup.topics, packs.packed_files(store, backup)):
             size = sum(map(manifest.size_of, set(topic.files())))
             values = topic.name, len(topic.partitions), topic.records, size
             items.append(dict(zip(keys, values, strict=True)))
+            if output.form == "jsonl":  # Only this form needs no memory for each topic.
+                output.line(items.pop())
     else:
         keys = ["backup_id", "cluster_id", "began_at_ms", "topics", "records", "size_bytes"]
         for one in manifest.backup_ids(store):
@@ -139,28 +147,28 @@ def verify_backup(backup_id: str | None, offline: bool, **store_options: Any) ->
     backup = reader.find_backup(store, backup_id, [])
     asyncio.run(work())
     catalog = reader.read_catalog(store, backup)
-    live = None if offline else _live_catalog(backup)
-    if live is not None:
-        inventory.check_against_cluster(backup, catalog, live.rows)
-    result = {**_summary(backup), "intact": True, "compared_with_cluster": live is not None}
+    is_compared = not offline and _compare(store, backup, catalog)
+    result = {**_summary(backup), "intact": True, "compared_with_cluster": is_compared}
     _show_with_omissions(result, inventory.left_out(catalog))
 
 
-def _live_catalog(backup: Manifest) -> ClusterCatalog | None:
-    """Returns None, with a warning, unless the backup's own cluster answers."""
+def _compare(store: BackupStore, backup: Manifest, catalog: BackupCatalog) -> bool:
+    """Returns False, with a warning, unless the backup's own cluster answers."""
     try:
-        live = run(
-            lambda client: BackupCalls(client).steady_catalog(),
+        cluster_id = run(
+            lambda client: compare(BackupCalls(client), store, backup, catalog),
             connect_timeout_s=_COMPARISON_CONNECT_S,
         )
+    except BackupFailed:
+        raise
     except failures.CommandFailed as error:
         obstacle = error.message
     else:
-        if live.cluster_id == backup.cluster_id:
-            return live
-        obstacle = f"the servers belong to cluster {live.cluster_id}"
+        if cluster_id == backup.cluster_id:
+            return True
+        obstacle = f"the servers belong to cluster {cluster_id}"
     failures.warn(f"the backup was not compared with its cluster {backup.cluster_id}: {obstacle}")
-    return None
+    return False
 
 
 @command.command("restore")
@@ -198,7 +206,7 @@ def restore_backup(
         _full_name(name): _full_name(name if new_name is None else new_name) for name in topics
     }
 
-    async def work(client: Client) -> tuple[list[RestoredTopic], list[str]]:
+    async def work(client: Client) -> tuple[list[RestoredTopic], BackupRestore]:
         default_rate = _DEFAULT_RATE if names else 0
         async with _showing_progress() as progress:
             restore = BackupRestore(
@@ -211,7 +219,7 @@ def restore_backup(
                 pace=Pace(default_rate if rate is None else rate),
                 progress=progress,
             )
-            return await restore.run(), restore.warnings
+            return await restore.run(), restore
 
     try:
         store = open_store(**store_options)
@@ -219,13 +227,19 @@ def restore_backup(
         if backup_id is None:
             reader.check_unambiguous(store, backup, list(names))
         print(f"backup {backup.backup_id} of {shown_time(backup.began_at_ms)}", file=sys.stderr)
-        restored, warnings = run(work, changes=True)
+        restored, restore = run(work, changes=True)
     except BackupDamaged as error:
         error.message += ". `quorumq backup list` shows other backups for --backup"
         raise
-    for warning in warnings:
+    for warning in restore.warnings:
         failures.warn(warning)
     _show_restored(restored)
+    if backup.packs and not names:
+        print(
+            f"{backup.packed_topics} small shared topics with {backup.packed_records} records are"
+            f" not listed; {restore.restored_packed} of them were restored by this run",
+            file=sys.stderr,
+        )
 
 
 @command.command("abort")
@@ -234,20 +248,15 @@ def restore_backup(
 def abort_restore(topics: tuple[str, ...], yes: bool) -> None:
     """Discard the hidden topics of unfinished restores."""
     names = {_full_name(name) for name in topics}
-    hidden = run(lambda client: unfinished_topics(BackupCalls(client)))
-    if unknown := names - {topic.name for topic in hidden}:
+    hidden = run(lambda client: unfinished_topics(BackupCalls(client), names))
+    if unknown := names - set(hidden.names):
         raise failures.CommandFailed("TOPIC_NOT_FOUND", f"{min(unknown)} is not being restored")
-    hidden = [topic for topic in hidden if not names or topic.name in names]
-
-    async def work(client: Client) -> None:
-        for topic in hidden:
-            await discard(BackupCalls(client), topic)
-
-    if hidden:
-        listed = ", ".join(topic.name for topic in hidden)
+    more = hidden.unnamed_count
+    if hidden.names:
+        listed = ", ".join(hidden.names) + (f" and {more} more" if more else "")
         confirm(yes, "aborting a restore", f"Discard what has been restored of {listed}?")
-        run(work, changes=True)
-    _show({"discarded": [topic.name for topic in hidden]})
+        run(lambda client: hidden.discard(BackupCalls(client)), changes=True)
+    _show({"discarded": hidden.names, **({"also_discarded": more} if more else {})})
 
 
 @command.command("prune")
@@ -322,8 +331,8 @@ def _summary(backup: Manifest) -> dict[str, Any]:
         "cluster_id": backup.cluster_id,
         "began_at_ms": backup.began_at_ms,
         "ended_at_ms": backup.ended_at_ms,
-        "topics": len(backup.topics),
-        "records": sum(topic.records for topic in backup.topics),
+        "topics": len(backup.topics) + backup.packed_topics,
+        "records": sum(topic.records for topic in backup.topics) + backup.packed_records,
         "size_bytes": sum(map(manifest.size_of, backup.files())),
     }
 

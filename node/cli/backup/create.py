@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import secrets
 import time
 from datetime import UTC, datetime
@@ -14,6 +13,7 @@ from node.cli.backup.cut import ConsistentCut
 from node.cli.backup.errors import BackupDamaged
 from node.cli.backup.locks import locked
 from node.cli.backup.manifest import Manifest, TopicFiles
+from node.cli.backup.pack_rows import PackRows, WrittenPacks
 from node.cli.backup.partition_copy import Destination
 from node.cli.backup.store import BackupStore
 from node.cli.backup.transfer import Pace, TransferProgress
@@ -30,6 +30,7 @@ class BackupCreation:
         self.left_out: list[str] = []
         self._calls = calls
         self._store = store
+        self._progress = progress
         self._destination = Destination(store, progress)
         self._cut = ConsistentCut(calls, self._destination, pace, progress)
 
@@ -39,12 +40,16 @@ class BackupCreation:
 
     async def run(self) -> Manifest:
         began_at_ms = time.time_ns() // 1_000_000
-        first = await self._calls.steady_catalog()
+        first = await self._cut.read_catalog()
         async with locked(self._store, "create") as lock:
             await self._destination.load()
             last = await self._cut.copy(first)
+            packed = await self._write_packs(last.rows)
+            last.rows.dead_letter_exchanges.extend(sorted(packed.exchanges))
             rows = inventory.kept_rows(last.rows)
             rows.inventory.CopyFrom(inventory.take_inventory(first.rows, last.rows))
+            inventory.note_unpacked(rows, packed.deleted_count, self._cut.small.hidden_count)
+            has_shared = packed.packs or any(topic.is_shared for topic in rows.topics)
             began_at = datetime.fromtimestamp(began_at_ms // 1000, UTC)
             stamp = f"{began_at:%Y%m%dT%H%M%S}{began_at_ms % 1000:03}Z"
             backup = Manifest(
@@ -53,8 +58,11 @@ class BackupCreation:
                 machine_version=last.machine_version,
                 began_at_ms=began_at_ms,
                 ended_at_ms=time.time_ns() // 1_000_000,
-                catalog=await self._put_catalog(rows),
+                catalog=await self._destination.put_blob(
+                    rows.SerializeToString(deterministic=True)
+                ),
                 topics=self._copied_topics(rows),
+                packs=packed.packs if has_shared else None,
             )
             missing = backup.files() - await asyncio.to_thread(self._destination.intact_files)
             if missing:
@@ -66,11 +74,12 @@ class BackupCreation:
             await asyncio.to_thread(manifest.write_manifest, self._store, backup)
         return backup
 
-    async def _put_catalog(self, rows: pb.BackupCatalog) -> str:
-        data = rows.SerializeToString(deterministic=True)
-        name = manifest.blob_name(len(data), hashlib.sha256(data).hexdigest())
-        await self._destination.put(name, data)
-        return name
+    async def _write_packs(self, catalog: pb.BackupCatalog) -> WrittenPacks:
+        small, listed = self._cut.small, {topic.number for topic in catalog.topics}
+        if count := sum(len(records) for _, records in small.latest_copies(listed)):
+            self._progress.begin("describing small topics", count)
+        rows = PackRows(self._calls, self._destination, catalog)
+        return await rows.write(lambda: small.latest_copies(listed), self._progress)
 
     def _copied_topics(self, rows: pb.BackupCatalog) -> list[TopicFiles]:
         copied = self._cut.copied

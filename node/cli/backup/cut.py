@@ -18,6 +18,9 @@ A dead letter can reveal a transaction too, so letters outdate the captures that
 
 The schedules that a transaction creates are in the catalog, so a cluster with schedules also holds
 commits. A reading of the catalog during the hold then agrees with the captures.
+
+Small shared topics follow the same rules, but their groups report the outdated ones and hold their
+letters (small_topics.py).
 """
 
 from __future__ import annotations
@@ -35,6 +38,7 @@ from node.cli.backup.commit_hold import CommitHold
 from node.cli.backup.errors import BackupFailed
 from node.cli.backup.partition_copy import CopiedPartition, Destination, PartitionCopy
 from node.cli.backup.schedules import EarliestSchedules
+from node.cli.backup.small_topics import SmallTopics
 from node.cli.backup.transfer import CALLS_AT_ONCE, Pace, TransferProgress
 from node.cli.backup.unnumbered_letters import UnnumberedLetters
 from node.v1 import backup_pb2 as pb
@@ -49,6 +53,9 @@ _ROUNDS_MAX = 20
 _HOLD_ALL_FROM_ROUND = 2
 _RENEW_EVERY_S = 10.0
 _RELEASE_WITHIN_S = 5.0
+_FOLLOW_EVERY_S = 2.0
+# Before anything is held, small topics are copied again until only a few have changed.
+_CATCH_UPS_MAX, _CAUGHT_UP_TOPICS = 5, 500
 _NAMED_TOPICS_MAX = 10
 
 
@@ -59,7 +66,9 @@ class ConsistentCut:
         self, calls: BackupCalls, destination: Destination, pace: Pace, progress: TransferProgress
     ) -> None:
         self.copied: dict[PartitionId, CopiedPartition] = {}
+        self.small = SmallTopics(calls, destination, pace, progress)
         self._calls = calls
+        self._last_old_topic = 0  # the highest number at the start
         self._progress = progress
         self._destination = destination
         self._pace = pace
@@ -78,9 +87,13 @@ class ConsistentCut:
         """Returns the catalog that the copies agree with. Raises BackupFailed, QuorumqError."""
         self._schedules.note(first.rows)
         await self._unnumbered.possible_receivers(first.rows)
-        await self._copy_whole("copying", places_of(first.rows.topics))
+        numbers = (topic.number for topic in first.rows.topics)
+        self._last_old_topic = max([self.small.last_number, *numbers])
         try:
             async with TaskGroup("holds") as tasks:
+                tasks.start(self._keep_following(), name="transfers")
+                await self._copy_whole("copying", places_of(first.rows.topics))
+                await self._copy_small()
                 tasks.start(self._keep_renewing(), name="letter holds")
                 tasks.start(self._commits.keep_renewing(), name="commit hold")
                 catalog = await self._converge()
@@ -96,6 +109,26 @@ class ConsistentCut:
             self._schedules.apply_to(rows)
         return catalog
 
+    async def read_catalog(self) -> ClusterCatalog:
+        return await self._calls.steady_catalog(self.small.listed_rows)
+
+    async def _copy_small(self) -> None:
+        """Also copies the shared topics that turn out to be large."""
+        for _ in range(_CATCH_UPS_MAX if self.small.places else 0):
+            count = await self.small.copy_changed("copying small topics")
+            topics = (await self._calls.catalog(("topics",), self.small.listed_rows)).rows.topics
+            places = places_of(topic for topic in topics if topic.is_shared)
+            if large := {place: t for place, t in places.items() if place not in self.copied}:
+                await self._copy_whole("copying", large)
+            if count <= _CAUGHT_UP_TOPICS and not large:
+                return
+
+    async def _keep_following(self) -> None:
+        """A shared group remembers only its latest transfers."""
+        async for _ in every(_FOLLOW_EVERY_S):
+            with suppress(QuorumqError):
+                await self.small.inspect()
+
     def _new_copy(self, place: PartitionId) -> PartitionCopy:
         return PartitionCopy(self._calls, self._destination, self._pace, place.message())
 
@@ -103,16 +136,19 @@ class ConsistentCut:
         has_transactions = self._schedules.has_seen_any
         for number in range(_ROUNDS_MAX):
             has_transactions = has_transactions or self._has_transactions()
-            if has_transactions and not self._commits.is_held:
+            if begins_hold := has_transactions and not self._commits.is_held:
                 self._since_commit_hold.clear()
                 await self._commits.begin()
-            catalog = await self._calls.steady_catalog()
+            catalog = await self.read_catalog()
             self._schedules.note(catalog.rows)
             places = places_of(catalog.rows.topics)
-            suspects = await self._unnumbered.possible_receivers(catalog.rows)
+            if suspects := await self._unnumbered.possible_receivers(catalog.rows):
+                self.small.outdate_all()
             found = await self._inspect(places)
+            await self.small.inspect()
+            has_ended = any(now.last_transaction for now in found.values())
             if not has_transactions and (
-                self._schedules.has_seen_any or any(now.last_transaction for now in found.values())
+                self._schedules.has_seen_any or has_ended or self.small.has_transactions
             ):
                 has_transactions = True  # The captures may hold one of its dead letters.
                 continue
@@ -121,31 +157,44 @@ class ConsistentCut:
                 for place, topic in places.items()
                 if place in suspects or self._is_outdated(place, topic, found.get(place), number)
             }
-            if any(found[place].letters_digest for place in outdated if place in found):
+            is_small_outdated = self.small.misses_letters
+            if is_small_outdated or any(found[p].letters_digest for p in outdated if p in found):
                 # The letters may come from a single-command commit, which passes the hold.
                 self._since_commit_hold.clear()
             for place, topic in places.items():
                 if has_transactions and self._misses_transactions(place, found.get(place)):
                     outdated[place] = topic
-            if outdated:
+            if outdated or is_small_outdated or (begins_hold and self.small.misses_transactions):
                 holds_all = number >= _HOLD_ALL_FROM_ROUND
-                await self._hold(p for p, now in found.items() if holds_all or now.letters_digest)
+                held = [p for p, now in found.items() if holds_all or now.letters_digest]
+                await self._hold([*held, *self.small.places])
                 await self._capture(outdated, catalog.machine_version)
+                await self.small.copy_changed("copying changes")
                 continue
-            if has_transactions:
-                # After the hold, these could receive a part of a transaction.
-                new = {place: t for place, t in places.items() if place not in self._epochs}
-                await self._capture(new, catalog.machine_version)
-                self._lost -= new.keys()  # They have been deleted.
-            is_whole = not has_transactions or await self._commits.end()
-            await self._change_holds(pb.LETTER_HOLD_RELEASE)
-            await self._copy_open(list(self._open))
+            if not await self.small.copy_new():
+                continue
+            is_whole = await self._end_holds(catalog, has_transactions=has_transactions)
             outdated = {place: places[place] for place in places if place in self._lost}
             if not outdated and is_whole:
                 await self._copy_new_partitions(catalog)
                 if has_transactions or not self._has_transactions():
                     return catalog
-        raise _kept_changing(outdated.values(), is_upgrading=bool(suspects))
+        names = [topic.name for topic in outdated.values()]
+        names += ["small shared topics"] * is_small_outdated
+        raise _kept_changing(names, is_upgrading=bool(suspects))
+
+    async def _end_holds(self, catalog: ClusterCatalog, *, has_transactions: bool) -> bool:
+        """Then copies the open captures. Returns whether commits were held as long as needed."""
+        if has_transactions:
+            # After the hold, these could receive a part of a transaction.
+            places = places_of(catalog.rows.topics)
+            new = {place: t for place, t in places.items() if place not in self._epochs}
+            await self._capture(new, catalog.machine_version)
+            self._lost -= new.keys()  # They have been deleted.
+        is_whole = not has_transactions or await self._commits.end()
+        await self._change_holds(pb.LETTER_HOLD_RELEASE)
+        await self._copy_open(list(self._open))
+        return is_whole
 
     def _summary(self, place: PartitionId) -> pb.CapturePartitionResponse:
         """Describes the partition's latest capture, and is empty if there is none."""
@@ -153,7 +202,8 @@ class ConsistentCut:
         return latest.summary if latest else pb.CapturePartitionResponse()
 
     def _has_transactions(self) -> bool:
-        return any(self._summary(place).last_transaction for place in (*self.copied, *self._open))
+        summaries = map(self._summary, (*self.copied, *self._open))
+        return self.small.has_transactions or any(one.last_transaction for one in summaries)
 
     def _misses_transactions(
         self, place: PartitionId, now: pb.InspectPartitionResponse | None
@@ -178,6 +228,9 @@ class ConsistentCut:
             # The topic has just been deleted, which another round will report. If topics are being
             # deleted all the time, the backup keeps its copy of this one instead.
             return place in self._epochs and round_number < _ROUNDS_MAX // 2
+        is_old = topic.number <= self._last_old_topic and not place.partition
+        if is_old and place not in self._epochs:
+            return True  # It was a small topic, and could send old records before a later capture.
         then = self._summary(place)
         return now.letters_digest != then.letters_digest or now.letters_end > then.next_offset
 
@@ -215,7 +268,7 @@ class ConsistentCut:
             return
         await self._copy_whole("copying new partitions", new)
         if failed := {place.topic_id for place in new if place not in self.copied}:
-            present = (await self._calls.catalog(("topics",))).rows.topics
+            present = (await self._calls.catalog(("topics",), self.small.listed_rows)).rows.topics
             deleted = failed - {topic.topic_id for topic in present}
             remaining = [topic for topic in catalog.rows.topics if topic.topic_id not in deleted]
             del catalog.rows.topics[:]
@@ -284,8 +337,8 @@ class ConsistentCut:
             await for_each(list(self._open.values()), PartitionCopy.keep_alive, CALLS_AT_ONCE)
 
 
-def _kept_changing(topics: Iterable[Topic], *, is_upgrading: bool) -> BackupFailed:
-    names = sorted({topic.name for topic in topics})
+def _kept_changing(topics: Iterable[str], *, is_upgrading: bool) -> BackupFailed:
+    names = sorted(set(topics))
     more = len(names) - _NAMED_TOPICS_MAX
     shown = ", ".join(names[:_NAMED_TOPICS_MAX]) + (f" and {more} more" if more > 0 else "")
     advice = "run it again to continue"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from copy import deepcopy
 
 from node.cli.backup.errors import BackupDamaged
@@ -11,12 +11,14 @@ from node.cli.backup.topology import dead_letter_exchanges, kept_topology
 from node.store.metadata.objects.model import NODE_KIND, QUEUE_KIND
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE
 from node.v1.backup_pb2 import BackupCatalog, BackupInventory, InventoryItem
+from node.v1.catalog_pb2 import Topic
 from node.v1.objects_pb2 import QueueDefinition, StoredObject
 from quorumq.v1.admin_pb2 import SubscriptionConfig
 
 # Backups store these kinds, so they never change.
 _TOPIC, _SUBSCRIPTION, _OBJECT = "topic", "subscription", "object"
 _EXCHANGE, _BINDING, _TARGET = "exchange", "binding", "dead-letter target"
+_SET = "a set"
 
 _DELETED = "was deleted during the backup"
 _BEING_RESTORED = "was still being restored"
@@ -67,6 +69,14 @@ def take_inventory(first: BackupCatalog, last: BackupCatalog) -> BackupInventory
     return BackupInventory(items=items.values())
 
 
+def note_unpacked(rows: BackupCatalog, deleted_count: int, hidden_count: int) -> None:
+    """Adds the small shared topics that the backup omits, of which only the number is known."""
+    for count, omission in ((deleted_count, _DELETED), (hidden_count, _BEING_RESTORED)):
+        if count:
+            name = f"of {count} small shared topics"
+            rows.inventory.items.add(kind=_SET, name=name, omission=omission)
+
+
 def left_out(catalog: BackupCatalog) -> list[str]:
     """Describes what a backup omits deliberately."""
     return [f"{_shown(item)} {item.omission}" for item in catalog.inventory.items if item.omission]
@@ -99,6 +109,21 @@ def check_against_cluster(backup: Manifest, catalog: BackupCatalog, live: Backup
     for item in expected.values():
         item.partitions = 0  # So may the partitions.
     _raise_if_missing(backup, "the cluster", list(_lacking(expected, catalog)))
+
+
+def check_shared_against_cluster(
+    backup: Manifest, catalog: BackupCatalog, live: Iterable[Topic], is_saved: Callable[[int], bool]
+) -> None:
+    """Does the same for shared topics. `is_saved` takes the number of one."""
+    omitted = {i.number for i in catalog.inventory.items if i.omission and i.kind == _TOPIC}
+    older = (row for row in live if row.created_at_ms < backup.began_at_ms and not row.restored_by)
+    missing = [row.name for row in older if not is_saved(row.number) and row.number not in omitted]
+    _raise_if_missing(backup, "the cluster", [f"{_TOPIC} {name}" for name in missing])
+
+
+def target_names(rows: BackupCatalog) -> set[str]:
+    """Returns the names of the topics, queues and exchanges that may receive dead letters."""
+    return {name for _, name, _ in _named_targets(rows)}
 
 
 def absent_targets(
@@ -190,7 +215,7 @@ def _items(rows: BackupCatalog) -> _Items:
     for number, name in names.items():
         add(_SUBSCRIPTION, number, name)
     for stored in rows.objects:
-        add(_kind_of(stored), stored.number, _name_of(stored))
+        add(_kind_of(stored), stored.number, name_of(stored))
     for exchange in rows.exchanges:
         add(_EXCHANGE, exchange.number, f"{exchange.namespace}/{exchange.name}")
     for row in rows.bindings:
@@ -204,26 +229,30 @@ def _items(rows: BackupCatalog) -> _Items:
 def _dead_letter_targets(rows: BackupCatalog, among: BackupCatalog) -> Iterator[tuple[int, str]]:
     """Yields the number of each subscription whose target is in `among`, and that target."""
     topics = {row.name for row in among.topics}
-    queues = topics | {_name_of(row) for row in among.objects if row.kind == QUEUE_KIND}
+    queues = topics | {name_of(row) for row in among.objects if row.kind == QUEUE_KIND}
     exchanges = {f"{row.namespace}/{row.name}" for row in among.exchanges}
+    known = {_TOPIC: topics, QUEUE_KIND: queues, _EXCHANGE: exchanges}
+    return ((number, name) for number, name, kind in _named_targets(rows) if name in known[kind])
+
+
+def _named_targets(rows: BackupCatalog) -> Iterator[tuple[int, str, str]]:
+    """Yields the number of each subscription, and the name and the kind of its target."""
     routed = dead_letter_exchanges(rows)
     for row in rows.subscriptions:
         if (route := routed.get(row.number)) is None:
-            name = SubscriptionConfig.FromString(row.settings).dead_letter_topic
-            name, known = name if "/" in name else f"default/{name}", topics
+            if name := SubscriptionConfig.FromString(row.settings).dead_letter_topic:
+                yield row.number, name if "/" in name else f"default/{name}", _TOPIC
         elif route.exchange == DEFAULT_EXCHANGE:
-            name, known = f"{route.namespace}/{route.routing_key}", queues
+            yield row.number, f"{route.namespace}/{route.routing_key}", QUEUE_KIND
         else:
-            name, known = f"{route.namespace}/{route.exchange}", exchanges
-        if name in known:
-            yield row.number, name
+            yield row.number, f"{route.namespace}/{route.exchange}", _EXCHANGE
 
 
 def _kind_of(row: StoredObject) -> str:
     return f"{_OBJECT} {row.kind}"
 
 
-def _name_of(row: StoredObject) -> str:
+def name_of(row: StoredObject) -> str:
     """Returns a queue's name as its clients write it, which the row's name escapes."""
     if row.kind != QUEUE_KIND:
         return row.name

@@ -12,7 +12,8 @@ from typing import Any
 from node.cli.backup.errors import BackupDamaged, BackupFailed
 from node.cli.backup.store import BackupStore
 
-FORMAT = 1
+# A backup has the lowest format that can hold it. The second adds shared topics.
+FORMAT, SHARED_FORMAT = 1, 2
 MANIFESTS, RECORDS, BLOBS = "backups/", "records/", "blobs/"
 
 _MANIFEST = re.compile(r"backups/(\d{8}T\d{9}Z-[0-9a-f]{8})\.json")
@@ -62,8 +63,22 @@ class TopicFiles:
 
 
 @dataclass(frozen=True, slots=True)
+class Pack:
+    """Names the blobs with the rows and the instances of small shared topics, and counts those.
+    An instance without rows is not a part of the backup."""
+
+    rows: str
+    instances: str
+    topics: int
+    records: int
+
+
+@dataclass(frozen=True, slots=True)
 class Manifest:
-    """Describes one backup. It is written last, so a backup without one does not exist."""
+    """Describes one backup. It is written last, so a backup without one does not exist.
+
+    `topics` omits those in `packs`, which is None if no topic at all is shared.
+    """
 
     backup_id: str
     cluster_id: str
@@ -72,13 +87,27 @@ class Manifest:
     ended_at_ms: int
     catalog: str
     topics: list[TopicFiles]
+    packs: list[Pack] | None = None
 
     def files(self) -> set[str]:
-        return {self.catalog, *(name for topic in self.topics for name in topic.files())}
+        packed = (name for pack in self.packs or () for name in (pack.rows, pack.instances))
+        return {self.catalog, *packed, *(name for topic in self.topics for name in topic.files())}
+
+    @property
+    def packed_topics(self) -> int:
+        return sum(pack.topics for pack in self.packs or ())
+
+    @property
+    def packed_records(self) -> int:
+        return sum(pack.records for pack in self.packs or ())
 
 
 def blob_name(size: int, sha256: str) -> str:
     return f"{BLOBS}{sha256[:2]}/{size}-{sha256}"
+
+
+def blob_of(data: bytes) -> str:
+    return blob_name(len(data), hashlib.sha256(data).hexdigest())
 
 
 def chunk_folder(topic_id: str, partition: int) -> str:
@@ -127,7 +156,10 @@ def backup_ids(store: BackupStore) -> list[str]:
 
 def write_manifest(store: BackupStore, manifest: Manifest) -> None:
     body = asdict(manifest)
-    document = {"format": FORMAT, "sha256": _digest(body), "backup": body}
+    if manifest.packs is None:
+        del body["packs"]
+    number = FORMAT if manifest.packs is None else SHARED_FORMAT
+    document = {"format": number, "sha256": _digest(body), "backup": body}
     store.put(manifest_name(manifest.backup_id), json.dumps(document, indent=1).encode())
 
 
@@ -139,11 +171,11 @@ def read_manifest(store: BackupStore, backup_id: str) -> Manifest:
         raise BackupFailed("BACKUP_NOT_FOUND", f"{store.location} has no backup {backup_id!r}")
     try:
         document = json.loads(data)
-        if document["format"] != FORMAT:
+        if document["format"] not in (FORMAT, SHARED_FORMAT):
             raise BackupFailed(
                 "FEATURE_NOT_ENABLED",
                 f"backup {backup_id} has format {document['format']!r}, and this version of quorumq"
-                f" reads format {FORMAT}",
+                f" reads formats up to {SHARED_FORMAT}",
             )
         if document["sha256"] != _digest(document["backup"]):
             raise BackupDamaged(f"{name} has a wrong checksum")
@@ -160,7 +192,8 @@ def _manifest(body: dict[str, Any]) -> Manifest:
         TopicFiles(**{**topic, "partitions": [PartitionFiles(**p) for p in topic["partitions"]]})
         for topic in body["topics"]
     ]
-    return Manifest(**{**body, "topics": topics})
+    packs = [Pack(**pack) for pack in body["packs"]] if "packs" in body else None
+    return Manifest(**{**body, "topics": topics, "packs": packs})
 
 
 def _digest(body: object) -> str:

@@ -82,6 +82,10 @@ class Destination:
             self._progress.moved_bytes += len(data)
             self._add(name)
 
+    async def put_blob(self, data: bytes) -> str:
+        await self.put(name := manifest.blob_of(data), data)
+        return name
+
     def _add(self, name: str) -> None:
         self.names.add(name)
         if (chunk := manifest.chunk_of(name)) is not None:

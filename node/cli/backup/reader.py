@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from google.protobuf.message import DecodeError
 
-from node.cli.backup import inventory, manifest
+from node.cli.backup import inventory, manifest, packs
 from node.cli.backup.errors import BackupDamaged, BackupFailed
 from node.cli.backup.manifest import Manifest, PartitionFiles
 from node.cli.backup.store import BackupStore
@@ -24,7 +24,7 @@ def find_backup(store: BackupStore, backup_id: str | None, topics: list[str]) ->
     missing = f"{store.location} has no complete backup"
     for candidate in [backup_id] if backup_id else reversed(manifest.backup_ids(store)):
         backup = manifest.read_manifest(store, candidate)
-        if not (absent := set(topics) - {topic.name for topic in backup.topics}):
+        if not (absent := _absent(store, backup, topics)):
             return backup
         names = ", ".join(sorted(absent if backup_id else topics))
         missing = (
@@ -44,8 +44,8 @@ def check_unambiguous(store: BackupStore, newest: Manifest, topics: list[str]) -
     for backup_id in reversed(manifest.backup_ids(store)):
         with suppress(BackupDamaged):  # It cannot be restored, so it is no alternative.
             backup = manifest.read_manifest(store, backup_id)
-            if set(topics) <= {topic.name for topic in backup.topics}:
-                newest_ids.setdefault(backup.cluster_id, backup_id)
+            if backup.cluster_id not in newest_ids and not _absent(store, backup, topics):
+                newest_ids[backup.cluster_id] = backup_id
     if len(newest_ids) > 1:
         choices = ", ".join(f"{one} (cluster {cluster})" for cluster, one in newest_ids.items())
         raise BackupFailed(
@@ -53,6 +53,14 @@ def check_unambiguous(store: BackupStore, newest: Manifest, topics: list[str]) -
             f"{store.location} has backups of several clusters; choose one with --backup. The"
             f" newest of each are {choices}",
         )
+
+
+def _absent(store: BackupStore, backup: Manifest, topics: list[str]) -> set[str]:
+    absent = set(topics) - {topic.name for topic in backup.topics}
+    packed = packs.packed_topics(store, backup)
+    while absent and (topic := next(packed, None)) is not None:
+        absent.discard(topic.name)
+    return absent
 
 
 def read_catalog(store: BackupStore, backup: Manifest) -> pb.BackupCatalog:

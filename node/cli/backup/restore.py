@@ -11,26 +11,24 @@ import hashlib
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
 from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
 from node.base.background.coalescer import batch_length
-from node.base.records.sparse import shrunk
 from node.base.rpc import backup_methods as methods
 from node.base.rpc.fan_out import for_each
 from node.base.work.steps import slices
-from node.cli.backup import inventory, reader
+from node.cli.backup import inventory, packs, reader
 from node.cli.backup.calls import BackupCalls, ClusterCatalog
 from node.cli.backup.errors import BackupFailed
 from node.cli.backup.manifest import Manifest, TopicFiles
+from node.cli.backup.pack_restore import PackRestore
 from node.cli.backup.store import BackupStore
 from node.cli.backup.topology import policies_in, restored_bindings
 from node.cli.backup.transfer import Pace, TransferProgress
-from node.cli.backup.translation import Translation
+from node.cli.backup.translation import Translation, drop_compacted
 from node.cli.backup.verify import verify
-from node.partition.machine import PartitionMachine
 from node.store.metadata.catalog import PRODUCER_ID_MARGIN
 from node.store.metadata.holding_queues import holding_key, topic_of
 from node.store.metadata.objects.model import QUEUE_KIND, SCHEDULE_KIND
@@ -49,6 +47,7 @@ Row = TypeVar("Row", bound=Message)
 _AT_ONCE = 4
 _PAGE_BYTES, _PAGE_BATCHES, _PAGE_ROWS = 1 << 20, 1_000, 200
 _STALLS_MAX = 100
+_PACK_WARNINGS_MAX = 10
 _NEEDS_EMPTY_CLUSTER = "A whole backup needs a cluster without topics; --topic restores single ones"
 
 
@@ -78,33 +77,95 @@ class BackupRestore:
     warnings: list[str] = field(default_factory=list)
     _catalog: pb.BackupCatalog = field(default_factory=pb.BackupCatalog)
     _policies: PolicySet = field(default_factory=lambda: PolicySet(()))  # after the restore
+    _files: list[TopicFiles] = field(default_factory=list)  # of the topics in `_catalog`
+    _omitted_warnings: int = 0
+    restored_packed: int = 0  # how many topics of the packs this run has restored
 
     @property
     def _restore_id(self) -> str:
         return self.backup.backup_id + ("/topic" if self.names else "")
 
     async def run(self) -> list[RestoredTopic]:
+        """Returns the topics, except those in the packs of a whole backup."""
         self._catalog = await asyncio.to_thread(reader.read_catalog, self.store, self.backup)
-        target = await self.calls.catalog(("topics", "objects", "exchanges"))
+        self._files = list(self.backup.topics)
+        await asyncio.to_thread(self._unpack_named)
+        names = sorted({*self.names.values(), *(row.name for row in self._catalog.topics)})
+        target = await self.calls.catalog(
+            ("topics", "objects", "exchanges"), lambda _: self.calls.topic_rows(names=names)
+        )
         self._warn_of_omissions(target)
         self._choose_policies(target)
-        topics = self._plan(target)
+        topics, is_started = await self._plan(target)
         pending = [topic for topic in topics if not topic.was_restored]
-        if topics and not pending:
+        stored = [] if self.names else self.backup.packs or []
+        if topics and not pending and not stored:
             return topics
         files = [topic.files for topic in pending]
-        known_producers = await verify(self.store, self.backup, files, self.progress)
+        known_producers = await verify(
+            self.store, self.backup, files, self.progress, includes_packs=not self.names
+        )
         await for_each(pending, self._begin, _AT_ONCE)
         producer_ids = await self._import_producers(known_producers)
         await self._import_partitions(pending, producer_ids)
         # Once a topic is visible the users are in place, and may have been changed since.
-        is_whole = not self.names and len(pending) == len(topics)
+        is_whole = not self.names and not is_started
         if is_whole:
             await self._import_security()
         await self._import_objects(pending, includes_unowned=is_whole)
         await self._import_topology(pending, includes_exchanges=is_whole)
+        packed = self._pack_restore(target, producer_ids)
+        await packed.fill(stored)
+        await packed.publish()
         await for_each(pending, self._publish, _AT_ONCE)
+        self.restored_packed = len(packed.hidden)
+        if self._omitted_warnings:
+            self.warnings.append(f"small topics caused {self._omitted_warnings} more such warnings")
         return topics
+
+    def _unpack_named(self) -> None:
+        """Treats the packed topics that a restore of single ones needs like all others: those with
+        the names, their holding queues, and the targets of their dead letters."""
+        self.store = store = packs.Unpacked(self.store)
+
+        def unpack(names: set[str]) -> None:
+            known = {row.name for row in self._catalog.topics}
+            for one in packs.find_packed(store, self.backup, names - known, inventory.name_of):
+                if one.topic.name not in known:
+                    self._catalog.MergeFrom(one.rows)
+                    self._files.append(store.add(one))
+
+        unpack({*self.names, *map(holding_key, self.names)})
+        numbers = {row.number for row in self._catalog.topics if row.name in self.names}
+        rows = (row for row in self._catalog.subscriptions if row.topic in numbers)
+        named = pb.BackupCatalog(topics=self._catalog.topics, subscriptions=rows)
+        unpack(inventory.target_names(named))
+
+    def _pack_restore(self, target: ClusterCatalog, producer_ids: dict[int, int]) -> PackRestore:
+        warnings_max = len(self.warnings) + _PACK_WARNINGS_MAX
+
+        def adapt(rows: pb.BackupCatalog) -> None:
+            self._choose_replication(rows.topics[0], target)
+            self._choose_retention(rows.topics[0], _queue_topics(rows))
+            self._omitted_warnings += len(self.warnings[warnings_max:])
+            del self.warnings[warnings_max:]
+
+        async def import_rows(rows: pb.BackupCatalog) -> None:
+            for table in ("objects", "bindings"):
+                for page in _pages(getattr(rows, table), _PAGE_ROWS):
+                    await self._import(**{table: page})
+
+        return PackRestore(
+            calls=self.calls,
+            store=self.store,
+            restore_id=self._restore_id,
+            producer_ids=producer_ids,
+            adapt=adapt,
+            import_rows=import_rows,
+            warnings=self.warnings,
+            pace=self.pace,
+            progress=self.progress,
+        )
 
     def _warn_of_omissions(self, target: ClusterCatalog) -> None:
         if not self.names:
@@ -136,8 +197,9 @@ class BackupRestore:
             if one.namespace in namespaces
         )
 
-    def _plan(self, target: ClusterCatalog) -> list[RestoredTopic]:
-        """Raises BackupFailed if the cluster has something that is in the way."""
+    async def _plan(self, target: ClusterCatalog) -> tuple[list[RestoredTopic], bool]:
+        """Also returns whether an earlier run has made any topic visible. Raises BackupFailed if
+        the cluster has something that is in the way."""
         if self.backup.machine_version > target.machine_version:
             raise BackupFailed(
                 "FEATURE_NOT_ENABLED",
@@ -149,14 +211,15 @@ class BackupRestore:
             raise BackupFailed("NOT_ENOUGH_NODES", text)
         existing = {row.name: row for row in target.rows.topics}
         topics, wanted = [], {*self.names, *self._holding_queues()}
-        for files, row in zip(self.backup.topics, self._catalog.topics, strict=True):
+        queue_topics = _queue_topics(self._catalog)
+        for files, row in zip(self._files, self._catalog.topics, strict=True):
             if wanted and row.name not in wanted:
                 continue
             row.name = self.names.get(row.name, row.name)
             there = existing.pop(row.name, None)
             if there is None:
-                self._choose_replication(row, target.active_nodes)
-                self._choose_retention(row)
+                self._choose_replication(row, target)
+                self._choose_retention(row, queue_topics)
                 if row.pending_partitions:
                     self.warnings.append(
                         f"{row.name} gets {row.partitions} partitions, because the change to"
@@ -169,9 +232,23 @@ class BackupRestore:
                 raise _in_the_way(there, advice if self.names else _NEEDS_EMPTY_CLUSTER)
             topics.append(RestoredTopic(files, row, there is not None and not there.is_hidden))
         is_started = any(topic.was_restored for topic in topics)
-        if existing and not self.names and not is_started:
-            raise _in_the_way(existing[min(existing)], _NEEDS_EMPTY_CLUSTER)
-        return topics
+        if not self.names and not is_started:
+            is_started = await self._check_empty(target, list(existing.values()))
+        return topics, is_started
+
+    async def _check_empty(self, target: ClusterCatalog, others: list[Topic]) -> bool:
+        """Raises BackupFailed if the cluster has other topics, unless this restore has already
+        made one of its own visible. Returns whether it has."""
+        other = min(others, key=lambda row: row.name, default=None)
+        mark = restore_mark(self._restore_id) + " "
+        if target.shared_factor:
+            async for page in self.calls.shared_topics():
+                if any(row.restored_by.startswith(mark) and not row.is_hidden for row in page):
+                    return True
+                other = other or next((r for r in page if not r.restored_by.startswith(mark)), None)
+        if other is not None:
+            raise _in_the_way(other, _NEEDS_EMPTY_CLUSTER)
+        return False
 
     def _holding_queues(self) -> list[str]:
         """Returns those of the single topics. Like schedules, they need the topic's own name."""
@@ -179,12 +256,19 @@ class BackupRestore:
         queues = (row for row in self._catalog.objects if row.kind == QUEUE_KIND)
         return [row.name for row in queues if row.name in keys and topic_of(row.name, row.value)]
 
-    def _choose_replication(self, row: Topic, active_nodes: int) -> None:
+    def _choose_replication(self, row: Topic, target: ClusterCatalog) -> None:
         """The settings hold the pending factor; see node/store/metadata/topics/replication.py."""
         config = TopicConfig.FromString(row.settings)
         wanted = self.replication_factor or max(row.replication_factor, config.replication_factor)
-        factor = min(wanted, active_nodes)
-        if factor < row.replication_factor and factor < wanted:
+        factor = min(wanted, target.active_nodes)
+        if self.names and self.replication_factor not in (None, target.shared_factor):
+            row.is_shared = False  # The shared groups have one factor for all their topics.
+        if row.is_shared and target.shared_factor:
+            if self.replication_factor not in (None, target.shared_factor):
+                text = f"{row.name} gets the shared groups' replication factor"
+                self.warnings.append(f"{text} of {target.shared_factor}")
+            factor = wanted = target.shared_factor
+        elif factor < row.replication_factor and factor < wanted:
             self.warnings.append(
                 f"{row.name} gets replication factor {factor} instead of {wanted}, because the"
                 " cluster has too few nodes. It gets the other replicas when the cluster has grown"
@@ -195,14 +279,14 @@ class BackupRestore:
         row.replication_factor = factor
         row.settings = config.SerializeToString(deterministic=True)
 
-    def _choose_retention(self, row: Topic) -> None:
+    def _choose_retention(self, row: Topic, queue_topics: set[str]) -> None:
         """Records keep their append times, so retention may delete them at once."""
         config = TopicConfig.FromString(row.settings)
         if self.clears_retention:
             config.ClearField("retention_ms")
             row.settings = config.SerializeToString(deterministic=True)
         subject = named_subject(row.name, ResourceKind.TOPIC)
-        if row.topic_id in self._queue_topics:
+        if row.topic_id in queue_topics:
             subject = subject._replace(kind=ResourceKind.CLASSIC_QUEUE)
         values = topic_values(row, subject, self._policies.matching(subject))
         retention_ms, source = values.get("retention_ms", (0, OWN))
@@ -214,12 +298,6 @@ class BackupRestore:
                 f"the backup is older than the retention_ms of {row.name}, so its records expire at"
                 f" once. To keep them, {advice}"
             )
-
-    @cached_property
-    def _queue_topics(self) -> set[str]:
-        """Returns the ids of the topics that were created for named queues."""
-        queues = (row for row in self._catalog.objects if row.kind == QUEUE_KIND)
-        return {row.topic_id for row in queues if QueueDefinition.FromString(row.value).owns_topic}
 
     async def _begin(self, topic: RestoredTopic) -> None:
         rows = [row for row in self._catalog.subscriptions if row.topic == topic.row.number]
@@ -332,7 +410,7 @@ class BackupRestore:
             for batch in batches:
                 translation.translate_batch(batch)
             if machine.compacted:
-                await asyncio.to_thread(_drop_compacted, machine, batches)
+                await asyncio.to_thread(drop_compacted, machine, batches)
             for page in _pages(batches, _PAGE_BATCHES):
                 await self._send_batches(place, page)
         state = await asyncio.to_thread(translation.translate_state, machine)
@@ -362,24 +440,10 @@ class BackupRestore:
         await self.calls.call(methods.END_RESTORE, request)
 
 
-async def unfinished_topics(calls: BackupCalls) -> list[Topic]:
-    """Returns the hidden topics of restores that are running or were interrupted."""
-    return [row for row in (await calls.catalog(("topics",))).rows.topics if row.is_hidden]
-
-
-async def discard(calls: BackupCalls, topic: Topic) -> None:
-    request = pb.EndRestoreRequest(topic_id=topic.topic_id, topic=topic.name, discards=True)
-    await calls.call(methods.END_RESTORE, request)
-
-
-def _drop_compacted(machine: PartitionMachine, batches: list[pb.BackupBatch]) -> None:
-    """Cuts out the records that were compacted or aborted, but whose space was not yet freed."""
-    for batch in batches:
-        first, count = batch.base_offset, batch.record_count
-        if machine.live_offset(first) >= first + count:
-            batch.batch = b""
-        elif removed := machine.compacted.bits(first, count):
-            batch.batch = shrunk(batch.batch, removed) or batch.batch
+def _queue_topics(rows: pb.BackupCatalog) -> set[str]:
+    """Returns the ids of the topics that were created for named queues."""
+    queues = (row for row in rows.objects if row.kind == QUEUE_KIND)
+    return {row.topic_id for row in queues if QueueDefinition.FromString(row.value).owns_topic}
 
 
 def _in_the_way(topic: Topic, advice: str) -> BackupFailed:

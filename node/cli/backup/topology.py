@@ -48,6 +48,8 @@ def _passed_by_dead_letters(catalog: BackupCatalog) -> set[tuple[str, str]]:
         if not binding.queue_key:
             following[binding.namespace, binding.source].append(binding.destination)
     reached = {(one.namespace, one.exchange) for one in dead_letter_exchanges(catalog).values()}
+    for namespace, _, name in (one.partition("/") for one in catalog.dead_letter_exchanges):
+        reached.add((namespace, name))
     for policy in policies_in(catalog).policies:  # It may match any queue or exchange.
         names = values_of(policy.settings, ("dead_letter_exchange", "alternate_exchange")).values()
         reached.update((policy.namespace, name) for name in names)

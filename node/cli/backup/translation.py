@@ -6,9 +6,10 @@ was issued to a client before, such as a lease, can then be mistaken for somethi
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+from node.base.records.sparse import shrunk
 from node.partition.commands import ADDRESSED, GroupMark, PositionCommit
 from node.partition.dead_letters import DeadLetterOrigins
 from node.partition.imports import RESTORED_QUEUE_NUMBER_MIN, pack_segments
@@ -120,6 +121,16 @@ class Translation:
         for old_id, known in old:
             if old_id in self.producer_ids:
                 machine.producers.put(self.producer_ids[old_id], known)
+
+
+def drop_compacted(machine: PartitionMachine, batches: Iterable[pb.BackupBatch]) -> None:
+    """Cuts out the records that were compacted or aborted, but whose space was not yet freed."""
+    for batch in batches:
+        first, count = batch.base_offset, batch.record_count
+        if machine.live_offset(first) >= first + count:
+            batch.batch = b""
+        elif removed := machine.compacted.bits(first, count):
+            batch.batch = shrunk(batch.batch, removed) or batch.batch
 
 
 def _start_offset(machine: PartitionMachine, row: Subscription) -> int:

@@ -12,7 +12,7 @@ import grpc
 from google.protobuf.message import DecodeError, Message
 
 from node.base.counters import NodeCounters
-from node.base.rpc.backup_methods import IMPORT_PARTITION
+from node.base.rpc.backup_methods import IMPORT_INSTANCES, IMPORT_PARTITION
 from node.base.rpc.call import Handler
 from node.base.rpc.errors import RequestRefused, bad_request, reason_of, refused_of, status_of
 from node.base.rpc.methods import PRODUCE, PRODUCE_STREAM
@@ -27,7 +27,7 @@ from quorumq.channel import CLUSTER_ID_HEADER, CallFailed, Kind, Method
 SMALL_REQUEST_BYTES_MAX = 2 << 20
 # A larger request waits for a turn, and above the second size it is counted before it is decoded.
 _QUICK_BYTES_MAX, _UNCOUNTED_BYTES_MAX = 16 << 10, 128 << 10
-_BRING_RECORDS = (PRODUCE.path, PRODUCE_STREAM.path, IMPORT_PARTITION.path)
+_BRING_RECORDS = (PRODUCE.path, PRODUCE_STREAM.path, IMPORT_PARTITION.path, IMPORT_INSTANCES.path)
 
 _QUIET_S = 0.05
 

@@ -59,10 +59,12 @@ class BackupScene:
         self.backup = await creation.run()
         self.left_out = creation.left_out
 
-    async def restore(self, client: Client, names: dict[str, str] | None = None) -> list[str]:
+    async def restore(
+        self, client: Client, names: dict[str, str] | None = None, before: Hook | None = None
+    ) -> list[str]:
         """Returns the warnings."""
         restore = BackupRestore(
-            HookedCalls(client),
+            HookedCalls(client, before),
             self.store,
             self.backup,
             names={f"default/{old}": f"default/{new}" for old, new in (names or {}).items()},

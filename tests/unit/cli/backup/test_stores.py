@@ -65,8 +65,8 @@ def test_only_the_last_folder_of_a_new_store_is_created(tmp_path):
 
 
 def test_a_newer_format_is_refused(store, backup):
-    store.put(manifest.manifest_name(backup.backup_id), b'{"format": 2}')
-    with pytest.raises(BackupFailed, match="has format 2"):
+    store.put(manifest.manifest_name(backup.backup_id), b'{"format": 3}')
+    with pytest.raises(BackupFailed, match="has format 3"):
         reader.find_backup(store, None, [])
 
 

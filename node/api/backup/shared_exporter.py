@@ -1,0 +1,237 @@
+"""Answers the calls that read many shared topics at once for a backup."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import closing
+from functools import partial
+from itertools import chain, islice, takewhile
+
+from cluster.api import Cluster
+from cluster.interfaces import CorruptRow, EngineSnapshot
+from node.api.backup.batches import BATCHES_MAX, PAGE_BYTES, add_batch, add_gap
+from node.api.backup.captures import checkpoint_now, unrestored_records
+from node.api.backup.places import routed
+from node.api.backup.stored_instances import StoredInstances
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import bad_request
+from node.partition.imports import pack_segments
+from node.partition.machine import PartitionMachine
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.catalog_codec import CATALOG_CODEC
+from node.store.metadata.objects.model import QUEUE_KIND
+from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter
+from node.store.metadata.topics.model import Topic
+from node.store.replica.instance import InstanceIndex
+from node.store.replica.local import LocalReplica
+from node.store.replica.shared_store import SharedStore
+from node.store.replica.store import row_bytes, row_columns, stored_batch
+from node.store.replica.transfers import above
+from node.store.storage.checkpoints import CheckpointStore
+from node.store.storage.record_index import RecordRow
+from node.v1 import backup_pb2 as pb
+
+TOPICS_MAX = 2_000  # in one request or response
+SMALL_BYTES_MAX = 256 << 10  # A larger instance is captured like any partition.
+_TOPICS_PER_STEP, _BATCHES_PER_STEP = 16, 100
+
+
+class SharedExporter:
+    """Keeps nothing between two calls, so a snapshot lasts only as long as one of them."""
+
+    def __init__(self, cluster: Cluster, router: PartitionRouter, access: CatalogAccess) -> None:
+        self._cluster = cluster
+        self._access = access
+        self._catalog = access.catalog
+        self.export_instances = routed(router, access, "instances", self._instances)
+        self.list_transfers = routed(router, access, "transfers", self._transfers)
+
+    async def list_shared_topics(
+        self, request: pb.ListSharedTopicsRequest, call: Call
+    ) -> pb.ListSharedTopicsResponse:
+        await self._access.current(Deadline.of(call))
+        response = pb.ListSharedTopicsResponse(next_topic=self._catalog.numbers.next_topic)
+        numbers = list(islice(self._catalog.shared.numbers(request.after), TOPICS_MAX))
+        for count, number in enumerate(numbers, 1):
+            if (topic := self._catalog.topic(number)) is not None:
+                response.topics.add(
+                    number=number,
+                    topic_id=topic.topic_id,
+                    name=topic.name,
+                    group_ids=topic.group_ids,
+                    created_at_ms=topic.created_at_ms,
+                    restored_by=topic.restored_by,
+                    is_hidden=topic.is_hidden,
+                    is_shared=True,
+                )
+            if count == TOPICS_MAX or (count % 100 == 0 and response.ByteSize() >= PAGE_BYTES):
+                response.next_after = number
+                break
+            if count % _TOPICS_PER_STEP == 0:
+                await asyncio.sleep(0)
+        return response
+
+    async def export_topics(
+        self, request: pb.ExportTopicsRequest, call: Call
+    ) -> pb.ExportTopicsResponse:
+        _check_count(len(request.numbers) + len(request.names))
+        await self._access.current(Deadline.of(call))
+        catalog, response, size = self._catalog, pb.ExportTopicsResponse(), 0
+        named = (catalog.topic_by_name(n) or catalog.hidden_topic(n) for n in request.names)
+        for topic in chain(map(catalog.topic, request.numbers), named):
+            response.count += 1
+            if topic is not None and not topic.is_internal:
+                rows = self._rows_of(topic)
+                response.rows.MergeFrom(rows)
+                if (size := size + rows.ByteSize()) >= PAGE_BYTES:
+                    break
+            if response.count % _TOPICS_PER_STEP == 0:
+                await asyncio.sleep(0)
+        return response
+
+    def _rows_of(self, topic: Topic) -> pb.BackupCatalog:
+        objects = self._catalog.objects_of_topic(topic.topic_id)
+        message_of = CATALOG_CODEC.message_of
+        return pb.BackupCatalog(
+            topics=[message_of(topic)],
+            subscriptions=map(message_of, self._catalog.subscriptions_of(topic.number)),
+            objects=(message_of(row) for row in objects if row.kind == QUEUE_KIND),
+        )
+
+    async def _transfers(
+        self, host: LocalReplica, request: pb.ListTransfersRequest
+    ) -> pb.ListTransfersResponse:
+        await host.group.read_index()
+        recent, index = shared_store_of(host).transfers, host.group.applied_index
+        return pb.ListTransfersResponse(
+            index=index,
+            is_complete=recent.floor <= request.after <= index,
+            letters=dict(above(recent.letters, request.after)),
+            transactions=dict(above(recent.transactions, request.after)),
+        )
+
+    async def _instances(
+        self, host: LocalReplica, request: pb.ExportInstancesRequest
+    ) -> pb.ExportInstancesResponse:
+        """Takes two snapshots, because a trim may be applied while the checkpoint is written."""
+        _check_count(len(request.numbers))
+        store, engine = shared_store_of(host), self._cluster.platform.engine
+        response, taken = pb.ExportInstancesResponse(), list[EngineSnapshot]()
+        is_waiting = True  # The checkpoint outlives a call that has timed out.
+
+        def freezing() -> None:
+            if is_waiting:
+                response.index = host.raft.applied_index
+                taken.append(engine.snapshot())
+
+        try:
+            await host.group.read_index()
+            if not await checkpoint_now(self._cluster, host, freezing):
+                raise LeaderNotReady("the checkpoint was interrupted")
+            with closing(engine.snapshot()) as snapshot:
+                checkpoints = CheckpointStore(engine, host.group_id)
+                stored = StoredInstances(checkpoints, snapshot, store.machine.machine_version)
+                await self._export(stored, taken[0], request, response)
+        finally:
+            is_waiting = False
+            for records in taken:
+                records.close()
+        return response
+
+    async def _export(
+        self,
+        stored: StoredInstances,
+        records: EngineSnapshot,
+        request: pb.ExportInstancesRequest,
+        response: pb.ExportInstancesResponse,
+    ) -> None:
+        pack, size = pb.BackupInstances(), 0
+        for number in request.numbers:
+            response.count += 1
+            head, instance = stored.head(number), None
+            topic = self._catalog.topic(number) if head is None else None
+            has_moved = topic is not None and not topic.is_shared
+            segments = None if has_moved else _unless_large(stored.segments(number, head))
+            if segments is not None:
+                machine = PartitionMachine.restored(0, segments)
+                response.has_transactions |= machine.transactions.last_ended() is not None
+                instance = await _small_instance(machine, stored.index(number, records))
+            if instance is None or segments is None:
+                response.large.append(number)
+            else:
+                instance.number, instance.state = number, pack_segments(segments)
+                pack.instances.append(instance)
+                if (size := size + instance.ByteSize()) >= PAGE_BYTES:
+                    break
+            if response.count % _TOPICS_PER_STEP == 0:
+                await asyncio.sleep(0)
+        response.instances = pack.SerializeToString()
+
+
+def shared_store_of(host: LocalReplica) -> SharedStore:
+    if not isinstance(host.store, SharedStore):
+        raise bad_request("place", "is not a shared group")
+    return host.store
+
+
+def _check_count(count: int) -> None:
+    if count > TOPICS_MAX:
+        raise bad_request("numbers", f"at most {TOPICS_MAX} topics are allowed at a time")
+
+
+def _unless_large(segments: Iterator[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]] | None:
+    found, size = [], 0
+    for segment in segments:
+        found.append(segment)
+        if (size := size + len(segment[1])) > SMALL_BYTES_MAX:
+            return None
+    return found
+
+
+async def _small_instance(
+    machine: PartitionMachine, index: InstanceIndex
+) -> pb.BackupInstance | None:
+    """Returns an instance's records, or None if it has to be captured by itself."""
+    if machine.time_corrections:
+        return None
+    page, size = pb.BackupBatches(), 0
+    for offset, end in machine.live_ranges():
+        rows = takewhile(partial(_begins_below, end), index.rows(offset))
+        for row in list(islice(rows, BATCHES_MAX + 1)):
+            size += row_bytes(row) + len(row.columns)
+            if size > SMALL_BYTES_MAX or len(page.batches) >= BATCHES_MAX - 1:
+                return None
+            _add_missing(page, machine, offset, row.base_offset)
+            add_batch(page, row, _batch(machine, index, row), row_columns(row))
+            offset = row.next_offset
+            if len(page.batches) % _BATCHES_PER_STEP == 0:
+                await asyncio.sleep(0)
+        _add_missing(page, machine, offset, end)
+    if len(page.batches) > BATCHES_MAX:
+        return None
+    offsets = sum(end - first for first, end in machine.live_ranges())
+    return pb.BackupInstance(batches=page, records=offsets - unrestored_records(machine))
+
+
+def _begins_below(end: int, row: RecordRow) -> bool:
+    return row.base_offset < end
+
+
+def _add_missing(page: pb.BackupBatches, machine: PartitionMachine, first: int, end: int) -> None:
+    """Only the rows of aborted records may be missing."""
+    if first < end:
+        if machine.compacted.skip(first) < end:
+            raise CorruptRow(f"an instance lacks the record at offset {first}")
+        add_gap(page, first, end, page.batches[-1].append_time_ms if page.batches else 0)
+
+
+def _batch(machine: PartitionMachine, index: InstanceIndex, row: RecordRow) -> bytes:
+    if machine.compacted and machine.compacted.skip(row.base_offset) >= row.next_offset:
+        return b""
+    try:
+        if (data := index.command_of(row)) is None:
+            raise ValueError("it is missing")
+    except ValueError as error:
+        raise CorruptRow(f"an instance's batch at offset {row.base_offset}: {error}") from error
+    return stored_batch(row, data)
