@@ -61,8 +61,8 @@ class QueueApi(NamedQueueApi):
         prefix: str = "",
         after: str = "",
     ) -> Sequence[Queue]:
-        """Returns the first accepted queues that the caller may see and that follow the name
-        `after`, in the order of their escaped names."""
+        """Returns the first accepted queues that the caller may see and whose keys follow that of
+        the name `after`. It sorts them by name."""
         with AS_REFUSALS, await self._admission.admit("ListQueues", context):
             await self._refresh(context)
             prefixes, found = key_prefixes(context.namespace, prefix), []
@@ -74,7 +74,7 @@ class QueueApi(NamedQueueApi):
                     found.append(queue)
                     if len(found) == count:
                         break
-            return found
+            return sorted(found, key=lambda queue: queue.name)
 
     def of_topic(self, topic: str, context: RequestContext) -> Queue | None:
         """Returns a queue on the topic that an admitted caller may see, as this node knows it."""

@@ -43,7 +43,8 @@ class QueueListings:
     ) -> Parameters:
         size = integer(call.parameters, "MaxResults", 1, PAGE_MAX, PAGE_MAX)
         after = _name_in(call.parameters.get("NextToken", ""))
-        names = [queue.name for queue in await first(after, size + 1)]
+        queues = sorted(await first(after, size + 1), key=lambda queue: queue.key)
+        names = [queue.name for queue in queues]
         urls = [self._resolver.url(name, call) for name in sorted(names[:size])]
         page: Parameters = {member: urls}
         if len(names) > size and "MaxResults" in call.parameters:

@@ -7,6 +7,7 @@ import pytest
 from cluster import features
 from node.api.queues.calls import QueueSpec
 from node.v1 import consume_pb2 as link_pb
+from node.store.metadata.listing import topic_names
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.records_pb2 import Record
@@ -141,7 +142,7 @@ async def auto_delete_through_a_failover(cluster):
     async with queue.consumer():
         pass
     await asyncio.sleep(5)
-    assert not cluster.nodes[queue.via].broker.catalog.topics()
+    assert not list(topic_names(cluster.nodes[queue.via].broker.catalog))
 
 
 @simulated(nodes=1)
@@ -157,7 +158,7 @@ async def test_a_queue_expires_only_when_it_is_unused(cluster):
     assert await queue.exists()
     await asyncio.sleep(1.5)
     assert not await queue.exists()
-    assert not cluster.nodes[1].broker.catalog.topics()
+    assert not list(topic_names(cluster.nodes[1].broker.catalog))
 
 
 @pytest.mark.longer

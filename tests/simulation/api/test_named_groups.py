@@ -93,7 +93,7 @@ def test_a_new_leader_finds_the_owner_before_it_leases_from_a_group():
             await Declared(queue.cluster, "q").publish(b"-1")
         await send(queue, named(0, "a"), named(1, "a"))
         other = await queue.consumer(via=3)
-        group = queue.cluster.leader(Declared(queue.cluster, "q").group_id).group
+        group = queue.cluster.leader(Declared(queue.cluster, "q").group_id).raft
         voters = group.configuration.voters
         group.transfer_leadership(next(one for one in voters if one != group.replica_id))
         await asyncio.sleep(1)

@@ -90,7 +90,7 @@ def test_such_a_message_keeps_its_priority_and_expiry_on_every_replica():
         await asyncio.sleep(0.1)
         assert len(receiver.messages) == 4
         await queue.publish(b"later", priority=4)
-        group = queue.cluster.leader(queue.group_id).group
+        group = queue.cluster.leader(queue.group_id).raft
         voters = group.configuration.voters
         group.transfer_leadership(next(one for one in voters if one != group.replica_id))
         await asyncio.sleep(3)

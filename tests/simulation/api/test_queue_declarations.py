@@ -1,6 +1,7 @@
 """Tests how protocol adapters create, find, change and delete queues."""
 
 import asyncio
+from dataclasses import replace
 import json
 
 import pytest
@@ -76,7 +77,9 @@ async def test_of_concurrent_declarations_exactly_one_wins(cluster):
 
 @simulated
 async def test_a_queue_whose_creator_died_is_completed_by_whoever_finds_it(cluster):
-    declaring = asyncio.create_task(api_of(cluster).queues.declare("q", SPEC, ANYONE))
+    # A shared queue is declared in one step.
+    spec = replace(SPEC, prefers_shared=False)
+    declaring = asyncio.create_task(api_of(cluster).queues.declare("q", spec, ANYONE))
     directory = api_of(cluster, 2).queues._directory
     await cluster.until(lambda: directory.get("default/q"), "the first step")
     declaring.cancel()

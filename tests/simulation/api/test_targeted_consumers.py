@@ -183,7 +183,7 @@ def test_the_oldest_consumer_that_takes_over_gets_everything(is_transient):
         await queue.send(key=b"a")
         if not is_transient:
             catalog = queue.cluster.nodes[1].broker.catalog
-            group = queue.cluster.leader(catalog.topic_by_name("default/q").group_ids[0]).group
+            group = queue.cluster.leader(catalog.topic_by_name("default/q").group_ids[0]).raft
             voters = group.configuration.voters
             group.transfer_leadership(next(one for one in voters if one != group.replica_id))
             await asyncio.sleep(1)

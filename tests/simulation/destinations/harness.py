@@ -16,6 +16,7 @@ from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.destinations.options import SubscribeOptions
 from node.protocols.activemq.destinations.service import Destinations
 from quorumq.v1.queues_pb2 import GetQueueRequest
+from node.store.metadata.listing import topic_names
 from tests.simulation.amqp.harness import AmqpCluster, AmqpNode
 from tests.simulation.loop import run_simulation
 from tests.simulation.protocol_servers import server_parts
@@ -155,7 +156,7 @@ class DestinationCluster(AmqpCluster):
         return (await self.api(node_id).queues.get_queue(request, RequestContext())).queue
 
     def topic_names(self):
-        return sorted(topic.name for topic in self.brokers()[0].catalog.topics())
+        return list(topic_names(self.brokers()[0].catalog))
 
     def now_ms(self):
         return self.api().wall_ms()

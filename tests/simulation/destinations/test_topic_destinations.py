@@ -11,6 +11,7 @@ from node.protocols.activemq.destinations.errors import Problem
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2 as queues
 from quorumq.v1.records_pb2 import Record
+from node.store.metadata.listing import queue_keys
 from tests.simulation.destinations.harness import DLQ, fails, simulate, simulated
 
 NUMBERS = [str(number) for number in range(20)]
@@ -197,7 +198,7 @@ async def test_a_durable_pattern_covers_topics_that_appear_while_it_is_away(clus
     consumer.subscription.close()
     await jms.client.remove_durable("d")
     catalog = cluster.brokers()[0].catalog
-    assert [row.name for row in catalog.objects_of("queue") if "durable" in row.name] == []
+    assert [key for key in queue_keys(catalog) if "durable" in key] == []
 
 
 @pytest.mark.longer

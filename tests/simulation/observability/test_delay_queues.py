@@ -12,7 +12,7 @@ from tests.simulation.observability.test_replica_metrics import by_subscription
 def counted(cluster):
     """Returns the dead letters that were plain and lost, and the discarded expired records."""
     for broker in cluster.brokers():
-        for local in broker.replicas.all():
+        for local in broker.replicas.led():
             local.store.count_deliveries()
     names = ("plain_dead_letters", "lost_dead_letters", "ttl_discarded_records")
     return [sum(getattr(broker.counters, name) for broker in cluster.brokers()) for name in names]

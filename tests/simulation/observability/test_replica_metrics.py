@@ -7,6 +7,7 @@ from random import Random
 
 import pytest
 
+from node.server.observability.instance_metrics import InstanceReader
 from node.server.observability.replica_metrics import PARTITIONS_SHOWN_MAX, replica_metrics
 from tests.conformance.delivery_backends import ClusterBackend, DeliveryBackend, in_cluster
 from tests.conformance.stream_readers import PARTITIONS, STREAM, TOPIC, set_up
@@ -14,10 +15,15 @@ from tests.simulation.cluster import SimCluster
 from tests.simulation.loop import run_simulation
 
 
+async def metrics_of(broker):
+    instances = InstanceReader(broker.router)
+    return await replica_metrics(broker.cluster, broker.catalog, broker.replicas.all(), instances)
+
+
 async def leaderless(cluster: SimCluster, node_id: int) -> dict[str, float]:
     """By topic, as the node tells."""
     broker = next(b for b in cluster.brokers() if b.cluster.node_id == node_id)
-    families = await replica_metrics(broker.cluster, broker.catalog, broker.replicas.all())
+    families = await metrics_of(broker)
     (family,) = (f for f in families if f.name == "quorumq_topic_leaderless_partitions")
     return {sample.labels["topic"]: sample.value for sample in family.samples}
 
@@ -26,7 +32,7 @@ async def by_subscription(cluster: SimCluster, metric: str) -> dict[str, float]:
     """The largest that any node tells of each."""
     found: dict[str, float] = {}
     for broker in cluster.brokers():
-        families = await replica_metrics(broker.cluster, broker.catalog, broker.replicas.all())
+        families = await metrics_of(broker)
         (family,) = (f for f in families if f.name == f"quorumq_subscription_{metric}")
         for sample in family.samples:
             name = sample.labels["subscription"]

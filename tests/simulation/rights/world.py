@@ -20,6 +20,7 @@ from quorumq.v1 import routing_pb2 as routing
 from quorumq.v1 import schedules_pb2 as schedules
 from quorumq.v1.records_pb2 import Header, Record
 from quorumq.v1.transactions_pb2 import OpenTransactionalProducerRequest
+from node.store.metadata.listing import topic_rows
 from tests.simulation.api.secured import Secured, caller, root
 from tests.simulation.groups.harness import coordinator_of
 from tests.simulation.openwire.client import JmsClient
@@ -252,7 +253,8 @@ class World(Secured):
     def protected_state(self):
         """Returns everything that the user's present rights must not be able to change."""
         catalog, state = self.catalog, {}
-        for topic in catalog.topics():
+        listed = list(topic_rows(catalog))
+        for topic in (rows.topic for rows in listed):
             if _FOREIGN.search(topic.name) or self.server_named in topic.name:
                 machine, rows = self.machine_of(topic.name), catalog.subscriptions_of(topic.number)
                 state[topic.name] = (
@@ -263,7 +265,8 @@ class World(Secured):
             topic, machine = catalog.topic_by_name(name), self.machine_of(name)
             end = None if f"produce {name}" in self.rights else machine.next_offset
             state[name] = topic.topic_id, topic.settings, machine.first_offset, end
-        for (kind, name), row in catalog.objects.items():
+        objects = {(row.kind, row.name): row for rows in listed for row in rows.objects}
+        for (kind, name), row in (objects | dict(catalog.objects)).items():
             if re.search(rf"bill\.(2E)?({EXISTING}|{HIDDEN})", name) and "client-id" not in name:
                 state[kind, name] = row.number, row.value
         state["exchanges"] = [row for row in catalog.exchanges.values() if "bill." in row.name]

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from node.store.metadata.listing import topic_names
 from tests.simulation.stomp.client import StompFailure
 from tests.simulation.stomp.harness import simulate
 from tests.tiers import tiered
@@ -322,7 +323,7 @@ def test_a_queue_with_auto_delete_goes_with_its_last_consumer():
             return client
 
         def topics():
-            return sorted(topic.name for topic in cluster.brokers()[0].catalog.topics())
+            return list(topic_names(cluster.brokers()[0].catalog))
 
         sender = await cluster.connect(1)
         await sender.publish("/queue/existing", b"kept")
