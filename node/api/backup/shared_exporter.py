@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Iterator
-from contextlib import closing
-from functools import partial
-from itertools import chain, islice, takewhile
+from contextlib import closing, suppress
+from itertools import chain, islice
 
 from cluster.api import Cluster
 from cluster.interfaces import CorruptRow, EngineSnapshot
@@ -149,24 +149,43 @@ class SharedExporter:
         pack, size = pb.BackupInstances(), 0
         for number in request.numbers:
             response.count += 1
-            head, instance = stored.head(number), None
-            topic = self._catalog.topic(number) if head is None else None
-            has_moved = topic is not None and not topic.is_shared
-            segments = None if has_moved else _unless_large(stored.segments(number, head))
-            if segments is not None:
-                machine = PartitionMachine.restored(0, segments)
-                response.has_transactions |= machine.transactions.last_ended() is not None
-                instance = await _small_instance(machine, stored.index(number, records))
-            if instance is None or segments is None:
+            instance = None
+            with suppress(CorruptRow):  # Reading it as a partition will have it repaired.
+                instance = await self._instance(stored, records, number, response)
+            if instance is None:
                 response.large.append(number)
             else:
-                instance.number, instance.state = number, pack_segments(segments)
                 pack.instances.append(instance)
                 if (size := size + instance.ByteSize()) >= PAGE_BYTES:
                     break
             if response.count % _TOPICS_PER_STEP == 0:
                 await asyncio.sleep(0)
         response.instances = pack.SerializeToString()
+
+    async def _instance(
+        self,
+        stored: StoredInstances,
+        records: EngineSnapshot,
+        number: int,
+        response: pb.ExportInstancesResponse,
+    ) -> pb.BackupInstance | None:
+        """Returns None if the instance has to be captured by itself."""
+        head = stored.head(number)
+        if head is None and (topic := self._catalog.topic(number)) and not topic.is_shared:
+            return None  # It has moved to a group of its own.
+        if (segments := _unless_large(stored.segments(number, head))) is None:
+            return None
+        machine = PartitionMachine.restored(0, segments)
+        response.has_transactions |= machine.transactions.last_ended() is not None
+        if (batches := await _few_batches(machine, stored.index(number, records))) is None:
+            return None
+        offsets = sum(end - first for first, end in machine.live_ranges())
+        return pb.BackupInstance(
+            number=number,
+            state=pack_segments(segments),
+            batches=batches,
+            records=offsets - unrestored_records(machine),
+        )
 
 
 def shared_store_of(host: LocalReplica) -> SharedStore:
@@ -189,33 +208,27 @@ def _unless_large(segments: Iterator[tuple[bytes, bytes]]) -> list[tuple[bytes, 
     return found
 
 
-async def _small_instance(
-    machine: PartitionMachine, index: InstanceIndex
-) -> pb.BackupInstance | None:
-    """Returns an instance's records, or None if it has to be captured by itself."""
+async def _few_batches(machine: PartitionMachine, index: InstanceIndex) -> pb.BackupBatches | None:
+    """Returns None if they are too many, or their times need correcting."""
     if machine.time_corrections:
         return None
-    page, size = pb.BackupBatches(), 0
-    for offset, end in machine.live_ranges():
-        rows = takewhile(partial(_begins_below, end), index.rows(offset))
-        for row in list(islice(rows, BATCHES_MAX + 1)):
-            size += row_bytes(row) + len(row.columns)
-            if size > SMALL_BYTES_MAX or len(page.batches) >= BATCHES_MAX - 1:
-                return None
-            _add_missing(page, machine, offset, row.base_offset)
-            add_batch(page, row, _batch(machine, index, row), row_columns(row))
-            offset = row.next_offset
-            if len(page.batches) % _BATCHES_PER_STEP == 0:
-                await asyncio.sleep(0)
-        _add_missing(page, machine, offset, end)
-    if len(page.batches) > BATCHES_MAX:
+    # The first live record may lie within a batch, so the scan begins before it.
+    rows = deque(islice(index.rows(0), BATCHES_MAX + 1))
+    size = sum(row_bytes(row) + len(row.columns) for row in rows)
+    if len(rows) > BATCHES_MAX or size > SMALL_BYTES_MAX:
         return None
-    offsets = sum(end - first for first, end in machine.live_ranges())
-    return pb.BackupInstance(batches=page, records=offsets - unrestored_records(machine))
-
-
-def _begins_below(end: int, row: RecordRow) -> bool:
-    return row.base_offset < end
+    page, offset = pb.BackupBatches(), 0
+    for first, end in machine.live_ranges():
+        offset = max(offset, first)
+        while rows and rows[0].base_offset < end:
+            if (row := rows.popleft()).next_offset > offset:
+                _add_missing(page, machine, offset, row.base_offset)
+                add_batch(page, row, _batch(machine, index, row), row_columns(row))
+                offset = row.next_offset
+                if len(page.batches) % _BATCHES_PER_STEP == 0:
+                    await asyncio.sleep(0)
+        _add_missing(page, machine, offset, end)
+    return page if len(page.batches) <= BATCHES_MAX else None
 
 
 def _add_missing(page: pb.BackupBatches, machine: PartitionMachine, first: int, end: int) -> None:

@@ -82,7 +82,7 @@ def test_a_whole_backup_restores_small_and_large_queues_into_a_larger_cluster():
             await assert_filled(client)
             assert await drain(client, "large") == [b"x" * 5_000]
             await client.routing.publish("amq.fanout", b"routed")
-            topic = (await client.routing.declare_queue("a:b", dead_letter_exchange="dlx")).topic
+            topic = (await client.routing.get_queue("a:b")).topic
             assert await drain(client, topic, "dead_letter") == [b"routed"]
             assert await drain(client, "q0") == [b"routed"]
             calls = HookedCalls(client)
