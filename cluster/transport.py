@@ -36,7 +36,10 @@ logger = logging.getLogger(__name__)
 
 # Per peer; it must exceed Raft's in-flight limit, or every burst would break the stream.
 QUEUE_BYTES_MAX = 64 << 20
-IDLE_CALL_CONNECTIONS_MAX = 4  # per peer; further connections are closed after their calls
+IDLE_CALL_CONNECTIONS_MAX = 4  # per peer
+# Calls to many partitions overlap, and a new connection costs more than a call. Further
+# connections therefore stay for this long.
+SURPLUS_CALL_CONNECTIONS_MAX, SURPLUS_S = 124, 2.0
 STREAM_CONNECT_TIMEOUT_S = 0.5  # then retry, since TCP would resend a lost SYN only after 1 s
 CONNECT_TIMEOUT_S = 3.0
 ACCEPT_TIMEOUT_S = 5.0
@@ -250,6 +253,7 @@ class _PeerLink:
         self._stopped = False
         self._connections: dict[Frames, None] = {}  # all connections to the peer
         self._idle: dict[Frames, str] = {}  # call connections, with the cluster id in their Hello
+        self._surplus_timer: asyncio.TimerHandle | None = None
         self._services: Multiplexer | None = None
         self._connecting: asyncio.Task[Multiplexer | PeerError] | None = None
         self._task = transport.tasks.start(self._run(), name=f"link-{node_id}")
@@ -258,6 +262,8 @@ class _PeerLink:
         self.frames = None
         self._stopped = True
         self._task.cancel()
+        if self._surplus_timer is not None:
+            self._surplus_timer.cancel()
         self._abort_all()
 
     async def connect(self, purpose: pb.Purpose) -> Frames:
@@ -312,10 +318,19 @@ class _PeerLink:
 
     def keep(self, frames: Frames, announced_cluster_id: str) -> bool:
         """Pools a connection for the next call. Returns False if it was not kept."""
-        if self._stopped or frames.lost or len(self._idle) >= IDLE_CALL_CONNECTIONS_MAX:
+        surplus = len(self._idle) - IDLE_CALL_CONNECTIONS_MAX
+        if self._stopped or frames.lost or surplus >= SURPLUS_CALL_CONNECTIONS_MAX:
             return False
         self._idle[frames] = announced_cluster_id
+        if surplus >= 0 and self._surplus_timer is None:
+            loop = asyncio.get_running_loop()
+            self._surplus_timer = loop.call_later(SURPLUS_S, self._close_surplus)
         return True
+
+    def _close_surplus(self) -> None:
+        self._surplus_timer = None
+        while len(self._idle) > IDLE_CALL_CONNECTIONS_MAX:
+            self._idle.popitem()[0].abort()
 
     # --- the service connection ------------------------------------------------------------------
 

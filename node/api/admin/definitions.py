@@ -46,12 +46,15 @@ class TopicDefinitions:
         def amend(command: t.CreateTopic) -> t.CreateTopic:
             if request.assignments:
                 placed = self._placement.completed(request.assignments, command.replication_factor)
-                command = replace(command, assignment=tuple(n for nodes in placed for n in nodes))
+                assignment = tuple(n for nodes in placed for n in nodes)
+                command = replace(command, assignment=assignment, is_shared=False)
             return replace(command, settings=_settings(command.settings, configs))
 
         create = pb.CreateTopicRequest(
             name=request.name, config=request.config, validate_only=request.validate_only
         )
+        if request.assignments:
+            create.config.placement = pb.PLACEMENT_DEDICATED
         return await self._topics.create_topic(create, call, amend=amend)
 
     async def define_stream(self, request: own.DefineStreamRequest, call: Call) -> Empty:
@@ -74,7 +77,11 @@ class TopicDefinitions:
         if request.config.compaction:
             await self._router.ensure_cluster_version(features.COMPACTION)
         configs = await self._storable(request.kafka_configs)
-        alter = pb.AlterTopicRequest(config=request.config, update_mask=request.update_mask)
+        alter = pb.AlterTopicRequest(
+            config=request.config,
+            update_mask=request.update_mask,
+            validate_only=request.validate_only,
+        )
 
         def make() -> t.AlterTopic:
             topic = self._access.topic_here(request.name, request.topic_id)
@@ -87,7 +94,9 @@ class TopicDefinitions:
         if request.validate_only:
             make()
         else:
-            await self._access.command(make, t.TopicAltered, Deadline.of(call))
+            deadline = Deadline.of(call)
+            await self._topics.prepare_alteration(request.name, request.topic_id, alter, deadline)
+            await self._access.command(make, t.TopicAltered, deadline)
         return Empty()
 
     async def _storable(self, configs: Sequence[own.KafkaConfig]) -> Sequence[own.KafkaConfig]:

@@ -145,15 +145,6 @@ class NamedQueues:
         check(queue)
         return await queue.delete(request, call)
 
-    async def list(self, namespace: str | None, call: Call) -> Sequence[QueueHandle]:
-        """Returns the queues of a namespace, or of all for None."""
-        rows = await self.declarations.list(namespace, call)
-        targets = self.transient.directory.all()
-        return [
-            *(ReplicatedQueue(row, self._replicated) for row in rows),
-            *(self._exclusive(t) for t in targets if namespace in (None, namespace_of(t.key))),
-        ]
-
     async def describe_all(
         self, queues: Sequence[QueueHandle], call: Call, *, with_counts: bool
     ) -> Sequence[pb.QueueInfo]:

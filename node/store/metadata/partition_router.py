@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import cache, lru_cache, partial
@@ -44,6 +44,8 @@ from node.store.metadata.shared.model import topic_of_instance
 from node.store.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Topic, is_topic_name
 from node.store.metadata.workers import worker_of
 from node.store.replica import codec
+from node.store.replica.instance import InstanceStore
+from node.store.replica.instance_group import InstanceGroup
 from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.shared.instances import Instances
 from node.store.storage.iteration import is_table_damage
@@ -51,6 +53,7 @@ from node.v1 import forward_pb2 as wire
 from quorumq.channel import Kind, M, Method, N, Q, R, method
 from quorumq.v1 import errors_pb2 as pb
 
+_NO_USE = nullcontext()
 _RETRY_S = 0.02
 _ATTEMPT_S_MAX = 3.0
 _RELAY_RETRY_S = 0.25
@@ -536,7 +539,8 @@ class PartitionRouter:
             for prefixes, check in self._guards:
                 if operation.method.path.startswith(prefixes):
                     check(local)
-            return await self._run_with_repair(local, operation, request)
+            with local.group if isinstance(local.group, InstanceGroup) else _NO_USE:
+                return await self._run_with_repair(local, operation, request)
         except NotLeader as error:
             return _retry_response(wire.RETRY_REASON_NOT_LEADER, str(error))
         except (Transferring, ProposalLost, LeaderNotReady) as error:
@@ -611,6 +615,8 @@ class PartitionRouter:
         """Tries to repair corrupt data from another replica. Returns whether it is readable now."""
         if is_table_damage(error) and len(local.group.configuration.members()) == 1:
             self._cluster.platform.failed(LostDurableData(str(error)))  # The node salvages it.
+        if isinstance(local.store, InstanceStore):
+            return await self._cluster.repair_pages(local.raft, *local.store.damaged_pages(error))
         return await self._cluster.repair(local.raft, error)
 
 

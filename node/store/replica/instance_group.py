@@ -19,6 +19,7 @@ class InstanceGroup:
     """Offers the part of `Group` that services use, until `end` is called.
 
     Indexes are the instance's own. `ended` is called once. `used_at` is a time of the event loop.
+    The instance stays loaded during a `with` block.
     """
 
     def __init__(
@@ -30,7 +31,7 @@ class InstanceGroup:
         self.group_id = self.store.group_id
         self._now = asyncio.get_running_loop().time
         self.used_at = self._now()
-        self.reads = 0  # calls of `read_index` that wait
+        self.users = 0
         self._ended = ended
         self._end_reason: BaseException | None = None
         self._proposed_term = self._proposed_index = self._proposed_bytes = 0
@@ -43,6 +44,13 @@ class InstanceGroup:
             self._end_reason = ConnectionError("the partition was unloaded")
             self.shared.release(self.store.number)
             self._ended(self)
+
+    def __enter__(self) -> None:
+        self.users += 1
+
+    def __exit__(self, *_error: object) -> None:
+        self.users -= 1
+        self.touch()
 
     def touch(self) -> None:
         self.used_at = self._now()
@@ -103,12 +111,8 @@ class InstanceGroup:
 
     async def read_index(self) -> int:
         """Works like `Group.read_index`."""
-        self.reads += 1
-        try:
+        with self:
             await self.host.read_index()
-        finally:
-            self.reads -= 1
-            self.touch()
         if self._end_reason is not None:
             raise NotLeader(str(self._end_reason))
         return self.applied_index

@@ -135,7 +135,7 @@ class Instances:
     def _rest_ms(self, loaded: _Loaded) -> float:
         group, store = loaded.group, loaded.group.store
         # The dispatcher is a listener and the only granter. Any other listener is a waiting reader.
-        if group.reads or len(store.listeners) > len(store.granters):
+        if group.users or len(store.listeners) > len(store.granters):
             return 0
         rest_ms, used_at, is_brief = inf, group.used_at, loaded.is_brief
         # Only the restore may act on a hidden topic, which is woken when it is revealed.

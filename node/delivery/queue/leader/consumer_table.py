@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 
 from node.delivery.queue.leader.census import ConsumerCensus
 from node.delivery.queue.scheduling.attached import SERVED, STANDBY, AttachedConsumer, ConsumerPhase
@@ -47,7 +48,8 @@ class ConsumerTable:
         self._pulls_added = 0
         self._withdrawals = queue.withdrawals
         self._volunteers: dict[AttachedConsumer, None] = {}
-        self.census = ConsumerCensus(queue, self._by_id.__contains__, self._opening_streams)
+        opening = partial(_opening_streams, self.opening)
+        self.census = ConsumerCensus(queue, self._by_id.__contains__, opening)
         self._index_pulls()
 
     def __len__(self) -> int:
@@ -58,9 +60,6 @@ class ConsumerTable:
 
     def get(self, session_id: str) -> AttachedConsumer | None:
         return self._by_id.get(session_id)
-
-    def _opening_streams(self) -> Iterator[str]:
-        return (one.session.session_id for one in self.opening if one.session.session_timeout_ms)
 
     @property
     def has_pooled(self) -> bool:
@@ -283,3 +282,7 @@ class ConsumerTable:
         if consumer.isolation.volunteers:
             self._volunteers[consumer] = None
         self.selector.update(consumer)
+
+
+def _opening_streams(opening: dict[AttachedConsumer, None]) -> Iterator[str]:
+    return (one.session.session_id for one in opening if one.session.session_timeout_ms)

@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 from cluster.api import NotLeader, ProposalLost, ProposalOutcomeUnknown, RaftRefused, RandomSource
 from cluster.interfaces import StorageError
+from node.base.background.weak import weakly
 from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import TURN_US
 from node.delivery.queue.leader.idle_mark import QueueIdleMark
@@ -235,6 +236,14 @@ class Dispatcher:
         for leader in self._queues.values():
             leader.end(NotLeader("leadership was lost"), _not_leader())
 
+    def discard(self) -> None:
+        """Ends the dispatcher, and breaks the cycles that would keep the partition in memory."""
+        self.end()
+        for leaders in (self._queues, self._ruled, self._busy, self._settings, self._idle):
+            leaders.clear()
+        self._timers.clear()
+        self._resting, self._linger_timer, self._backoff_timer = (), None, None
+
     def _request_turn(self, number: int, *, later: bool = False) -> None:
         """Marks a queue as busy and requests its turn. With `later`, the turn may linger."""
         if (leader := self._queues.get(number)) is not None:
@@ -260,6 +269,8 @@ class Dispatcher:
 
     def _sync_queues(self) -> None:
         """Keeps a leader for each queue that both the state machine and the catalog have."""
+        if self.has_ended and not self._queues:
+            return
         self._follow_settings()
         queues = self.local.store.machine.queues
         if queues.changes == self._synced_changes and (
@@ -304,7 +315,8 @@ class Dispatcher:
             if (leader := self._queues.get(number)) is not None:
                 self._node.on_dead_letters(self.local, leader)
 
-        wake, order = partial(self._request_turn, number), self._node.order
+        # Consumers keep `wake`, and may have to wait for the garbage collector.
+        wake, order = partial(weakly(self._request_turn), number), self._node.order
         self._queues[number] = QueueLeader(
             queue,
             self._reader,

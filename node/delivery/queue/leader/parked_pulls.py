@@ -158,7 +158,9 @@ class ParkedPulls(LeaderPart):
             await self._sessions.closings.close(session_id)
         return number is not None
 
-    def end(self) -> None:
+    def end(self, refuse: Settle) -> None:
+        """`refuse` takes the place of the leader's method, which would form a cycle."""
+        self._settle = refuse
         self._parked.clear()
         while self._served:
             self._served.popitem()[1][2].cancel()

@@ -31,7 +31,7 @@ from node.log.partition_growth.order import GrowthOrder
 from node.log.produce.overflow import Overflow
 from node.log.queue_opening import due_opening
 from node.partition.commands import Append
-from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter
 from node.store.metadata.policies.matching import MATCHED_PER_TURN
 from node.store.replica.local import LocalReplica
 from node.v1 import consume_pb2 as pb
@@ -39,6 +39,10 @@ from node.v1 import consume_pb2 as pb
 logger = logging.getLogger(__name__)
 
 _TICK_S = 0.25
+
+
+class _NotOpenYet(RequestRefused, LeaderNotReady):
+    """Is retried by the router, and otherwise by the caller."""
 
 
 class DispatcherRegistry:
@@ -93,7 +97,7 @@ class DispatcherRegistry:
             text = f"node {self._router.node_id} has not heard of the subscription yet"
             raise RequestRefused("NO_LEADER", text)
         if self._is_opening(dispatcher.local, subscription_id):
-            raise RequestRefused("NO_LEADER", "the partition has yet to open the queue")
+            raise RequestRefused("NO_LEADER", "the partition was just added, and is not ready yet")
         return dispatcher.local, dispatcher.queue(subscription_id)
 
     def admit(self, local: LocalReplica, append: Append) -> tuple[QueueLeader, Overflow] | bool:
@@ -101,12 +105,13 @@ class DispatcherRegistry:
         return not len(local.store.machine.queues) or self._dispatcher(local).admit(append)
 
     def _is_opening(self, local: LocalReplica, subscription_id: str) -> bool:
-        """Returns whether this leader has yet to open the queue, which it does by itself."""
+        """Returns whether node/log/partition_growth has yet to open the queue here. Raises
+        RequestRefused if its creator or the maintenance has."""
         if local.store.machine.queues.get(subscription_id) is not None:
             return False
         catalog = self._router.catalog
         if (due := due_opening(catalog, local)) and due.subscription_id == subscription_id:
-            return True
+            raise _NotOpenYet("NO_LEADER", "the queue was just created, and is not ready yet")
         topic, row = catalog.topic(local.topic), catalog.subscription_by_id(subscription_id)
         return topic is not None and row is not None and topic.was_added_after(local.partition, row)
 
@@ -115,7 +120,7 @@ class DispatcherRegistry:
         is_same = known and known.local is local and known.term == local.store.leader_term
         if known is None or known.has_ended or not is_same:
             if known is not None:
-                known.end()
+                known.discard()
             topic = self._router.catalog.topic(local.topic)
             topic_id = topic.topic_id if topic else ""  # A deleted topic loses its replicas soon.
             reader = BatchReader(local.store, self.budget, self._batches)
@@ -169,7 +174,7 @@ class DispatcherRegistry:
             self._run_ms += elapsed_ms
             for group_id in stirred:
                 if (known := self._dispatchers.get(group_id)) is not None and known.has_ended:
-                    del self._dispatchers[group_id]
+                    self._dispatchers.pop(group_id).discard()
             # Any edit of the catalog may affect the settings of any queue.
             due = router.led_among(stirred) if edits == catalog.edits else router.consumed()
             stirred.clear()

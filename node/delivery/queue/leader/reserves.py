@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 
 from cluster import features
+from node.base.background.weak import weakly
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.leader.lifetime import is_only_partition
 from node.delivery.queue.scheduling.attached import AttachedConsumer
@@ -43,7 +44,7 @@ class LeaseReserves(LeaderPart):
         self._releasing: list[Reserve] = []  # those that the latest turn releases
         self._inherited_below = self._queue.next_id  # a lease id
         self._loop = asyncio.get_running_loop()
-        self._timer = TickTimer(self._tick)
+        self._timer = TickTimer(weakly(self._tick))
         self._linger_timer: asyncio.TimerHandle | None = None
 
     @property

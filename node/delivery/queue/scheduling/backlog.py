@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 
+from node.base.background.weak import weakly
 from node.base.work.budget import ROW_US
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.classification import Classifier
@@ -52,7 +53,7 @@ class BacklogIndex:
         # Only a queue that drops its head keeps these: all that count toward its length.
         self.evictable: ReadyRows | None = None
         self.classifier = Classifier(queue, reader, settings, groups)
-        self.delay = DelayPolicy(queue, reader, self.mark_changed)
+        self.delay = DelayPolicy(queue, reader, weakly(self.mark_changed))
         self.expiry = ExpiryPolicy(queue, reader.budget, self._stale.setdefault)
         self.ttl_review = TtlReview(queue, reader, settings)
         self.oversized = OversizedRecords(self._stale.setdefault)

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from heapq import heapify, heappop, heappush
 
+from node.base.background.weak import weakly
 from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import ROW_US
 from node.delivery.queue.scheduling.attached import AttachedConsumer
@@ -86,7 +87,7 @@ class Targeting:
         """Begins again with a new index."""
         self._backlog = backlog
         self._searched_to = 0  # where the available records ended in the latest search
-        self._available = available = AvailableRows(self._row_changed)
+        self._available = available = AvailableRows(weakly(self._row_changed))
         self._common = Lane(available, backlog.ready.bits_of)  # only with groups
         self._fair = FairLane(available, backlog.ready)  # only with groups and tenants
         for scan in self.scans.values():

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from functools import partial
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
-from node.base.work.runners import PacedItems
 from node.delivery.subscriptions.service import AdminSubscriptions
 from node.log.topics import AdminTopics
 from node.messaging.queues.replicated.directory import SUBSCRIPTION, NamedQueue, QueueDirectory
@@ -36,7 +35,6 @@ ATTRIBUTE_BYTES_MAX = 60 << 10
 RECORD_BYTES_MAX = (2 << 20) + (64 << 10)
 BATCH_BYTES_MAX = 4 << 20
 
-_QUEUES_PER_TURN = 200
 _SPARE_SUBSCRIPTION = "messages"
 _NO_TOPIC = t.CreateTopic(name="", partitions=0, replication_factor=0, settings=b"", assignment=())
 
@@ -77,23 +75,22 @@ class QueueDeclarations:
             raise not_known(f"queue {key}")
         return queue
 
-    async def list(self, namespace: str | None, call: Call) -> Sequence[NamedQueue]:
-        """Returns the queues of a namespace, or of all for None, ordered by name."""
+    async def refresh(self, call: Call) -> None:
+        """Catches up with the controller if that answers in time."""
         await self._objects.refresh(Deadline.of(call))
-        keys = PacedItems(self.directory.keys_in(namespace), _QUEUES_PER_TURN)
-        queues = [queue async for key in keys if (queue := self.directory.get(key))]
-        return sorted(queues, key=lambda queue: queue.name)
 
-    async def declare(self, key: str, name: str, spec: QueueSpec, call: Call) -> NamedQueue | None:
-        """Returns the new queue, or None after a lost race. `spec.topic` is a full name."""
+    async def declare(
+        self, key: str, name: str, spec: QueueSpec, call: Call, *, counts_next: bool = False
+    ) -> NamedQueue | None:
+        """Returns the new queue, or None after a lost race. `spec.topic` is a full name. If the
+        caller `counts_next`, the leader opens a shared queue on that occasion."""
         deadline = Deadline.of(call)
         # Such a name may stand for a subscription that this node has yet to learn of.
         write = self._objects.write if SEPARATOR in name else self._objects.create
         if (stored := await write(partial(self._declaration, key, name, spec), deadline)) is None:
             return None
         queue = self.directory.get(key)
-        # Typed settings are confirmed by the leader, which opens the queue on that occasion.
-        if queue is not None and not queue.is_opening and spec.config is None:
+        if queue is not None and not queue.is_opening and not counts_next:
             await self._begin(queue, deadline)
         queue = await self._opened(key, deadline)
         return queue if queue and queue.subscription_id == stored.subscription_id else None

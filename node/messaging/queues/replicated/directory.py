@@ -64,14 +64,6 @@ class QueueDirectory:
             self._queues[key] = queue
         return queue
 
-    def keys_in(self, namespace: str | None) -> list[str]:
-        """Returns the keys under which the namespace, or any for None, may have queues."""
-        names = (row.name for row in self._catalog.objects_of(QUEUE_KIND))
-        if namespace is None:
-            return sorted({*names, *(topic.name for topic in self._catalog.topics())})
-        keys = {name for name in names if namespace_of(name) == namespace}
-        return sorted(keys.union(topic.name for topic in self._catalog.topics_in(namespace)))
-
     def of_topic(self, name: str) -> Iterator[NamedQueue]:
         """Yields the queues on a topic, beginning with the one that has the topic's name."""
         if (topic := self._catalog.topic_by_name(name)) is None:

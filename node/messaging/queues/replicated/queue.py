@@ -38,6 +38,7 @@ from node.store.metadata.topics.subscription_settings import (
 from node.v1.consume_pb2 import CountQueueRequest
 from quorumq.channel import Q, R
 from quorumq.v1 import queues_pb2 as pb
+from quorumq.v1.admin_pb2 import PLACEMENT_SHARED
 
 _GONE = frozenset({"SUBSCRIPTION_NOT_FOUND", "TOPIC_NOT_FOUND"})
 # A deletion without conditions waits this long for the queue's leaders, which outlasts an election.
@@ -64,7 +65,7 @@ class ReplicatedServices:
     async def create(
         self, key: str, name: str, spec: QueueSpec, call: Call
     ) -> ReplicatedQueue | None:
-        """Returns None if another caller has taken the key."""
+        """Returns None if another caller has taken the key. Otherwise `confirm` must follow."""
         if uses_selection(spec.subscription_config):
             await self.router.ensure_cluster_version(features.MESSAGE_GROUPS)
         if spec.config is not None:
@@ -75,7 +76,9 @@ class ReplicatedServices:
             if (spec.topic_config.partitions if topic is None else topic.partitions) > 1:
                 refuse_lifetime(spec.config, "config")
                 refuse_lifetime(spec.subscription_config.policy, "policy")
-        row = await self.declarations.declare(key, name, spec, call)
+        row = await self.declarations.declare(
+            key, name, spec, call, counts_next=spec.config is not None
+        )
         return None if row is None else ReplicatedQueue(row, self)
 
 
@@ -129,6 +132,7 @@ class ReplicatedQueue:
             policy=config.policy if config.HasField("policy") else None,
             topic=self._row.topic,
             subscription=self.subscription,
+            shared=self._row.topic_config.placement == PLACEMENT_SHARED,
         )
         row = catalog.subscription_by_id(self._row.subscription_id)
         if row is not None and (policies := policies_of(catalog)):

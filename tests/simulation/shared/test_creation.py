@@ -1,0 +1,82 @@
+"""Checks what a creation costs the controller, and that no queue stays unopened."""
+
+import asyncio
+
+import pytest
+
+from cluster.controller.model import CONTROLLER_GROUP_ID
+from node.messaging.queues.replicated.declarations import QueueDeclarations
+from node.messaging.queues.replicated.queue import ReplicatedQueue
+from node.protocols.amqp import methods as m
+from node.store.metadata.shared import apply
+from node.store.shared import keeper
+from tests.simulation.amqp.harness import simulate as simulate_amqp
+from tests.simulation.redis.harness import simulate as simulate_redis
+
+CLIENTS = 12
+
+
+@pytest.fixture(autouse=True)
+def quiet_controller(monkeypatch, small_limits):
+    monkeypatch.setattr(apply, "SHARED_GROUPS", 1)
+    monkeypatch.setattr(keeper, "FORGET_NOTICES_MIN", 1_000)
+
+
+def controller_entries(cluster):
+    return cluster.brokers()[0].cluster.host.groups[CONTROLLER_GROUP_ID].applied_index
+
+
+def test_concurrent_streams_share_entries_and_leave_the_caches_alone():
+    async def scenario(cluster):
+        clients, catalog = (
+            [cluster.connect(2) for _ in range(CLIENTS)],
+            cluster.brokers()[1].catalog,
+        )
+        await clients[0].call("XADD", "first", "*", "f", "v")
+        await asyncio.sleep(2)
+        entries, alterations = controller_entries(cluster), catalog.alterations
+        # Each name is created twice at once.
+        adding = (one.call("XADD", f"s{n // 2}", "*", "f", "v") for n, one in enumerate(clients))
+        await asyncio.gather(*adding)
+        assert controller_entries(cluster) - entries <= 3
+        assert catalog.alterations == alterations
+        for number in range(CLIENTS // 2):
+            assert await cluster.connect(3).call("XLEN", f"s{number}") == 2
+
+    simulate_redis(scenario)
+
+
+def test_a_queue_takes_one_entry_and_ends_a_cached_miss():
+    async def scenario(cluster):
+        first, second = await cluster.channel(1), await cluster.channel(2)
+        await first.declare("first")
+        second.publish("jobs", b"unroutable")
+        await asyncio.sleep(2)
+        entries = controller_entries(cluster)
+        await first.declare("jobs")
+        assert controller_entries(cluster) - entries == 1
+        second.publish("jobs", b"routed")
+        await asyncio.sleep(0.5)
+        assert await first.count("jobs") == 1
+
+    simulate_amqp(scenario)
+
+
+@pytest.mark.parametrize("owns_topic", [True, False])
+def test_a_queue_expires_although_its_declaration_was_interrupted(monkeypatch, owns_topic):
+    async def hang(*_):
+        await asyncio.Event().wait()
+
+    async def scenario(cluster):
+        channel, catalog = await cluster.channel(1), cluster.brokers()[0].catalog
+        if not owns_topic:
+            await cluster.create_topic("default/jobs", partitions=1, replication_factor=1)
+        monkeypatch.setattr(QueueDeclarations, "_begin", hang)
+        monkeypatch.setattr(ReplicatedQueue, "confirm", hang)
+        channel.send(m.QueueDeclare(queue="jobs", arguments={"x-expires": 2_000}))
+        await cluster.until(lambda: catalog.object_by_name("queue", "default/jobs"), "the queue")
+        await cluster.until(
+            lambda: not catalog.object_by_name("queue", "default/jobs"), "expiry", within_s=70
+        )
+
+    simulate_amqp(scenario, nodes=1)
