@@ -199,8 +199,7 @@ class Faults:
         if not brokers:
             return
         catalog = brokers[0].controller.catalog
-        partition = self.random.randrange(len(self.group_ids))
-        group = catalog.group(self.group_ids[partition])
+        group = catalog.group(self._group())
         if group is None:
             return  # the node has lost its disk, and does not know the catalog yet
         here = group.desired_nodes()
@@ -210,7 +209,7 @@ class Faults:
             node_id=self.random.choice(here),
             to_node_id=self.random.choice(elsewhere),
             owner=group.owner,
-            partition=partition,
+            partition=group.partition,
         )
         with contextlib.suppress(ControllerUnavailable):
             await brokers[0].controller.propose(move, timeout_ms=500)

@@ -9,12 +9,14 @@ from random import Random
 
 import pytest
 
+from cluster.controller.model import CONTROLLER_GROUP_ID
 from tests.simulation.amqp.harness import AmqpCluster, AmqpNode
 from tests.simulation.broker_faults import Faults
 from tests.simulation.kafka.harness import KafkaCluster, KafkaNode
 from tests.simulation.openwire.harness import OpenWireNode
 from tests.simulation.redis.harness import RedisNode
 from tests.simulation.stomp.harness import StompNode
+from tests.simulation.whole import shared_groups
 
 
 class WholeNode(AmqpNode, KafkaNode, OpenWireNode, RedisNode, StompNode):
@@ -77,6 +79,11 @@ class WholeFaults(Faults):
             self._chances = [(self.crash_a_leader, 2), (self.stop_a_node, 1), (self.slow_disks, 1)]
         self._chances = [one for one in self._chances if one[0] != self.move_a_clock]
 
+    def _group(self):
+        """Shared groups are also created during the traffic."""
+        known = [*self.group_ids, *shared_groups.group_ids(self.cluster)]
+        return self.random.choice(known or [CONTROLLER_GROUP_ID])
+
 
 async def _without_thread(function, /, *args, **named):
     await asyncio.sleep(0)
@@ -90,4 +97,4 @@ def repeatable_process(seed):
         patch.setattr(secrets, "token_bytes", Random(seed).randbytes)
         patch.setattr(asyncio, "to_thread", _without_thread)
         patch.setattr(os, "fsync", lambda _descriptor: None)  # The backup store never crashes.
-        yield
+        yield patch

@@ -9,13 +9,13 @@ from random import Random
 from cluster.tasks import TaskGroup
 from tests.node_exceptions import logged_exceptions
 from tests.simulation.loop import MillisecondLoop, VirtualTimeLoop, run_simulation
-from tests.simulation.whole import audit, features
+from tests.simulation.whole import audit, features, shared_groups
 from tests.simulation.whole.environment import WholeCluster, WholeFaults, repeatable_process
 from tests.simulation.whole.layout import Layout
 from tests.simulation.whole.ledger import NEVER, WholeLedger, now
 from tests.simulation.whole.world import World
 
-_TRAFFIC_S = 3.0
+_TRAFFIC_S, _FOCUSED_TRAFFIC_S = 3.0, 10.0
 _CALLS_END_WITHIN_S = 150.0
 
 
@@ -35,13 +35,15 @@ class SeedReport:
         return "\n".join(f"seed {self.seed}: {rule}: {text}" for rule, text in first.items())
 
 
-def run_seed(seed):
+def run_seed(seed, focus=""):
+    """With `focus`, only the feature of that name operates, mostly on several nodes with faults."""
     report = SeedReport(seed)
     loop_type = MillisecondLoop if seed % 2 else VirtualTimeLoop
-    with repeatable_process(seed), logged_exceptions() as exceptions:
+    with repeatable_process(seed) as patch, logged_exceptions() as exceptions:
+        report.context.append(shared_groups.draw_limits(patch, Random(f"limits {seed}")))
         try:
             run_simulation(
-                lambda random: _run(random, report), seed, until_s=800, loop_type=loop_type
+                lambda random: _run(random, report, focus), seed, until_s=800, loop_type=loop_type
             )
         except Exception as error:
             text = "".join(traceback.format_exception(error, limit=-4))
@@ -50,12 +52,16 @@ def run_seed(seed):
     return report
 
 
-async def _run(random, report):
+async def _run(random, report, focus):
     layout = Layout(Random(random.random()))
-    has_faults = random.random() < 0.6
-    cluster = WholeCluster(random, nodes=random.choices([1, 3, 4], [12, 7, 1])[0])
+    has_faults = random.random() < (0.9 if focus else 0.6)
+    weights = [1, 6, 3] if focus else [12, 7, 1]
+    cluster = WholeCluster(random, nodes=random.choices([1, 3, 4], weights)[0])
+    if focus:
+        layout.queues, layout.routes = [], []
     world = World(cluster, WholeLedger(layout), Random(random.random()), has_faults=has_faults)
     world.facts, world.violations = report.facts, report.violations
+    world.is_focused = bool(focus)
     report.context += [f"{len(cluster.nodes)} nodes"]
     report.context += [f"{q} -> {[target.name for target in q.targets]}" for q in layout.queues]
     for prepare in features.offering("prepare"):
@@ -64,25 +70,28 @@ async def _run(random, report):
         await cluster.start()
         async with world.connected():
             await layout.create(cluster, world.client)
-            await _traffic(world)
+            await _traffic(world, focus)
             for step in world.before_drain:
                 await step()
             state = await audit.drain(world)
             for step in world.after_drain:
                 await step()
             audit.judge(world, state)
+            await shared_groups.check(world)
     finally:
         _summarize(world, report)
         await cluster.close()
 
 
-async def _traffic(world):
+async def _traffic(world, focus):
     cluster, random = world.cluster, world.fork_random()
     catalog = cluster.brokers()[0].catalog
-    await cluster.until(lambda: len(catalog.topics_in("default")) >= len(world.layout.queues), "")
+    names = [f"default/{queue.name}" for queue in world.layout.queues]
+    await cluster.until(lambda: all(map(catalog.topic_by_name, names)), "topics")
     group_ids = tuple(n for topic in catalog.topics_in("default") for n in topic.group_ids)
     cluster.faults = WholeFaults(cluster, world.fork_random(), group_ids)
-    world.ends_at = now() + _TRAFFIC_S
+    traffic_s = _FOCUSED_TRAFFIC_S if focus else _TRAFFIC_S
+    world.ends_at = now() + traffic_s
     async with asyncio.timeout(_CALLS_END_WITHIN_S), TaskGroup("traffic") as tasks:
         for route in world.layout.routes:
             for _ in range(random.choice([1, 2])):
@@ -92,11 +101,12 @@ async def _traffic(world):
             for _ in range(random.choice(counts)):
                 tasks.start(_take_turns(world, "consume", queue), name="consumer")
         for operate in features.offering("operate"):
-            tasks.start(operate(world, world.fork_random()), name=operate.__module__)
+            if not focus or operate.__module__.endswith(f".{focus}"):
+                tasks.start(operate(world, world.fork_random()), name=operate.__module__)
         if world.disturb is not None:
             await world.disturb()
         elif world.has_faults:
-            await cluster.faults.storm(_TRAFFIC_S - 0.7)
+            await cluster.faults.storm(traffic_s - 0.7)
             await cluster.faults.calm()
 
 

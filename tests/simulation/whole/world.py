@@ -38,6 +38,7 @@ class World:
         self.after_drain = []
         self.after_restore = []  # These are awaited with the World of a restored cluster.
         self.client = None
+        self.is_focused = False  # One feature runs alone, and should do more.
         self.evicted_ports = set()  # An operator has begun to close the connections from these.
         self.disturb = None  # A feature may set a coroutine that replaces the random faults.
         self._random = random

@@ -16,7 +16,11 @@ async def operate(world, random):
     catalog = cluster.nodes[1].broker.catalog
 
     def is_replicated():
-        groups = [catalog.group(n) for topic in catalog.topics() for n in topic.group_ids]
+        groups = [
+            catalog.group(n)
+            for topic in catalog.topics(with_internal=True)
+            for n in topic.group_ids
+        ]
         return all(len(group.observed.voters) == 3 for group in groups)
 
     await cluster.until(is_replicated, "three replicas of every topic")

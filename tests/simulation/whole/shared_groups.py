@@ -1,0 +1,140 @@
+"""Draws the limits of shared groups for a run, and checks their pages at its end."""
+
+import asyncio
+from collections import Counter, defaultdict
+
+from cluster import features, pages
+from cluster.controller.model import CONTROLLER_GROUP_ID
+from node.store.metadata.shared import apply, rows
+from node.store.metadata.shared.model import slot_of_instance
+from node.store.metadata.topics.model import namespace_of
+from node.store.replica import shared_store
+from node.store.replica.instance import segment_name
+from node.store.shared import instances, keeper
+from node.store.storage.log_meta import unseal
+from node.v1.shared_pb2 import InstanceHead, SharedGroupState
+from tests.simulation.whole.ledger import now
+
+_SETTLE_S_MAX = 30.0
+# With these, a few topics share groups, leave the caches and are unloaded within seconds.
+_LIMITS = (
+    (apply, "SHARED_GROUPS", (1, 2, 3)),
+    (apply, "TOPICS_PER_RUN", (1, 2)),
+    (rows, "CACHED_TOPICS_MAX", (1, 3, 100)),
+    (pages, "CHANGED_PAGES_MAX", (5, 50, 4_096)),
+    (shared_store, "LOADS_PER_CHECKPOINT", (1, 4, 128)),
+    (shared_store, "SPARE_INSTANCES", (0, 1, 64)),
+    (instances, "IDLE_S", (0.05, 0.3, 1.0)),
+    (instances, "BRIEF_IDLE_S", (0.05, 0.5)),
+    (instances, "LOADED_MAX", (1, 500)),
+    (keeper, "FORGET_NOTICES_MIN", (1, 4, 128)),
+)
+
+
+def draw_limits(patch, random):
+    """Returns the limits as a text."""
+    for module, name, values in _LIMITS:
+        patch.setattr(module, name, random.choice(values))
+    return ", ".join(f"{name} {getattr(module, name)}" for module, name, _ in _LIMITS)
+
+
+def group_ids(cluster):
+    """Returns the shared groups that any running node knows."""
+    pools = filter(None, (broker.catalog.shared_groups() for broker in cluster.brokers()))
+    return max((pool.group_ids for pool in pools), key=len, default=())
+
+
+async def check(world):
+    """Waits until all replicas have equal pages, and deleted topics have left none."""
+    cluster, deadline = world.cluster, now() + _SETTLE_S_MAX
+    if cluster.brokers()[0].catalog.counters.machine_version < features.SHARED_GROUPS:
+        return
+    while (violations := await _violations(cluster, world.facts)) and now() < deadline:
+        await asyncio.sleep(1.0)
+    world.violations += violations
+
+
+async def _violations(cluster, facts):
+    found = []
+    for slot, group_id in [(None, CONTROLLER_GROUP_ID), *enumerate(group_ids(cluster))]:
+        replicas = [(one, one.cluster.host.groups.get(group_id)) for one in cluster.brokers()]
+        replicas = [(broker, group) for broker, group in replicas if group is not None]
+        await asyncio.gather(*(b.cluster.checkpoint(g, lambda: None) for b, g in replicas))
+        indexes = {n for _, g in replicas for n in (g.applied_index, g.checkpoint_index)}
+        if len(indexes) != 1:
+            return [("replicas do not come to rest", f"group {group_id} is at {indexes}")]
+        stored = [_stored_pages(broker, group) for broker, group in replicas]
+        states = stored if slot is None else list(map(_without_layout, stored))
+        for other in states[1:]:
+            if names := sorted({name for name, _ in states[0].items() ^ other.items()}):
+                found.append(("replicas differ", f"group {group_id}: {names[:5]}"))
+        catalog = replicas[0][0].catalog
+        if slot is None:
+            wrong = _wrong_catalog_pages(catalog, stored[0])
+        else:
+            wrong = _wrong_instance_pages(catalog, slot, states[0])
+            wrong += _unattended(cluster.leader(group_id))
+        found += [("pages are left or missing", f"group {group_id}: {wrong[:5]}")] * bool(wrong)
+    facts["shared topics compared"] = cluster.brokers()[0].catalog.shared.counters.topics
+    return found
+
+
+def _stored_pages(broker, group):
+    return {name[len(pages.PAGE) :]: row for name, row in group.snapshots.pages(broker.engine)}
+
+
+def _without_layout(stored):
+    """Which segments have a page of their own depends on when a replica took its checkpoints."""
+    state = dict(stored)
+    for name, row in stored.items():
+        if name[:1] == b"i" and len(name) == 9:
+            head, number = InstanceHead.FromString(unseal(row)), int.from_bytes(name[1:])
+            state[name] = head.applied_index
+            for part, data in zip(head.names, head.segments, strict=True):
+                state[segment_name(number, part)] = data
+            for part in head.paged_names:
+                state[segment_name(number, part)] = unseal(stored[segment_name(number, part)])
+    return state
+
+
+def _wrong_catalog_pages(catalog, stored):
+    topics, counters = list(catalog.shared.rows()), catalog.shared.counters
+    expected = {b"c" + namespace_of(one.topic.name).encode() for one in topics}
+    for one in topics:
+        expected |= {b"t" + one.topic.name.encode(), b"#" + one.topic.number.to_bytes(8)}
+        expected |= {b"s" + row.number.to_bytes(8) for row in one.subscriptions}
+        expected |= {b"q" + row.name.encode() for row in one.objects if row.name != one.topic.name}
+    for slot, ends in enumerate(zip(counters.first_notices, counters.next_notices, strict=True)):
+        expected |= {b"n" + slot.to_bytes() + number.to_bytes(8) for number in range(*ends)}
+    wrong = sorted(expected ^ {name for name in stored if name[:1] in b"ct#sqn"})
+    counts = Counter(namespace_of(one.topic.name) for one in topics)
+    is_counted = all(catalog.shared.count_in(name) == count for name, count in counts.items())
+    totals = len(topics), sum(len(one.subscriptions) for one in topics)
+    return wrong + [counters] * (
+        not is_counted or totals != (counters.topics, counters.subscriptions)
+    )
+
+
+def _wrong_instance_pages(catalog, slot, state):
+    kinds = defaultdict(set)
+    for name in state:
+        if name[:1] in b"idw":
+            number = int.from_bytes(name[-8:] if name[:1] == b"d" else name[1:9])
+            kinds[number].add(name[:1] + name[9:10] * (name[:1] == b"i"))
+    for number in SharedGroupState.FromString(unseal(state[b"g"])).awake:
+        kinds[number].add(b"awake")
+    wrong = []
+    for number, has in kinds.items():
+        topic = catalog.topic(number)
+        is_here = topic and topic.is_shared and slot_of_instance(topic.group_ids[0]) == slot
+        is_paired = (b"d" in has) == (b"w" in has) and (b"ir" in has) == (b"ie" in has)
+        if not (is_here and is_paired) or (has & {b"is", b"ir"} and b"i" not in has):
+            wrong.append((number, topic and topic.name, sorted(has)))
+    return wrong
+
+
+def _unattended(leader):
+    """An instance that is neither loaded nor parked would never do its next work."""
+    if leader is None:
+        return ["no leader"]
+    return [(number, "awake") for number in leader.store.awake if number not in leader.store.held]
