@@ -21,6 +21,7 @@ WRITES = (
     "amqp-publish",
     "transact",
     "redis-add",
+    "reuse-add",
     "stomp-send",
 )
 LAST_LOOK = ("drain", "bank-close", "read-replica")

@@ -119,6 +119,15 @@ are [[id, value], …]. A `fail` means that the node replied with an error that 
     redis-sweep   {} → {entries} that the drain claimed, whether or not they were idle
     drain         null → []: with its `ok` the groups have no new or pending entries
 
+**reuse**: each connection, and each move, is a process. Every value has the {name} of a Redis key
+or an AMQP queue, its {generation}, which rises with each deletion, and {expiry_ms} or 0. A `fail`
+means that the node blamed the client.
+
+    reuse-create, reuse-move, reuse-delete  {}
+    reuse-add     {value}
+    reuse-read    {} → {values, is_complete: whether no confirmed one may be missing}
+    reuse-expire  {}: with its `ok` the topic is no longer listed
+
 **stomp**: each connection is a process. An inbox is a queue or a durable subscription. `sends` are
 [[inbox, value], …], and `ending` is "commit", "abort", or null outside a transaction. An `ok` means
 that the receipt has arrived.

@@ -32,7 +32,10 @@ async def _lacking(cluster: TestedCluster) -> list[str]:
     lacking = []
     async with await cluster.connect_as_root() as client:
         for topic in await client.admin.list_topics():
-            described = await client.admin.describe_topic(topic.name)
+            try:
+                described = await client.admin.describe_topic(topic.name)
+            except quorumq.errors.TopicNotFound:
+                continue  # A workload has deleted it meanwhile.
             for partition in described.partitions:
                 in_sync = sum(replica.in_sync for replica in partition.replicas)
                 if not in_sync == len(partition.replicas) == topic.config.replication_factor:

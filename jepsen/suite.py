@@ -101,6 +101,8 @@ SUITES = {
                 "kill-worker,kill,power-loss,power-loss-all",
                 (*WORKERS, IN_TURN, "--rate=600"),
             ),
+            Mix("reuse", FOUR_FAULTS, (IN_TURN,)),
+            Mix("reuse", "kill,wipe,membership", (*SOON_DEAD, IN_TURN)),
         ),
     ),
 }

@@ -33,6 +33,7 @@ KINDS = {
     "stale-read": "A read missed an entry that was acknowledged before it began.",
     "partial": "Only some of the entries of a MULTI were stored.",
     "claimed-twice": "Two consumers won the claim of the same idle entry.",
+    "inherited": "A queue or stream has a message of a deleted one with the same name.",
     "commit-lost": "A group's committed offset was lost or moved backwards.",
     "removed-unsettled": "Compaction removed a record that a queue had not settled.",
     "tombstone-early": "Compaction removed a tombstone before its retention had passed.",

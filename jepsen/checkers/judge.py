@@ -19,6 +19,7 @@ from jepsen.checkers.queues import QueueChecker
 from jepsen.checkers.records import Handler, Records
 from jepsen.checkers.redis import RedisChecker
 from jepsen.checkers.registers import RegisterChecker
+from jepsen.checkers.reuse import ReuseChecker
 from jepsen.checkers.sqs import SqsChecker
 from jepsen.checkers.stomp import StompChecker
 from jepsen.history import NEMESIS, HistoryEvent
@@ -29,6 +30,7 @@ SQS = "sqs"
 AMQP = "amqp"
 BANK = "bank"
 REDIS = "redis"
+REUSE = "reuse"
 STOMP = "stomp"
 COMPACTION = "compaction"
 GROWTH, GROWTH_GROUPS = "growth", "growth-groups"
@@ -83,6 +85,8 @@ def _checkers(workload: str, records: Records, faults: FaultLog) -> list[Checker
         return [BankChecker()]
     if workload == REDIS:
         return [RedisChecker()]
+    if workload == REUSE:
+        return [ReuseChecker()]
     if workload == STOMP:
         return [StompChecker()]
     is_compacted = workload == COMPACTION

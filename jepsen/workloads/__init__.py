@@ -17,6 +17,7 @@ from jepsen.workloads.log import LogWorkload
 from jepsen.workloads.producer_restart import ProducerRestartWorkload
 from jepsen.workloads.redis import RedisWorkload
 from jepsen.workloads.registers import RegistersWorkload
+from jepsen.workloads.reuse import ReuseWorkload
 from jepsen.workloads.sqs import SqsWorkload
 from jepsen.workloads.stomp import StompWorkload
 from jepsen.workloads.workload import KAFKA, Workload
@@ -34,6 +35,7 @@ WORKLOADS: dict[str, type[Workload]] = {
     "sqs": SqsWorkload,
     "amqp": AmqpWorkload,
     "redis": RedisWorkload,
+    "reuse": ReuseWorkload,
     "stomp": StompWorkload,
     "compaction": CompactionWorkload,
     "growth": GrowthWorkload,
