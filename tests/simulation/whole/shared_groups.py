@@ -49,7 +49,9 @@ async def check(world):
     cluster, deadline = world.cluster, now() + _SETTLE_S_MAX
     if cluster.brokers()[0].catalog.counters.machine_version < features.SHARED_GROUPS:
         return
-    while (violations := await _violations(cluster, world.facts)) and now() < deadline:
+    while violations := await _violations(cluster, world.facts):
+        if now() > deadline:
+            break
         await asyncio.sleep(1.0)
     world.violations += violations
 

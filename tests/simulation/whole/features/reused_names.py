@@ -19,7 +19,6 @@ from tests.simulation.whole.ledger import NEVER, now
 
 _EXPIRIES_MS = (300, 7_000)  # Only the latter is long enough to park an instance.
 _PATIENCE_S = 60.0
-MOVES = False
 
 
 async def operate(world, random):
@@ -46,7 +45,7 @@ class _Name:
 
     async def run(self):
         while self.world.is_running:
-            can_expire = self._has_version(features.KEY_EXPIRY) and self.random.random() < 0.4
+            can_expire = self.can_expire() and self.random.random() < 0.4
             expiry_ms = self.random.choice(_EXPIRIES_MS) if can_expire else 0
             await self._use(expiry_ms)
             if not self.world.is_running and not expiry_ms:
@@ -60,7 +59,7 @@ class _Name:
     async def _use(self, expiry_ms):
         await self._insist(self.create, expiry_ms)
         async with TaskGroup("generation") as tasks:
-            if MOVES and self.random.random() < 0.3 and self._has_version(features.SHARED_GROUPS):
+            if self.random.random() < 0.3 and self._has_version(features.SHARED_GROUPS):
                 tasks.start(self._move(may_grow=not expiry_ms), name="move")
             for _ in self.world.rounds(self.random):
                 await asyncio.sleep(self.random.choice([0.0, 0.0, 0.1, 0.6]))
@@ -132,6 +131,9 @@ class _Name:
         known = [one.catalog.counters.machine_version for one in self.world.cluster.brokers()]
         return min(known, default=0) >= version
 
+    def can_expire(self):
+        return self._has_version(features.KEY_EXPIRY)
+
     def require(self, condition, rule, *what):
         if not condition:
             text = f"{self.name}: {what} at {now():.3f}"
@@ -149,6 +151,16 @@ class _RedisKey(_Name):
     async def connected(self, node):
         with closing(RedisCluster.connect(self.world.cluster, node.node_id)) as client:
             yield client
+
+    def can_expire(self):
+        """A deadline stays as it is when clocks that were ahead are set back."""
+        nodes = self.world.cluster.nodes.values()
+        is_ahead = any(
+            one.broker.cluster.time.now_ms() > self.world.cluster.clock.wall_ms() + 60_000
+            for one in nodes
+            if one.is_up
+        )
+        return super().can_expire() and not is_ahead
 
     async def create(self, client, is_current, _expiry_ms):
         await self._add(client, is_current)
