@@ -18,7 +18,6 @@ from jepsen.hosts import address_of
 from jepsen.recorder import Recorder
 from jepsen.security import USER
 from jepsen.workloads.workload import Workload, WorkloadOptions, together
-from quorumq.v1.admin_pb2 import PLACEMENT_DEDICATED
 
 OWNERS = 3  # for each protocol
 ADDS_MAX = 10  # in one generation
@@ -160,7 +159,7 @@ class _Owner(ABC):
             await self._admin.alter_topic(self.name, **change)
 
         grows = self.protocol == "amqp" and not self.expiry_ms and self.random.random() < 0.5
-        change = {"partitions": 2} if grows else {"placement": PLACEMENT_DEDICATED}
+        change: dict[str, Any] = {"partitions": 2} if grows else {"placement": "dedicated"}
         await asyncio.sleep(self.random.uniform(0.0, 0.2))
         return await self._record(self._workload.recorder.new_process(), "move", alter)
 

@@ -11,7 +11,6 @@ from cluster import features
 from cluster.tasks import TaskGroup
 from node.protocols.amqp import methods as m
 from quorumq.errors import QuorumqError, TopicNotFound
-from quorumq.v1.admin_pb2 import PLACEMENT_DEDICATED
 from tests.simulation.amqp.client import ClosedByServer
 from tests.simulation.amqp.test_publishing import confirmed
 from tests.simulation.redis.harness import ErrorReply, RedisCluster
@@ -77,7 +76,7 @@ class _Name:
     async def _move(self, *, may_grow):
         await asyncio.sleep(self.random.uniform(0.0, 0.5))
         grows = may_grow and self.protocol == "amqp" and self.random.random() < 0.5
-        change = {"partitions": 2} if grows else {"placement": PLACEMENT_DEDICATED}
+        change = {"partitions": 2} if grows else {"placement": "dedicated"}
         async with asyncio.timeout(2 * _PATIENCE_S):
             while True:
                 with self.world.tolerating(QuorumqError):
