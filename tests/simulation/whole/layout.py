@@ -4,6 +4,7 @@ import json
 import math
 from dataclasses import dataclass, field
 
+from cluster import features
 from quorumq import QuorumqError
 from tests.simulation.routing.exchanges import hashed_queues
 from tests.simulation.sqs.harness import Sqs, arn
@@ -183,11 +184,13 @@ class Layout:
         return [self._add(f"dead{n}-{stem}", kind, "dead") for n, kind in enumerate(kinds)]
 
     async def create(self, cluster, client):
+        version = min(node.machine_version_max for node in cluster.nodes.values())
         for queue in self.queues:
             if queue.kind == "declared":
                 await _declare(client, queue)
             elif queue.kind == "subscription":
-                await _subscribe(client, queue)
+                may_share = version >= features.SHARED_GROUPS and self._random.random() < 0.5
+                await _subscribe(client, queue, may_share)
             else:
                 fifo = {"FifoQueue": "true"} if queue.is_fifo else {}
                 await Sqs(cluster).create(queue.name, **fifo)
@@ -227,12 +230,14 @@ async def _declare(client, queue):
     await client.routing.declare_queue(queue.name, **settings)
 
 
-async def _subscribe(client, queue):
+async def _subscribe(client, queue, may_share):
+    is_shared = may_share and queue.partitions == 1 and not queue.is_compacted
     await client.admin.create_topic(
         queue.name,
         partitions=queue.partitions,
         compaction=queue.is_compacted,
         dedup_window_ms=300_000,
+        **_given(placement="shared" if is_shared else None),
     )
     settings = _given(
         failed_attempts_max=queue.deliveries_max or 0,

@@ -15,6 +15,14 @@ def test_every_record_is_accounted_for_and_every_delivery_keeps_the_rules(seeds)
     assert sum(report.facts["outcome: settled"] for report in reports) > 0
 
 
+@pytest.mark.parametrize("first", tiered(range(0, 40, 2)))
+@pytest.mark.longer
+def test_reused_names_lose_and_inherit_nothing(first):
+    reports = [run_seed(seed, "reused_names") for seed in (first, first + 1)]
+    assert "".join(report.failure() for report in reports) == ""
+    assert sum(report.facts["redis name deleted"] for report in reports) > 0
+
+
 @pytest.mark.longer
 def test_a_seed_repeats_exactly():
     assert run_seed(1) == run_seed(1)

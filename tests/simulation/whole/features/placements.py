@@ -1,0 +1,23 @@
+"""Keeps all topics of some runs dedicated, and otherwise moves a queue out of its shared group."""
+
+from cluster import features
+from quorumq.errors import QuorumqError
+
+
+def prepare(world, random):
+    if not world.is_focused and random.random() < 0.15:
+        for node in world.cluster.nodes.values():
+            node.machine_version_max = features.SHARED_GROUPS - 1
+        world.facts["no shared groups"] += 1
+
+
+async def operate(world, random):
+    if not world.layout.queues or random.random() < 0.5:
+        return
+    await world.some_time(random)
+    name = random.choice(world.layout.queues).name
+    topic = (await world.some_node(random)).broker.catalog.topic_by_name(f"default/{name}")
+    if topic is not None and topic.is_shared:
+        with world.tolerating(QuorumqError):
+            await world.client.admin.alter_topic(name, placement="dedicated")
+            world.facts["moved out of a shared group"] += 1
