@@ -5,6 +5,7 @@ from collections import Counter, defaultdict
 
 from cluster import features, pages
 from cluster.controller.model import CONTROLLER_GROUP_ID
+from node.cli.backup import small_topics
 from node.store.metadata.shared import apply, rows
 from node.store.metadata.shared.model import slot_of_instance
 from node.store.metadata.topics.model import namespace_of
@@ -28,6 +29,8 @@ _LIMITS = (
     (instances, "BRIEF_IDLE_S", (0.05, 0.5)),
     (instances, "LOADED_MAX", (1, 500)),
     (keeper, "FORGET_NOTICES_MIN", (1, 4, 128)),
+    (small_topics, "LISTED_MAX", (0, 2, 64)),
+    (small_topics, "PACK_TOPICS", (2, 512)),
 )
 
 
@@ -120,7 +123,7 @@ def _wrong_catalog_pages(catalog, stored):
 def _wrong_instance_pages(catalog, slot, state):
     kinds = defaultdict(set)
     for name in state:
-        if name[:1] in b"idw":
+        if name[:1] in b"bidw":
             number = int.from_bytes(name[-8:] if name[:1] == b"d" else name[1:9])
             kinds[number].add(name[:1] + name[9:10] * (name[:1] == b"i"))
     for number in SharedGroupState.FromString(unseal(state[b"g"])).awake:

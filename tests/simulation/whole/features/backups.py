@@ -6,6 +6,7 @@ from pathlib import Path
 
 from cluster.tasks import TaskGroup
 from node.cli.backup.errors import BackupFailed
+from node.cli.backup.packs import packed_topics
 from node.cli.backup.store import FolderStore
 from node.cli.backup.transfer import TransferProgress
 from node.cli.backup.verify import verify
@@ -32,7 +33,8 @@ async def operate(world, random):
             return
         backup, ledger = taken
         await verify(FolderStore(folder), backup, backup.topics, TransferProgress())
-        names = {topic.name.removeprefix("default/") for topic in backup.topics}
+        topics = [*backup.topics, *packed_topics(FolderStore(folder), backup)]
+        names = {topic.name.removeprefix("default/") for topic in topics}
         if missing := [queue.name for queue in world.layout.queues if queue.name not in names]:
             world.violations.append(("topic missing from a backup", f"{missing}"))
             return

@@ -1,4 +1,4 @@
-"""Creates, uses, moves, expires, deletes and recreates the same Redis keys and AMQP queues.
+"""Creates, uses, moves, renames, expires, deletes and recreates Redis keys and AMQP queues.
 
 Each name has one owner, which sends every request to another node. Nothing that was confirmed may
 be lost, and nothing of one *generation* of a name may appear in the next.
@@ -52,7 +52,7 @@ class _Name:
                 return
             await (self._let_expire(expiry_ms) if expiry_ms else self._insist(self.delete))
             self.world.facts[f"{self.protocol} name {'expired' if expiry_ms else 'deleted'}"] += 1
-            self._deleted_version = max(b.catalog.version for b in await self._brokers())
+            self._deleted_version = await self._catalog_version()
             self.kept, self.possible, self.may_expire_at = {}, set(self._undecided), NEVER
 
     async def _use(self, expiry_ms):
@@ -91,7 +91,7 @@ class _Name:
     async def _let_expire(self, expiry_ms):
         """Sends no request while it waits, since that would load the instance."""
         await self._insist(self.begin_expiry, expiry_ms)
-        version = max(broker.catalog.version for broker in await self._brokers())
+        version = await self._catalog_version()
 
         def is_gone():
             catalogs = [broker.catalog for broker in self.world.cluster.brokers()]
@@ -122,9 +122,9 @@ class _Name:
             assert now() < deadline, f"{self.name}: {step.__name__} fails; {list(self.kept)}"
             await asyncio.sleep(0.1)
 
-    async def _brokers(self):
+    async def _catalog_version(self):
         await self.world.some_node(self.random)
-        return self.world.cluster.brokers()
+        return max(broker.catalog.version for broker in self.world.cluster.brokers())
 
     def _has_version(self, version):
         known = [one.catalog.counters.machine_version for one in self.world.cluster.brokers()]
@@ -160,6 +160,23 @@ class _RedisKey(_Name):
             if one.is_up
         )
         return super().can_expire() and not is_ahead
+
+    async def _use(self, expiry_ms):
+        await super()._use(expiry_ms)
+        if self.kept and self.random.random() < 0.3 and self._has_version(features.SHARED_GROUPS):
+            target = self.name.removesuffix("-b") if self.name.endswith("-b") else f"{self.name}-b"
+            await self._insist(self._rename, target)
+            self.name, self._deleted_version = target, await self._catalog_version()
+            self.world.facts["redis name renamed"] += 1
+            await self._attempt(self._add)
+            await self._insist(self.check)
+
+    async def _rename(self, client, _is_current, target):
+        try:
+            await client.call("RENAME", self.name, target)
+        except ErrorReply as error:
+            if "no such key" not in str(error):  # An earlier attempt has succeeded.
+                raise
 
     async def create(self, client, is_current, _expiry_ms):
         await self._add(client, is_current)
