@@ -69,7 +69,10 @@ async def _violations(cluster, facts):
         if len(indexes) != 1:
             return [("replicas do not come to rest", f"group {group_id} is at {indexes}")]
         stored = [_stored_pages(broker, group) for broker, group in replicas]
-        states = stored if slot is None else list(map(_without_layout, stored))
+        if slot is None:
+            states = [one | _topic_rows(b) for one, (b, _) in zip(stored, replicas, strict=True)]
+        else:
+            states = list(map(_without_layout, stored))
         for other in states[1:]:
             if names := sorted({name for name, _ in states[0].items() ^ other.items()}):
                 found.append(("replicas differ", f"group {group_id}: {names[:5]}"))
@@ -88,9 +91,17 @@ def _stored_pages(broker, group):
     return {name[len(pages.PAGE) :]: row for name, row in group.snapshots.pages(broker.engine)}
 
 
+def _topic_rows(broker):
+    """A stored row may have an earlier replication factor, which every read replaces."""
+    return {b"t" + one.topic.name.encode(): repr(one) for one in broker.catalog.shared.rows()}
+
+
 def _without_layout(stored):
-    """Which segments have a page of their own depends on when a replica took its checkpoints."""
-    state = dict(stored)
+    """Drops what depends on when a replica took its checkpoints: the bytes that it has saved, and
+    which segments have a page of their own."""
+    own = SharedGroupState.FromString(unseal(stored[b"g"]))
+    own.ClearField("saved_bytes")
+    state = {**stored, b"g": own.SerializeToString()}
     for name, row in stored.items():
         if name[:1] == b"i" and len(name) == 9:
             head, number = InstanceHead.FromString(unseal(row)), int.from_bytes(name[1:])
@@ -126,7 +137,7 @@ def _wrong_instance_pages(catalog, slot, state):
         if name[:1] in b"bidw":
             number = int.from_bytes(name[-8:] if name[:1] == b"d" else name[1:9])
             kinds[number].add(name[:1] + name[9:10] * (name[:1] == b"i"))
-    for number in SharedGroupState.FromString(unseal(state[b"g"])).awake:
+    for number in SharedGroupState.FromString(state[b"g"]).awake:
         kinds[number].add(b"awake")
     wrong = []
     for number, has in kinds.items():
