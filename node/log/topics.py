@@ -1,4 +1,4 @@
-"""Creates, alters, deletes and lists topics."""
+"""Creates, alters and deletes topics."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from cluster.controller.model import OperationKind
 from node.base.rpc.call import HOLD_S, Call, Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.base.rpc.field_masks import merged, refuse_others, refuse_unknown_fields
-from node.base.rpc.paging import page
 from node.log.partition_growth.driver import GrowthDriver
 from node.log.placement.choice import default_factor, is_placed_shared, shared_factors
 from node.log.placement.dedication import check_dedication, dedicate
@@ -36,7 +35,6 @@ from node.store.metadata.topics.model import (
     SHARED_TOPIC,
     Topic,
     TopicGrowth,
-    is_short_name,
 )
 from node.store.metadata.topics.queue_settings import refuse_lifetime
 from node.store.metadata.topics.replication import pending_factor
@@ -293,7 +291,7 @@ class AdminTopics:
         )
         return topic, command, new.partitions
 
-    # --- delete, list ----------------------------------------------------------------------------
+    # --- delete ----------------------------------------------------------------------------------
 
     async def delete_topic(
         self, request: pb.DeleteTopicRequest, call: Call
@@ -329,25 +327,6 @@ class AdminTopics:
             for one in group.replicas
             if one.replica_id in group.observed.members()
         )
-
-    async def list_topics(self, request: pb.ListTopicsRequest, call: Call) -> pb.ListTopicsResponse:
-        namespace = request.namespace if request.HasField("namespace") else None
-        if namespace is not None and not is_short_name(namespace):
-            raise RequestRefused(
-                "BAD_NAME", f"{namespace!r} is not a namespace: 1 to 200 characters of A-Za-z0-9._-"
-            )
-        await self._access.fresh(Deadline.of(call))
-        topics = []
-        for topic in self._access.catalog.topics():
-            its_namespace, _, short = topic.name.partition("/")
-            matches = namespace in (None, its_namespace) and short.startswith(request.name_prefix)
-            if matches and call.may_list(topic.name):
-                topics.append(topic)
-        topics.sort(key=lambda topic: topic.name)
-        chosen, token = page(
-            topics, lambda topic: topic.name, size=request.page_size, token=request.page_token
-        )
-        return pb.ListTopicsResponse(topics=map(topic_info, chosen), next_page_token=token)
 
 
 def _topic_id(request: pb.AlterTopicRequest | pb.DeleteTopicRequest) -> str | None:

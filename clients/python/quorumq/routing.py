@@ -9,7 +9,13 @@ from typing import Literal
 
 from quorumq import methods
 from quorumq.admin import ServiceCalls
-from quorumq.arguments import Duration, config_message, methods_name_arguments, milliseconds
+from quorumq.arguments import (
+    PLACEMENTS,
+    Duration,
+    config_message,
+    methods_name_arguments,
+    milliseconds,
+)
 from quorumq.errors import from_message
 from quorumq.records import Headers, encoded_header, header_pairs
 from quorumq.v1 import queues_pb2, records_pb2
@@ -100,14 +106,17 @@ class Routing(ServiceCalls):
         policy: queues_pb2.QueueConfig | None = None,
         partitions: int | None = None,
         replication_factor: int | None = None,
+        placement: Literal["shared", "dedicated"] | None = None,
         **settings: int | timedelta | str | None,
     ) -> queues_pb2.DeclareQueueResponse:
         """Creates a queue unless it exists. Raises AlreadyExists if it has other settings.
 
         `settings` are fields of QueueConfig, such as `length_max=1000, overflow="reject-publish"`.
         Without `config`, the queue is durable by default. `policy` replaces the settings that apply
-        although declarations do not name them. `partitions` and `replication_factor` are those of
-        the topic that is created for the queue."""
+        although declarations do not name them. `partitions`, `replication_factor` and `placement`
+        are those of the topic that is created for the queue."""
+        if placement is not None:
+            _check_choice("placement", placement, PLACEMENTS)
         if isinstance(overflow := settings.get("overflow"), str):
             _check_choice("overflow", overflow, OVERFLOWS)
             settings["overflow"] = OVERFLOWS[overflow]
@@ -121,6 +130,7 @@ class Routing(ServiceCalls):
             policy=policy,
             partitions=partitions,
             replication_factor=replication_factor,
+            shared=None if placement is None else placement == "shared",
         )
         response = await self._call(methods.DECLARE_QUEUE, request)
         if not response.already_existed:

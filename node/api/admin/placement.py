@@ -19,6 +19,7 @@ from node.store.metadata.assignment import assign_replicas
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Topic
+from node.store.replica.shared_store import SharedStore
 from node.store.storage.disk_watch import DiskRoom
 from node.v1 import definitions_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
@@ -104,6 +105,9 @@ class AdminPlacement:
 
     def local_bytes(self, topic: Topic) -> dict[int, int]:
         """Returns the stored bytes of each partition that has a replica on this node."""
+        host = self._router.instances.host(topic.group_ids[0])
+        if host and isinstance(host.store, SharedStore) and topic.number not in host.store.awake:
+            return {0: host.store.sizes.of(topic.number)[1]}  # A listing must not load it.
         replicas = enumerate(map(self._router.local, topic.group_ids))
         return {number: local.store.stored_bytes() for number, local in replicas if local}
 

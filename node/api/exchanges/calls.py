@@ -67,7 +67,7 @@ class RoutingApi:
         )
         self.list_bindings = query("ListBindings", self._list_bindings, AUTHENTICATED)
         self._review_exchange = queues.review_exchange
-        self.declare_queue = queues.declare_queue
+        self.declare_queue = partial(queues.declare_queue, prefers_shared=False)
         self.get_queue = queues.get_queue
         self.list_queues = queues.list_queues
         self.delete_queue = queues.delete_queue

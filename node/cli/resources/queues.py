@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Literal
 
 import click
 
@@ -18,6 +18,7 @@ from node.cli.framework.numbers import ByteSize, Milliseconds
 from node.cli.framework.output import as_dict
 from node.cli.framework.session import confirm, current_output, options, run, yes_option
 from node.cli.resources.effective_settings import EffectiveSettings, describe_with_settings
+from node.cli.resources.topics import placement_option
 from quorumq.v1 import queues_pb2 as pb
 
 _force_option = click.option(
@@ -143,6 +144,7 @@ def command() -> None:
 @click.option(
     "--replication-factor", type=_UINT32, help="Number of replicas per partition of a new queue."
 )
+@placement_option
 @click.option(
     "--policy",
     multiple=True,
@@ -159,6 +161,7 @@ def create(
     no_policy: bool,
     partitions: int | None,
     replication_factor: int | None,
+    placement: Literal["shared", "dedicated"] | None,
     **given: Any,
 ) -> None:
     """Create a queue. Succeeds if a queue with the same settings already exists."""
@@ -177,6 +180,7 @@ def create(
             policy=overrides,
             partitions=partitions,
             replication_factor=replication_factor,
+            placement=placement,
         ),
         changes=True,
     )

@@ -35,14 +35,15 @@ _PARTITION_HEADINGS = (
 # Without a leader nothing else is known of a partition. A 0 there would look like lost records.
 _KNOWN_WITHOUT_LEADER = ("partition", "leader", "replicas", "recovered_at_ms", "error")
 
+placement_option = click.option(
+    "--placement",
+    type=click.Choice(["shared", "dedicated"]),
+    help="Share a Raft group with others, which costs nothing while idle, or have one's own.",
+)
 # A policy has these too.
 retention_options = options(
     click.option("--replication-factor", type=int, help="Number of replicas per partition."),
-    click.option(
-        "--placement",
-        type=click.Choice(["shared", "dedicated"]),
-        help="Share a Raft group with others, which costs nothing while idle, or have one's own.",
-    ),
+    placement_option,
     click.option(
         "--retention-bytes",
         metavar="SIZE",

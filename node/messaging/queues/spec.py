@@ -63,6 +63,8 @@ def spec_of(request: DeclareQueueRequest) -> QueueSpec:
         topic_config.partitions = request.partitions
     if request.HasField("replication_factor"):
         topic_config.replication_factor = request.replication_factor
+    if request.HasField("shared"):
+        topic_config.placement = pb.PLACEMENT_SHARED if request.shared else pb.PLACEMENT_DEDICATED
     return QueueSpec(
         subscription_config=subscription_config_of(request.config, request.policy),
         topic_config=topic_config,

@@ -29,11 +29,6 @@ _PLACED = ("node", "leader", "members", "online")
 _Definitions = Callable[[str, str, str], JsonObject]
 
 
-async def all_queues(call: ManagementCall) -> list[pb.QueueInfo]:
-    request = pb.ListQueuesRequest(**call.scope)
-    return await call.all_pages(call.api.queues.list_queues, request, "queues")
-
-
 async def named_queue(call: ManagementCall, name: str) -> pb.QueueInfo:
     """Returns a queue without its counts, for which it needs no leader."""
     request = pb.ListQueuesRequest(names=[name], **call.scope)
@@ -43,7 +38,8 @@ async def named_queue(call: ManagementCall, name: str) -> pb.QueueInfo:
 
 
 async def list_queues(call: ManagementCall) -> JsonReply:
-    infos = await all_queues(call)
+    is_searched = "page" in call.query and not call.is_set("use_regex")
+    infos = await call.queues(containing=call.query.get("name", "") if is_searched else "")
     definitions = await _definitions(call, infos)
     items = await call.convert(len(infos), lambda: [_settings(one, definitions) for one in infos])
     by_name = {(item["vhost"], item["name"]): info for item, info in zip(items, infos, strict=True)}
