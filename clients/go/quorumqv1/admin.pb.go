@@ -71,6 +71,55 @@ func (DedupOverflow) EnumDescriptor() ([]byte, []int) {
 	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{0}
 }
 
+type Placement int32
+
+const (
+	Placement_PLACEMENT_UNSPECIFIED Placement = 0
+	Placement_PLACEMENT_DEDICATED   Placement = 1
+	Placement_PLACEMENT_SHARED      Placement = 2
+)
+
+// Enum value maps for Placement.
+var (
+	Placement_name = map[int32]string{
+		0: "PLACEMENT_UNSPECIFIED",
+		1: "PLACEMENT_DEDICATED",
+		2: "PLACEMENT_SHARED",
+	}
+	Placement_value = map[string]int32{
+		"PLACEMENT_UNSPECIFIED": 0,
+		"PLACEMENT_DEDICATED":   1,
+		"PLACEMENT_SHARED":      2,
+	}
+)
+
+func (x Placement) Enum() *Placement {
+	p := new(Placement)
+	*p = x
+	return p
+}
+
+func (x Placement) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Placement) Descriptor() protoreflect.EnumDescriptor {
+	return file_quorumq_v1_admin_proto_enumTypes[1].Descriptor()
+}
+
+func (Placement) Type() protoreflect.EnumType {
+	return &file_quorumq_v1_admin_proto_enumTypes[1]
+}
+
+func (x Placement) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Placement.Descriptor instead.
+func (Placement) EnumDescriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{1}
+}
+
 type ReplicaRole int32
 
 const (
@@ -104,11 +153,11 @@ func (x ReplicaRole) String() string {
 }
 
 func (ReplicaRole) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[1].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[2].Descriptor()
 }
 
 func (ReplicaRole) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[1]
+	return &file_quorumq_v1_admin_proto_enumTypes[2]
 }
 
 func (x ReplicaRole) Number() protoreflect.EnumNumber {
@@ -117,7 +166,7 @@ func (x ReplicaRole) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ReplicaRole.Descriptor instead.
 func (ReplicaRole) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{1}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{2}
 }
 
 type SubscriptionKind int32
@@ -153,11 +202,11 @@ func (x SubscriptionKind) String() string {
 }
 
 func (SubscriptionKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[2].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[3].Descriptor()
 }
 
 func (SubscriptionKind) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[2]
+	return &file_quorumq_v1_admin_proto_enumTypes[3]
 }
 
 func (x SubscriptionKind) Number() protoreflect.EnumNumber {
@@ -166,7 +215,7 @@ func (x SubscriptionKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use SubscriptionKind.Descriptor instead.
 func (SubscriptionKind) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{2}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{3}
 }
 
 type RecordState int32
@@ -208,11 +257,11 @@ func (x RecordState) String() string {
 }
 
 func (RecordState) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[3].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[4].Descriptor()
 }
 
 func (RecordState) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[3]
+	return &file_quorumq_v1_admin_proto_enumTypes[4]
 }
 
 func (x RecordState) Number() protoreflect.EnumNumber {
@@ -221,7 +270,7 @@ func (x RecordState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use RecordState.Descriptor instead.
 func (RecordState) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{3}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{4}
 }
 
 type NodeState int32
@@ -266,11 +315,11 @@ func (x NodeState) String() string {
 }
 
 func (NodeState) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[4].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[5].Descriptor()
 }
 
 func (NodeState) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[4]
+	return &file_quorumq_v1_admin_proto_enumTypes[5]
 }
 
 func (x NodeState) Number() protoreflect.EnumNumber {
@@ -279,7 +328,7 @@ func (x NodeState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use NodeState.Descriptor instead.
 func (NodeState) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{4}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{5}
 }
 
 type OperationKind int32
@@ -327,11 +376,11 @@ func (x OperationKind) String() string {
 }
 
 func (OperationKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[5].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[6].Descriptor()
 }
 
 func (OperationKind) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[5]
+	return &file_quorumq_v1_admin_proto_enumTypes[6]
 }
 
 func (x OperationKind) Number() protoreflect.EnumNumber {
@@ -340,7 +389,7 @@ func (x OperationKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OperationKind.Descriptor instead.
 func (OperationKind) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{5}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{6}
 }
 
 type OperationState int32
@@ -382,11 +431,11 @@ func (x OperationState) String() string {
 }
 
 func (OperationState) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[6].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[7].Descriptor()
 }
 
 func (OperationState) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[6]
+	return &file_quorumq_v1_admin_proto_enumTypes[7]
 }
 
 func (x OperationState) Number() protoreflect.EnumNumber {
@@ -395,7 +444,7 @@ func (x OperationState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OperationState.Descriptor instead.
 func (OperationState) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{6}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{7}
 }
 
 type RecordPresence int32
@@ -437,11 +486,11 @@ func (x RecordPresence) String() string {
 }
 
 func (RecordPresence) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[7].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[8].Descriptor()
 }
 
 func (RecordPresence) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[7]
+	return &file_quorumq_v1_admin_proto_enumTypes[8]
 }
 
 func (x RecordPresence) Number() protoreflect.EnumNumber {
@@ -450,7 +499,7 @@ func (x RecordPresence) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use RecordPresence.Descriptor instead.
 func (RecordPresence) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{7}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{8}
 }
 
 type OriginKind int32
@@ -486,11 +535,11 @@ func (x OriginKind) String() string {
 }
 
 func (OriginKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[8].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[9].Descriptor()
 }
 
 func (OriginKind) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[8]
+	return &file_quorumq_v1_admin_proto_enumTypes[9]
 }
 
 func (x OriginKind) Number() protoreflect.EnumNumber {
@@ -499,7 +548,7 @@ func (x OriginKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OriginKind.Descriptor instead.
 func (OriginKind) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{8}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{9}
 }
 
 type TraceState int32
@@ -568,11 +617,11 @@ func (x TraceState) String() string {
 }
 
 func (TraceState) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[9].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[10].Descriptor()
 }
 
 func (TraceState) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[9]
+	return &file_quorumq_v1_admin_proto_enumTypes[10]
 }
 
 func (x TraceState) Number() protoreflect.EnumNumber {
@@ -581,7 +630,7 @@ func (x TraceState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use TraceState.Descriptor instead.
 func (TraceState) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{9}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{10}
 }
 
 type WaitReason int32
@@ -662,11 +711,11 @@ func (x WaitReason) String() string {
 }
 
 func (WaitReason) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[10].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[11].Descriptor()
 }
 
 func (WaitReason) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[10]
+	return &file_quorumq_v1_admin_proto_enumTypes[11]
 }
 
 func (x WaitReason) Number() protoreflect.EnumNumber {
@@ -675,7 +724,7 @@ func (x WaitReason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WaitReason.Descriptor instead.
 func (WaitReason) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{10}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{11}
 }
 
 type TopicConfig struct {
@@ -696,6 +745,7 @@ type TopicConfig struct {
 	CompactionLagMs       *int64                 `protobuf:"varint,14,opt,name=compaction_lag_ms,json=compactionLagMs,proto3,oneof" json:"compaction_lag_ms,omitempty"`
 	TombstoneRetentionMs  *int64                 `protobuf:"varint,15,opt,name=tombstone_retention_ms,json=tombstoneRetentionMs,proto3,oneof" json:"tombstone_retention_ms,omitempty"`
 	RetentionKeepsBacklog *bool                  `protobuf:"varint,16,opt,name=retention_keeps_backlog,json=retentionKeepsBacklog,proto3,oneof" json:"retention_keeps_backlog,omitempty"`
+	Placement             *Placement             `protobuf:"varint,17,opt,name=placement,proto3,enum=quorumq.v1.Placement,oneof" json:"placement,omitempty"`
 	unknownFields         protoimpl.UnknownFields
 	sizeCache             protoimpl.SizeCache
 }
@@ -840,6 +890,13 @@ func (x *TopicConfig) GetRetentionKeepsBacklog() bool {
 		return *x.RetentionKeepsBacklog
 	}
 	return false
+}
+
+func (x *TopicConfig) GetPlacement() Placement {
+	if x != nil && x.Placement != nil {
+		return *x.Placement
+	}
+	return Placement_PLACEMENT_UNSPECIFIED
 }
 
 type TopicInfo struct {
@@ -1744,6 +1801,8 @@ type ListTopicsRequest struct {
 	NamePrefix    string                 `protobuf:"bytes,2,opt,name=name_prefix,json=namePrefix,proto3" json:"name_prefix,omitempty"`
 	PageSize      uint32                 `protobuf:"varint,3,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	PageToken     string                 `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	NameContains  string                 `protobuf:"bytes,5,opt,name=name_contains,json=nameContains,proto3" json:"name_contains,omitempty"`
+	Placement     Placement              `protobuf:"varint,6,opt,name=placement,proto3,enum=quorumq.v1.Placement" json:"placement,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1804,6 +1863,20 @@ func (x *ListTopicsRequest) GetPageToken() string {
 		return x.PageToken
 	}
 	return ""
+}
+
+func (x *ListTopicsRequest) GetNameContains() string {
+	if x != nil {
+		return x.NameContains
+	}
+	return ""
+}
+
+func (x *ListTopicsRequest) GetPlacement() Placement {
+	if x != nil {
+		return x.Placement
+	}
+	return Placement_PLACEMENT_UNSPECIFIED
 }
 
 type ListTopicsResponse struct {
@@ -2795,6 +2868,7 @@ type ListSubscriptionsRequest struct {
 	Topic         string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	PageSize      uint32                 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	PageToken     string                 `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	NameContains  string                 `protobuf:"bytes,4,opt,name=name_contains,json=nameContains,proto3" json:"name_contains,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2846,6 +2920,13 @@ func (x *ListSubscriptionsRequest) GetPageSize() uint32 {
 func (x *ListSubscriptionsRequest) GetPageToken() string {
 	if x != nil {
 		return x.PageToken
+	}
+	return ""
+}
+
+func (x *ListSubscriptionsRequest) GetNameContains() string {
+	if x != nil {
+		return x.NameContains
 	}
 	return ""
 }
@@ -10845,7 +10926,7 @@ var File_quorumq_v1_admin_proto protoreflect.FileDescriptor
 const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16quorumq/v1/admin.proto\x12\n" +
-	"quorumq.v1\x1a google/protobuf/field_mask.proto\x1a\x1cquorumq/v1/connections.proto\x1a\x17quorumq/v1/errors.proto\x1a\x1aquorumq/v1/messaging.proto\x1a\x17quorumq/v1/queues.proto\x1a\x18quorumq/v1/records.proto\"\xfc\b\n" +
+	"quorumq.v1\x1a google/protobuf/field_mask.proto\x1a\x1cquorumq/v1/connections.proto\x1a\x17quorumq/v1/errors.proto\x1a\x1aquorumq/v1/messaging.proto\x1a\x17quorumq/v1/queues.proto\x1a\x18quorumq/v1/records.proto\"\xc4\t\n" +
 	"\vTopicConfig\x12#\n" +
 	"\n" +
 	"partitions\x18\x01 \x01(\rH\x00R\n" +
@@ -10868,7 +10949,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"compaction\x88\x01\x01\x12/\n" +
 	"\x11compaction_lag_ms\x18\x0e \x01(\x03H\rR\x0fcompactionLagMs\x88\x01\x01\x129\n" +
 	"\x16tombstone_retention_ms\x18\x0f \x01(\x03H\x0eR\x14tombstoneRetentionMs\x88\x01\x01\x12;\n" +
-	"\x17retention_keeps_backlog\x18\x10 \x01(\bH\x0fR\x15retentionKeepsBacklog\x88\x01\x01B\r\n" +
+	"\x17retention_keeps_backlog\x18\x10 \x01(\bH\x0fR\x15retentionKeepsBacklog\x88\x01\x01\x128\n" +
+	"\tplacement\x18\x11 \x01(\x0e2\x15.quorumq.v1.PlacementH\x10R\tplacement\x88\x01\x01B\r\n" +
 	"\v_partitionsB\x15\n" +
 	"\x13_replication_factorB\x12\n" +
 	"\x10_retention_bytesB\x0f\n" +
@@ -10884,7 +10966,9 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\v_compactionB\x14\n" +
 	"\x12_compaction_lag_msB\x19\n" +
 	"\x17_tombstone_retention_msB\x1a\n" +
-	"\x18_retention_keeps_backlogJ\x06\b\xe8\a\x10\xe9\aJ\x06\b\xe9\a\x10\xea\a\"\xb9\x02\n" +
+	"\x18_retention_keeps_backlogB\f\n" +
+	"\n" +
+	"_placementJ\x06\b\xe8\a\x10\xe9\aJ\x06\b\xe9\a\x10\xea\a\"\xb9\x02\n" +
 	"\tTopicInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12/\n" +
@@ -10974,14 +11058,16 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"partitions\x18\x02 \x03(\v2 .quorumq.v1.PartitionDescriptionR\n" +
 	"partitions\x12$\n" +
-	"\rsubscriptions\x18\x03 \x03(\tR\rsubscriptions\"\xa1\x01\n" +
+	"\rsubscriptions\x18\x03 \x03(\tR\rsubscriptions\"\xfb\x01\n" +
 	"\x11ListTopicsRequest\x12!\n" +
 	"\tnamespace\x18\x01 \x01(\tH\x00R\tnamespace\x88\x01\x01\x12\x1f\n" +
 	"\vname_prefix\x18\x02 \x01(\tR\n" +
 	"namePrefix\x12\x1b\n" +
 	"\tpage_size\x18\x03 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x04 \x01(\tR\tpageTokenB\f\n" +
+	"page_token\x18\x04 \x01(\tR\tpageToken\x12#\n" +
+	"\rname_contains\x18\x05 \x01(\tR\fnameContains\x123\n" +
+	"\tplacement\x18\x06 \x01(\x0e2\x15.quorumq.v1.PlacementR\tplacementB\f\n" +
 	"\n" +
 	"_namespace\"k\n" +
 	"\x12ListTopicsResponse\x12-\n" +
@@ -11104,12 +11190,13 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\fsubscription\x18\x01 \x01(\v2\x1c.quorumq.v1.SubscriptionInfoR\fsubscription\x12A\n" +
 	"\n" +
 	"partitions\x18\x02 \x03(\v2!.quorumq.v1.SubscriptionPartitionR\n" +
-	"partitions\"l\n" +
+	"partitions\"\x91\x01\n" +
 	"\x18ListSubscriptionsRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x03 \x01(\tR\tpageToken\"\x87\x01\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\x12#\n" +
+	"\rname_contains\x18\x04 \x01(\tR\fnameContains\"\x87\x01\n" +
 	"\x19ListSubscriptionsResponse\x12B\n" +
 	"\rsubscriptions\x18\x01 \x03(\v2\x1c.quorumq.v1.SubscriptionInfoR\rsubscriptions\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xc9\x02\n" +
@@ -11909,7 +11996,11 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\rDedupOverflow\x12\x1e\n" +
 	"\x1aDEDUP_OVERFLOW_UNSPECIFIED\x10\x00\x12\x1f\n" +
 	"\x1bDEDUP_OVERFLOW_EVICT_OLDEST\x10\x01\x12\x19\n" +
-	"\x15DEDUP_OVERFLOW_REFUSE\x10\x02*]\n" +
+	"\x15DEDUP_OVERFLOW_REFUSE\x10\x02*U\n" +
+	"\tPlacement\x12\x19\n" +
+	"\x15PLACEMENT_UNSPECIFIED\x10\x00\x12\x17\n" +
+	"\x13PLACEMENT_DEDICATED\x10\x01\x12\x14\n" +
+	"\x10PLACEMENT_SHARED\x10\x02*]\n" +
 	"\vReplicaRole\x12\x1c\n" +
 	"\x18REPLICA_ROLE_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12REPLICA_ROLE_VOTER\x10\x01\x12\x18\n" +
@@ -12062,416 +12153,419 @@ func file_quorumq_v1_admin_proto_rawDescGZIP() []byte {
 	return file_quorumq_v1_admin_proto_rawDescData
 }
 
-var file_quorumq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 11)
+var file_quorumq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 12)
 var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 140)
 var file_quorumq_v1_admin_proto_goTypes = []any{
 	(DedupOverflow)(0),                    // 0: quorumq.v1.DedupOverflow
-	(ReplicaRole)(0),                      // 1: quorumq.v1.ReplicaRole
-	(SubscriptionKind)(0),                 // 2: quorumq.v1.SubscriptionKind
-	(RecordState)(0),                      // 3: quorumq.v1.RecordState
-	(NodeState)(0),                        // 4: quorumq.v1.NodeState
-	(OperationKind)(0),                    // 5: quorumq.v1.OperationKind
-	(OperationState)(0),                   // 6: quorumq.v1.OperationState
-	(RecordPresence)(0),                   // 7: quorumq.v1.RecordPresence
-	(OriginKind)(0),                       // 8: quorumq.v1.OriginKind
-	(TraceState)(0),                       // 9: quorumq.v1.TraceState
-	(WaitReason)(0),                       // 10: quorumq.v1.WaitReason
-	(*TopicConfig)(nil),                   // 11: quorumq.v1.TopicConfig
-	(*TopicInfo)(nil),                     // 12: quorumq.v1.TopicInfo
-	(*CreateTopicRequest)(nil),            // 13: quorumq.v1.CreateTopicRequest
-	(*CreateTopicResponse)(nil),           // 14: quorumq.v1.CreateTopicResponse
-	(*AlterTopicRequest)(nil),             // 15: quorumq.v1.AlterTopicRequest
-	(*AlterTopicResponse)(nil),            // 16: quorumq.v1.AlterTopicResponse
-	(*DeleteTopicRequest)(nil),            // 17: quorumq.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),           // 18: quorumq.v1.DeleteTopicResponse
-	(*DescribeTopicRequest)(nil),          // 19: quorumq.v1.DescribeTopicRequest
-	(*ReplicaInfo)(nil),                   // 20: quorumq.v1.ReplicaInfo
-	(*PartitionDescription)(nil),          // 21: quorumq.v1.PartitionDescription
-	(*PartitionTransaction)(nil),          // 22: quorumq.v1.PartitionTransaction
-	(*DescribeTopicResponse)(nil),         // 23: quorumq.v1.DescribeTopicResponse
-	(*ListTopicsRequest)(nil),             // 24: quorumq.v1.ListTopicsRequest
-	(*ListTopicsResponse)(nil),            // 25: quorumq.v1.ListTopicsResponse
-	(*SubscriptionConfig)(nil),            // 26: quorumq.v1.SubscriptionConfig
-	(*SubscriptionInfo)(nil),              // 27: quorumq.v1.SubscriptionInfo
-	(*CreateSubscriptionRequest)(nil),     // 28: quorumq.v1.CreateSubscriptionRequest
-	(*CreateSubscriptionResponse)(nil),    // 29: quorumq.v1.CreateSubscriptionResponse
-	(*AlterSubscriptionRequest)(nil),      // 30: quorumq.v1.AlterSubscriptionRequest
-	(*AlterSubscriptionResponse)(nil),     // 31: quorumq.v1.AlterSubscriptionResponse
-	(*DeleteSubscriptionRequest)(nil),     // 32: quorumq.v1.DeleteSubscriptionRequest
-	(*DeleteSubscriptionResponse)(nil),    // 33: quorumq.v1.DeleteSubscriptionResponse
-	(*DescribeSubscriptionRequest)(nil),   // 34: quorumq.v1.DescribeSubscriptionRequest
-	(*SubscriptionPartition)(nil),         // 35: quorumq.v1.SubscriptionPartition
-	(*DescribeSubscriptionResponse)(nil),  // 36: quorumq.v1.DescribeSubscriptionResponse
-	(*ListSubscriptionsRequest)(nil),      // 37: quorumq.v1.ListSubscriptionsRequest
-	(*ListSubscriptionsResponse)(nil),     // 38: quorumq.v1.ListSubscriptionsResponse
-	(*ConsumerGroupInfo)(nil),             // 39: quorumq.v1.ConsumerGroupInfo
-	(*ConsumerGroupMember)(nil),           // 40: quorumq.v1.ConsumerGroupMember
-	(*ConsumerGroupAssignment)(nil),       // 41: quorumq.v1.ConsumerGroupAssignment
-	(*ConsumerGroupTopic)(nil),            // 42: quorumq.v1.ConsumerGroupTopic
-	(*ListConsumerGroupsRequest)(nil),     // 43: quorumq.v1.ListConsumerGroupsRequest
-	(*ListConsumerGroupsResponse)(nil),    // 44: quorumq.v1.ListConsumerGroupsResponse
-	(*DescribeConsumerGroupRequest)(nil),  // 45: quorumq.v1.DescribeConsumerGroupRequest
-	(*DescribeConsumerGroupResponse)(nil), // 46: quorumq.v1.DescribeConsumerGroupResponse
-	(*GetMetadataRequest)(nil),            // 47: quorumq.v1.GetMetadataRequest
-	(*NodeEndpoint)(nil),                  // 48: quorumq.v1.NodeEndpoint
-	(*PartitionMetadata)(nil),             // 49: quorumq.v1.PartitionMetadata
-	(*TopicMetadata)(nil),                 // 50: quorumq.v1.TopicMetadata
-	(*GetMetadataResponse)(nil),           // 51: quorumq.v1.GetMetadataResponse
-	(*OffsetQuery)(nil),                   // 52: quorumq.v1.OffsetQuery
-	(*ListOffsetsRequest)(nil),            // 53: quorumq.v1.ListOffsetsRequest
-	(*OffsetResult)(nil),                  // 54: quorumq.v1.OffsetResult
-	(*ListOffsetsResponse)(nil),           // 55: quorumq.v1.ListOffsetsResponse
-	(*GetRecordRequest)(nil),              // 56: quorumq.v1.GetRecordRequest
-	(*GetRecordResponse)(nil),             // 57: quorumq.v1.GetRecordResponse
-	(*PartitionOffset)(nil),               // 58: quorumq.v1.PartitionOffset
-	(*DeleteRecordsRequest)(nil),          // 59: quorumq.v1.DeleteRecordsRequest
-	(*DeleteRecordsResponse)(nil),         // 60: quorumq.v1.DeleteRecordsResponse
-	(*ListProducersRequest)(nil),          // 61: quorumq.v1.ListProducersRequest
-	(*ProducerInfo)(nil),                  // 62: quorumq.v1.ProducerInfo
-	(*ListProducersResponse)(nil),         // 63: quorumq.v1.ListProducersResponse
-	(*ListLeasesRequest)(nil),             // 64: quorumq.v1.ListLeasesRequest
-	(*LeaseInfo)(nil),                     // 65: quorumq.v1.LeaseInfo
-	(*ListLeasesResponse)(nil),            // 66: quorumq.v1.ListLeasesResponse
-	(*LeaseToRelease)(nil),                // 67: quorumq.v1.LeaseToRelease
-	(*ReleaseLeasesRequest)(nil),          // 68: quorumq.v1.ReleaseLeasesRequest
-	(*ReleaseLeasesResponse)(nil),         // 69: quorumq.v1.ReleaseLeasesResponse
-	(*ListSessionsRequest)(nil),           // 70: quorumq.v1.ListSessionsRequest
-	(*SessionInfo)(nil),                   // 71: quorumq.v1.SessionInfo
-	(*ListSessionsResponse)(nil),          // 72: quorumq.v1.ListSessionsResponse
-	(*KickSessionRequest)(nil),            // 73: quorumq.v1.KickSessionRequest
-	(*KickSessionResponse)(nil),           // 74: quorumq.v1.KickSessionResponse
-	(*SeekPartition)(nil),                 // 75: quorumq.v1.SeekPartition
-	(*SeekRequest)(nil),                   // 76: quorumq.v1.SeekRequest
-	(*SeekResponse)(nil),                  // 77: quorumq.v1.SeekResponse
-	(*PurgeRequest)(nil),                  // 78: quorumq.v1.PurgeRequest
-	(*PurgeResponse)(nil),                 // 79: quorumq.v1.PurgeResponse
-	(*BrowseRecordsRequest)(nil),          // 80: quorumq.v1.BrowseRecordsRequest
-	(*BrowsedRecord)(nil),                 // 81: quorumq.v1.BrowsedRecord
-	(*BrowseRecordsResponse)(nil),         // 82: quorumq.v1.BrowseRecordsResponse
-	(*RecordToCancel)(nil),                // 83: quorumq.v1.RecordToCancel
-	(*CancelRecordsRequest)(nil),          // 84: quorumq.v1.CancelRecordsRequest
-	(*CancelResult)(nil),                  // 85: quorumq.v1.CancelResult
-	(*CancelRecordsResponse)(nil),         // 86: quorumq.v1.CancelRecordsResponse
-	(*RedriveRequest)(nil),                // 87: quorumq.v1.RedriveRequest
-	(*RedriveSelection)(nil),              // 88: quorumq.v1.RedriveSelection
-	(*RedriveResponse)(nil),               // 89: quorumq.v1.RedriveResponse
-	(*GetClusterRequest)(nil),             // 90: quorumq.v1.GetClusterRequest
-	(*NodeInfo)(nil),                      // 91: quorumq.v1.NodeInfo
-	(*SetAsideDirectory)(nil),             // 92: quorumq.v1.SetAsideDirectory
-	(*DeleteSetAsideRequest)(nil),         // 93: quorumq.v1.DeleteSetAsideRequest
-	(*DeleteSetAsideResponse)(nil),        // 94: quorumq.v1.DeleteSetAsideResponse
-	(*WorkerInfo)(nil),                    // 95: quorumq.v1.WorkerInfo
-	(*FeatureInfo)(nil),                   // 96: quorumq.v1.FeatureInfo
-	(*ClusterCounts)(nil),                 // 97: quorumq.v1.ClusterCounts
-	(*GetClusterResponse)(nil),            // 98: quorumq.v1.GetClusterResponse
-	(*AddNodeRequest)(nil),                // 99: quorumq.v1.AddNodeRequest
-	(*AddNodeResponse)(nil),               // 100: quorumq.v1.AddNodeResponse
-	(*DrainNodeRequest)(nil),              // 101: quorumq.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),             // 102: quorumq.v1.DrainNodeResponse
-	(*RemoveNodeRequest)(nil),             // 103: quorumq.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),            // 104: quorumq.v1.RemoveNodeResponse
-	(*MoveReplicaRequest)(nil),            // 105: quorumq.v1.MoveReplicaRequest
-	(*MoveReplicaResponse)(nil),           // 106: quorumq.v1.MoveReplicaResponse
-	(*TransferLeaderRequest)(nil),         // 107: quorumq.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),        // 108: quorumq.v1.TransferLeaderResponse
-	(*RecoverPartitionRequest)(nil),       // 109: quorumq.v1.RecoverPartitionRequest
-	(*RecoverPartitionResponse)(nil),      // 110: quorumq.v1.RecoverPartitionResponse
-	(*Operation)(nil),                     // 111: quorumq.v1.Operation
-	(*GetOperationRequest)(nil),           // 112: quorumq.v1.GetOperationRequest
-	(*GetOperationResponse)(nil),          // 113: quorumq.v1.GetOperationResponse
-	(*CancelOperationRequest)(nil),        // 114: quorumq.v1.CancelOperationRequest
-	(*CancelOperationResponse)(nil),       // 115: quorumq.v1.CancelOperationResponse
-	(*ListOperationsRequest)(nil),         // 116: quorumq.v1.ListOperationsRequest
-	(*ListOperationsResponse)(nil),        // 117: quorumq.v1.ListOperationsResponse
-	(*ScannedRange)(nil),                  // 118: quorumq.v1.ScannedRange
-	(*SummarizeDeadLettersRequest)(nil),   // 119: quorumq.v1.SummarizeDeadLettersRequest
-	(*DeadLetterGroup)(nil),               // 120: quorumq.v1.DeadLetterGroup
-	(*SummarizeDeadLettersResponse)(nil),  // 121: quorumq.v1.SummarizeDeadLettersResponse
-	(*ListedDeadLetter)(nil),              // 122: quorumq.v1.ListedDeadLetter
-	(*TraceRecordRequest)(nil),            // 123: quorumq.v1.TraceRecordRequest
-	(*TraceRecordResponse)(nil),           // 124: quorumq.v1.TraceRecordResponse
-	(*RecordTrace)(nil),                   // 125: quorumq.v1.RecordTrace
-	(*TracedProducer)(nil),                // 126: quorumq.v1.TracedProducer
-	(*RecordOrigin)(nil),                  // 127: quorumq.v1.RecordOrigin
-	(*SubscriptionTrace)(nil),             // 128: quorumq.v1.SubscriptionTrace
-	(*TraceWait)(nil),                     // 129: quorumq.v1.TraceWait
-	(*TracedAttempt)(nil),                 // 130: quorumq.v1.TracedAttempt
-	(*TracedHolder)(nil),                  // 131: quorumq.v1.TracedHolder
-	(*TracedDeadLetter)(nil),              // 132: quorumq.v1.TracedDeadLetter
-	(*DeliveryTrace)(nil),                 // 133: quorumq.v1.DeliveryTrace
-	(*GetStatisticsRequest)(nil),          // 134: quorumq.v1.GetStatisticsRequest
-	(*LatencyHistogram)(nil),              // 135: quorumq.v1.LatencyHistogram
-	(*NodeStatistics)(nil),                // 136: quorumq.v1.NodeStatistics
-	(*ProtocolStatistics)(nil),            // 137: quorumq.v1.ProtocolStatistics
-	(*UnreachableNode)(nil),               // 138: quorumq.v1.UnreachableNode
-	(*TopicStatistics)(nil),               // 139: quorumq.v1.TopicStatistics
-	(*SubscriptionStatistics)(nil),        // 140: quorumq.v1.SubscriptionStatistics
-	(*StatisticsTotals)(nil),              // 141: quorumq.v1.StatisticsTotals
-	(*GetStatisticsResponse)(nil),         // 142: quorumq.v1.GetStatisticsResponse
-	(*GetStatisticsHistoryRequest)(nil),   // 143: quorumq.v1.GetStatisticsHistoryRequest
-	(*GetStatisticsHistoryResponse)(nil),  // 144: quorumq.v1.GetStatisticsHistoryResponse
-	(*StatisticsSeries)(nil),              // 145: quorumq.v1.StatisticsSeries
-	nil,                                   // 146: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	nil,                                   // 147: quorumq.v1.NodeStatistics.CountersEntry
-	nil,                                   // 148: quorumq.v1.NodeStatistics.ErrorsEntry
-	nil,                                   // 149: quorumq.v1.ProtocolStatistics.RequestsEntry
-	nil,                                   // 150: quorumq.v1.ProtocolStatistics.ErrorsEntry
-	(*fieldmaskpb.FieldMask)(nil),         // 151: google.protobuf.FieldMask
-	(*Leader)(nil),                        // 152: quorumq.v1.Leader
-	(*Error)(nil),                         // 153: quorumq.v1.Error
-	(*QueueConfig)(nil),                   // 154: quorumq.v1.QueueConfig
-	(*StartPosition)(nil),                 // 155: quorumq.v1.StartPosition
-	(*PartitionGrowth)(nil),               // 156: quorumq.v1.PartitionGrowth
-	(TimeBy)(0),                           // 157: quorumq.v1.TimeBy
-	(*Record)(nil),                        // 158: quorumq.v1.Record
-	(*DeliveryRange)(nil),                 // 159: quorumq.v1.DeliveryRange
-	(*PartitionPosition)(nil),             // 160: quorumq.v1.PartitionPosition
-	(SettlementOutcome)(0),                // 161: quorumq.v1.SettlementOutcome
-	(Feature)(0),                          // 162: quorumq.v1.Feature
-	(Codec)(0),                            // 163: quorumq.v1.Codec
-	(*Limit)(nil),                         // 164: quorumq.v1.Limit
-	(*ListConnectionsRequest)(nil),        // 165: quorumq.v1.ListConnectionsRequest
-	(*ListConsumersRequest)(nil),          // 166: quorumq.v1.ListConsumersRequest
-	(*DescribeConnectionRequest)(nil),     // 167: quorumq.v1.DescribeConnectionRequest
-	(*CloseConnectionRequest)(nil),        // 168: quorumq.v1.CloseConnectionRequest
-	(*ListConnectionsResponse)(nil),       // 169: quorumq.v1.ListConnectionsResponse
-	(*ListConsumersResponse)(nil),         // 170: quorumq.v1.ListConsumersResponse
-	(*DescribeConnectionResponse)(nil),    // 171: quorumq.v1.DescribeConnectionResponse
-	(*CloseConnectionResponse)(nil),       // 172: quorumq.v1.CloseConnectionResponse
+	(Placement)(0),                        // 1: quorumq.v1.Placement
+	(ReplicaRole)(0),                      // 2: quorumq.v1.ReplicaRole
+	(SubscriptionKind)(0),                 // 3: quorumq.v1.SubscriptionKind
+	(RecordState)(0),                      // 4: quorumq.v1.RecordState
+	(NodeState)(0),                        // 5: quorumq.v1.NodeState
+	(OperationKind)(0),                    // 6: quorumq.v1.OperationKind
+	(OperationState)(0),                   // 7: quorumq.v1.OperationState
+	(RecordPresence)(0),                   // 8: quorumq.v1.RecordPresence
+	(OriginKind)(0),                       // 9: quorumq.v1.OriginKind
+	(TraceState)(0),                       // 10: quorumq.v1.TraceState
+	(WaitReason)(0),                       // 11: quorumq.v1.WaitReason
+	(*TopicConfig)(nil),                   // 12: quorumq.v1.TopicConfig
+	(*TopicInfo)(nil),                     // 13: quorumq.v1.TopicInfo
+	(*CreateTopicRequest)(nil),            // 14: quorumq.v1.CreateTopicRequest
+	(*CreateTopicResponse)(nil),           // 15: quorumq.v1.CreateTopicResponse
+	(*AlterTopicRequest)(nil),             // 16: quorumq.v1.AlterTopicRequest
+	(*AlterTopicResponse)(nil),            // 17: quorumq.v1.AlterTopicResponse
+	(*DeleteTopicRequest)(nil),            // 18: quorumq.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),           // 19: quorumq.v1.DeleteTopicResponse
+	(*DescribeTopicRequest)(nil),          // 20: quorumq.v1.DescribeTopicRequest
+	(*ReplicaInfo)(nil),                   // 21: quorumq.v1.ReplicaInfo
+	(*PartitionDescription)(nil),          // 22: quorumq.v1.PartitionDescription
+	(*PartitionTransaction)(nil),          // 23: quorumq.v1.PartitionTransaction
+	(*DescribeTopicResponse)(nil),         // 24: quorumq.v1.DescribeTopicResponse
+	(*ListTopicsRequest)(nil),             // 25: quorumq.v1.ListTopicsRequest
+	(*ListTopicsResponse)(nil),            // 26: quorumq.v1.ListTopicsResponse
+	(*SubscriptionConfig)(nil),            // 27: quorumq.v1.SubscriptionConfig
+	(*SubscriptionInfo)(nil),              // 28: quorumq.v1.SubscriptionInfo
+	(*CreateSubscriptionRequest)(nil),     // 29: quorumq.v1.CreateSubscriptionRequest
+	(*CreateSubscriptionResponse)(nil),    // 30: quorumq.v1.CreateSubscriptionResponse
+	(*AlterSubscriptionRequest)(nil),      // 31: quorumq.v1.AlterSubscriptionRequest
+	(*AlterSubscriptionResponse)(nil),     // 32: quorumq.v1.AlterSubscriptionResponse
+	(*DeleteSubscriptionRequest)(nil),     // 33: quorumq.v1.DeleteSubscriptionRequest
+	(*DeleteSubscriptionResponse)(nil),    // 34: quorumq.v1.DeleteSubscriptionResponse
+	(*DescribeSubscriptionRequest)(nil),   // 35: quorumq.v1.DescribeSubscriptionRequest
+	(*SubscriptionPartition)(nil),         // 36: quorumq.v1.SubscriptionPartition
+	(*DescribeSubscriptionResponse)(nil),  // 37: quorumq.v1.DescribeSubscriptionResponse
+	(*ListSubscriptionsRequest)(nil),      // 38: quorumq.v1.ListSubscriptionsRequest
+	(*ListSubscriptionsResponse)(nil),     // 39: quorumq.v1.ListSubscriptionsResponse
+	(*ConsumerGroupInfo)(nil),             // 40: quorumq.v1.ConsumerGroupInfo
+	(*ConsumerGroupMember)(nil),           // 41: quorumq.v1.ConsumerGroupMember
+	(*ConsumerGroupAssignment)(nil),       // 42: quorumq.v1.ConsumerGroupAssignment
+	(*ConsumerGroupTopic)(nil),            // 43: quorumq.v1.ConsumerGroupTopic
+	(*ListConsumerGroupsRequest)(nil),     // 44: quorumq.v1.ListConsumerGroupsRequest
+	(*ListConsumerGroupsResponse)(nil),    // 45: quorumq.v1.ListConsumerGroupsResponse
+	(*DescribeConsumerGroupRequest)(nil),  // 46: quorumq.v1.DescribeConsumerGroupRequest
+	(*DescribeConsumerGroupResponse)(nil), // 47: quorumq.v1.DescribeConsumerGroupResponse
+	(*GetMetadataRequest)(nil),            // 48: quorumq.v1.GetMetadataRequest
+	(*NodeEndpoint)(nil),                  // 49: quorumq.v1.NodeEndpoint
+	(*PartitionMetadata)(nil),             // 50: quorumq.v1.PartitionMetadata
+	(*TopicMetadata)(nil),                 // 51: quorumq.v1.TopicMetadata
+	(*GetMetadataResponse)(nil),           // 52: quorumq.v1.GetMetadataResponse
+	(*OffsetQuery)(nil),                   // 53: quorumq.v1.OffsetQuery
+	(*ListOffsetsRequest)(nil),            // 54: quorumq.v1.ListOffsetsRequest
+	(*OffsetResult)(nil),                  // 55: quorumq.v1.OffsetResult
+	(*ListOffsetsResponse)(nil),           // 56: quorumq.v1.ListOffsetsResponse
+	(*GetRecordRequest)(nil),              // 57: quorumq.v1.GetRecordRequest
+	(*GetRecordResponse)(nil),             // 58: quorumq.v1.GetRecordResponse
+	(*PartitionOffset)(nil),               // 59: quorumq.v1.PartitionOffset
+	(*DeleteRecordsRequest)(nil),          // 60: quorumq.v1.DeleteRecordsRequest
+	(*DeleteRecordsResponse)(nil),         // 61: quorumq.v1.DeleteRecordsResponse
+	(*ListProducersRequest)(nil),          // 62: quorumq.v1.ListProducersRequest
+	(*ProducerInfo)(nil),                  // 63: quorumq.v1.ProducerInfo
+	(*ListProducersResponse)(nil),         // 64: quorumq.v1.ListProducersResponse
+	(*ListLeasesRequest)(nil),             // 65: quorumq.v1.ListLeasesRequest
+	(*LeaseInfo)(nil),                     // 66: quorumq.v1.LeaseInfo
+	(*ListLeasesResponse)(nil),            // 67: quorumq.v1.ListLeasesResponse
+	(*LeaseToRelease)(nil),                // 68: quorumq.v1.LeaseToRelease
+	(*ReleaseLeasesRequest)(nil),          // 69: quorumq.v1.ReleaseLeasesRequest
+	(*ReleaseLeasesResponse)(nil),         // 70: quorumq.v1.ReleaseLeasesResponse
+	(*ListSessionsRequest)(nil),           // 71: quorumq.v1.ListSessionsRequest
+	(*SessionInfo)(nil),                   // 72: quorumq.v1.SessionInfo
+	(*ListSessionsResponse)(nil),          // 73: quorumq.v1.ListSessionsResponse
+	(*KickSessionRequest)(nil),            // 74: quorumq.v1.KickSessionRequest
+	(*KickSessionResponse)(nil),           // 75: quorumq.v1.KickSessionResponse
+	(*SeekPartition)(nil),                 // 76: quorumq.v1.SeekPartition
+	(*SeekRequest)(nil),                   // 77: quorumq.v1.SeekRequest
+	(*SeekResponse)(nil),                  // 78: quorumq.v1.SeekResponse
+	(*PurgeRequest)(nil),                  // 79: quorumq.v1.PurgeRequest
+	(*PurgeResponse)(nil),                 // 80: quorumq.v1.PurgeResponse
+	(*BrowseRecordsRequest)(nil),          // 81: quorumq.v1.BrowseRecordsRequest
+	(*BrowsedRecord)(nil),                 // 82: quorumq.v1.BrowsedRecord
+	(*BrowseRecordsResponse)(nil),         // 83: quorumq.v1.BrowseRecordsResponse
+	(*RecordToCancel)(nil),                // 84: quorumq.v1.RecordToCancel
+	(*CancelRecordsRequest)(nil),          // 85: quorumq.v1.CancelRecordsRequest
+	(*CancelResult)(nil),                  // 86: quorumq.v1.CancelResult
+	(*CancelRecordsResponse)(nil),         // 87: quorumq.v1.CancelRecordsResponse
+	(*RedriveRequest)(nil),                // 88: quorumq.v1.RedriveRequest
+	(*RedriveSelection)(nil),              // 89: quorumq.v1.RedriveSelection
+	(*RedriveResponse)(nil),               // 90: quorumq.v1.RedriveResponse
+	(*GetClusterRequest)(nil),             // 91: quorumq.v1.GetClusterRequest
+	(*NodeInfo)(nil),                      // 92: quorumq.v1.NodeInfo
+	(*SetAsideDirectory)(nil),             // 93: quorumq.v1.SetAsideDirectory
+	(*DeleteSetAsideRequest)(nil),         // 94: quorumq.v1.DeleteSetAsideRequest
+	(*DeleteSetAsideResponse)(nil),        // 95: quorumq.v1.DeleteSetAsideResponse
+	(*WorkerInfo)(nil),                    // 96: quorumq.v1.WorkerInfo
+	(*FeatureInfo)(nil),                   // 97: quorumq.v1.FeatureInfo
+	(*ClusterCounts)(nil),                 // 98: quorumq.v1.ClusterCounts
+	(*GetClusterResponse)(nil),            // 99: quorumq.v1.GetClusterResponse
+	(*AddNodeRequest)(nil),                // 100: quorumq.v1.AddNodeRequest
+	(*AddNodeResponse)(nil),               // 101: quorumq.v1.AddNodeResponse
+	(*DrainNodeRequest)(nil),              // 102: quorumq.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),             // 103: quorumq.v1.DrainNodeResponse
+	(*RemoveNodeRequest)(nil),             // 104: quorumq.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),            // 105: quorumq.v1.RemoveNodeResponse
+	(*MoveReplicaRequest)(nil),            // 106: quorumq.v1.MoveReplicaRequest
+	(*MoveReplicaResponse)(nil),           // 107: quorumq.v1.MoveReplicaResponse
+	(*TransferLeaderRequest)(nil),         // 108: quorumq.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),        // 109: quorumq.v1.TransferLeaderResponse
+	(*RecoverPartitionRequest)(nil),       // 110: quorumq.v1.RecoverPartitionRequest
+	(*RecoverPartitionResponse)(nil),      // 111: quorumq.v1.RecoverPartitionResponse
+	(*Operation)(nil),                     // 112: quorumq.v1.Operation
+	(*GetOperationRequest)(nil),           // 113: quorumq.v1.GetOperationRequest
+	(*GetOperationResponse)(nil),          // 114: quorumq.v1.GetOperationResponse
+	(*CancelOperationRequest)(nil),        // 115: quorumq.v1.CancelOperationRequest
+	(*CancelOperationResponse)(nil),       // 116: quorumq.v1.CancelOperationResponse
+	(*ListOperationsRequest)(nil),         // 117: quorumq.v1.ListOperationsRequest
+	(*ListOperationsResponse)(nil),        // 118: quorumq.v1.ListOperationsResponse
+	(*ScannedRange)(nil),                  // 119: quorumq.v1.ScannedRange
+	(*SummarizeDeadLettersRequest)(nil),   // 120: quorumq.v1.SummarizeDeadLettersRequest
+	(*DeadLetterGroup)(nil),               // 121: quorumq.v1.DeadLetterGroup
+	(*SummarizeDeadLettersResponse)(nil),  // 122: quorumq.v1.SummarizeDeadLettersResponse
+	(*ListedDeadLetter)(nil),              // 123: quorumq.v1.ListedDeadLetter
+	(*TraceRecordRequest)(nil),            // 124: quorumq.v1.TraceRecordRequest
+	(*TraceRecordResponse)(nil),           // 125: quorumq.v1.TraceRecordResponse
+	(*RecordTrace)(nil),                   // 126: quorumq.v1.RecordTrace
+	(*TracedProducer)(nil),                // 127: quorumq.v1.TracedProducer
+	(*RecordOrigin)(nil),                  // 128: quorumq.v1.RecordOrigin
+	(*SubscriptionTrace)(nil),             // 129: quorumq.v1.SubscriptionTrace
+	(*TraceWait)(nil),                     // 130: quorumq.v1.TraceWait
+	(*TracedAttempt)(nil),                 // 131: quorumq.v1.TracedAttempt
+	(*TracedHolder)(nil),                  // 132: quorumq.v1.TracedHolder
+	(*TracedDeadLetter)(nil),              // 133: quorumq.v1.TracedDeadLetter
+	(*DeliveryTrace)(nil),                 // 134: quorumq.v1.DeliveryTrace
+	(*GetStatisticsRequest)(nil),          // 135: quorumq.v1.GetStatisticsRequest
+	(*LatencyHistogram)(nil),              // 136: quorumq.v1.LatencyHistogram
+	(*NodeStatistics)(nil),                // 137: quorumq.v1.NodeStatistics
+	(*ProtocolStatistics)(nil),            // 138: quorumq.v1.ProtocolStatistics
+	(*UnreachableNode)(nil),               // 139: quorumq.v1.UnreachableNode
+	(*TopicStatistics)(nil),               // 140: quorumq.v1.TopicStatistics
+	(*SubscriptionStatistics)(nil),        // 141: quorumq.v1.SubscriptionStatistics
+	(*StatisticsTotals)(nil),              // 142: quorumq.v1.StatisticsTotals
+	(*GetStatisticsResponse)(nil),         // 143: quorumq.v1.GetStatisticsResponse
+	(*GetStatisticsHistoryRequest)(nil),   // 144: quorumq.v1.GetStatisticsHistoryRequest
+	(*GetStatisticsHistoryResponse)(nil),  // 145: quorumq.v1.GetStatisticsHistoryResponse
+	(*StatisticsSeries)(nil),              // 146: quorumq.v1.StatisticsSeries
+	nil,                                   // 147: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	nil,                                   // 148: quorumq.v1.NodeStatistics.CountersEntry
+	nil,                                   // 149: quorumq.v1.NodeStatistics.ErrorsEntry
+	nil,                                   // 150: quorumq.v1.ProtocolStatistics.RequestsEntry
+	nil,                                   // 151: quorumq.v1.ProtocolStatistics.ErrorsEntry
+	(*fieldmaskpb.FieldMask)(nil),         // 152: google.protobuf.FieldMask
+	(*Leader)(nil),                        // 153: quorumq.v1.Leader
+	(*Error)(nil),                         // 154: quorumq.v1.Error
+	(*QueueConfig)(nil),                   // 155: quorumq.v1.QueueConfig
+	(*StartPosition)(nil),                 // 156: quorumq.v1.StartPosition
+	(*PartitionGrowth)(nil),               // 157: quorumq.v1.PartitionGrowth
+	(TimeBy)(0),                           // 158: quorumq.v1.TimeBy
+	(*Record)(nil),                        // 159: quorumq.v1.Record
+	(*DeliveryRange)(nil),                 // 160: quorumq.v1.DeliveryRange
+	(*PartitionPosition)(nil),             // 161: quorumq.v1.PartitionPosition
+	(SettlementOutcome)(0),                // 162: quorumq.v1.SettlementOutcome
+	(Feature)(0),                          // 163: quorumq.v1.Feature
+	(Codec)(0),                            // 164: quorumq.v1.Codec
+	(*Limit)(nil),                         // 165: quorumq.v1.Limit
+	(*ListConnectionsRequest)(nil),        // 166: quorumq.v1.ListConnectionsRequest
+	(*ListConsumersRequest)(nil),          // 167: quorumq.v1.ListConsumersRequest
+	(*DescribeConnectionRequest)(nil),     // 168: quorumq.v1.DescribeConnectionRequest
+	(*CloseConnectionRequest)(nil),        // 169: quorumq.v1.CloseConnectionRequest
+	(*ListConnectionsResponse)(nil),       // 170: quorumq.v1.ListConnectionsResponse
+	(*ListConsumersResponse)(nil),         // 171: quorumq.v1.ListConsumersResponse
+	(*DescribeConnectionResponse)(nil),    // 172: quorumq.v1.DescribeConnectionResponse
+	(*CloseConnectionResponse)(nil),       // 173: quorumq.v1.CloseConnectionResponse
 }
 var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	0,   // 0: quorumq.v1.TopicConfig.dedup_overflow:type_name -> quorumq.v1.DedupOverflow
-	11,  // 1: quorumq.v1.TopicInfo.config:type_name -> quorumq.v1.TopicConfig
-	11,  // 2: quorumq.v1.CreateTopicRequest.config:type_name -> quorumq.v1.TopicConfig
-	12,  // 3: quorumq.v1.CreateTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
-	11,  // 4: quorumq.v1.AlterTopicRequest.config:type_name -> quorumq.v1.TopicConfig
-	151, // 5: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
-	12,  // 6: quorumq.v1.AlterTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
-	1,   // 7: quorumq.v1.ReplicaInfo.role:type_name -> quorumq.v1.ReplicaRole
-	152, // 8: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
-	20,  // 9: quorumq.v1.PartitionDescription.replicas:type_name -> quorumq.v1.ReplicaInfo
-	153, // 10: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
-	22,  // 11: quorumq.v1.PartitionDescription.open_transactions:type_name -> quorumq.v1.PartitionTransaction
-	12,  // 12: quorumq.v1.DescribeTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
-	21,  // 13: quorumq.v1.DescribeTopicResponse.partitions:type_name -> quorumq.v1.PartitionDescription
-	12,  // 14: quorumq.v1.ListTopicsResponse.topics:type_name -> quorumq.v1.TopicInfo
-	2,   // 15: quorumq.v1.SubscriptionConfig.kind:type_name -> quorumq.v1.SubscriptionKind
-	154, // 16: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
-	154, // 17: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
-	26,  // 18: quorumq.v1.SubscriptionInfo.config:type_name -> quorumq.v1.SubscriptionConfig
-	26,  // 19: quorumq.v1.CreateSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	155, // 20: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
-	27,  // 21: quorumq.v1.CreateSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	26,  // 22: quorumq.v1.AlterSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	151, // 23: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
-	27,  // 24: quorumq.v1.AlterSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	153, // 25: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
-	22,  // 26: quorumq.v1.SubscriptionPartition.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
-	27,  // 27: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	35,  // 28: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	27,  // 29: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
-	41,  // 30: quorumq.v1.ConsumerGroupMember.assignment:type_name -> quorumq.v1.ConsumerGroupAssignment
-	35,  // 31: quorumq.v1.ConsumerGroupTopic.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	153, // 32: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
-	39,  // 33: quorumq.v1.ListConsumerGroupsResponse.groups:type_name -> quorumq.v1.ConsumerGroupInfo
-	39,  // 34: quorumq.v1.DescribeConsumerGroupResponse.group:type_name -> quorumq.v1.ConsumerGroupInfo
-	40,  // 35: quorumq.v1.DescribeConsumerGroupResponse.members:type_name -> quorumq.v1.ConsumerGroupMember
-	42,  // 36: quorumq.v1.DescribeConsumerGroupResponse.topics:type_name -> quorumq.v1.ConsumerGroupTopic
-	152, // 37: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
-	49,  // 38: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
-	153, // 39: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
-	156, // 40: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
-	48,  // 41: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
-	50,  // 42: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
-	152, // 43: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
-	155, // 44: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
-	52,  // 45: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
-	157, // 46: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
-	153, // 47: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
-	54,  // 48: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
-	158, // 49: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
-	58,  // 50: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
-	58,  // 51: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
-	62,  // 52: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
-	159, // 53: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
-	65,  // 54: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
-	67,  // 55: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
-	71,  // 56: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
-	155, // 57: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
-	155, // 58: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
-	75,  // 59: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
-	160, // 60: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
-	3,   // 61: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
-	155, // 62: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
-	3,   // 63: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
-	158, // 64: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
-	81,  // 65: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
-	83,  // 66: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
-	161, // 67: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
-	85,  // 68: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
-	88,  // 69: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
-	58,  // 70: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
-	111, // 71: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
-	4,   // 72: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
-	146, // 73: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	95,  // 74: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
-	92,  // 75: quorumq.v1.NodeInfo.set_aside:type_name -> quorumq.v1.SetAsideDirectory
-	92,  // 76: quorumq.v1.DeleteSetAsideResponse.deleted:type_name -> quorumq.v1.SetAsideDirectory
-	4,   // 77: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
-	162, // 78: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
-	152, // 79: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
-	91,  // 80: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
-	97,  // 81: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
-	96,  // 82: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
-	163, // 83: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
-	164, // 84: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
-	111, // 85: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
-	111, // 86: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
-	111, // 87: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
-	111, // 88: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
-	152, // 89: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
-	152, // 90: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
-	5,   // 91: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
-	6,   // 92: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
-	153, // 93: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
-	111, // 94: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
-	111, // 95: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
-	111, // 96: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
-	153, // 97: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
-	58,  // 98: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
-	120, // 99: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
-	118, // 100: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	122, // 101: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
-	125, // 102: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
-	125, // 103: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
-	118, // 104: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	7,   // 105: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
-	158, // 106: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
-	126, // 107: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
-	127, // 108: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
-	128, // 109: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
-	129, // 110: quorumq.v1.RecordTrace.waits:type_name -> quorumq.v1.TraceWait
-	8,   // 111: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
-	2,   // 112: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
-	133, // 113: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
-	10,  // 114: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
-	58,  // 115: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
-	9,   // 116: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
-	129, // 117: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
-	131, // 118: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
-	130, // 119: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
-	132, // 120: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
-	147, // 121: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
-	148, // 122: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
-	135, // 123: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
-	135, // 124: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
-	135, // 125: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
-	137, // 126: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
-	149, // 127: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
-	150, // 128: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
-	22,  // 129: quorumq.v1.TopicStatistics.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
-	2,   // 130: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
-	136, // 131: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
-	138, // 132: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
-	139, // 133: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
-	140, // 134: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
-	141, // 135: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
-	145, // 136: quorumq.v1.GetStatisticsHistoryResponse.series:type_name -> quorumq.v1.StatisticsSeries
-	13,  // 137: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
-	15,  // 138: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
-	17,  // 139: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
-	19,  // 140: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
-	24,  // 141: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
-	28,  // 142: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
-	30,  // 143: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
-	32,  // 144: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
-	34,  // 145: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
-	37,  // 146: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
-	43,  // 147: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
-	45,  // 148: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
-	47,  // 149: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
-	53,  // 150: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
-	56,  // 151: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
-	59,  // 152: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
-	61,  // 153: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
-	64,  // 154: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
-	68,  // 155: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
-	70,  // 156: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
-	73,  // 157: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
-	76,  // 158: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
-	78,  // 159: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
-	80,  // 160: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
-	84,  // 161: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
-	87,  // 162: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
-	119, // 163: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
-	123, // 164: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
-	134, // 165: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
-	143, // 166: quorumq.v1.AdminService.GetStatisticsHistory:input_type -> quorumq.v1.GetStatisticsHistoryRequest
-	165, // 167: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
-	166, // 168: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
-	167, // 169: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
-	168, // 170: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
-	90,  // 171: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
-	99,  // 172: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
-	101, // 173: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
-	103, // 174: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
-	105, // 175: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
-	107, // 176: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
-	109, // 177: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
-	93,  // 178: quorumq.v1.AdminService.DeleteSetAside:input_type -> quorumq.v1.DeleteSetAsideRequest
-	112, // 179: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
-	114, // 180: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
-	116, // 181: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
-	14,  // 182: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
-	16,  // 183: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
-	18,  // 184: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
-	23,  // 185: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
-	25,  // 186: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
-	29,  // 187: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
-	31,  // 188: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
-	33,  // 189: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
-	36,  // 190: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
-	38,  // 191: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
-	44,  // 192: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
-	46,  // 193: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
-	51,  // 194: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
-	55,  // 195: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
-	57,  // 196: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
-	60,  // 197: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
-	63,  // 198: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
-	66,  // 199: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
-	69,  // 200: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
-	72,  // 201: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
-	74,  // 202: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
-	77,  // 203: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
-	79,  // 204: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
-	82,  // 205: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
-	86,  // 206: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
-	89,  // 207: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
-	121, // 208: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
-	124, // 209: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
-	142, // 210: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
-	144, // 211: quorumq.v1.AdminService.GetStatisticsHistory:output_type -> quorumq.v1.GetStatisticsHistoryResponse
-	169, // 212: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
-	170, // 213: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
-	171, // 214: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
-	172, // 215: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
-	98,  // 216: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
-	100, // 217: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
-	102, // 218: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
-	104, // 219: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
-	106, // 220: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
-	108, // 221: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
-	110, // 222: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
-	94,  // 223: quorumq.v1.AdminService.DeleteSetAside:output_type -> quorumq.v1.DeleteSetAsideResponse
-	113, // 224: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
-	115, // 225: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
-	117, // 226: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
-	182, // [182:227] is the sub-list for method output_type
-	137, // [137:182] is the sub-list for method input_type
-	137, // [137:137] is the sub-list for extension type_name
-	137, // [137:137] is the sub-list for extension extendee
-	0,   // [0:137] is the sub-list for field type_name
+	1,   // 1: quorumq.v1.TopicConfig.placement:type_name -> quorumq.v1.Placement
+	12,  // 2: quorumq.v1.TopicInfo.config:type_name -> quorumq.v1.TopicConfig
+	12,  // 3: quorumq.v1.CreateTopicRequest.config:type_name -> quorumq.v1.TopicConfig
+	13,  // 4: quorumq.v1.CreateTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
+	12,  // 5: quorumq.v1.AlterTopicRequest.config:type_name -> quorumq.v1.TopicConfig
+	152, // 6: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
+	13,  // 7: quorumq.v1.AlterTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
+	2,   // 8: quorumq.v1.ReplicaInfo.role:type_name -> quorumq.v1.ReplicaRole
+	153, // 9: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
+	21,  // 10: quorumq.v1.PartitionDescription.replicas:type_name -> quorumq.v1.ReplicaInfo
+	154, // 11: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
+	23,  // 12: quorumq.v1.PartitionDescription.open_transactions:type_name -> quorumq.v1.PartitionTransaction
+	13,  // 13: quorumq.v1.DescribeTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
+	22,  // 14: quorumq.v1.DescribeTopicResponse.partitions:type_name -> quorumq.v1.PartitionDescription
+	1,   // 15: quorumq.v1.ListTopicsRequest.placement:type_name -> quorumq.v1.Placement
+	13,  // 16: quorumq.v1.ListTopicsResponse.topics:type_name -> quorumq.v1.TopicInfo
+	3,   // 17: quorumq.v1.SubscriptionConfig.kind:type_name -> quorumq.v1.SubscriptionKind
+	155, // 18: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
+	155, // 19: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
+	27,  // 20: quorumq.v1.SubscriptionInfo.config:type_name -> quorumq.v1.SubscriptionConfig
+	27,  // 21: quorumq.v1.CreateSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
+	156, // 22: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
+	28,  // 23: quorumq.v1.CreateSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	27,  // 24: quorumq.v1.AlterSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
+	152, // 25: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
+	28,  // 26: quorumq.v1.AlterSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	154, // 27: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
+	23,  // 28: quorumq.v1.SubscriptionPartition.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
+	28,  // 29: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	36,  // 30: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
+	28,  // 31: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
+	42,  // 32: quorumq.v1.ConsumerGroupMember.assignment:type_name -> quorumq.v1.ConsumerGroupAssignment
+	36,  // 33: quorumq.v1.ConsumerGroupTopic.partitions:type_name -> quorumq.v1.SubscriptionPartition
+	154, // 34: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
+	40,  // 35: quorumq.v1.ListConsumerGroupsResponse.groups:type_name -> quorumq.v1.ConsumerGroupInfo
+	40,  // 36: quorumq.v1.DescribeConsumerGroupResponse.group:type_name -> quorumq.v1.ConsumerGroupInfo
+	41,  // 37: quorumq.v1.DescribeConsumerGroupResponse.members:type_name -> quorumq.v1.ConsumerGroupMember
+	43,  // 38: quorumq.v1.DescribeConsumerGroupResponse.topics:type_name -> quorumq.v1.ConsumerGroupTopic
+	153, // 39: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
+	50,  // 40: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
+	154, // 41: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
+	157, // 42: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
+	49,  // 43: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
+	51,  // 44: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
+	153, // 45: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
+	156, // 46: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
+	53,  // 47: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
+	158, // 48: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
+	154, // 49: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
+	55,  // 50: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
+	159, // 51: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
+	59,  // 52: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
+	59,  // 53: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
+	63,  // 54: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
+	160, // 55: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
+	66,  // 56: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
+	68,  // 57: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
+	72,  // 58: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
+	156, // 59: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
+	156, // 60: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
+	76,  // 61: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
+	161, // 62: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
+	4,   // 63: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
+	156, // 64: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
+	4,   // 65: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
+	159, // 66: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
+	82,  // 67: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
+	84,  // 68: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
+	162, // 69: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
+	86,  // 70: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
+	89,  // 71: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
+	59,  // 72: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
+	112, // 73: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
+	5,   // 74: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
+	147, // 75: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	96,  // 76: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
+	93,  // 77: quorumq.v1.NodeInfo.set_aside:type_name -> quorumq.v1.SetAsideDirectory
+	93,  // 78: quorumq.v1.DeleteSetAsideResponse.deleted:type_name -> quorumq.v1.SetAsideDirectory
+	5,   // 79: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
+	163, // 80: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
+	153, // 81: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
+	92,  // 82: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
+	98,  // 83: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
+	97,  // 84: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
+	164, // 85: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
+	165, // 86: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
+	112, // 87: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
+	112, // 88: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
+	112, // 89: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
+	112, // 90: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
+	153, // 91: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
+	153, // 92: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
+	6,   // 93: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
+	7,   // 94: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
+	154, // 95: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
+	112, // 96: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
+	112, // 97: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
+	112, // 98: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
+	154, // 99: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
+	59,  // 100: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
+	121, // 101: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
+	119, // 102: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	123, // 103: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
+	126, // 104: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
+	126, // 105: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
+	119, // 106: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	8,   // 107: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
+	159, // 108: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
+	127, // 109: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
+	128, // 110: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
+	129, // 111: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
+	130, // 112: quorumq.v1.RecordTrace.waits:type_name -> quorumq.v1.TraceWait
+	9,   // 113: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
+	3,   // 114: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
+	134, // 115: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
+	11,  // 116: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
+	59,  // 117: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
+	10,  // 118: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
+	130, // 119: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
+	132, // 120: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
+	131, // 121: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
+	133, // 122: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
+	148, // 123: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
+	149, // 124: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
+	136, // 125: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
+	136, // 126: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
+	136, // 127: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
+	138, // 128: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
+	150, // 129: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
+	151, // 130: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
+	23,  // 131: quorumq.v1.TopicStatistics.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
+	3,   // 132: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
+	137, // 133: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
+	139, // 134: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
+	140, // 135: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
+	141, // 136: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
+	142, // 137: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
+	146, // 138: quorumq.v1.GetStatisticsHistoryResponse.series:type_name -> quorumq.v1.StatisticsSeries
+	14,  // 139: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
+	16,  // 140: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
+	18,  // 141: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
+	20,  // 142: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
+	25,  // 143: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
+	29,  // 144: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
+	31,  // 145: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
+	33,  // 146: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
+	35,  // 147: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
+	38,  // 148: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
+	44,  // 149: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
+	46,  // 150: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
+	48,  // 151: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
+	54,  // 152: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
+	57,  // 153: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
+	60,  // 154: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
+	62,  // 155: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
+	65,  // 156: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
+	69,  // 157: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
+	71,  // 158: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
+	74,  // 159: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
+	77,  // 160: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
+	79,  // 161: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
+	81,  // 162: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
+	85,  // 163: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
+	88,  // 164: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
+	120, // 165: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
+	124, // 166: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
+	135, // 167: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
+	144, // 168: quorumq.v1.AdminService.GetStatisticsHistory:input_type -> quorumq.v1.GetStatisticsHistoryRequest
+	166, // 169: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
+	167, // 170: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
+	168, // 171: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
+	169, // 172: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
+	91,  // 173: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
+	100, // 174: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
+	102, // 175: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
+	104, // 176: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
+	106, // 177: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
+	108, // 178: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
+	110, // 179: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
+	94,  // 180: quorumq.v1.AdminService.DeleteSetAside:input_type -> quorumq.v1.DeleteSetAsideRequest
+	113, // 181: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
+	115, // 182: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
+	117, // 183: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
+	15,  // 184: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
+	17,  // 185: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
+	19,  // 186: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
+	24,  // 187: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
+	26,  // 188: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
+	30,  // 189: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
+	32,  // 190: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
+	34,  // 191: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
+	37,  // 192: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
+	39,  // 193: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
+	45,  // 194: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
+	47,  // 195: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
+	52,  // 196: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
+	56,  // 197: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
+	58,  // 198: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
+	61,  // 199: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
+	64,  // 200: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
+	67,  // 201: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
+	70,  // 202: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
+	73,  // 203: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
+	75,  // 204: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
+	78,  // 205: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
+	80,  // 206: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
+	83,  // 207: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
+	87,  // 208: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
+	90,  // 209: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
+	122, // 210: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
+	125, // 211: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
+	143, // 212: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
+	145, // 213: quorumq.v1.AdminService.GetStatisticsHistory:output_type -> quorumq.v1.GetStatisticsHistoryResponse
+	170, // 214: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
+	171, // 215: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
+	172, // 216: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
+	173, // 217: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
+	99,  // 218: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
+	101, // 219: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
+	103, // 220: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
+	105, // 221: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
+	107, // 222: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
+	109, // 223: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
+	111, // 224: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
+	95,  // 225: quorumq.v1.AdminService.DeleteSetAside:output_type -> quorumq.v1.DeleteSetAsideResponse
+	114, // 226: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
+	116, // 227: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
+	118, // 228: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
+	184, // [184:229] is the sub-list for method output_type
+	139, // [139:184] is the sub-list for method input_type
+	139, // [139:139] is the sub-list for extension type_name
+	139, // [139:139] is the sub-list for extension extendee
+	0,   // [0:139] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_admin_proto_init() }
@@ -12548,7 +12642,7 @@ func file_quorumq_v1_admin_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_admin_proto_rawDesc), len(file_quorumq_v1_admin_proto_rawDesc)),
-			NumEnums:      11,
+			NumEnums:      12,
 			NumMessages:   140,
 			NumExtensions: 0,
 			NumServices:   1,

@@ -154,6 +154,7 @@ type PolicySettings struct {
 	RetentionBytes       *uint64                `protobuf:"varint,13,opt,name=retention_bytes,json=retentionBytes,proto3,oneof" json:"retention_bytes,omitempty"`
 	ReplicationFactor    *uint32                `protobuf:"varint,14,opt,name=replication_factor,json=replicationFactor,proto3,oneof" json:"replication_factor,omitempty"`
 	AlternateExchange    *string                `protobuf:"bytes,15,opt,name=alternate_exchange,json=alternateExchange,proto3,oneof" json:"alternate_exchange,omitempty"`
+	Placement            *Placement             `protobuf:"varint,16,opt,name=placement,proto3,enum=quorumq.v1.Placement,oneof" json:"placement,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -291,6 +292,13 @@ func (x *PolicySettings) GetAlternateExchange() string {
 		return *x.AlternateExchange
 	}
 	return ""
+}
+
+func (x *PolicySettings) GetPlacement() Placement {
+	if x != nil && x.Placement != nil {
+		return *x.Placement
+	}
+	return Placement_PLACEMENT_UNSPECIFIED
 }
 
 type Policy struct {
@@ -1180,7 +1188,7 @@ var File_quorumq_v1_policies_proto protoreflect.FileDescriptor
 const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\n" +
 	"\x19quorumq/v1/policies.proto\x12\n" +
-	"quorumq.v1\x1a\x17quorumq/v1/queues.proto\"\x89\b\n" +
+	"quorumq.v1\x1a\x16quorumq/v1/admin.proto\x1a\x17quorumq/v1/queues.proto\"\xd1\b\n" +
 	"\x0ePolicySettings\x12)\n" +
 	"\x0emessage_ttl_ms\x18\x01 \x01(\x03H\x00R\fmessageTtlMs\x88\x01\x01\x12\"\n" +
 	"\n" +
@@ -1199,7 +1207,8 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\fretention_ms\x18\f \x01(\x03H\vR\vretentionMs\x88\x01\x01\x12,\n" +
 	"\x0fretention_bytes\x18\r \x01(\x04H\fR\x0eretentionBytes\x88\x01\x01\x122\n" +
 	"\x12replication_factor\x18\x0e \x01(\rH\rR\x11replicationFactor\x88\x01\x01\x122\n" +
-	"\x12alternate_exchange\x18\x0f \x01(\tH\x0eR\x11alternateExchange\x88\x01\x01B\x11\n" +
+	"\x12alternate_exchange\x18\x0f \x01(\tH\x0eR\x11alternateExchange\x88\x01\x01\x128\n" +
+	"\tplacement\x18\x10 \x01(\x0e2\x15.quorumq.v1.PlacementH\x0fR\tplacement\x88\x01\x01B\x11\n" +
 	"\x0f_message_ttl_msB\r\n" +
 	"\v_length_maxB\x13\n" +
 	"\x11_length_bytes_maxB\v\n" +
@@ -1214,7 +1223,9 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\r_retention_msB\x12\n" +
 	"\x10_retention_bytesB\x15\n" +
 	"\x13_replication_factorB\x15\n" +
-	"\x13_alternate_exchange\"\xa7\x02\n" +
+	"\x13_alternate_exchangeB\f\n" +
+	"\n" +
+	"_placement\"\xa7\x02\n" +
 	"\x06Policy\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
@@ -1348,33 +1359,35 @@ var file_quorumq_v1_policies_proto_goTypes = []any{
 	(*GetEffectiveSettingsResponse)(nil), // 13: quorumq.v1.GetEffectiveSettingsResponse
 	nil,                                  // 14: quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry
 	(QueueOverflow)(0),                   // 15: quorumq.v1.QueueOverflow
+	(Placement)(0),                       // 16: quorumq.v1.Placement
 }
 var file_quorumq_v1_policies_proto_depIdxs = []int32{
 	15, // 0: quorumq.v1.PolicySettings.overflow:type_name -> quorumq.v1.QueueOverflow
-	0,  // 1: quorumq.v1.Policy.target:type_name -> quorumq.v1.PolicyTarget
-	2,  // 2: quorumq.v1.Policy.settings:type_name -> quorumq.v1.PolicySettings
-	4,  // 3: quorumq.v1.PolicyImpact.resources:type_name -> quorumq.v1.ResourceImpact
-	3,  // 4: quorumq.v1.SetPolicyRequest.policy:type_name -> quorumq.v1.Policy
-	3,  // 5: quorumq.v1.SetPolicyResponse.policy:type_name -> quorumq.v1.Policy
-	5,  // 6: quorumq.v1.SetPolicyResponse.impact:type_name -> quorumq.v1.PolicyImpact
-	5,  // 7: quorumq.v1.DeletePolicyResponse.impact:type_name -> quorumq.v1.PolicyImpact
-	3,  // 8: quorumq.v1.ListPoliciesResponse.policies:type_name -> quorumq.v1.Policy
-	2,  // 9: quorumq.v1.GetEffectiveSettingsResponse.settings:type_name -> quorumq.v1.PolicySettings
-	14, // 10: quorumq.v1.GetEffectiveSettingsResponse.sources:type_name -> quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry
-	1,  // 11: quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry.value:type_name -> quorumq.v1.SettingSource
-	6,  // 12: quorumq.v1.PolicyService.SetPolicy:input_type -> quorumq.v1.SetPolicyRequest
-	8,  // 13: quorumq.v1.PolicyService.DeletePolicy:input_type -> quorumq.v1.DeletePolicyRequest
-	10, // 14: quorumq.v1.PolicyService.ListPolicies:input_type -> quorumq.v1.ListPoliciesRequest
-	12, // 15: quorumq.v1.PolicyService.GetEffectiveSettings:input_type -> quorumq.v1.GetEffectiveSettingsRequest
-	7,  // 16: quorumq.v1.PolicyService.SetPolicy:output_type -> quorumq.v1.SetPolicyResponse
-	9,  // 17: quorumq.v1.PolicyService.DeletePolicy:output_type -> quorumq.v1.DeletePolicyResponse
-	11, // 18: quorumq.v1.PolicyService.ListPolicies:output_type -> quorumq.v1.ListPoliciesResponse
-	13, // 19: quorumq.v1.PolicyService.GetEffectiveSettings:output_type -> quorumq.v1.GetEffectiveSettingsResponse
-	16, // [16:20] is the sub-list for method output_type
-	12, // [12:16] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	16, // 1: quorumq.v1.PolicySettings.placement:type_name -> quorumq.v1.Placement
+	0,  // 2: quorumq.v1.Policy.target:type_name -> quorumq.v1.PolicyTarget
+	2,  // 3: quorumq.v1.Policy.settings:type_name -> quorumq.v1.PolicySettings
+	4,  // 4: quorumq.v1.PolicyImpact.resources:type_name -> quorumq.v1.ResourceImpact
+	3,  // 5: quorumq.v1.SetPolicyRequest.policy:type_name -> quorumq.v1.Policy
+	3,  // 6: quorumq.v1.SetPolicyResponse.policy:type_name -> quorumq.v1.Policy
+	5,  // 7: quorumq.v1.SetPolicyResponse.impact:type_name -> quorumq.v1.PolicyImpact
+	5,  // 8: quorumq.v1.DeletePolicyResponse.impact:type_name -> quorumq.v1.PolicyImpact
+	3,  // 9: quorumq.v1.ListPoliciesResponse.policies:type_name -> quorumq.v1.Policy
+	2,  // 10: quorumq.v1.GetEffectiveSettingsResponse.settings:type_name -> quorumq.v1.PolicySettings
+	14, // 11: quorumq.v1.GetEffectiveSettingsResponse.sources:type_name -> quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry
+	1,  // 12: quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry.value:type_name -> quorumq.v1.SettingSource
+	6,  // 13: quorumq.v1.PolicyService.SetPolicy:input_type -> quorumq.v1.SetPolicyRequest
+	8,  // 14: quorumq.v1.PolicyService.DeletePolicy:input_type -> quorumq.v1.DeletePolicyRequest
+	10, // 15: quorumq.v1.PolicyService.ListPolicies:input_type -> quorumq.v1.ListPoliciesRequest
+	12, // 16: quorumq.v1.PolicyService.GetEffectiveSettings:input_type -> quorumq.v1.GetEffectiveSettingsRequest
+	7,  // 17: quorumq.v1.PolicyService.SetPolicy:output_type -> quorumq.v1.SetPolicyResponse
+	9,  // 18: quorumq.v1.PolicyService.DeletePolicy:output_type -> quorumq.v1.DeletePolicyResponse
+	11, // 19: quorumq.v1.PolicyService.ListPolicies:output_type -> quorumq.v1.ListPoliciesResponse
+	13, // 20: quorumq.v1.PolicyService.GetEffectiveSettings:output_type -> quorumq.v1.GetEffectiveSettingsResponse
+	17, // [17:21] is the sub-list for method output_type
+	13, // [13:17] is the sub-list for method input_type
+	13, // [13:13] is the sub-list for extension type_name
+	13, // [13:13] is the sub-list for extension extendee
+	0,  // [0:13] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_policies_proto_init() }
@@ -1382,6 +1395,7 @@ func file_quorumq_v1_policies_proto_init() {
 	if File_quorumq_v1_policies_proto != nil {
 		return
 	}
+	file_quorumq_v1_admin_proto_init()
 	file_quorumq_v1_queues_proto_init()
 	file_quorumq_v1_policies_proto_msgTypes[0].OneofWrappers = []any{}
 	file_quorumq_v1_policies_proto_msgTypes[5].OneofWrappers = []any{}

@@ -574,6 +574,7 @@ type QueueInfo struct {
 	MemberQueues           []string               `protobuf:"bytes,18,rep,name=member_queues,json=memberQueues,proto3" json:"member_queues,omitempty"`
 	PolicyName             string                 `protobuf:"bytes,19,opt,name=policy_name,json=policyName,proto3" json:"policy_name,omitempty"`
 	OperatorPolicyName     string                 `protobuf:"bytes,20,opt,name=operator_policy_name,json=operatorPolicyName,proto3" json:"operator_policy_name,omitempty"`
+	Shared                 bool                   `protobuf:"varint,21,opt,name=shared,proto3" json:"shared,omitempty"`
 	unknownFields          protoimpl.UnknownFields
 	sizeCache              protoimpl.SizeCache
 }
@@ -748,6 +749,13 @@ func (x *QueueInfo) GetOperatorPolicyName() string {
 	return ""
 }
 
+func (x *QueueInfo) GetShared() bool {
+	if x != nil {
+		return x.Shared
+	}
+	return false
+}
+
 type QueueActivity struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Published     *MessageMeter          `protobuf:"bytes,1,opt,name=published,proto3" json:"published,omitempty"`
@@ -868,6 +876,7 @@ type DeclareQueueRequest struct {
 	Policy            *QueueConfig           `protobuf:"bytes,4,opt,name=policy,proto3,oneof" json:"policy,omitempty"`
 	Partitions        *uint32                `protobuf:"varint,5,opt,name=partitions,proto3,oneof" json:"partitions,omitempty"`
 	ReplicationFactor *uint32                `protobuf:"varint,6,opt,name=replication_factor,json=replicationFactor,proto3,oneof" json:"replication_factor,omitempty"`
+	Shared            *bool                  `protobuf:"varint,7,opt,name=shared,proto3,oneof" json:"shared,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -942,6 +951,13 @@ func (x *DeclareQueueRequest) GetReplicationFactor() uint32 {
 		return *x.ReplicationFactor
 	}
 	return 0
+}
+
+func (x *DeclareQueueRequest) GetShared() bool {
+	if x != nil && x.Shared != nil {
+		return *x.Shared
+	}
+	return false
 }
 
 type DeclareQueueResponse struct {
@@ -1109,6 +1125,7 @@ type ListQueuesRequest struct {
 	WithCounts    bool                   `protobuf:"varint,5,opt,name=with_counts,json=withCounts,proto3" json:"with_counts,omitempty"`
 	AllNamespaces bool                   `protobuf:"varint,6,opt,name=all_namespaces,json=allNamespaces,proto3" json:"all_namespaces,omitempty"`
 	Names         []string               `protobuf:"bytes,7,rep,name=names,proto3" json:"names,omitempty"`
+	NameContains  string                 `protobuf:"bytes,8,opt,name=name_contains,json=nameContains,proto3" json:"name_contains,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1190,6 +1207,13 @@ func (x *ListQueuesRequest) GetNames() []string {
 		return x.Names
 	}
 	return nil
+}
+
+func (x *ListQueuesRequest) GetNameContains() string {
+	if x != nil {
+		return x.NameContains
+	}
+	return ""
 }
 
 type ListQueuesResponse struct {
@@ -1535,7 +1559,7 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x06reason\x18\a \x01(\tR\x06reason\x12\x1a\n" +
 	"\bexchange\x18\b \x01(\tR\bexchange\x12\x1f\n" +
 	"\vrouting_key\x18\t \x01(\tR\n" +
-	"routingKey\"\xe8\b\n" +
+	"routingKey\"\x80\t\n" +
 	"\tQueueInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12/\n" +
@@ -1559,7 +1583,8 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\rmember_queues\x18\x12 \x03(\tR\fmemberQueues\x12\x1f\n" +
 	"\vpolicy_name\x18\x13 \x01(\tR\n" +
 	"policyName\x120\n" +
-	"\x14operator_policy_name\x18\x14 \x01(\tR\x12operatorPolicyNameB\x11\n" +
+	"\x14operator_policy_name\x18\x14 \x01(\tR\x12operatorPolicyName\x12\x16\n" +
+	"\x06shared\x18\x15 \x01(\bR\x06sharedB\x11\n" +
 	"\x0f_ready_messagesB\x1a\n" +
 	"\x18_unacknowledged_messagesB\f\n" +
 	"\n" +
@@ -1580,7 +1605,7 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\fMessageMeter\x12\x14\n" +
 	"\x05total\x18\x01 \x01(\x04R\x05total\x12\x1d\n" +
 	"\n" +
-	"per_second\x18\x02 \x01(\x01R\tperSecond\"\xb8\x02\n" +
+	"per_second\x18\x02 \x01(\x01R\tperSecond\"\xe0\x02\n" +
 	"\x13DeclareQueueRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12/\n" +
@@ -1589,10 +1614,12 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\n" +
 	"partitions\x18\x05 \x01(\rH\x01R\n" +
 	"partitions\x88\x01\x01\x122\n" +
-	"\x12replication_factor\x18\x06 \x01(\rH\x02R\x11replicationFactor\x88\x01\x01B\t\n" +
+	"\x12replication_factor\x18\x06 \x01(\rH\x02R\x11replicationFactor\x88\x01\x01\x12\x1b\n" +
+	"\x06shared\x18\a \x01(\bH\x03R\x06shared\x88\x01\x01B\t\n" +
 	"\a_policyB\r\n" +
 	"\v_partitionsB\x15\n" +
-	"\x13_replication_factor\"l\n" +
+	"\x13_replication_factorB\t\n" +
+	"\a_shared\"l\n" +
 	"\x14DeclareQueueResponse\x12+\n" +
 	"\x05queue\x18\x01 \x01(\v2\x15.quorumq.v1.QueueInfoR\x05queue\x12'\n" +
 	"\x0falready_existed\x18\x02 \x01(\bR\x0ealreadyExisted\"Y\n" +
@@ -1601,7 +1628,7 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12\x14\n" +
 	"\x05renew\x18\x03 \x01(\bR\x05renew\"?\n" +
 	"\x10GetQueueResponse\x12+\n" +
-	"\x05queue\x18\x01 \x01(\v2\x15.quorumq.v1.QueueInfoR\x05queue\"\xe3\x01\n" +
+	"\x05queue\x18\x01 \x01(\v2\x15.quorumq.v1.QueueInfoR\x05queue\"\x88\x02\n" +
 	"\x11ListQueuesRequest\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\tR\x06prefix\x12\x1b\n" +
@@ -1611,7 +1638,8 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\vwith_counts\x18\x05 \x01(\bR\n" +
 	"withCounts\x12%\n" +
 	"\x0eall_namespaces\x18\x06 \x01(\bR\rallNamespaces\x12\x14\n" +
-	"\x05names\x18\a \x03(\tR\x05names\"k\n" +
+	"\x05names\x18\a \x03(\tR\x05names\x12#\n" +
+	"\rname_contains\x18\b \x01(\tR\fnameContains\"k\n" +
 	"\x12ListQueuesResponse\x12-\n" +
 	"\x06queues\x18\x01 \x03(\v2\x15.quorumq.v1.QueueInfoR\x06queues\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x94\x01\n" +
