@@ -243,12 +243,14 @@ def _partitions_on(catalog: Catalog, node_id: int) -> list[CatalogGroup]:
 
 
 def _unplanned_replicas(catalog: Catalog, view: ClusterView, node_id: int) -> int:
-    """Counts the working groups that lack a replica which the node could take."""
+    """Counts the working groups that lack a replica which some node could take. A group that gains
+    two replicas may give the first one to the new node, and the second to an older one."""
     if node_id not in view.homes:
         return 0
+    machines = worker_loads(catalog, view.homes).keys()
     return sum(
         len(group.desired) < owner.replication_factor
-        and node_id not in catalog.desired_machines(group)
+        and not machines <= set(catalog.desired_machines(group))
         and view.homes.issuperset(group.desired_nodes())
         and view.leader_of(group.group_id) != 0
         for owner in catalog.owners()
