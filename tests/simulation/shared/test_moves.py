@@ -10,6 +10,7 @@ from node.base.rpc.errors import RequestRefused
 from node.store.metadata.shared import moving
 from node.store.metadata.shared.commands import BeginMove
 from node.store.metadata.topics import commands as t
+from node.store.replica import instance
 from node.store.shared import seed
 from node.store.storage import keys
 from quorumq.v1 import admin_pb2 as pb
@@ -199,3 +200,19 @@ def test_appends_during_a_move_are_stored_once():
         await assert_entries(client, 200)
 
     simulate(scenario)
+
+
+def test_segments_with_pages_of_their_own_move_too(monkeypatch):
+    monkeypatch.setattr(instance, "_INLINE_BYTES_MAX", 0)
+
+    async def scenario(cluster):
+        client = cluster.connect()
+        await fill(client, 3)
+        await client.call("XGROUP", "CREATE", "s", "g", 0)
+        await client.call("XREADGROUP", "GROUP", "g", "me", "STREAMS", "s", ">")
+        await client.call("XTRIM", "s", "MAXLEN", 2)
+        before = await client.pipeline(["XPENDING", "s", "g"], ["XRANGE", "s", "-", "+"])
+        await alter(cluster, placement=pb.PLACEMENT_DEDICATED)
+        assert await client.pipeline(["XPENDING", "s", "g"], ["XRANGE", "s", "-", "+"]) == before
+
+    simulate(scenario, nodes=1)
