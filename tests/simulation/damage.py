@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+
+from node.server.broker import Broker
 from node.store.replica.local import LocalReplica
 from node.store.storage import keys
 from node.store.storage.log_meta import seal, unseal
@@ -68,3 +71,26 @@ def _rows(node: SimNode, group_id: int, index: int) -> list[bytes]:
     entries = keys.group_key(group_id, keys.ENTRY)
     rows = node.engine.scan(entries, keys.prefix_end(entries))
     return [key for key, _ in rows if key.endswith(index.to_bytes(8, "big"))]
+
+
+def instance_of(broker: Broker, name: str) -> tuple[LocalReplica, int]:
+    """Returns the replica of a shared topic's group, and the topic's number. It loads nothing."""
+    topic = broker.catalog.topic_by_name(f"default/{name}")
+    return broker.router.instances.host(topic.group_ids[0]), topic.number
+
+
+def instance_keys(node: SimNode, name: str, kind: bytes = b"") -> list[bytes]:
+    """Returns the engine's keys of a shared topic's pages of one kind, or of all."""
+    host, number = instance_of(node.broker, name)
+    prefix = host.store.key_prefix(number) + kind
+    return [key for key, _ in node.engine.scan(prefix, keys.prefix_end(prefix))]
+
+
+async def node_leading(cluster: SimCluster, name: str) -> SimNode:
+    def leaders() -> list[SimNode]:
+        hosts = ((node, instance_of(node.broker, name)[0]) for node in cluster.nodes.values())
+        return [node for node, host in hosts if host and host.store.may_create]
+
+    await cluster.until(leaders, "a leader")
+    await asyncio.sleep(5)  # Leaderships return to their preferred nodes.
+    return leaders()[0]
