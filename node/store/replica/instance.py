@@ -25,6 +25,7 @@ from cluster.interfaces import (
     EngineSnapshot,
     Entry,
     EntryKind,
+    FrozenState,
     StorageError,
     WriteBatch,
 )
@@ -251,7 +252,7 @@ def state_bytes(saved: Mapping[bytes, bytes | None]) -> int:
 
 
 def save_segments(
-    number: int, frozen: FrozenPartition, saved: dict[bytes, bytes | None], head: InstanceHead
+    number: int, frozen: FrozenState, saved: dict[bytes, bytes | None], head: InstanceHead
 ) -> Iterator[Segment]:
     """Updates `saved` and then `head`, and yields the pages of the large segments."""
     for name, data in frozen.changed_segments():

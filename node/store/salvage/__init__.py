@@ -4,7 +4,10 @@
     rows.py                           merges them into the newest version of every row
     replica.py                        inspects and rewrites the stored log of one group
     spare_entries.py                  adds lost entries that blob files or old logs still hold
-    catalog.py, partition.py          make the controller's replica and the partitions usable
+    pages.py                          reads and changes the pages of one group
+    catalog.py, catalog_pages.py      make the controller's replica usable
+    partition.py                      does so for a partition
+    shared_group.py, instance.py      do so for a shared group, one partition at a time
     replicas.py                       does so for every replica, and describes the losses
     directory.py                      runs these steps, and writes the new directory
 

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
-from itertools import takewhile
+from itertools import chain, takewhile
+from typing import Protocol
 
-from cluster.interfaces import Entry, EntryKind
+from cluster.interfaces import CheckpointMeta, Engine, Entry, EntryKind, FrozenState
 from node.base.records.sparse import is_dense, places_of
 from node.partition import commands as c
 from node.partition.cleanup.compacted import CHUNK_OFFSETS, CompactedOffsets
@@ -22,7 +23,7 @@ from node.partition.redis_streams.expiry import Expiry
 from node.partition.redis_streams.removal import Range, removable_runs, remove_ranges
 from node.partition.transaction_steps import abort_transactions
 from node.store.replica import codec
-from node.store.replica.store import index_row, is_recovery
+from node.store.replica.store import index_row
 from node.store.salvage.replica import StoredReplica
 from node.store.storage.record_index import RecordIndex, RecordRow
 
@@ -34,6 +35,25 @@ _NEED_OFFSETS = (
     *(c.Trim, c.Compact, c.EndCompaction, c.ChangeEntries),
     *(c.SeekQueue, c.PurgeQueue, c.CancelRecords, c.CommitPositions, c.OpenQueue),
 )
+
+
+class StoredPartition(Protocol):
+    """Is a StoredReplica, which describes most of this, or an instance of a shared group."""
+
+    engine: Engine
+    checkpoint: CheckpointMeta | None
+    segments: list[tuple[bytes, bytes]]
+
+    @property
+    def first_index(self) -> int: ...
+    def new_index(self) -> RecordIndex: ...
+    def entry_of(self, row: RecordRow) -> Entry | None: ...
+    def entries(self, first: int = 1) -> Iterator[Entry]: ...
+    def recoveries(self, entry: Entry, previous_term: int) -> int:
+        """Returns how many forced recoveries take effect before the entry is applied."""
+
+    def surviving_segments(self, name_prefix: bytes) -> Iterator[tuple[bytes, bytes]]: ...
+    def rewrite(self, state: FrozenState, live_index: int, replica_id: int) -> None: ...
 
 
 @dataclass(slots=True)
@@ -53,18 +73,38 @@ def is_whole(stored: StoredReplica, machine_version: int) -> bool:
     """Returns whether every record of the checkpoint is readable, and no later one is known."""
     if not (stored.log and stored.log.last_index):
         return False
-    index, machine = RecordIndex(stored.engine, stored.group_id), _restored(stored, machine_version)
+    index, machine = stored.new_index(), restored(stored, machine_version)
     if (last := index.last()) is not None and last.entry_index > stored.log.last_index:
         return False
-    return not any(_unindexed(machine, index)) and not any(_unreadable(stored, machine, index))
+    return not any(missing_records(stored, machine, index))
+
+
+def missing_records(
+    stored: StoredPartition, machine: PartitionMachine, index: RecordIndex
+) -> Iterator[Range]:
+    return chain(_unindexed(machine, index), _unreadable(stored, machine, index))
+
+
+def row_of(scratch: PartitionMachine, data: bytes | memoryview, offset: int) -> RecordRow | None:
+    """Derives the row of a stored append, by applying it at its offset to a spare machine."""
+    append = codec.decode(data)
+    assert isinstance(append, c.Append)
+    scratch.first_offset = scratch.next_offset = scratch.stable_offset = offset
+    plain = _standalone(append)
+    for attempt in (replace(plain, entries=append.entries), plain):
+        _, effects = scratch.apply(scratch.applied_index + 1, 0, replace(attempt, grants=()))
+        for effect in effects:
+            if isinstance(effect, c.RecordsAppended):
+                return index_row(effect)
+    return None
 
 
 def salvage_partition(
-    stored: StoredReplica, *, replica_id: int, machine_version: int, queues: Iterable[str]
+    stored: StoredPartition, *, replica_id: int, machine_version: int, queues: Iterable[str]
 ) -> PartitionLoss:
     """Rebuilds a replica that is not whole. `queues` has the ids of its subscriptions."""
-    index, loss = RecordIndex(stored.engine, stored.group_id), PartitionLoss()
-    checkpoint, machine = stored.checkpoint, _restored(stored, machine_version)
+    index, loss = stored.new_index(), PartitionLoss()
+    checkpoint, machine = stored.checkpoint, restored(stored, machine_version)
     replay = _Replay(stored, machine, index, loss)
     if checkpoint is not None and any(_unindexed(machine, index)):
         history = _Replay(stored, PartitionMachine(machine_version), index, loss)
@@ -98,7 +138,7 @@ def surviving_end(stored: StoredReplica) -> tuple[int, int] | None:
 
     Batches that have no index row yet are counted as if none of them were a repeat.
     """
-    row = RecordIndex(stored.engine, stored.group_id).last()
+    row = stored.new_index().last()
     end = None if row is None else (row.append_time_ms, row.next_offset)
     applied_index = stored.checkpoint.index if stored.checkpoint else 0
     for entry in stored.entries(max(applied_index, row.entry_index if row else 0) + 1):
@@ -111,7 +151,7 @@ def has_appends(stored: StoredReplica) -> bool:
     return any(isinstance(_command(entry), c.Append) for entry in stored.entries())
 
 
-def _restored(stored: StoredReplica, machine_version: int) -> PartitionMachine:
+def restored(stored: StoredPartition, machine_version: int) -> PartitionMachine:
     if stored.checkpoint is None:
         return PartitionMachine(machine_version)
     return PartitionMachine.restored(stored.checkpoint.index, stored.segments)
@@ -129,13 +169,13 @@ def _unindexed(machine: PartitionMachine, index: RecordIndex) -> Iterator[Range]
 
 
 def _unreadable(
-    stored: StoredReplica, machine: PartitionMachine, index: RecordIndex
+    stored: StoredPartition, machine: PartitionMachine, index: RecordIndex
 ) -> Iterator[Range]:
     """Yields the ranges of records that have an index row, but are not in any entry."""
     for row in _rows(machine, index):
         if not (missing := machine.stored_bits(row.base_offset, row.record_count)):
             continue
-        entry = stored.entry(row.entry_index)
+        entry = stored.entry_of(row)
         if entry is not None and isinstance(append := _command(entry), c.Append):
             batch = bytes(append.batch)
             if is_dense(batch, append.record_count):
@@ -149,7 +189,9 @@ def _rows(machine: PartitionMachine, index: RecordIndex) -> Iterator[RecordRow]:
     return takewhile(lambda row: row.base_offset < machine.next_offset, rows)
 
 
-def _repeat_removals(stored: StoredReplica, machine: PartitionMachine, spared: list[Range]) -> None:
+def _repeat_removals(
+    stored: StoredPartition, machine: PartitionMachine, spared: list[Range]
+) -> None:
     """Removes again what the remains of a checkpoint list as aborted, compacted or deleted."""
     for name, data in stored.surviving_segments(b"compacted/"):
         removed = CompactedOffsets()
@@ -164,9 +206,9 @@ def _repeat_removals(stored: StoredReplica, machine: PartitionMachine, spared: l
 
 
 def _remove_lost_records(
-    stored: StoredReplica, machine: PartitionMachine, index: RecordIndex, loss: PartitionLoss
+    stored: StoredPartition, machine: PartitionMachine, index: RecordIndex, loss: PartitionLoss
 ) -> None:
-    ranges = sorted((*_unindexed(machine, index), *_unreadable(stored, machine, index)))
+    ranges = sorted(missing_records(stored, machine, index))
     if ranges and ranges[-1][1] > machine.stable_offset:
         abort_transactions(machine)  # Only stable records can be removed.
     for first, end in removable_runs(machine, ranges):
@@ -195,7 +237,7 @@ class _Replay:
 
     def __init__(
         self,
-        stored: StoredReplica,
+        stored: StoredPartition,
         machine: PartitionMachine,
         index: RecordIndex,
         loss: PartitionLoss,
@@ -229,7 +271,7 @@ class _Replay:
                 self._pass_row(row)
                 row = next(rows, None)
             self._pass(entry.index - 1, machine.next_offset)
-            if is_recovery(entry, self._term):
+            for _ in range(self._stored.recoveries(entry, self._term)):
                 machine.lost_majority()
             command, self._term = _command(entry), entry.term
             if not isinstance(command, c.Append):

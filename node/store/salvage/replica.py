@@ -17,11 +17,13 @@ from cluster.interfaces import (
     FrozenState,
     HardState,
 )
+from node.store.replica.store import is_recovery
 from node.store.storage import keys, log_meta
 from node.store.storage.checkpoints import CheckpointStore, CorruptCheckpoint
 from node.store.storage.log_meta import LogMeta, Segment
 from node.store.storage.log_sizes import STORED_OVERHEAD_BYTES, LogSizes
 from node.store.storage.raft_log import RaftLog
+from node.store.storage.record_index import RecordIndex, RecordRow
 
 _REWRITTEN_KINDS = (
     keys.CONFIGURATION,
@@ -104,6 +106,15 @@ class StoredReplica:
             return None if row is None else Entry.decode(index, row)
         except ValueError:
             return None
+
+    def entry_of(self, row: RecordRow) -> Entry | None:
+        return self.entry(row.entry_index)
+
+    def new_index(self) -> RecordIndex:
+        return RecordIndex(self.engine, self.group_id)
+
+    def recoveries(self, entry: Entry, previous_term: int) -> int:
+        return int(is_recovery(entry, previous_term))
 
     def entries(self, first: int = 1) -> Iterator[Entry]:
         """Yields the intact entries from the index `first` on, in order."""

@@ -3,16 +3,24 @@
 from __future__ import annotations
 
 import contextlib
+import heapq
 import secrets
 from collections.abc import Iterator
 from datetime import UTC, datetime
+from itertools import islice
 
 from cluster.api import MEMBERSHIP_KEY
-from cluster.controller.model import CONTROLLER_GROUP_ID, Member
+from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup, Member
 from cluster.founding import Membership
 from cluster.interfaces import Engine
 from cluster.salvaged import mark_salvaged
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.shared.model import (
+    FIRST_INSTANCE_ID,
+    instance_id,
+    slot_of_instance,
+    topic_of_instance,
+)
 from node.store.replica.local import REPLICA_IDENTITY
 from node.store.salvage.catalog import SalvagedCatalog
 from node.store.salvage.partition import (
@@ -23,11 +31,15 @@ from node.store.salvage.partition import (
     surviving_end,
 )
 from node.store.salvage.replica import StoredReplica
+from node.store.salvage.shared_group import StoredSharedGroup, is_shared_group
 from node.store.salvage.spare_entries import SpareEntries
 from node.store.storage import keys
 from node.store.storage.folder import FolderIdentity
 
+_CATALOG_LOST = "the catalog of topics, subscriptions, users and rights is lost"
 _RANGES_SHOWN_MAX = 5
+_SHARED_FINDINGS_MAX = 10_000
+_SHARED_ENDS_MAX = 100  # of the shared topics that were written last
 
 
 class Replicas:
@@ -45,24 +57,37 @@ class Replicas:
         self._rebuilt: dict[int, int] = {}  # lost entries by replica id
         self.findings: list[str] = []
         self._ends: list[tuple[int, int, str]] = []  # the time, the next offset, the partition
+        self._shared_ends: list[tuple[int, int, str]] = []  # a heap of the same
+        self._shared_findings = 0
+        self._known_topics_end = 0  # The catalog is right about the topics below this number.
 
     def repair(self) -> FolderIdentity:
         """Returns the identity under which the node can use the replicas."""
-        salvaged = SalvagedCatalog(self._engine)
+        salvaged = SalvagedCatalog(self._engine, self._report)
         catalog, me = salvaged.catalog, self._identify(salvaged)
-        if salvaged.lost_entries and not self.findings:  # Otherwise all of it is lost.
+        salvaged.keep_shared_topics()
+        self._known_topics_end = 0 if salvaged.is_rebuilt else catalog.numbers.next_topic
+        if salvaged.lost_entries and _CATALOG_LOST not in self.findings:
             self.findings.append(
                 f"the last {salvaged.lost_entries:,} changes of topics, subscriptions, users and"
                 " rights are lost"
             )
-        for group_id in list(self._group_ids(catalog.counters.next_group_id)):
-            self._adopt(salvaged, group_id, me)
+        self._adopt_groups(salvaged, me)
+        pool, incomplete = catalog.shared_groups(), dict[int, StoredSharedGroup]()
+        for group, replica in list(catalog.replicas_on(me.node_id, me.incarnation)):
+            if group.group_id == CONTROLLER_GROUP_ID or not self._claim(group, replica.replica_id):
+                continue
+            if pool is None or group.owner != pool.number:
+                self._repair_partition(catalog, group, replica.replica_id)
+            elif (shared := self._repair_shared(salvaged, group, replica.replica_id)).lacks_heads:
+                incomplete[group.partition] = shared
+        if pool is not None and (incomplete or salvaged.is_rebuilt):
+            self._find_missing_instances(salvaged, incomplete, pool.partitions)
+        if (count := self._shared_findings - _SHARED_FINDINGS_MAX) > 0:
+            self.findings.append(f"and {count:,} more findings about shared topics")
         salvaged.save(me.controller_replica_id)
         if salvaged.is_rebuilt:
             self._rebuilt[me.controller_replica_id] = salvaged.lost_entries
-        for group, replica in catalog.replicas_on(me.node_id, me.incarnation):
-            if group.group_id != CONTROLLER_GROUP_ID:
-                self._repair_partition(catalog, group.group_id, replica.replica_id)
         batch = self._engine.new_batch()
         batch.put(MEMBERSHIP_KEY, Membership(catalog.cluster_id, me.controller_replica_id).encode())
         mark_salvaged(batch, self._rebuilt)
@@ -83,7 +108,7 @@ class Replicas:
                 return member
         if not known.node_id:
             raise ValueError("neither identity.json nor the database says which node this was")
-        self.findings.append("the catalog of topics, subscriptions, users and rights is lost")
+        self.findings.append(_CATALOG_LOST)
         return salvaged.found(
             cluster_id or salvaged.catalog.cluster_id or secrets.token_hex(16),
             known.node_id,
@@ -96,6 +121,36 @@ class Replicas:
             yield int.from_bytes(row[0][:8])
             first = int.from_bytes(row[0][:8]) + 1
 
+    def _report(self, name: str, finding: str) -> None:
+        """Adds a finding about shared topics, of which there may be a million."""
+        self._shared_findings += 1
+        if self._shared_findings <= _SHARED_FINDINGS_MAX:
+            self.findings.append(f"{name}: {finding}" if name else finding)
+
+    def _adopt_groups(self, salvaged: SalvagedCatalog, me: Member) -> None:
+        catalog, engine = salvaged.catalog, self._engine
+        stored = list(self._group_ids(catalog.counters.next_group_id))
+        unknown = [group_id for group_id in stored if catalog.group(group_id) is None]
+        shared = [group_id for group_id in unknown if is_shared_group(engine, group_id)]
+        pool = catalog.shared_groups()
+        for group_id in (*(pool.group_ids if pool else ()), *shared) if unknown else ():
+            numbers = StoredSharedGroup(
+                engine, group_id, catalog.counters.machine_version
+            ).numbers()
+            salvaged.skip_topic_numbers(max(numbers, default=0))
+        for group_id in unknown:
+            batch = engine.new_batch()
+            if group_id >= FIRST_INSTANCE_ID:
+                self._adopt_moved(salvaged, group_id, me)
+            elif group_id not in shared:
+                self._adopt(salvaged, group_id, me)
+            elif salvaged.adopt_shared_group(group_id, me.node_id):
+                batch.delete(keys.group_key(group_id, keys.IDENTITY))
+            else:
+                self.findings.append(f"the unknown shared group {group_id} is not in this copy")
+                batch.delete_range(*keys.group_bounds(group_id))
+            engine.write(batch)
+
     def _adopt(self, salvaged: SalvagedCatalog, group_id: int, me: Member) -> None:
         """Gives a topic to a group that the catalog lacks, or frees its id if it has no records."""
         batch = self._engine.new_batch()
@@ -107,13 +162,106 @@ class Replicas:
             batch.delete_range(*keys.group_bounds(group_id))
         self._engine.write(batch)
 
-    def _repair_partition(self, catalog: TopicCatalog, group_id: int, replica_id: int) -> None:
-        engine, identity_key = self._engine, keys.group_key(group_id, keys.IDENTITY)
-        identity, group = REPLICA_IDENTITY.pack(replica_id, False), catalog.group(group_id)
-        if engine.get(identity_key) not in (None, identity):
-            return  # The data belongs to a former replica, which the node will delete.
-        engine.open_batch().put(identity_key, identity)
-        assert group is not None
+    def _adopt_moved(self, salvaged: SalvagedCatalog, group_id: int, me: Member) -> None:
+        """Does the same for the group of a topic that has left a shared group. Its id names that
+        topic, so it gets the next ordinary one."""
+        engine, new_id = self._engine, salvaged.catalog.counters.next_group_id
+        if self._is_deleted(salvaged, topic_of_instance(group_id)):
+            return
+        for key, value in engine.scan(*keys.group_bounds(group_id)):
+            batch = engine.new_batch()
+            batch.put(new_id.to_bytes(8) + key[8:], value)
+            batch.delete(key)
+            engine.write(batch)
+        self._adopt(salvaged, new_id, me)
+
+    def _is_deleted(self, salvaged: SalvagedCatalog, number: int) -> bool:
+        is_known = number < self._known_topics_end or salvaged.was_deleted(number)
+        return is_known and salvaged.catalog.topic(number) is None
+
+    def _claim(self, group: CatalogGroup, replica_id: int) -> bool:
+        """Returns False if the data belongs to a former replica, which the node will delete."""
+        key = keys.group_key(group.group_id, keys.IDENTITY)
+        identity = REPLICA_IDENTITY.pack(replica_id, False)
+        if is_current := self._engine.get(key) in (None, identity):
+            self._engine.open_batch().put(key, identity)
+        return is_current
+
+    def _repair_shared(
+        self, salvaged: SalvagedCatalog, group: CatalogGroup, replica_id: int
+    ) -> StoredSharedGroup:
+        catalog, engine = salvaged.catalog, self._engine
+        shared = StoredSharedGroup(engine, group.group_id, group.machine_version)
+        if (is_damaged := not shared.is_whole()) and self._spare:
+            self._spare.restore(shared.stored, is_only_replica=len(group.replicas) == 1)
+            self._spare.restore_pages(engine, group.group_id)
+            shared = StoredSharedGroup(engine, group.group_id, group.machine_version)
+        is_damaged |= self._list_instances(salvaged, shared, group.partition)
+        if is_damaged:
+            lost = shared.lost_entries
+            for instance, loss, lacks_state in shared.rebuild(
+                replica_id,
+                deleted=lambda number: self._is_deleted(salvaged, number),
+                queues=lambda number: [row.subscription_id for row in catalog.queues_of(number)],
+            ):
+                lost += len(loss.lost_offsets) + lacks_state
+                if (topic := catalog.topic(instance.number)) is not None:
+                    for finding in _describe_instance(loss, lacks_state=lacks_state):
+                        self._report(topic.name, finding)
+            if count := shared.lost_entries:
+                text = (
+                    f"{count:,} entries of its log are lost. Its other topics may have lost their"
+                )
+                self._report(f"shared group {group.partition}", f"{text} latest changes")
+            self._rebuilt[replica_id] = lost
+        for number in shared.numbers():
+            if (row := shared.last_row(number)) is None:
+                continue
+            if len(ends := self._shared_ends) < _SHARED_ENDS_MAX or row.append_time_ms > ends[0][0]:
+                add = heapq.heappush if len(ends) < _SHARED_ENDS_MAX else heapq.heappushpop
+                if (topic := catalog.topic(number)) is not None:
+                    add(ends, (row.append_time_ms, row.next_offset, topic.name))
+        return shared
+
+    def _list_instances(
+        self, salvaged: SalvagedCatalog, shared: StoredSharedGroup, slot: int
+    ) -> bool:
+        """Gives a topic to each instance with records. Returns whether it has unsealed one, whose
+        move the catalog has lost."""
+        sealed_count = len(shared.sealed)
+        for number in shared.numbers():
+            if (topic := salvaged.catalog.topic(number)) is None:
+                if self._is_deleted(salvaged, number) or not shared.instance(number).has_records:
+                    continue
+                salvaged.skip_topic_numbers(number)
+                name = salvaged.place_instance(number, slot)
+                self._report("", f"the records of a partition with no known topic are in {name}")
+            elif not topic.is_shared:
+                continue
+            elif topic.group_ids[0] != instance_id(number, slot):
+                salvaged.place_instance(number, slot)
+            if salvaged.is_rebuilt:
+                shared.sealed.pop(number, None)
+        return len(shared.sealed) < sealed_count
+
+    def _find_missing_instances(
+        self, salvaged: SalvagedCatalog, incomplete: dict[int, StoredSharedGroup], slots: int
+    ) -> None:
+        """Reports the topics of which nothing is left in a group that has lost heads."""
+        after = ""
+        while topics := [one.topic for one in islice(salvaged.catalog.shared.rows("", after), 256)]:
+            for topic in topics:
+                slot = slot_of_instance(topic.group_ids[0])
+                if slot >= slots:
+                    salvaged.place_instance(topic.number, 0)
+                if slot >= slots or (slot in incomplete and not incomplete[slot].has(topic.number)):
+                    self._report(topic.name, "any records that it had are lost")
+            after = topics[-1].name
+
+    def _repair_partition(
+        self, catalog: TopicCatalog, group: CatalogGroup, replica_id: int
+    ) -> None:
+        engine, group_id = self._engine, group.group_id
         stored, version = StoredReplica(engine, group_id), group.machine_version
         is_damaged, is_alone = not is_whole(stored, version), len(group.replicas) == 1
         if is_damaged and self._spare and self._spare.restore(stored, is_only_replica=is_alone):
@@ -135,9 +283,15 @@ class Replicas:
 
     def ends(self) -> Iterator[str]:
         """Says where each partition ends, beginning with those that were written last."""
-        for time_ms, offset, name in sorted(self._ends, reverse=True):
+        for time_ms, offset, name in sorted(self._ends + self._shared_ends, reverse=True):
             time = f"{datetime.fromtimestamp(time_ms / 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
             yield f"{name}: any records from offset {offset} on (after {time}) are not in this copy"
+
+
+def _describe_instance(loss: PartitionLoss, *, lacks_state: bool) -> Iterator[str]:
+    if lacks_state:
+        yield "its state is lost, with any expiry and the positions of its consumers"
+    yield from _describe(loss)
 
 
 def _describe(loss: PartitionLoss) -> Iterator[str]:

@@ -3,6 +3,7 @@
 A table has only the location of a large value, so one lost block can hide hundreds of batches that
 are intact in blob files. Write-ahead logs that await recycling repeat the latest entries. Both also
 contain deleted and overwritten ones, so an entry is used only where its replica shows a gap for it.
+The same holds for the commands that the instances of a shared group keep among its pages.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from collections.abc import Iterable, Iterator
 from functools import cached_property
 from pathlib import Path
 
-from cluster.interfaces import Entry
+from cluster.interfaces import Engine, Entry
 from node.store.salvage.checksums import crc
 from node.store.salvage.replica import StoredReplica
 from node.store.salvage.tables import VALUE, Version, read_at
@@ -26,6 +27,8 @@ _FILE_HEADER_BYTES = 30
 # This has the sizes of the key and the value, the CRC of the first 24 bytes, and that of the rest.
 _RECORD_HEADER = struct.Struct("<QQ8xII")
 _KEY_BYTES = len(keys.index_key(keys.entry_prefix(0, 0), 0))
+_PAGE_PREFIX_BYTES = len(keys.group_key(0, keys.CHECKPOINT_PAGE)) + 4  # with the epoch
+_KEY_BYTES_MAX = _PAGE_PREFIX_BYTES + 18
 
 
 class SpareEntries:
@@ -36,7 +39,7 @@ class SpareEntries:
         self._directory = directory
         self._logged: dict[int, list[tuple[bytes, bytes]]] = {}
         for key, _, kind, value in sorted(logged):
-            if kind == VALUE and _is_entry(key):
+            if kind == VALUE and _is_wanted(key):
                 self._logged.setdefault(int.from_bytes(key[:8]), []).append((key, value))
 
     def restore(self, stored: StoredReplica, *, is_only_replica: bool) -> bool:
@@ -60,16 +63,23 @@ class SpareEntries:
                     stored.engine.write(batch)
         return len(terms) >= len(surviving)
 
+    def restore_pages(self, engine: Engine, group_id: int) -> None:
+        """Writes the missing commands of the index rows of a shared group's instances."""
+        for key, value in self._of_group(group_id):
+            if len(key) == _KEY_BYTES_MAX and engine.get(key) is None:
+                if engine.get(key[:-9] + keys.RECORD + key[-8:]) is not None:
+                    engine.open_batch().put(key, value)
+
     def _of_group(self, group_id: int) -> Iterator[tuple[bytes, bytes]]:
         """Yields the keys and values that are intact, beginning with the newest."""
         yield from self._logged.get(group_id, ())
         for path, offsets in self._places.get(group_id, {}).items():
             for at in offsets:
                 header = read_at(path, at, _RECORD_HEADER.size)
-                _, size, _, stored_crc = _RECORD_HEADER.unpack(header)
-                data = read_at(path, at + len(header), _KEY_BYTES + size)
+                key_bytes, size, _, stored_crc = _RECORD_HEADER.unpack(header)
+                data = read_at(path, at + len(header), key_bytes + size)
                 if crc(data) == stored_crc:
-                    yield data[:_KEY_BYTES], data[_KEY_BYTES:]
+                    yield data[:key_bytes], data[key_bytes:]
 
     @cached_property
     def _places(self) -> dict[int, dict[Path, array[int]]]:
@@ -78,20 +88,22 @@ class SpareEntries:
         paths = self._directory.glob("*.blob")
         for path in sorted(paths, key=lambda path: path.stem.zfill(20), reverse=True):
             for at, key in _keys(path):
-                if _is_entry(key):
+                if _is_wanted(key):
                     of_group = places.setdefault(int.from_bytes(key[:8]), {})
                     of_group.setdefault(path, array("Q")).append(at)
         return places
 
 
-def _is_entry(key: bytes) -> bool:
+def _is_wanted(key: bytes) -> bool:
+    if key[8:9] == keys.CHECKPOINT_PAGE:
+        return keys.record_page_kind(key[_PAGE_PREFIX_BYTES:]) == keys.ENTRY
     return len(key) == _KEY_BYTES and key[8:9] == keys.ENTRY
 
 
 def _keys(path: Path) -> Iterator[tuple[int, bytes]]:
     """Yields the offset and the key of each record, up to the footer or a damaged header."""
     at, size = _FILE_HEADER_BYTES, _RECORD_HEADER.size
-    while len(head := read_at(path, at, size + _KEY_BYTES + 1)) > size:
+    while len(head := read_at(path, at, size + _KEY_BYTES_MAX + 1)) > size:
         key_bytes, value_bytes, header_crc, _ = _RECORD_HEADER.unpack_from(head)
         if crc(head[:24]) != header_crc:
             return

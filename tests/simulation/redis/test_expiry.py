@@ -229,7 +229,7 @@ def test_salvage_keeps_a_renewal_that_follows_a_lost_entry(renewal):
         client, node = cluster.connect(), cluster.nodes[1]
         await client.multi(["XADD", "s", 1, "f", "v"], ["EXPIRE", "s", 30])
         await client.call("XADD", "s", 2, "f", "v")
-        group = _leader(cluster, "s").group
+        group = _leader(cluster, "s").raft
         lost_index = group.last_index
         await client.multi(*renewal, ["EXPIRE", "s", 900])
         deadline_ms = await client.call("PEXPIRETIME", "s")

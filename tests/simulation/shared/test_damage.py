@@ -8,7 +8,7 @@ from node.store.replica.instance import head_name
 from node.store.storage.checkpoints import CorruptCheckpoint
 from tests.simulation.damage import instance_keys, instance_of, node_leading
 from tests.simulation.redis.harness import simulate
-from tests.simulation.shared.harness import restart_all, stored_pages, until_parked
+from tests.simulation.shared.harness import stored_pages, until_parked
 
 
 async def write(cluster, key="s", numbers=range(1, 6)):
@@ -26,7 +26,11 @@ async def unload(cluster, key="s"):
     await until_parked(cluster)
     for broker in cluster.brokers():
         await stored_pages(broker, instance_of(broker, key)[0].group)
-    await restart_all(cluster)
+    for node in cluster.nodes.values():
+        await node.stop()
+    for node in cluster.nodes.values():
+        node.start()
+    await asyncio.sleep(1)
     return await node_leading(cluster, key)
 
 
@@ -63,8 +67,9 @@ def test_a_block_that_stays_damaged_stops_one_replica():
         await write(cluster)
         node = await unload(cluster)
         node.engine.damage_block(instance_keys(node, "s", b"r")[2])
-        assert await ids(cluster) == [1, 2, 3, 4, 5]
+        await cluster.connect().send("XRANGE", "s", "-", "+")
         assert instance_of(node.broker, "s")[0].group.failure is not None
+        assert await ids(cluster) == [1, 2, 3, 4, 5]
 
     simulate(scenario)
 
@@ -75,22 +80,25 @@ def test_the_sender_of_a_catch_up_repairs_a_damaged_record(kind):
     async def scenario(cluster):
         await write(cluster)
         await write(cluster, numbers=range(6, 40))
-        sender = await unload(cluster)
-        keys = instance_keys(sender, "s", kind)
-        before = sender.engine.get(keys[3])
-        sender.engine.flip_bit(keys[3], 0)
-        wiped = next(node for node in cluster.nodes.values() if node is not sender)
+        await unload(cluster)
+        *senders, wiped = cluster.nodes.values()
+        keys = instance_keys(wiped, "s", kind)
+        intact = [wiped.engine.get(key) for key in keys]
+        for at, sender in enumerate(senders):
+            sender.engine.flip_bit(instance_keys(sender, "s", kind)[3 + at], 0)
         await wiped.crash(wipe=True)
         wiped.start()
 
         def copies():
-            has_replica = wiped.broker.catalog.topic_by_name("default/s") and instance_of(
-                wiped.broker, "s"
-            )[0]
+            has_replica = (
+                wiped.broker.catalog.topic_by_name("default/s")
+                and instance_of(wiped.broker, "s")[0]
+            )
             return instance_keys(wiped, "s", kind) if has_replica else []
 
         await cluster.until(lambda: len(copies()) == len(keys), "a catch-up")
-        assert wiped.engine.get(copies()[3]) == sender.engine.get(keys[3]) == before
+        assert [wiped.engine.get(key) for key in copies()] == intact
+        assert intact in [list(map(n.engine.get, instance_keys(n, "s", kind))) for n in senders]
 
     simulate(scenario, checkpoint_entries_max=5)
 

@@ -1,0 +1,155 @@
+"""Makes the catalog's pages agree with each other (node/store/metadata/shared/rows.py).
+
+The page of a shared topic has all its rows. The other pages and the counters follow from those. A
+topic whose page is lost keeps its name and its number, so that its records can still be read, and
+later commands allocate the same numbers as before.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import replace
+from math import inf
+
+from cluster.controller.model import identity
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.objects.model import ObjectCounters
+from node.store.metadata.shared.model import SharedRows, instance_id
+from node.store.metadata.topics.model import Topic, TopicCounters, namespace_of
+from node.store.salvage.pages import StoredPages
+from quorumq.v1 import admin_pb2
+
+
+def plain_settings(catalog: TopicCatalog) -> bytes:
+    config = admin_pb2.TopicConfig(feature_level=catalog.counters.feature_level or 1)
+    return config.SerializeToString()
+
+
+def bare_topic(catalog: TopicCatalog, number: int, name: str, slot: int) -> Topic:
+    """Returns a shared topic with the default settings."""
+    return Topic(
+        number=number,
+        topic_id=identity("t", cluster_id=catalog.cluster_id, number=number),
+        name=name,
+        partitions=1,
+        replication_factor=catalog.shared.factor or 1,
+        settings=plain_settings(catalog),
+        settings_version=1,
+        created_at_ms=catalog.counters.wall_ms,
+        group_ids=(instance_id(number, slot),),
+        is_shared=True,
+    )
+
+
+def raise_counter(catalog: TopicCatalog, counter: str, least: int, *, of: type) -> None:
+    if (missing := least - catalog.take_number(counter, 0, of=of)) > 0:
+        catalog.take_number(counter, missing, of=of)
+
+
+class CatalogPages:
+    """Mends the pages for the rows that `catalog` has in memory. Unless both belong to the
+    `same_checkpoint`, the pages may be newer. `report` receives a topic's name and its loss."""
+
+    def __init__(
+        self,
+        catalog: TopicCatalog,
+        pages: StoredPages,
+        report: Callable[[str, str], None],
+        *,
+        same_checkpoint: bool,
+    ) -> None:
+        self._catalog = catalog
+        self._pages = pages
+        self._report = report
+        self._end = catalog.numbers.next_topic if same_checkpoint else inf
+        self._dedicated = {topic.number for topic in catalog.owners()}
+        self._namespaces = Counter[bytes]()
+        self._subscriptions = self._queue_keys = 0
+
+    def mend(self) -> bool:
+        """Returns whether the counters were right."""
+        for number, name in self._pages.starting_with(b"#"):
+            self._mend_name(int.from_bytes(number), name)
+        for name, _ in self._pages.starting_with(b"t"):
+            self._mend_topic(name)
+        self._drop_references(b"s", self._subscriptions)
+        self._drop_references(b"q", self._queue_keys)
+        for namespace in {*self._namespaces, *dict(self._pages.starting_with(b"c"))}:
+            count = self._namespaces[namespace]
+            self._pages.ensure(b"c" + namespace, count.to_bytes(8) if count else None)
+        known = self._catalog.shared.counters
+        for slot, first in enumerate(known.first_notices):
+            for number in range(first, known.next_notices[slot]):
+                if self._pages.page(name := b"n" + slot.to_bytes() + number.to_bytes(8)) is None:
+                    self._pages.put(name, bytes(8))  # No topic has this number.
+        found = replace(known, topics=self._namespaces.total(), subscriptions=self._subscriptions)
+        if found.topics < known.topics:
+            self._report("", f"the names of {known.topics - found.topics:,} shared topics are lost")
+        if found != known:
+            self._catalog.put(found)
+        return found == known
+
+    def _rows(self, name: bytes) -> SharedRows | None:
+        data = self._pages.page(b"t" + name)
+        return None if data is None else self._catalog.decode_page(data)
+
+    def _is_outdated(self, number: int, name: str) -> bool:
+        catalog = self._catalog
+        if number >= self._end or number in self._dedicated or catalog.dedicated_topic(name):
+            return True
+        return catalog.was_deleted(identity("t", cluster_id=catalog.cluster_id, number=number))
+
+    def _mend_name(self, number: int, name: bytes) -> None:
+        rows = self._rows(name)
+        if self._is_outdated(number, name.decode()) or (rows and rows.topic.number > number):
+            self._pages.put(b"#" + number.to_bytes(8), None)
+        elif rows is None or rows.topic.number < number:
+            if rows is not None:
+                self._pages.put(b"#" + rows.topic.number.to_bytes(8), None)
+            # The slot is corrected when the instance is found.
+            topic = bare_topic(self._catalog, number, name.decode(), 0)
+            bare = SharedRows(topic=topic, subscriptions=(), objects=(), idle_marks=())
+            self._pages.put(b"t" + name, self._catalog.pages.encode(bare))
+            self._report(topic.name, "its settings, subscriptions and queue declarations are lost")
+
+    def _mend_topic(self, name: bytes) -> None:
+        rows, pages = self._rows(name), self._pages
+        assert rows is not None
+        topic, number = rows.topic, rows.topic.number.to_bytes(8)
+        is_renamed = pages.page(b"#" + number) not in (None, name)
+        if is_renamed or self._is_outdated(topic.number, topic.name):
+            pages.put(b"t" + name, None)
+            return
+        pages.ensure(b"#" + number, name)
+        self._namespaces[namespace_of(topic.name).encode()] += 1
+        for reference in (references := _references(rows)):
+            pages.ensure(reference, number)
+        self._subscriptions += len(rows.subscriptions)
+        self._queue_keys += len(references) - len(rows.subscriptions)
+        if self._end == inf:
+            self._skip_numbers(rows)
+
+    def _skip_numbers(self, rows: SharedRows) -> None:
+        catalog = self._catalog
+        raise_counter(catalog, "next_topic", rows.topic.number + 1, of=TopicCounters)
+        for subscription in rows.subscriptions:
+            raise_counter(catalog, "next_subscription", subscription.number + 1, of=TopicCounters)
+        for row in rows.objects:
+            raise_counter(catalog, "next_object", row.number + 1, of=ObjectCounters)
+            raise_counter(catalog, "next_revision", row.revision + 1, of=ObjectCounters)
+
+    def _drop_references(self, kind: bytes, expected: int) -> None:
+        """Deletes the pages of a kind that refer to rows that no topic has."""
+        if sum(1 for _ in self._pages.starting_with(kind)) == expected:
+            return
+        for key, number in self._pages.starting_with(kind):
+            name = self._pages.page(b"#" + number)
+            rows = None if name is None else self._rows(name)
+            if rows is None or kind + key not in _references(rows):
+                self._pages.put(kind + key, None)
+
+
+def _references(rows: SharedRows) -> list[bytes]:
+    names = [b"s" + row.number.to_bytes(8) for row in rows.subscriptions]
+    return names + [b"q" + row.name.encode() for row in rows.objects if row.name != rows.topic.name]

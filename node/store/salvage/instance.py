@@ -1,0 +1,291 @@
+"""Presents an instance of a shared group as the replica of a partition, which partition.py repairs.
+
+Its log consists of the commands that it keeps beside its rows, and of those in the group's log that
+its head does not include. The latter carry no index of the instance. After a gap in the group's
+log, the rows show how many of its commands are lost.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+from heapq import merge
+from itertools import chain, groupby
+from operator import attrgetter
+from typing import NamedTuple
+
+from cluster.interfaces import CheckpointMeta, Configuration, Entry, EntryKind, FrozenState
+from cluster.pages import Pages
+from node.partition import commands as c
+from node.partition.machine import PartitionMachine
+from node.partition.state import UnknownFormat
+from node.store.replica import codec
+from node.store.replica.instance import (
+    BATCH_OVERHEAD_BYTES,
+    InstanceIndex,
+    head_name,
+    save_segments,
+    segment_name,
+    state_bytes,
+    stored_segments,
+    unswept_name,
+)
+from node.store.replica.shared_store import decode_entry
+from node.store.replica.store import row_bytes
+from node.store.salvage.pages import StoredPages
+from node.store.salvage.partition import missing_records, restored, row_of
+from node.store.salvage.replica import StoredReplica
+from node.store.storage.record_index import RecordRow
+from node.v1.shared_pb2 import InstanceHead
+
+Batch = tuple[int, int]  # The append time and the size tell a batch from nearly all others.
+
+
+class Logged(NamedTuple):
+    """Locates a command in the group's log, and counts the forced recoveries before it."""
+
+    index: int
+    recoveries: int
+
+
+class GroupLog(NamedTuple):
+    """Describes the surviving log. `gaps` has the last index of each run of lost entries."""
+
+    stored: StoredReplica
+    checkpoint_index: int
+    last_index: int
+    gaps: Sequence[int]
+
+    def has_gap(self, above: int, below: int) -> bool:
+        return bisect_left(self.gaps, above + 1) < bisect_left(self.gaps, below)
+
+
+class StoredInstance:
+    """Implements StoredPartition. The term of an entry is the number of recoveries before it.
+
+    `head` is empty, and `checkpoint` None, unless the head and all its segments have survived.
+    """
+
+    def __init__(
+        self, number: int, pages: StoredPages, log: GroupLog, logged: Sequence[Logged], version: int
+    ) -> None:
+        self.number = number
+        self.engine = log.stored.engine
+        self.head = InstanceHead()
+        self.checkpoint: CheckpointMeta | None = None
+        self.segments: list[tuple[bytes, bytes]] = []
+        self._pages, self._log, self._logged, self._version = pages, log, logged, version
+        self._prefix = pages.prefix + head_name(number)
+        self.index = InstanceIndex(self.engine, self._prefix)
+        self._has_lost_segments = False
+        if (data := pages.page(head_name(number))) is not None:
+            self._read_head(InstanceHead.FromString(data))
+        self.unsaved = [one for one in logged if one.index > self.head.group_index]
+        self._numbered = dict(enumerate(self.unsaved, self.head.applied_index + 1))
+        self._recoveries = self.head.recoveries
+
+    def _read_head(self, head: InstanceHead) -> None:
+        (pages := Pages()).attach(self._pages)
+        try:
+            self.segments = stored_segments(self.number, head, pages)
+            PartitionMachine.restored(head.applied_index, self.segments)
+        except UnknownFormat:
+            self.segments, self._has_lost_segments = [], True
+            return
+        self.head = head
+        self.checkpoint = CheckpointMeta(head.applied_index, head.recoveries, Configuration(), 1)
+
+    @property
+    def has_records(self) -> bool:
+        name = head_name(self.number)
+        return bool(self._pages.first_name(name + b"e", name + b"s") or self._logged_batches)
+
+    def is_whole(self) -> bool:
+        """Returns whether an ordinary replay would lead to a state whose records are readable."""
+        if self._has_lost_segments or len(self._runs()) > 1 or self._follows_gap():
+            return False
+        if self.unsaved and self.unsaved[0].index <= self._log.checkpoint_index:
+            return False
+        machine = restored(self, self._version)
+        saved_offset, recoveries = machine.next_offset, self.head.recoveries
+        for index, logged in self._numbered.items():
+            for _ in range(logged.recoveries - recoveries):
+                machine.lost_majority()
+            recoveries = max(recoveries, logged.recoveries)
+            machine.apply(index, recoveries, codec.decode(self._data(logged)))
+        if (last := self.index.last()) is not None and last.next_offset > machine.next_offset:
+            return False
+        missing = missing_records(self, machine, self.index)
+        return all(machine.live_offset(first) >= saved_offset for first, _ in missing)
+
+    def mend(self) -> None:
+        """Prepares the replay of an instance that is not whole."""
+        self._restore_rows()
+        self._number_commands()
+
+    # --- StoredPartition -------------------------------------------------------------------------
+
+    @property
+    def first_index(self) -> int:
+        return min(self._numbered, default=2**64)
+
+    def new_index(self) -> InstanceIndex:
+        return self.index
+
+    def recoveries(self, entry: Entry, previous_term: int) -> int:
+        return entry.term - previous_term
+
+    def surviving_segments(self, name_prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
+        head = InstanceHead.FromString(self._pages.page(head_name(self.number)) or b"")
+        paged = self._pages.starting_with(segment_name(self.number, b""))
+        segments = chain(zip(head.names, head.segments, strict=True), paged)
+        return (one for one in segments if one[0].startswith(name_prefix))
+
+    def entry_of(self, row: RecordRow) -> Entry | None:
+        """Also restores the instance's copy of the command, if only the log has it."""
+        if (data := self.index.command_of(row)) is None:
+            found = self._logged_batches.get(_batch_of(row), [])
+            if (logged := self._numbered.get(row.entry_index)) not in found:
+                logged = found[0] if len(found) == 1 else None
+            if logged is None:
+                return None
+            data = bytes(self._data(logged))
+            self.index.put_command(self.engine.open_batch(), row, data)
+        return Entry(row.entry_index, self._recoveries, EntryKind.COMMAND, data, 0)
+
+    def entries(self, first: int = 1) -> Iterator[Entry]:
+        rows = InstanceIndex(self.engine, self._prefix).rows(0)
+        copies = filter(None, (self.entry_of(row) for row in rows if row.entry_index >= first))
+        commands = (
+            Entry(index, logged.recoveries, EntryKind.COMMAND, self._data(logged), 0)
+            for index, logged in self._numbered.items()
+            if index >= first
+        )
+        term, by_index = self.head.recoveries, attrgetter("index")
+        for index, same in groupby(merge(copies, commands, key=by_index), by_index):
+            found = list(same)
+            self._recoveries = term = max(term, found[-1].term)
+            self.index.command = data = found[0].data  # for the row that applying it may write
+            yield Entry(index, term, EntryKind.COMMAND, data, 0)
+
+    def rewrite(self, state: FrozenState, live_index: int, replica_id: int) -> None:
+        head = InstanceHead(recoveries=self._recoveries, group_index=self._log.last_index)
+        saved: dict[bytes, bytes | None] = {}
+        self._pages.delete_starting_with(segment_name(self.number, b""))
+        for name, data in save_segments(self.number, state, saved, head):
+            self._pages.put(name, data)
+        sizes = (row_bytes(row) + BATCH_OVERHEAD_BYTES for row in self.index.rows(0))
+        head.saved_bytes = state_bytes(saved) + sum(sizes)
+        self._pages.put(head_name(self.number), head.SerializeToString())
+        self._pages.put(unswept_name(self.number), bytes(8))
+        self.head = head
+
+    # --- the commands in the group's log ---------------------------------------------------------
+
+    def _data(self, logged: Logged) -> bytes | memoryview:
+        entry = self._log.stored.entry(logged.index)
+        addressed = None if entry is None else decode_entry(entry)
+        assert isinstance(addressed, tuple)
+        return addressed[1]
+
+    @cached_property
+    def _logged_batches(self) -> dict[Batch, list[Logged]]:
+        batches: dict[Batch, list[Logged]] = {}
+        for logged in self._logged:
+            if isinstance(command := codec.decode(self._data(logged)), c.Append):
+                batches.setdefault(_batch_of(command), []).append(logged)
+        return batches
+
+    def _follows_gap(self) -> bool:
+        """A head is taken to be current, unless the log has a command that it should include."""
+        if not self.unsaved:
+            return False
+        first, saved = self.unsaved[0].index, self._log.checkpoint_index
+        return self._log.has_gap(saved if first > saved else self.head.group_index, first)
+
+    def _runs(self) -> list[list[Logged]]:
+        """Divides the unsaved commands at the gaps of the log."""
+        gaps = self._log.gaps
+        runs = groupby(self.unsaved, lambda logged: bisect_left(gaps, logged.index))
+        return [list(run) for _, run in runs]
+
+    def _number_commands(self) -> None:
+        self._numbered, last = {}, self.head.applied_index
+        for at, run in enumerate(self._runs()):
+            starts, before = self._place(run, last)
+            if last + 1 in starts or not (starts or at or before or self._follows_gap()):
+                start = last + 1
+            else:
+                start = starts[0] if starts else max(last, before) + 2
+            start = max(start, self.head.applied_index + 1)
+            self._numbered = {i: one for i, one in self._numbered.items() if i < start}
+            self._numbered.update(enumerate(run, start))
+            last = start + len(run) - 1
+
+    def _place(self, run: list[Logged], last: int) -> tuple[list[int], int]:
+        """Returns the indexes at which a run can begin according to the first row of one of its
+        batches. Without such a row, it returns the index of the last row between `last` and it."""
+        places = {logged: at for at, logged in enumerate(run)}
+        time_ms, before = codec.decode(self._data(run[0])).stamp.wall_time_ms, 0
+        for row in self.index.rows(0):
+            if row.entry_index > self.head.applied_index:
+                found = self._logged_batches.get(_batch_of(row), ())
+                if starts := [row.entry_index - places[one] for one in found if one in places]:
+                    return starts, 0
+                if row.entry_index > last and row.append_time_ms <= time_ms:
+                    before = row.entry_index
+        return [], before
+
+    # --- lost rows -------------------------------------------------------------------------------
+
+    def _restore_rows(self) -> None:
+        """Derives rows from the commands that have none. The key of a command has its offset."""
+        saved = restored(self, self._version)
+        commands = self._pages.starting_with(head_name(self.number) + b"e")
+        previous: RecordRow | None = None
+        lone: list[tuple[int, int]] = []  # the offsets and sizes of the batches since that row
+        for key, data in commands:
+            offset = int.from_bytes(key)
+            if (row := self.index.find(offset)) is not None and row.base_offset <= offset:
+                self._put_rows(lone, previous, saved)
+                previous, lone = row, []
+            elif isinstance(append := codec.decode(data), c.Append):
+                logged = self._logged_batches.get(_batch_of(append), ())
+                is_unsaved = any(one.index > self.head.group_index for one in logged)
+                if offset < saved.next_offset or not is_unsaved:
+                    lone.append((offset, len(append.batch)))
+        self._put_rows(lone, previous, saved)
+
+    def _put_rows(
+        self, lone: list[tuple[int, int]], previous: RecordRow | None, saved: PartitionMachine
+    ) -> None:
+        if not lone:
+            return
+        scratch, following = PartitionMachine(self._version), self.index.find(lone[-1][0])
+        index = previous.entry_index if previous else min(1, lone[0][0])
+        end_bytes = saved.stored_bytes_ever if following is None else _start_bytes(following)
+        least = _start_bytes(previous) + row_bytes(previous) if previous else 0
+        start_bytes = max(least, end_bytes - sum(size for _, size in lone))
+        if previous is not None and (entry := self.entry_of(previous)) is not None:
+            row_of(scratch, entry.data, previous.base_offset)  # Redis ids continue from its own.
+        scratch.stored_bytes_ever = start_bytes
+        ends = [*(offset for offset, _ in lone[1:]), following.base_offset if following else 2**64]
+        for (offset, _), end in zip(lone, ends, strict=True):
+            index = max(index, saved.applied_index if offset >= saved.next_offset else 0) + 1
+            data = self._pages.page(head_name(self.number) + b"e" + offset.to_bytes(8)) or b""
+            # A batch that overlaps the next one had repeats, and it is unknown which.
+            if (row := row_of(scratch, data, offset)) and row.next_offset <= end:
+                self.index.command = data
+                self.index.put(self.engine.open_batch(), row._replace(entry_index=index))
+
+
+def _batch_of(source: RecordRow | c.Append) -> Batch:
+    if isinstance(source, RecordRow):
+        return source.append_time_ms, row_bytes(source)
+    return source.stamp.wall_time_ms, len(source.batch)
+
+
+def _start_bytes(row: RecordRow) -> int:
+    """Returns the bytes that were stored before the row's batch, with which its columns begin."""
+    return int.from_bytes(row.columns[:8], "little")

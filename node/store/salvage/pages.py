@@ -1,0 +1,102 @@
+"""Reads and changes what is left of one group's pages (cluster/pages.py)."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+from cluster.interfaces import CorruptRow, Engine
+from node.store.storage import keys
+from node.store.storage.checkpoints import check_page
+from node.store.storage.deleting import delete_all
+from node.store.storage.log_meta import LogMeta, seal, unseal
+
+_EPOCH_BYTES = 4
+
+
+class StoredPages:
+    """Implements PageStore. It begins by deleting the damaged pages and those of other epochs.
+
+    Changes are written at once. `changes` counts them, including the deletions of damaged pages.
+    """
+
+    def __init__(self, engine: Engine, group_id: int) -> None:
+        self.is_checkpoint_requested = False
+        self.changes = 0
+        self._engine = engine
+        self._group_id = group_id
+        self._all = keys.group_key(group_id, keys.CHECKPOINT_PAGE)
+        self.prefix = self._all + self._mend_epoch().to_bytes(_EPOCH_BYTES)
+        self._delete_range(self._all, self.prefix)
+        self._delete_range(keys.prefix_end(self.prefix), keys.prefix_end(self._all))
+        for key, row in engine.scan(self.prefix, keys.prefix_end(self.prefix)):
+            try:
+                check_page(key[len(self.prefix) :], row)
+            except (CorruptRow, ValueError):
+                self.put(key[len(self.prefix) :], None)
+
+    def _mend_epoch(self) -> int:
+        """Returns the recorded epoch, unless only a later one has pages."""
+        key, epoch = keys.group_key(self._group_id, keys.PAGE_EPOCH), 0
+        with contextlib.suppress(ValueError):
+            epoch = int.from_bytes(unseal(self._engine.get(key) or b""))
+        begin = self._all + epoch.to_bytes(_EPOCH_BYTES)
+        first = next(self._engine.scan(begin, keys.prefix_end(self._all)), None)
+        if first is not None and self._had_checkpoint():
+            epoch = int.from_bytes(first[0][len(self._all) : len(begin)])
+        if epoch:
+            self._engine.open_batch().put(key, seal(epoch.to_bytes(_EPOCH_BYTES)))
+        else:
+            self._engine.open_batch().delete(key)
+        return epoch
+
+    def _had_checkpoint(self) -> bool:
+        """Otherwise a later epoch belongs to an unfinished catch-up."""
+        engine, group_id = self._engine, self._group_id
+        if engine.get(keys.group_key(group_id, keys.CHECKPOINT_META)) is not None:
+            return True
+        with contextlib.suppress(ValueError):
+            row = engine.get(keys.group_key(group_id, keys.LOG_META))
+            return LogMeta.decode(row or b"").first_index > 1
+        entries = keys.group_key(group_id, keys.ENTRY)
+        return any(engine.scan(entries, keys.prefix_end(entries)))
+
+    def page(self, name: bytes) -> bytes | None:
+        row = self._engine.get(self.prefix + name)
+        return None if row is None else unseal(row)
+
+    def scan_pages(self, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        for key, row in self._engine.scan(self.prefix + begin, self.prefix + end):
+            yield key[len(self.prefix) :], unseal(row)
+
+    def adopt_fetched_pages(self) -> None:
+        pass
+
+    def starting_with(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yields the rest of each name, and the page."""
+        for name, data in self.scan_pages(prefix, keys.prefix_end(prefix)):
+            yield name[len(prefix) :], data
+
+    def first_name(self, begin: bytes, end: bytes, *, reverse: bool = False) -> bytes | None:
+        rows = self._engine.scan(self.prefix + begin, self.prefix + end, reverse=reverse)
+        return next((key[len(self.prefix) :] for key, _ in rows), None)
+
+    def put(self, name: bytes, data: bytes | None) -> None:
+        """Replaces a page. None deletes it."""
+        self.changes += 1
+        if data is None:
+            self._engine.open_batch().delete(self.prefix + name)
+        else:
+            self._engine.open_batch().put(self.prefix + name, seal(data))
+
+    def ensure(self, name: bytes, data: bytes | None) -> None:
+        if self.page(name) != data:
+            self.put(name, data)
+
+    def delete_starting_with(self, prefix: bytes) -> None:
+        self._delete_range(self.prefix + prefix, keys.prefix_end(self.prefix + prefix))
+
+    def _delete_range(self, begin: bytes, end: bytes) -> None:
+        batch = self._engine.new_batch()
+        delete_all(self._engine, batch, begin, end)
+        self._engine.write(batch)

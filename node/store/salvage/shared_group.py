@@ -1,0 +1,206 @@
+"""Makes the replica of a shared group usable, so that damage costs only the instances that it hit.
+
+A replica that is whole is left as it is. In any other, each instance is replayed by itself from
+its head, and a checkpoint at the end of the log replaces the log. Only one instance is in memory at
+a time.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator
+from heapq import merge
+from itertools import groupby
+
+from cluster.interfaces import Engine, EntryKind
+from node.store.replica import codec
+from node.store.replica.instance import InstanceIndex, head_name, unswept_name
+from node.store.replica.shared_store import STATE, decode_entry, due_name
+from node.store.replica.store import is_recovery
+from node.store.salvage.instance import GroupLog, Logged, StoredInstance
+from node.store.salvage.pages import StoredPages
+from node.store.salvage.partition import PartitionLoss, restored, salvage_partition
+from node.store.salvage.replica import StoredReplica
+from node.store.storage import keys
+from node.store.storage.record_index import RecordRow
+from node.v1.shared_pb2 import InstanceChanges, InstanceHead, SharedGroupState
+
+
+def is_shared_group(engine: Engine, group_id: int) -> bool:
+    """Recognizes a shared group that the catalog does not list."""
+    pages = keys.group_key(group_id, keys.CHECKPOINT_PAGE)
+    if any(engine.scan(pages, keys.prefix_end(pages))):
+        return True
+    return any(decode_entry(one) is not None for one in StoredReplica(engine, group_id).entries())
+
+
+class StoredSharedGroup:
+    """Reads what is left of the replica. `lacks_heads` means that some instance has lost its state,
+    and may have left no trace. `lost_entries` counts those after the checkpoint."""
+
+    def __init__(self, engine: Engine, group_id: int, machine_version: int) -> None:
+        self._pages = pages = StoredPages(engine, group_id)
+        self.stored = stored = StoredReplica(engine, group_id)
+        self._machine = restored(stored, machine_version)
+        data = pages.page(STATE)
+        self._state = SharedGroupState.FromString(data or b"")
+        self._checkpoint_index, saved_bytes = stored.checkpoint.index if stored.checkpoint else 0, 0
+        for number in self._stored_numbers():
+            head = InstanceHead.FromString(pages.page(head_name(number)) or b"")
+            self._checkpoint_index = max(self._checkpoint_index, head.group_index)
+            self._state.recoveries = max(self._state.recoveries, head.recoveries)
+            saved_bytes += head.saved_bytes
+        self._has_lost_state = data is None and self._checkpoint_index > 0
+        self.lacks_heads = not self._has_lost_state and saved_bytes != self._state.saved_bytes
+        self.sealed = dict(zip(self._state.sealed, self._state.seal_terms, strict=True))
+        self._awake = dict.fromkeys(self._state.awake)
+        self._logged: dict[int, list[Logged]] = {}
+        self._deleted = set[int]()
+        self.lost_entries = 0
+        self._log = self._read_log()
+
+    def _read_log(self) -> GroupLog:
+        stored, saved, gaps = self.stored, self._checkpoint_index, list[int]()
+        last = term = recoveries = saved_recoveries = 0
+        for entry in stored.entries():
+            if entry.index > last + 1:
+                gaps.append(entry.index - 1)
+                self.lost_entries += max(0, entry.index - 1 - max(last, saved))
+                is_next = stored.checkpoint and stored.checkpoint.index == entry.index - 1
+                term = stored.checkpoint.term if stored.checkpoint and is_next else entry.term
+            recoveries += is_recovery(entry, term)
+            saved_recoveries = recoveries if entry.index <= saved else saved_recoveries
+            last, term = entry.index, entry.term
+            if isinstance(command := decode_entry(entry), tuple):
+                self._logged.setdefault(command[0], []).append(Logged(last, recoveries))
+            elif command is not None:
+                self._note_changes(command, term, is_saved=last <= saved)
+            elif entry.kind is EntryKind.COMMAND and last > self._machine.applied_index:
+                self._machine.apply(last, term, codec.decode(entry.data))
+        earlier = self._state.recoveries - saved_recoveries
+        self._state.recoveries = earlier + recoveries
+        for logged in self._logged.values():
+            logged[:] = [Logged(one.index, max(0, one.recoveries + earlier)) for one in logged]
+        return GroupLog(stored, saved, max(1, last, saved), gaps)
+
+    def _note_changes(self, changes: InstanceChanges, term: int, *, is_saved: bool) -> None:
+        """An instance that was parked since the checkpoint stays awake, and is parked again."""
+        self._deleted.update(changes.deleted)
+        for number in changes.sealed:
+            self.sealed.setdefault(number, term)
+        if not is_saved:
+            self._awake.update(dict.fromkeys((*changes.parked, *changes.woken)))
+
+    def _stored_numbers(self) -> Iterator[int]:
+        number = 0
+        while (name := self._pages.first_name(head_name(number), b"j")) is not None:
+            yield (number := int.from_bytes(name[1:9]))
+            number += 1
+
+    def numbers(self) -> Iterator[int]:
+        """Yields the numbers of the instances in ascending order."""
+        known = merge(self._stored_numbers(), sorted({*self._logged, *self.sealed}))
+        return (number for number, _ in groupby(known) if number not in self._deleted)
+
+    def has(self, number: int) -> bool:
+        stored = self._pages.first_name(head_name(number), head_name(number + 1))
+        return stored is not None or number in self._logged
+
+    def instance(self, number: int) -> StoredInstance:
+        logged, version = self._logged.get(number, ()), self._machine.machine_version
+        return StoredInstance(number, self._pages, self._log, logged, version)
+
+    def last_row(self, number: int) -> RecordRow | None:
+        return InstanceIndex(self.stored.engine, self._pages.prefix + head_name(number)).last()
+
+    def is_whole(self) -> bool:
+        self._mend_indexes()
+        checkpoint, log = self.stored.checkpoint, self.stored.log
+        if self._pages.changes or self._has_lost_state or self.lacks_heads:
+            return False
+        if not (log and log.last_index):
+            return False
+        if self._checkpoint_index != (checkpoint.index if checkpoint else 0):
+            return False
+        return all(self.instance(number).is_whole() for number in self.numbers())
+
+    def rebuild(
+        self,
+        replica_id: int,
+        *,
+        deleted: Callable[[int], bool],
+        queues: Callable[[int], Collection[str]],
+    ) -> Iterator[tuple[StoredInstance, PartitionLoss, bool]]:
+        """Yields each damaged instance, its loss, and whether it has lost its whole state.
+
+        For a topic's number, `deleted` says whether the catalog has deleted it, and `queues`
+        returns the ids of its queue subscriptions.
+        """
+        state = SharedGroupState(recoveries=self._state.recoveries)
+        for number in self._deleted:
+            self._delete(number)
+        for number in self.numbers():
+            if deleted(number):
+                self._delete(number)
+                continue
+            instance = self.instance(number)
+            if is_damaged := not instance.is_whole():
+                instance.mend()
+            first_offset = next((row.base_offset for row in instance.index.rows(0)), 0)
+            if is_damaged or instance.unsaved or instance.checkpoint is None:
+                loss = salvage_partition(
+                    instance,
+                    replica_id=replica_id,
+                    machine_version=self._machine.machine_version,
+                    queues=queues(number) if is_damaged else (),
+                )
+                self._awake[number] = None
+                if lacks_state := instance.checkpoint is None and loss.repeats_deliveries:
+                    # The records before the first surviving batch were probably trimmed.
+                    loss.lost_offsets = [one for one in loss.lost_offsets if one[1] > first_offset]
+                if is_damaged:
+                    yield instance, loss, lacks_state
+            if self._has_lost_state:
+                self._set_due(number, 1)  # It may have been awake.
+            state.saved_bytes += instance.head.saved_bytes
+        self._mend_indexes()
+        state.awake.extend(number for number in self._awake if number not in self.sealed)
+        state.sealed.extend(self.sealed)
+        state.seal_terms.extend(self.sealed.values())
+        self._pages.put(STATE, state.SerializeToString())
+        machine = self._machine
+        machine.applied_index = self._log.last_index
+        machine.mark_all_changed()
+        self.stored.rewrite(machine.freeze(), machine.applied_index + 1, replica_id)
+
+    def _delete(self, number: int) -> None:
+        self._pages.delete_starting_with(head_name(number))
+        self._set_due(number, 0)
+        self._pages.ensure(b"b" + number.to_bytes(8), None)
+        self._pages.ensure(unswept_name(number), None)
+        self._awake.pop(number, None)
+        self.sealed.pop(number, None)
+
+    def _set_due(self, number: int, due_at_ms: int) -> None:
+        name = b"w" + number.to_bytes(8)
+        if (old := self._pages.page(name)) is not None:
+            self._pages.put(due_name(int.from_bytes(old), number), None)
+        self._pages.ensure(name, due_at_ms.to_bytes(8) if due_at_ms else None)
+        if due_at_ms:
+            self._pages.put(due_name(due_at_ms, number), b"")
+
+    def _mend_indexes(self) -> None:
+        """Derives the two pages of a due time from each other, and the sums from the sizes."""
+        pages = self._pages
+        for number, time_ms in pages.starting_with(b"w"):
+            pages.ensure(b"d" + time_ms + number, b"")
+        for name, _ in pages.starting_with(b"d"):
+            if (known := pages.page(b"w" + name[8:])) is None:
+                pages.put(b"w" + name[8:], name[:8])
+            elif known != name[:8]:
+                pages.put(b"d" + name, None)
+        sums = Counter[bytes]()
+        for _, page in pages.starting_with(b"b"):
+            sums[page[8:]] += int.from_bytes(page[:8])
+        for namespace in {*sums, *dict(pages.starting_with(b"u"))}:
+            pages.ensure(b"u" + namespace, sums[namespace].to_bytes(8) if sums[namespace] else None)
