@@ -8,10 +8,13 @@ from random import Random
 
 import pytest
 
-from cluster.interfaces import CheckpointMeta
+from cluster.interfaces import CheckpointMeta, CorruptPage
+from cluster.pages import PAGE, Pages
 from cluster.raft.configuration import Configuration
 from node.store.storage import keys
 from node.store.storage.checkpoints import CheckpointStore, CorruptCheckpoint
+from node.store.storage.log_meta import seal
+from node.store.storage.record_index import RecordIndex, RecordRow
 from tests.conformance.storage_backends import BACKENDS, Backend
 from tests.simulation.memory_engine import MemoryEngine
 
@@ -209,3 +212,131 @@ def test_a_missing_segment_is_noticed(backend: Backend) -> None:
     backend.engine.write(batch)
     with pytest.raises(CorruptCheckpoint, match="missing"):
         list(store.segments())
+
+
+def pages_of(store):
+    return dict(store.scan_pages(b"", b"\xff"))
+
+
+def write(backend, change):
+    batch = backend.engine.new_batch()
+    change(batch)
+    backend.engine.write(batch)
+
+
+def fetch(backend, store, pages):
+    """Stages what a catch-up has received."""
+    write(backend, store.abandon)
+    for name, data in pages.items():
+        write(backend, lambda b, page=(PAGE + name, seal(data)): store.stage_fetched(b, [page]))
+
+
+def install(backend, store, meta):
+    store.adopt_fetched_pages()
+    write(backend, lambda batch: store.replace(batch, meta))
+
+
+def test_pages_change_only_with_the_checkpoint_and_are_no_segments(backend):
+    store = CheckpointStore(backend.engine, GROUP)
+    put(backend, store, ONE, {b"s": b"1", b"~a": b"1", b"~b": b"1", b"~c": b""})
+    snapshot = backend.engine.snapshot()
+    write(backend, lambda batch: store.stage(batch, [(b"~a", b"2"), (b"~b", None)]))
+    for each in both(backend, store):
+        assert pages_of(each) == {b"a": b"1", b"b": b"1", b"c": b""}
+    put(backend, store, TWO, {})
+    for each in both(backend, store):
+        assert pages_of(each) == {b"a": b"2", b"c": b""}
+        assert (each.page(b"a"), each.page(b"b")) == (b"2", None)
+        assert list(each.segments()) == [(b"s", b"1")]
+    assert [name for name, _ in store.pages(snapshot)] == [b"~a", b"~b", b"~c"]
+    assert store.usage.deleted_pages == 1
+    snapshot.close()
+
+
+def test_reads_see_changed_pages_before_during_and_after_their_checkpoint(backend):
+    store, pages = CheckpointStore(backend.engine, GROUP), Pages()
+    pages.attach(store)
+    put(backend, store, ONE, {b"~a": b"1", b"~b": b"1", b"~c": b"1"})
+    pages.put(b"a", None)
+    pages.put(b"d", b"2")
+    frozen = dict(pages.freeze())
+    pages.put(b"d", None)
+    pages.put(b"b", b"3")
+    for step in (lambda: None, lambda: put(backend, store, TWO, frozen), pages.freeze):
+        step()
+        assert list(pages.scan(b"", b"z")) == [(b"b", b"3"), (b"c", b"1")]
+        assert [pages.get(name) for name in (b"a", b"b", b"d")] == [None, b"3", None]
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_catch_up_replaces_all_pages_and_a_failed_one_leaves_none(backend, restarts):
+    store = CheckpointStore(backend.engine, GROUP)
+    put(backend, store, ONE, {b"~old": b"1"})
+    for meta in (TWO, ONE):
+        before = pages_of(store)
+        fetch(backend, store, {b"failed": b"1"})
+        store = CheckpointStore(backend.engine, GROUP) if restarts else store
+        fetch(backend, store, wanted := {b"%d" % meta.index: b"2"})
+        assert pages_of(store) == before
+        install(backend, store, meta)
+        for each in both(backend, store):
+            assert pages_of(each) == wanted
+    fetch(backend, store, {b"failed": b"1"})
+    write(backend, store.abandon)
+    put(backend, store, TWO, {b"~own": b"3"})
+    assert pages_of(store) == {**wanted, b"own": b"3"}
+    assert len(list(backend.engine.scan(*keys.group_bounds(GROUP)))) == 2 + 2
+    write(backend, store.drop)
+    assert list(backend.engine.scan(*keys.group_bounds(GROUP))) == []
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize("seed", range(6))
+async def test_a_crash_during_a_catch_up_leaves_the_pages_of_one_checkpoint(backend, seed):
+    store = CheckpointStore(backend.engine, GROUP)
+    put(backend, store, ONE, {b"~a": b"1", b"~b": b"1"})
+    await backend.sync()
+    fetch(backend, store, {b"b": b"2", b"c": b"2"})
+    install(backend, store, TWO)
+    backend.crash(Random(seed))
+    store = CheckpointStore(backend.engine, GROUP)
+    wanted = {b"a": b"1", b"b": b"1"} if store.meta() == ONE else {b"b": b"2", b"c": b"2"}
+    put(backend, store, TWO, {})
+    assert pages_of(store) == wanted
+    stored = keys.group_key(GROUP, keys.CHECKPOINT_PAGE)
+    assert len(list(backend.engine.scan(stored, keys.prefix_end(stored)))) == 2
+
+
+def test_a_damaged_page_is_reported_and_never_sent(backend):
+    reported = []
+    store = CheckpointStore(backend.engine, GROUP, reported.append)
+    put(backend, store, ONE, {b"~a": b"1"})
+    write(backend, lambda batch: batch.put(store.page_key(b"a"), seal(b"1")[:-1] + b"2"))
+    reads = (
+        lambda: store.page(b"a"),
+        lambda: pages_of(store),
+        lambda: [*store.pages(backend.engine)],
+    )
+    for read in reads:
+        with pytest.raises(CorruptCheckpoint):
+            read()
+    assert len(reported) == len(reads)
+
+
+def test_a_repair_replaces_damaged_records_and_revives_no_deleted_one(backend):
+    store = CheckpointStore(backend.engine, GROUP, pytest.fail)
+    head = b"i" + bytes(8)
+    index = RecordIndex(backend.engine, GROUP, prefix=store.page_key(head + b"r"))
+    commands = [store.page_key(head + b"e" + offset.to_bytes(8)) for offset in range(3)]
+    for offset, key in enumerate(commands):
+        write(backend, lambda b, at=offset: index.put(b, RecordRow(at, at + 1, 1, 0, 0, 0, b"")))
+        write(backend, lambda b, key=key: b.put(key, seal(b"command")))
+    copies = list(store.pages(backend.engine))
+    write(backend, lambda batch: (index.delete(batch, 0, 1), batch.delete(commands[0])))
+    intact = list(store.pages(backend.engine))
+    write(backend, lambda batch: (batch.put(commands[1], b"damaged"), batch.delete(commands[2])))
+    with pytest.raises(CorruptPage) as raised:
+        list(store.pages(backend.engine))
+    assert store.page_key(raised.value.name) == commands[1]
+    write(backend, lambda batch: store.repair_pages(batch, copies))
+    assert list(store.pages(backend.engine)) == intact

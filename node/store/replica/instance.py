@@ -233,9 +233,6 @@ class InstanceStore(PartitionStore):
         if self.leader_term:  # After a move, a follower's id is that of another replica.
             super()._note_change()
 
-    def save(self, frozen: FrozenPartition, recoveries: int, pages: Pages) -> Iterator[Segment]:
-        return self.save_under(InstanceHead(recoveries=recoveries), frozen, pages)
-
     def save_under(
         self, head: InstanceHead, frozen: FrozenPartition, pages: Pages
     ) -> Iterator[Segment]:

@@ -15,6 +15,7 @@ from itertools import chain, groupby
 from operator import attrgetter
 from typing import NamedTuple
 
+from cluster import features
 from cluster.interfaces import CheckpointMeta, Configuration, Entry, EntryKind, FrozenState
 from cluster.pages import Pages
 from node.partition import commands as c
@@ -39,6 +40,7 @@ from node.store.salvage.replica import StoredReplica
 from node.store.storage.record_index import RecordRow
 from node.v1.shared_pb2 import InstanceHead
 
+FIRST_VERSION = features.SHARED_GROUPS  # of the machine of a new instance
 Batch = tuple[int, int]  # The append time and the size tell a batch from nearly all others.
 
 
@@ -56,6 +58,7 @@ class GroupLog(NamedTuple):
     checkpoint_index: int
     last_index: int
     gaps: Sequence[int]
+    lacks_heads: bool
 
     def has_gap(self, above: int, below: int) -> bool:
         return bisect_left(self.gaps, above + 1) < bisect_left(self.gaps, below)
@@ -68,14 +71,14 @@ class StoredInstance:
     """
 
     def __init__(
-        self, number: int, pages: StoredPages, log: GroupLog, logged: Sequence[Logged], version: int
+        self, number: int, pages: StoredPages, log: GroupLog, logged: Sequence[Logged]
     ) -> None:
         self.number = number
         self.engine = log.stored.engine
         self.head = InstanceHead()
         self.checkpoint: CheckpointMeta | None = None
         self.segments: list[tuple[bytes, bytes]] = []
-        self._pages, self._log, self._logged, self._version = pages, log, logged, version
+        self._pages, self._log, self._logged = pages, log, logged
         self._prefix = pages.prefix + head_name(number)
         self.index = InstanceIndex(self.engine, self._prefix)
         self._has_lost_segments = False
@@ -107,7 +110,7 @@ class StoredInstance:
             return False
         if self.unsaved and self.unsaved[0].index <= self._log.checkpoint_index:
             return False
-        machine = restored(self, self._version)
+        machine = restored(self, FIRST_VERSION)
         saved_offset, recoveries = machine.next_offset, self.head.recoveries
         for index, logged in self._numbered.items():
             for _ in range(logged.recoveries - recoveries):
@@ -152,13 +155,13 @@ class StoredInstance:
                 return None
             data = bytes(self._data(logged))
             self.index.put_command(self.engine.open_batch(), row, data)
-        return Entry(row.entry_index, self._recoveries, EntryKind.COMMAND, data, 0)
+        return _entry(row.entry_index, self._recoveries, data)
 
     def entries(self, first: int = 1) -> Iterator[Entry]:
         rows = InstanceIndex(self.engine, self._prefix).rows(0)
         copies = filter(None, (self.entry_of(row) for row in rows if row.entry_index >= first))
         commands = (
-            Entry(index, logged.recoveries, EntryKind.COMMAND, self._data(logged), 0)
+            _entry(index, logged.recoveries, self._data(logged))
             for index, logged in self._numbered.items()
             if index >= first
         )
@@ -167,7 +170,7 @@ class StoredInstance:
             found = list(same)
             self._recoveries = term = max(term, found[-1].term)
             self.index.command = data = found[0].data  # for the row that applying it may write
-            yield Entry(index, term, EntryKind.COMMAND, data, 0)
+            yield _entry(index, term, data)
 
     def rewrite(self, state: FrozenState, live_index: int, replica_id: int) -> None:
         head = InstanceHead(recoveries=self._recoveries, group_index=self._log.last_index)
@@ -202,6 +205,8 @@ class StoredInstance:
         if not self.unsaved:
             return False
         first, saved = self.unsaved[0].index, self._log.checkpoint_index
+        if self._log.lacks_heads and self.checkpoint is None and self.index.last() is None:
+            saved = first  # No row shows whether the instance is new.
         return self._log.has_gap(saved if first > saved else self.head.group_index, first)
 
     def _runs(self) -> list[list[Logged]]:
@@ -241,7 +246,7 @@ class StoredInstance:
 
     def _restore_rows(self) -> None:
         """Derives rows from the commands that have none. The key of a command has its offset."""
-        saved = restored(self, self._version)
+        saved = restored(self, FIRST_VERSION)
         commands = self._pages.starting_with(head_name(self.number) + b"e")
         previous: RecordRow | None = None
         lone: list[tuple[int, int]] = []  # the offsets and sizes of the batches since that row
@@ -262,7 +267,7 @@ class StoredInstance:
     ) -> None:
         if not lone:
             return
-        scratch, following = PartitionMachine(self._version), self.index.find(lone[-1][0])
+        scratch, following = PartitionMachine(FIRST_VERSION), self.index.find(lone[-1][0])
         index = previous.entry_index if previous else min(1, lone[0][0])
         end_bytes = saved.stored_bytes_ever if following is None else _start_bytes(following)
         least = _start_bytes(previous) + row_bytes(previous) if previous else 0
@@ -278,6 +283,10 @@ class StoredInstance:
             if (row := row_of(scratch, data, offset)) and row.next_offset <= end:
                 self.index.command = data
                 self.index.put(self.engine.open_batch(), row._replace(entry_index=index))
+
+
+def _entry(index: int, term: int, data: bytes | memoryview) -> Entry:
+    return Entry.create(index=index, term=term, kind=EntryKind.COMMAND, data=bytes(data))
 
 
 def _batch_of(source: RecordRow | c.Append) -> Batch:

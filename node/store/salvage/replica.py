@@ -61,6 +61,13 @@ class StoredReplica:
                 return LogMeta.decode(row).first_index
         return None
 
+    @property
+    def recorded_last_index(self) -> int:
+        with contextlib.suppress(ValueError):
+            row = self.engine.get(keys.group_key(self.group_id, keys.LAST_INDEX))
+            return log_meta.decode_last_index(row or b"")
+        return 0
+
     @cached_property
     def first_index(self) -> int:
         """The index from which the log had no gaps before it was damaged."""

@@ -209,10 +209,10 @@ class Replicas:
                     for finding in _describe_instance(loss, lacks_state=lacks_state):
                         self._report(topic.name, finding)
             if count := shared.lost_entries:
-                text = (
-                    f"{count:,} entries of its log are lost. Its other topics may have lost their"
+                self.findings.append(
+                    f"shared group {group.partition}: {count:,} entries of its log are lost, so any"
+                    " of its topics may lack its latest changes"
                 )
-                self._report(f"shared group {group.partition}", f"{text} latest changes")
             self._rebuilt[replica_id] = lost
         for number in shared.numbers():
             if (row := shared.last_row(number)) is None:
@@ -291,6 +291,7 @@ class Replicas:
 def _describe_instance(loss: PartitionLoss, *, lacks_state: bool) -> Iterator[str]:
     if lacks_state:
         yield "its state is lost, with any expiry and the positions of its consumers"
+        yield "any records that it had before the surviving ones are lost"
     yield from _describe(loss)
 
 

@@ -17,7 +17,7 @@ from node.store.replica import codec
 from node.store.replica.instance import InstanceIndex, head_name, unswept_name
 from node.store.replica.shared_store import STATE, decode_entry, due_name
 from node.store.replica.store import is_recovery
-from node.store.salvage.instance import GroupLog, Logged, StoredInstance
+from node.store.salvage.instance import FIRST_VERSION, GroupLog, Logged, StoredInstance
 from node.store.salvage.pages import StoredPages
 from node.store.salvage.partition import PartitionLoss, restored, salvage_partition
 from node.store.salvage.replica import StoredReplica
@@ -35,8 +35,8 @@ def is_shared_group(engine: Engine, group_id: int) -> bool:
 
 
 class StoredSharedGroup:
-    """Reads what is left of the replica. `lacks_heads` means that some instance has lost its state,
-    and may have left no trace. `lost_entries` counts those after the checkpoint."""
+    """Reads what is left of the replica. `lacks_heads` means that an instance may have lost its state
+    without leaving a trace. `lost_entries` counts those after the checkpoint."""
 
     def __init__(self, engine: Engine, group_id: int, machine_version: int) -> None:
         self._pages = pages = StoredPages(engine, group_id)
@@ -51,7 +51,7 @@ class StoredSharedGroup:
             self._state.recoveries = max(self._state.recoveries, head.recoveries)
             saved_bytes += head.saved_bytes
         self._has_lost_state = data is None and self._checkpoint_index > 0
-        self.lacks_heads = not self._has_lost_state and saved_bytes != self._state.saved_bytes
+        self.lacks_heads = self._has_lost_state or saved_bytes != self._state.saved_bytes
         self.sealed = dict(zip(self._state.sealed, self._state.seal_terms, strict=True))
         self._awake = dict.fromkeys(self._state.awake)
         self._logged: dict[int, list[Logged]] = {}
@@ -77,11 +77,12 @@ class StoredSharedGroup:
                 self._note_changes(command, term, is_saved=last <= saved)
             elif entry.kind is EntryKind.COMMAND and last > self._machine.applied_index:
                 self._machine.apply(last, term, codec.decode(entry.data))
+        self.lost_entries += max(0, stored.recorded_last_index - max(last, saved))
         earlier = self._state.recoveries - saved_recoveries
         self._state.recoveries = earlier + recoveries
         for logged in self._logged.values():
             logged[:] = [Logged(one.index, max(0, one.recoveries + earlier)) for one in logged]
-        return GroupLog(stored, saved, max(1, last, saved), gaps)
+        return GroupLog(stored, saved, max(1, last, saved), gaps, self.lacks_heads)
 
     def _note_changes(self, changes: InstanceChanges, term: int, *, is_saved: bool) -> None:
         """An instance that was parked since the checkpoint stays awake, and is parked again."""
@@ -107,8 +108,7 @@ class StoredSharedGroup:
         return stored is not None or number in self._logged
 
     def instance(self, number: int) -> StoredInstance:
-        logged, version = self._logged.get(number, ()), self._machine.machine_version
-        return StoredInstance(number, self._pages, self._log, logged, version)
+        return StoredInstance(number, self._pages, self._log, self._logged.get(number, ()))
 
     def last_row(self, number: int) -> RecordRow | None:
         return InstanceIndex(self.stored.engine, self._pages.prefix + head_name(number)).last()
@@ -116,7 +116,7 @@ class StoredSharedGroup:
     def is_whole(self) -> bool:
         self._mend_indexes()
         checkpoint, log = self.stored.checkpoint, self.stored.log
-        if self._pages.changes or self._has_lost_state or self.lacks_heads:
+        if self._pages.changes or self.lacks_heads:
             return False
         if not (log and log.last_index):
             return False
@@ -151,11 +151,11 @@ class StoredSharedGroup:
                 loss = salvage_partition(
                     instance,
                     replica_id=replica_id,
-                    machine_version=self._machine.machine_version,
+                    machine_version=FIRST_VERSION,
                     queues=queues(number) if is_damaged else (),
                 )
                 self._awake[number] = None
-                if lacks_state := instance.checkpoint is None and loss.repeats_deliveries:
+                if lacks_state := instance.checkpoint is None and instance.first_index != 1:
                     # The records before the first surviving batch were probably trimmed.
                     loss.lost_offsets = [one for one in loss.lost_offsets if one[1] > first_offset]
                 if is_damaged:

@@ -66,9 +66,9 @@ class SpareEntries:
     def restore_pages(self, engine: Engine, group_id: int) -> None:
         """Writes the missing commands of the index rows of a shared group's instances."""
         for key, value in self._of_group(group_id):
-            if len(key) == _KEY_BYTES_MAX and engine.get(key) is None:
-                if engine.get(key[:-9] + keys.RECORD + key[-8:]) is not None:
-                    engine.open_batch().put(key, value)
+            is_missing = len(key) == _KEY_BYTES_MAX and engine.get(key) is None
+            if is_missing and engine.get(key[:-9] + keys.RECORD + key[-8:]) is not None:
+                engine.open_batch().put(key, value)
 
     def _of_group(self, group_id: int) -> Iterator[tuple[bytes, bytes]]:
         """Yields the keys and values that are intact, beginning with the newest."""

@@ -78,14 +78,14 @@ class ReclaimOptions:
 
 @dataclass(slots=True)
 class _Paged:
-    """Follows the pages of a group. The numbers are those of the previous look."""
+    """Follows the pages of a group. The numbers are those of the last `measure`."""
 
     usage: PageUsage
     live_bytes: int = 0
     deleted_pages: int = 0
     needs_compaction: bool = False
 
-    def look(self) -> None:
+    def measure(self) -> None:
         usage, live_bytes = self.usage, self.usage.live_bytes()
         usage.deleted_bytes += max(0, self.live_bytes - live_bytes)
         count = usage.deleted_pages
@@ -131,10 +131,13 @@ class Reclaimer:
 
     async def run(self) -> None:
         async for _ in every(_INTERVAL_S):
-            for paged in self._paged.values():
-                paged.look()
-            while await self.look():
-                pass
+            await self.compact_due()
+
+    async def compact_due(self) -> None:
+        for paged in self._paged.values():
+            paged.measure()
+        while await self.look():
+            pass
 
     async def look(self) -> bool:
         """Runs the most urgent compaction, and returns whether there was one."""

@@ -1,10 +1,12 @@
 """Checks that the salvage of a single node loses only the shared topics that the damage has hit."""
 
 import asyncio
+import re
 
 import pytest
 
 from cluster.controller.model import CONTROLLER_GROUP_ID
+from node.store.metadata.shared.commands import BeginMove
 from node.store.storage import keys
 from tests.simulation.amqp.harness import simulate as simulate_amqp
 from tests.simulation.damage import instance_keys, instance_of
@@ -159,7 +161,8 @@ def test_lost_pages_of_the_catalog_cost_no_record(kinds):
         assert await contents(cluster, wanted) == wanted
         catalog = node.broker.catalog
         assert catalog.shared.counters.topics == catalog.shared.count_in("default") == 7
-        assert await cluster.connect().call("DEL", *wanted) == 7
+        assert await cluster.connect().call("DEL", *(wanted.keys() - {name})) == 6
+        assert list(catalog.shared.names()) == [f"default/{name}"]
 
     simulate(scenario, nodes=1, checkpoint_entries_max=1_000)
 
@@ -178,6 +181,26 @@ def test_streams_outlive_the_checkpoint_of_the_catalog(kind):
         assert list((await contents(cluster, names)).values()) == list(expected([1, 2]).values())
         await cluster.connect().call("XADD", "new", 1, "f", "new")
         assert await contents(cluster, ["new"]) == {"new": [(1, b"new")]}
+
+    simulate(scenario, nodes=1)
+
+
+@longer
+@pytest.mark.parametrize("loses_catalog", [False, True])
+def test_a_stream_that_has_moved_keeps_its_entries(loses_catalog):
+    async def scenario(cluster):
+        node = cluster.nodes[1]
+        await add(cluster, (1, 2))
+        topic = node.broker.catalog.topic_by_name("default/s3")
+        await node.broker.controller.propose(BeginMove(topic_id=topic.topic_id))
+        await add(cluster, (3,))
+        await cluster.until(lambda: not node.broker.catalog.moving_topics(), "the move")
+        await until_parked(cluster)
+        lost = keys_in(node, CONTROLLER_GROUP_ID) if loses_catalog else ()
+        findings = await salvage(cluster, lost=lost)
+        names = re.findall(r"are in default/(\S+)", " ".join(findings)) if loses_catalog else KEYS
+        assert loses_catalog or not findings
+        assert sorted((await contents(cluster, names)).values()) == [*expected((1, 2, 3)).values()]
 
     simulate(scenario, nodes=1)
 
@@ -236,7 +259,7 @@ def test_queues_keep_every_message_that_no_finding_names(seed):
             own = " ".join(one for one in findings if one.startswith(f"default/{key}: "))
             if " are lost" not in own:
                 assert set(sent[key]) - taken <= set(bodies), findings
-            if not findings:
+            if not (own or any("of its log" in one for one in findings)):
                 assert taken.isdisjoint(bodies)
 
     simulate_amqp(scenario, seed=seed, nodes=1)

@@ -11,6 +11,7 @@ from random import Random
 import pytest
 
 from cluster.interfaces import StorageError
+from cluster.pages import PageUsage
 from cluster.raft.messages import Entry, EntryKind
 from node.store.storage import keys
 from node.store.storage.engine import EngineSettings, RocksEngine
@@ -90,6 +91,32 @@ async def test_the_group_that_deleted_most_goes_first_until_little_garbage_is_le
     await exhaust(reclaimer)
     assert files.compacted == [3, 2, 1]
     assert [log.deleted_bytes for log in logs] == [0, 0, 0]
+
+
+async def test_pages_are_live_data_until_they_shrink() -> None:
+    logs, usage = [FakeLog(1, held=MIB, deleted=20 * MIB)], PageUsage(lambda: 500 * MIB)
+    files = FakeFiles({1: 20 * MIB}, held=501 * MIB)
+    reclaimer = Reclaimer(files, logs=lambda: logs, options=OPTIONS)
+    reclaimer.follow_pages(1, usage)
+    await reclaimer.compact_due()
+    assert (files.compacted, files.is_collecting) == ([], False)
+    reclaimer._compacted_all = True
+    usage.live_bytes, files.held, files.garbage[1] = lambda: 100 * MIB, 101 * MIB, 420 * MIB
+    await reclaimer.compact_due()
+    assert files.compacted == [1]
+
+
+async def test_deleted_pages_are_compacted_when_they_are_many_or_no_more_follow() -> None:
+    usage, files = PageUsage(), FakeFiles({1: 0}, held=0)
+    reclaimer = Reclaimer(files, logs=list, options=OPTIONS)
+    reclaimer.follow_pages(1, usage)
+    for added, compactions in ((5_000, 0), (5_000, 0), (90_000, 1), (5_000, 1), (0, 2), (0, 2)):
+        usage.deleted_pages += added
+        await reclaimer.compact_due()
+        assert len(files.compacted) == compactions
+    usage.live_bytes, usage.deleted_pages = lambda: GIB, 90_000
+    await reclaimer.compact_due()
+    assert len(files.compacted) == 2, "it would rewrite too much"
 
 
 async def test_little_garbage_is_left_to_everyday_compactions() -> None:
