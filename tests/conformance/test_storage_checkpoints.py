@@ -227,8 +227,8 @@ def write(backend, change):
 def fetch(backend, store, pages):
     """Stages what a catch-up has received."""
     write(backend, store.abandon)
-    for name, data in pages.items():
-        write(backend, lambda b, page=(PAGE + name, seal(data)): store.stage_fetched(b, [page]))
+    fetched = [(PAGE + name, seal(data)) for name, data in pages.items()]
+    write(backend, lambda batch: store.stage_fetched(batch, fetched))
 
 
 def install(backend, store, meta):

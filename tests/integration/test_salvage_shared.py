@@ -44,7 +44,7 @@ async def read(cluster, names):
 
 @pytest.mark.parametrize("page", [b"i", b"tdefault/s1"])
 async def test_a_node_salvages_a_damaged_page_once(page):
-    async with LocalCluster(1, settings=SETTINGS) as cluster:
+    async with LocalCluster(1, settings=SETTINGS, redis=True) as cluster:
         values, directory = await fill(cluster), cluster.nodes[1].data_dir
         with open_engine(directory) as engine:
             pages = (
@@ -67,7 +67,7 @@ async def test_a_node_salvages_a_damaged_page_once(page):
 
 
 async def test_large_entries_outlive_the_rows_that_locate_them():
-    async with LocalCluster(1, settings=SETTINGS) as cluster:
+    async with LocalCluster(1, settings=SETTINGS, redis=True) as cluster:
         values, directory = await fill(cluster), cluster.nodes[1].data_dir
         with open_engine(directory):  # This writes the tables.
             pass
@@ -83,7 +83,8 @@ async def test_large_entries_outlive_the_rows_that_locate_them():
                 engine.open_batch().delete(key)
             await engine.sync()
         assert located
-        assert (await salvage(directory, "--into", target := directory.parent / "new")).code == 0
+        target = directory.parent / "new"
+        assert (await salvage(directory, "--into", target)).code == 0
         directory.rename(directory.parent / "old")
         target.rename(directory)
         await cluster.restart(1)

@@ -35,8 +35,11 @@ def is_shared_group(engine: Engine, group_id: int) -> bool:
 
 
 class StoredSharedGroup:
-    """Reads what is left of the replica. `lacks_heads` means that an instance may have lost its state
-    without leaving a trace. `lost_entries` counts those after the checkpoint."""
+    """Reads what is left of the replica.
+
+    `lacks_heads` means that an instance may have lost its state without leaving a trace.
+    `lost_entries` counts those after the checkpoint.
+    """
 
     def __init__(self, engine: Engine, group_id: int, machine_version: int) -> None:
         self._pages = pages = StoredPages(engine, group_id)
