@@ -23,9 +23,9 @@ PAGE_NAME_AT = 13  # in a key
 
 
 async def fill(cluster):
-    random, values = Random(1), {f"s{n}": [] for n in range(3)}
+    random, values = Random(1), {f"s{n}": [] for n in range(6)}
     async with Redis.from_url(cluster.nodes[1].redis_url) as redis:
-        for _ in range(30):
+        for _ in range(15):
             for key, written in values.items():
                 written.append(random.randbytes(5_000))
                 await redis.xadd(key, {"f": written[-1]})
