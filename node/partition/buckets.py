@@ -60,7 +60,13 @@ class BucketTable(Generic[Key, Row]):
         return self._buckets.setdefault(bucket, {})
 
     def mark_all_changed(self) -> None:
-        self._dirty = dict.fromkeys(range(self.bucket_count))
+        """An emptied bucket stays in memory, so no other one can have a stored segment."""
+        self._dirty = dict.fromkeys(self._buckets)
+
+    def succeed(self, replaced: BucketTable[Key, Row]) -> None:
+        """Takes over the duty of deleting the segments of a table that this one replaces."""
+        for bucket in replaced._buckets:
+            self._change(bucket)
 
     def freeze(self) -> list[FrozenSegment]:
         frozen: list[FrozenSegment] = []

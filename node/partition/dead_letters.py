@@ -128,7 +128,8 @@ class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
 
     def ids_in(self, bucket: int) -> list[str]:
         """Returns the sorted subscription ids in one of the `bucket_count` buckets."""
-        return sorted({key[2] for key in self._rows(bucket) if key[2]})
+        rows = self._buckets.get(bucket)
+        return sorted({key[2] for key in rows if key[2]}) if rows else []
 
     def _set(self, key: _Key, row: StoredNumbers) -> None:
         self._change(subscription_bucket(key[2]))[key] = row

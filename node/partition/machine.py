@@ -156,6 +156,8 @@ class PartitionMachine(Partition):
         self.first_offset, self.next_offset = state.first_offset, state.next_offset
         self.stable_offset = self.next_offset
         self._advance_clocks(c.Stamp(state.log_time_ms, state.wall_time_ms))
+        state.producers.succeed(self.producers)
+        state.positions.succeed(self.positions)
         self.settings, self.producers, self.dedup = state.settings, state.producers, state.dedup
         self.positions, self.queues, self.redrives = state.positions, state.queues, state.redrives
         self.queues.context.machine_version = self.machine_version

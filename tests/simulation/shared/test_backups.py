@@ -100,7 +100,6 @@ def test_streams_keep_their_ids_groups_and_deadlines(monkeypatch):
         await redis.call("XGROUP", "CREATE", "kept", "g", 0)
         await redis.call("XREADGROUP", "GROUP", "g", "c", "STREAMS", "kept", ">")
         await redis.call("EXPIRE", "expiring", 100)
-        await until_parked(cluster)
         async with await ClusterBackend(cluster).connect() as client:
             scene = BackupScene(cluster, client)
             await scene.create()
