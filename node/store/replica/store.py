@@ -84,8 +84,7 @@ _CROWDED_PRODUCERS = PRODUCERS_MAX * 9 // 10
 _BUCKETS_PER_SCAN = 16
 _SCANNED_PRODUCERS_MAX = 256
 _AHEAD_MS_MAX = 2_000  # Beyond the skew of two leaders, a wall time this far ahead is corrected.
-_IDLE_MS_MIN = 1_000  # A new leader does not make up for less idle time than this.
-_LEASE_LEFT_MS = 60_000  # It leaves consumers this long to extend their leases.
+_LEASE_LEFT_MS = 60_000  # A new leader leaves consumers this long to extend their leases.
 _SEEK_ROWS = 8  # a seek in the record index costs about as much as this many steps
 # These commands reveal or remove records or queues, which readers and queue leaders have to learn.
 _AFFECTS_CONSUMERS = frozenset(
@@ -358,11 +357,14 @@ class PartitionStore:
 
     def _unlogged_ms(self) -> int:
         """Returns the time since the last command, which an idle partition would otherwise lose at
-        every election. Part of it may have passed without a leader, so it ends no lease."""
-        machine = self.machine
-        idle_ms = self._uptime_since_ms(machine.wall_time_ms) if machine.wall_time_ms else 0
-        if idle_ms < _IDLE_MS_MIN:
+        every election, and an instance at every load. Part of it may have passed without a leader,
+        so it ends no lease."""
+        machine, offset_ms = self.machine, self._clock_offset_ms()
+        if not machine.wall_time_ms:
             return 0
+        # This node has usually stamped that command, and its skew would add up over many loads.
+        skew_ms = offset_ms if abs(offset_ms) <= self._clock_skew_ms_max else 0
+        idle_ms = self._uptime_since_ms(machine.wall_time_ms - skew_ms)
         ends_ms = (lease.expires_at_ms for one in machine.queues for lease in one.leases.values())
         if end_ms := min(filter(None, ends_ms), default=0):
             idle_ms = min(idle_ms, end_ms - machine.log_time_ms - _LEASE_LEFT_MS)

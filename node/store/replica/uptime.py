@@ -47,7 +47,8 @@ class Uptime:
 
     def since_ms(self, time_ms: int) -> int:
         """Returns the uptime after a cluster time."""
-        end_ms = min(self._until_ms, self._time.now_ms())
+        now_ms = self._time.now_ms()
+        end_ms = now_ms if now_ms < self._until_ms + _GAP_MS_MIN else self._until_ms
         gaps = (min(end, end_ms) - max(begin, time_ms) for begin, end in self._gaps)
         return max(0, end_ms - time_ms - sum(gap_ms for gap_ms in gaps if gap_ms > 0))
 

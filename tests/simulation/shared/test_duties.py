@@ -15,6 +15,7 @@ from quorumq.v1.policies_pb2 import POLICY_TARGET_TOPICS
 from tests.simulation.api.adapters import ANYONE, api_of, simulated
 from tests.simulation.api.declared import declared
 from tests.simulation.clocks import harness as clocks
+from tests.simulation.entries.harness import leading
 from tests.simulation.policies.harness import delete_policy, impact_of, set_policy
 from tests.simulation.redis.harness import simulate as simulate_redis
 from tests.simulation.shared.harness import restart_all, shared_replicas, until_parked
@@ -231,3 +232,24 @@ async def test_receipts_delays_and_duplicates_outlast_unloading(cluster):
     (local,) = shared_replicas(cluster)
     assert list(local.store.due_from(0, 0))
     assert [one.record.value for one in await queue.get(wait_ms=60_000)] == [b"later"]
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize("skew_ms", [-200, 200])
+def test_log_time_keeps_pace_although_every_command_loads_the_stream(monkeypatch, skew_ms):
+    monkeypatch.setattr(instances, "LOADED_MAX", 0)
+
+    async def scenario(cluster):
+        client, now = cluster.connect(), asyncio.get_running_loop().time
+        await client.call("XADD", "s", "*", "f", "v")
+        node_id, _ = leading(cluster, "s")
+        cluster.nodes[node_id].clock.wall_offset_ms += skew_ms
+        await asyncio.sleep(3)
+        began, before_ms = now(), leading(cluster, "s")[1].store.stamp().log_time_ms
+        for _ in range(10):
+            await asyncio.sleep(0.8)
+            await client.call("XADD", "s", "*", "f", "v")
+        passed_ms = leading(cluster, "s")[1].store.stamp().log_time_ms - before_ms
+        assert passed_ms == pytest.approx(1000 * (now() - began), abs=300)
+
+    simulate_redis(scenario)
