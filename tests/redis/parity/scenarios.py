@@ -62,6 +62,13 @@ SCENARIOS = {
         XGROUP CREATE s g 0; EXPIRE s -1; KEYS *; EXISTS s; XPENDING s g; XADD s 1 b 1; TTL s
         EXPIREAT s 5; DBSIZE; DEL s; XGROUP CREATE s g 0 MKSTREAM; XLEN s; PEXPIRE s 0; TYPE s
     """,
+    "renaming": f"""{_THREE_PENDING}
+        EXPIREAT s 9000000000; XADD t 9 b 1; RENAME u t; RENAMENX u t; RENAME u u; RENAME s
+        RENAME s s; RENAMENX s s; RENAMENX s t; RENAME s t; KEYS *; EXPIRETIME t; XPENDING t g
+        XADD t 4 a 4; XADD s 1 c 1; XREADGROUP GROUP g ann STREAMS t 0; XINFO STREAM t FULL
+        RENAME s t; TTL t; XINFO GROUPS t; RENAMENX t u; XRANGE u - +; XLEN t
+        MULTI; XADD u 2 c 2; RENAME u v; XADD u 1 d 1; EXPIRE v 0; RENAME v u; XLEN u; EXEC
+    """,
     "deadlines in transactions": """
         MULTI; EXPIRE s 900; XADD s 1 a 1; TTL s; EXEC
         MULTI; XADD s 2 a 2; EXPIRE s 900 NX; XADD s 2 a 2; EXPIRE s 900 NX; EXPIRE s x; EXEC
@@ -95,4 +102,6 @@ WAKINGS = [
     (_READ_GROUP, "XADD s 2 a 2"),
     (_READ_GROUP, "XGROUP DESTROY s g"),
     (_READ_GROUP, "DEL s"),
+    (_READ_GROUP, "RENAME s t"),
+    (f"{_READ} new $ 0", "RENAME s new"),
 ]

@@ -46,6 +46,8 @@ class StepSource:
     def draw(self) -> list[Command]:
         """Returns one command, a pipeline or a transaction."""
         kind = self._random.random()
+        if kind < 0.02:
+            return self._renaming()
         if kind < 0.9:
             return [self._command()]
         commands = [self._command(is_alone=False) for _ in range(self._random.randint(2, 5))]
@@ -73,6 +75,20 @@ class StepSource:
         if self._chance(0.1):
             words = [w.lower() if str(w).isupper() else w for w in words]
         return _encoded(words)
+
+    def _renaming(self) -> list[Command]:
+        """Moves a stream away and back, because the ids of later commands depend on its key."""
+        key, other = self._random.sample(list(_FIRST_MS), 2)
+        commands = [
+            [self._one("RENAME", "RENAMENX"), key, self._one("moved", "moved", key)],
+            ["EXISTS", key, "moved"],
+            ["XLEN", "moved"],
+            ["RENAMENX", "moved", key if other == "none" else other],
+            ["RENAME", "moved", key],
+        ]
+        if self._chance(0.3):
+            commands = [["MULTI"], *commands, ["EXEC"]]
+        return list(map(_encoded, commands))
 
     def _damaged(self, words: list[Any]) -> list[Any]:
         """Drops, replaces or adds words, but not so that an id would come from the clock."""
