@@ -10,6 +10,7 @@ from node.delivery.queue.leader.dispatcher import Dispatcher
 from node.log.maintenance import LeaderMaintenance
 from node.partition import commands
 from node.store.metadata.topics import apply
+from node.store.shared import instances
 from tests.simulation.api.adapters import simulate
 from tests.simulation.api.declared import declared
 from tests.simulation.api.test_queue_limits import into
@@ -31,7 +32,9 @@ def counted(monkeypatch, owner, name):
     return calls
 
 
-def test_unused_queues_get_no_visits_beside_a_busy_one(monkeypatch):
+@pytest.mark.parametrize("idle_s", [1.0, 1_000.0], ids=["parked", "loaded"])
+def test_unused_queues_get_no_visits_beside_a_busy_one(monkeypatch, idle_s):
+    monkeypatch.setattr(instances, "IDLE_S", idle_s)
     ticks = counted(monkeypatch, Dispatcher, "tick")
     looks = counted(monkeypatch, LeaderMaintenance, "_drop")
 

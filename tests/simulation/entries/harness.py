@@ -11,6 +11,7 @@ from node.base.rpc.errors import RequestRefused
 from node.protocols.redis import entry_adding
 from node.protocols.redis.handlers import CommandError, Encoded, EncodedParts, NullArray, Pairs
 from node.protocols.redis.table import COMMANDS
+from node.store.metadata.partition_router import full_name
 from node.store.replica.local import LocalReplica
 from quorumq.v1 import admin_pb2
 from tests.simulation.cluster import SimCluster
@@ -30,10 +31,10 @@ class Caller:
 
     def stream(self, key: bytes) -> tuple[str, int]:
         topic, _, partition = key.decode().partition("#")
-        return topic, int(partition or 0)
+        return full_name(topic), int(partition or 0)
 
     def possible_topics(self, key: bytes) -> list[str]:
-        return [f"default/{self.stream(key)[0]}"]
+        return [self.stream(key)[0]]
 
     async def await_room(self) -> None:
         self.has_room = True
@@ -44,6 +45,7 @@ class Caller:
     async def create_stream(self, key: bytes) -> None:
         with suppress(RequestRefused):
             request = admin_pb2.CreateTopicRequest(name=key.decode())
+            request.config.placement = admin_pb2.PLACEMENT_SHARED
             await self.api.admin.create_topic(request, self.new_context())
 
     async def __call__(self, line: str, *more: bytes) -> Any:

@@ -38,12 +38,12 @@ def test_failovers_lose_and_repeat_nothing(seed):
             names = [b"%d.%d" % (round_, n) for n in range(20)]
             doomed = list(expected)[-3:-1]
             deleting = asyncio.ensure_future(redis("XDEL s 0-1", *doomed))
-            last = local.group.last_index
+            last = local.raft.last_index
             adding = asyncio.ensure_future(
                 redis.pipeline([f"XADD s * n {n.decode()}" for n in names])
             )
             # The leader dies when a follower has the entries, and nobody has an answer yet.
-            copy = cluster.nodes[follower].broker.replicas.get(local.group_id)
+            copy = cluster.nodes[follower].broker.replicas.get(local.raft.group_id)
             while copy.group.last_index < last + 2:  # noqa: ASYNC110
                 await asyncio.sleep(0.00005)
             await cluster.nodes[node_id].crash()

@@ -121,7 +121,7 @@ def test_a_blocked_claimer_follows_a_transfer_of_the_leadership():
         await redis.read("a")
         blocked = asyncio.ensure_future(redis("XREADGROUP GROUP g b BLOCK 0 CLAIM 900 STREAMS s >"))
         await asyncio.sleep(0.3)
-        group = leading(cluster, "s")[1].group
+        group = leading(cluster, "s")[1].raft
         group.transfer_leadership(min(set(group.configuration.voters) - {group.replica_id}))
         async with asyncio.timeout(1.5):  # This is shorter than one wait at the old leader.
             assert len((await blocked)[b"s"]) == 1

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from node.protocols.amqp import methods as m
+from node.store.metadata.listing import topic_rows
 from quorumq.v1.queues_pb2 import QUEUE_OVERFLOW_REJECT_PUBLISH, GetQueueRequest
 from tests.simulation.amqp.client import closes
 from tests.simulation.api.adapters import ANYONE
@@ -89,7 +90,7 @@ def test_unused_queues_expire_and_those_with_consumers_stay():
                 await asyncio.sleep(1)
                 await Sqs(clients, used[1]).receive()
                 await Redis(clients, group).receive()
-        left = {catalog.topic(row.topic).name for row in catalog.subscriptions()}
+        left = {rows.topic.name for rows in topic_rows(catalog) if rows.subscriptions}
         expected = {"ActiveMQ.DLQ", "q-poll", "q-push", "q-read"}
         assert {name.removeprefix("default/") for name in left if "q-all" not in name} == expected
         assert any("q-all" in name for name in left)

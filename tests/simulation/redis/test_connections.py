@@ -9,6 +9,7 @@ import pytest
 from cluster import features
 from node.protocols.redis import connection
 from node.protocols.redis.table import COMMANDS
+from node.store.metadata.listing import topic_names
 from tests.fuzz.redis import SCRIPTS
 from tests.simulation.redis.harness import ErrorReply, encode_command, simulate
 
@@ -163,7 +164,7 @@ def test_streams_are_refused_while_the_cluster_has_older_nodes():
         for command in ("XADD s * f v", "XLEN s", "XGROUP CREATE s g $ MKSTREAM", "DEL s"):
             with pytest.raises(ErrorReply, match=r"^ERR .*version 13"):
                 await client.call(*command.split())
-        assert not list(cluster.brokers()[0].controller.catalog.topics())
+        assert not list(topic_names(cluster.brokers()[0].catalog))
 
     simulate(scenario, before_start=hold_back)
 
