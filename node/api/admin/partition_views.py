@@ -71,6 +71,7 @@ class PartitionViews:
             dedup_count=machine.dedup.count,
             dedup_span_ms=0 if oldest_id_ms is None else store.stamp().log_time_ms - oldest_id_ms,
             last_append_time_ms=_last_append_time_ms(store),
+            expires_at_ms=machine.entries.expiry.committed_ms or None,
             stable_offset=machine.stable_offset,
             open_transaction_count=len(machine.transactions.open),
             open_transactions=listed_transactions(local),

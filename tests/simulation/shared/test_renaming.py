@@ -47,6 +47,9 @@ def test_entries_groups_and_the_deadline_move_and_replace_the_destination(is_sha
         assert await client.call("XRANGE", new, "-", "+") == [ENTRY]
         assert (await client.call("XPENDING", new, "g"))[:2] == [1, b"1-0"]
         assert 30 < await client.call("TTL", new) <= 40
+        request = admin.DescribeTopicRequest(name=next(topic_rows(catalog)).topic.name)
+        (partition,) = (await api_of(cluster).admin.describe_topic(request, ANYONE)).partitions
+        assert partition.expires_at_ms == await client.call("PEXPIRETIME", new)
         assert await client.call("XADD", "old", 1, "f", "w") == b"1-0"
         await asyncio.sleep(41)
         assert catalog.topic_count + catalog.shared.counters.topics == 1
