@@ -10,11 +10,13 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TextIO
 
 import structlog
 from structlog.typing import EventDict, Processor, WrappedLogger
 
+from cluster.interfaces import StorageError
 from cluster.worker_names import name_workers
 
 _SECRET_WORDS = ("password", "secret", "token", "authorization", "credential", "private_key")
@@ -86,16 +88,23 @@ def configure(
 
 def name_groups(place_of: Callable[[int], tuple[str, int] | None]) -> None:
     """From now on, lines about a Raft group (`group %d: …`) have its topic and partition too."""
-
-    def add_place(record: logging.LogRecord) -> bool:
-        if isinstance(record.args, tuple) and str(record.msg).startswith("group %d"):
-            place = place_of(record.args[0])  # type: ignore[arg-type]
-            if place is not None:
-                record.topic, record.partition = place
-        return True
-
     for handler in logging.getLogger().handlers:
-        handler.addFilter(add_place)
+        # A node that restarts within its process has closed the catalog of the earlier filter.
+        handler.filters = [one for one in handler.filters if not isinstance(one, _PlaceFilter)]
+        handler.addFilter(_PlaceFilter(place_of))
+
+
+class _PlaceFilter(logging.Filter):
+    def __init__(self, place_of: Callable[[int], tuple[str, int] | None]) -> None:
+        super().__init__()
+        self._place_of = place_of
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        if isinstance(record.args, tuple) and str(record.msg).startswith("group %d"):
+            with suppress(StorageError):  # The line may report that very failure.
+                if place := self._place_of(record.args[0]):  # type: ignore[arg-type]
+                    record.topic, record.partition = place
+        return True
 
 
 class _BurstFilter(logging.Filter):
