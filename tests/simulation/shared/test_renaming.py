@@ -7,7 +7,6 @@ import pytest
 from cluster.controller.commands import Done
 from node.base.rpc.call import Deadline
 from node.log.topics import AdminTopics
-from node.protocols.redis.key_commands import keys_of_topic
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.listing import topic_rows
 from node.store.metadata.renaming.commands import RenameTopic
@@ -43,7 +42,7 @@ def test_entries_groups_and_the_deadline_move_and_replace_the_destination(is_sha
         await restart_all(cluster)
         client = cluster.connect()
         catalog = cluster.brokers()[0].catalog
-        assert [keys_of_topic(rows.topic) for rows in topic_rows(catalog)] == [[new]]
+        assert await client.call("KEYS", "*") == [new]
         assert await client.call("XRANGE", new, "-", "+") == [ENTRY]
         assert (await client.call("XPENDING", new, "g"))[:2] == [1, b"1-0"]
         assert 30 < await client.call("TTL", new) <= 40
