@@ -113,7 +113,7 @@ class AdminPlacement:
 
     def _check(self, partition: int, node_ids: tuple[int, ...], topic: Topic | None) -> None:
         catalog = self._access.catalog
-        group = topic and catalog.host_group(self._router.group_id(topic, partition))
+        group = catalog.host_group(self._router.group_id(topic, partition)) if topic else None
         if not node_ids or len(set(node_ids)) < len(node_ids):
             raise _bad_assignment(partition, "name at least one node, and none twice")
         for node_id in node_ids:

@@ -160,8 +160,8 @@ def _keys_of(values: dict[str, Any]) -> dict[str, Any]:
     for name, number in OVERFLOWS.items():
         if values.get("overflow") == number:
             definition["overflow"] = name
-    for name, number in PLACEMENTS.items():
-        if values.get("placement") == number:
+    for name, placement in PLACEMENTS.items():
+        if values.get("placement") == placement:
             definition["placement"] = name
     if (delay := values.get("retry_delay_ms")) is not None:
         definition[_RETRY_TYPE] = "all" if delay else "disabled"

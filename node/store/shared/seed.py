@@ -67,12 +67,14 @@ class Seed:
                     size += len(data)
             if (size := size + _ROW_BYTES) >= _BATCH_BYTES:
                 size = 0
-                yield self._write()
+                self._write()
+                yield
         checkpoints.stage(self.last_batch, zip(head.names, head.segments, strict=True))
         for name in head.paged_names:
             data = self._page(segment_name(self._number, name))
             checkpoints.stage(self.last_batch, [(name, data)])
-            yield self._write()
+            self._write()
+            yield
         self._write()
         meta = CheckpointMeta(last_index, self._term, Configuration.of(founders), live_index)
         log.switch(self.last_batch, meta, 0)
