@@ -7,7 +7,7 @@ quorumq.errors.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
 from typing import Literal, Protocol, TypeVar
 
@@ -44,6 +44,7 @@ class _Page(Protocol):
     next_page_token: str
 
 
+T = TypeVar("T")
 P = TypeVar("P", bound=_PageRequest)
 A = TypeVar("A", bound=_Page)
 L = TypeVar("L", connections_pb2.ListConnectionsResponse, connections_pb2.ListConsumersResponse)
@@ -71,6 +72,20 @@ class ServiceCalls:
             request.page_token = page.next_page_token
             if not request.page_token:
                 return
+
+    async def _listed(
+        self, method: Method[P, A], request: P, items: Callable[[A], Iterable[T]], limit: int | None
+    ) -> list[T]:
+        """Returns the items of all pages, or the first `limit` of them."""
+        found: list[T] = []
+        while limit is None or len(found) < limit:
+            request.page_size = PAGE_SIZE if limit is None else min(PAGE_SIZE, limit - len(found))
+            page = await self._call(method, request)
+            found += items(page)
+            request.page_token = page.next_page_token
+            if not request.page_token:
+                break
+        return found
 
     async def _call(self, method: Method[Q, R], request: Q, *, extra_ms: int = 0) -> R:
         timeout_s = self._timeout_s + extra_ms / 1000
@@ -129,12 +144,22 @@ class Admin(ServiceCalls):
         return await self._call(methods.DESCRIBE_TOPIC, pb.DescribeTopicRequest(name=name))
 
     async def list_topics(
-        self, *, namespace: str | None = None, prefix: str = ""
+        self,
+        *,
+        namespace: str | None = None,
+        prefix: str = "",
+        name_contains: str = "",
+        placement: pb.Placement | None = None,
+        limit: int | None = None,
     ) -> list[pb.TopicInfo]:
-        """All, by name."""
-        request = pb.ListTopicsRequest(namespace=namespace, name_prefix=prefix)
-        pages = self._pages(methods.LIST_TOPICS, request)
-        return [found async for page in pages for found in page.topics]
+        """Returns the matching topics by name, or the first `limit` of them."""
+        request = pb.ListTopicsRequest(
+            namespace=namespace,
+            name_prefix=prefix,
+            name_contains=name_contains,
+            placement=placement,
+        )
+        return await self._listed(methods.LIST_TOPICS, request, lambda page: page.topics, limit)
 
     async def metadata(self, *topics: str) -> pb.GetMetadataResponse:
         """Nodes, leaders, slot maps; a topic that is not there has an `error`."""
@@ -267,11 +292,13 @@ class Admin(ServiceCalls):
         request = pb.DescribeSubscriptionRequest(topic=topic, name=name, refresh=refresh)
         return await self._call(methods.DESCRIBE_SUBSCRIPTION, request)
 
-    async def list_subscriptions(self, topic: str = "") -> list[pb.SubscriptionInfo]:
-        """Of one topic, or all."""
-        request = pb.ListSubscriptionsRequest(topic=topic)
-        pages = self._pages(methods.LIST_SUBSCRIPTIONS, request)
-        return [found async for page in pages for found in page.subscriptions]
+    async def list_subscriptions(
+        self, topic: str = "", *, name_contains: str = "", limit: int | None = None
+    ) -> list[pb.SubscriptionInfo]:
+        """Returns the matching subscriptions of one topic or of all, or the first `limit`."""
+        request = pb.ListSubscriptionsRequest(topic=topic, name_contains=name_contains)
+        method = methods.LIST_SUBSCRIPTIONS
+        return await self._listed(method, request, lambda page: page.subscriptions, limit)
 
     async def list_consumer_groups(
         self, *, name_contains: str = "", with_lag: bool = False

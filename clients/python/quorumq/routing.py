@@ -143,17 +143,25 @@ class Routing(ServiceCalls):
         return (await self._call(methods.GET_QUEUE, request)).queue
 
     async def list_queues(
-        self, *, namespace: str | None = None, prefix: str = "", with_counts: bool = False
+        self,
+        *,
+        namespace: str | None = None,
+        prefix: str = "",
+        with_counts: bool = False,
+        name_contains: str = "",
+        names: Sequence[str] = (),
+        limit: int | None = None,
     ) -> list[queues_pb2.QueueInfo]:
-        """Returns the queues of one namespace or of all."""
+        """Returns the matching queues of one namespace or of all, or the first `limit` of them."""
         request = queues_pb2.ListQueuesRequest(
             namespace=namespace,
             all_namespaces=namespace is None,
             prefix=prefix,
             with_counts=with_counts,
+            name_contains=name_contains,
+            names=names,
         )
-        pages = self._pages(methods.LIST_QUEUES, request)
-        return [found async for page in pages for found in page.queues]
+        return await self._listed(methods.LIST_QUEUES, request, lambda page: page.queues, limit)
 
     async def purge_queue(
         self, name: str, *, namespace: str = "default", force: bool = False

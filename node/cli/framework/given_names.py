@@ -22,6 +22,8 @@ from quorumq import Client, QuorumqError
 
 T = TypeVar("T")
 
+_HASHED_NAMES_MAX = 10_000
+
 QUEUE_SUBSCRIPTION = "queue"
 
 _TOPICS = ("topic", "topics", "dead_letter_topic", "new_name")
@@ -157,7 +159,7 @@ def _first_existing(candidates: list[str], exists: Callable[[Client, str], Await
 async def _has_topic(client: Client, topic: str) -> bool:
     # Unlike a description, a listing is never denied and needs no partition leader.
     namespace, _, name = topic.rpartition("/")
-    found = await client.admin.list_topics(namespace=namespace or "default", prefix=name)
+    found = await client.admin.list_topics(namespace=namespace or "default", prefix=name, limit=1)
     return any(one.name.partition("/")[2] == name for one in found)
 
 
@@ -177,7 +179,7 @@ def _place_of_queue(
 
     async def find(client: Client) -> dict[str, str] | None:
         for namespace, name in _places(typed):
-            for one in await client.routing.list_queues(namespace=namespace, prefix=name):
+            for one in await client.routing.list_queues(namespace=namespace, names=[name]):
                 if one.name == name and one.topic:
                     return {"topic": one.topic, "subscription": one.subscription}
         return None
@@ -187,6 +189,21 @@ def _place_of_queue(
         with suppress(failures.CommandFailed):
             return _look_up(find)
     return None
+
+
+def queue_place(typed: str, namespace: str) -> tuple[str, str]:
+    """Returns the namespace and the name of a queue that may be given as NAMESPACE/NAME."""
+
+    async def find(client: Client) -> tuple[str, str] | None:
+        for place in _places(typed):
+            queues = await client.routing.list_queues(namespace=place[0], names=[place[1]])
+            if any(one.name == place[1] for one in queues):
+                return place
+        return None
+
+    source = click.get_current_context().get_parameter_source("namespace")
+    is_open = source is click.core.ParameterSource.DEFAULT and len(_places(typed)) > 1
+    return (_look_up(find) if is_open else None) or (namespace, typed)
 
 
 def _places(typed: str) -> list[tuple[str, str]]:
@@ -209,7 +226,7 @@ def _explain(failure: failures.CommandFailed, typed: str, given: dict[str, Any])
 
 async def _other_meaning(typed: str, client: Client) -> str | None:
     for namespace, name in _places(typed):
-        queues = await client.routing.list_queues(namespace=namespace, prefix=name)
+        queues = await client.routing.list_queues(namespace=namespace, names=[name])
         if any(one.name == name and not one.topic for one in queues):
             return "it is an exclusive queue, which has no topic. See `quorumq queue describe`"
         for one in queues:
@@ -228,7 +245,10 @@ def _find_hashed_name(hashed: str, beginning: str) -> str | None:
     """Returns the name of the queue or consumer group that is stored under a hashed name."""
 
     async def find(client: Client) -> str | None:
-        names = [one.name for one in await client.routing.list_queues(prefix=beginning)]
+        names = [
+            one.name
+            for one in await client.routing.list_queues(prefix=beginning, limit=_HASHED_NAMES_MAX)
+        ]
         if hashed not in map(_escaped, names):
             groups = await client.admin.list_consumer_groups(name_contains=beginning)
             names += [one.name for one in groups]

@@ -12,7 +12,9 @@ from node.cli.activity.connections import show_consumers_of
 from node.cli.completion import complete_exchange, complete_queue
 from node.cli.framework import failures
 from node.cli.framework.configs import settings_given
+from node.cli.framework.given_names import queue_place
 from node.cli.framework.groups import CommandGroup
+from node.cli.framework.listings import contains_option, limit_option, limited
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
 from node.cli.framework.numbers import ByteSize, Milliseconds
 from node.cli.framework.output import as_dict
@@ -190,13 +192,20 @@ def create(
 @command.command("list")
 @listed_namespace_option
 @click.option("--prefix", default="", help="List only names with this prefix.")
-def list_queues(namespace: str | None, prefix: str) -> None:
+@contains_option
+@limit_option
+def list_queues(namespace: str | None, prefix: str, contains: str, limit: int) -> None:
     """List queues with their numbers of messages and consumers."""
     found = run(
         lambda client: client.routing.list_queues(
-            namespace=namespace, prefix=prefix, with_counts=True
+            namespace=namespace,
+            prefix=prefix,
+            with_counts=True,
+            name_contains=contains,
+            limit=limit + 1,
         ),
     )
+    found = limited(found, limit)
     output = current_output()
     rows = [as_dict(queue) for queue in found]
     if output.form == "table":
@@ -215,7 +224,11 @@ def list_queues(namespace: str | None, prefix: str) -> None:
 @click.argument("name", shell_complete=complete_queue)
 @namespace_option
 def describe(name: str, namespace: str) -> None:
-    """Show a queue's settings, its counts, its consumers, and the topic that stores it."""
+    """Show a queue's settings, its counts, its consumers, and the topic that stores it.
+
+    Without --namespace, NAME may be NAMESPACE/NAME unless the default namespace has such a queue.
+    """
+    namespace, name = queue_place(name, namespace)
     queue, effective = describe_with_settings(
         lambda client: client.routing.get_queue(name, namespace=namespace),
         queue=name,

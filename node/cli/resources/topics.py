@@ -11,6 +11,7 @@ from node.cli.completion import complete_topic
 from node.cli.framework import failures
 from node.cli.framework.configs import changes_given, config_option, reset_option, settings_given
 from node.cli.framework.groups import CommandGroup
+from node.cli.framework.listings import contains_option, limit_option, limited
 from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import as_dict, shown_bytes, shown_name, shown_time, table
 from node.cli.framework.session import confirm, current_output, options, run, yes_option
@@ -105,11 +106,17 @@ def create(name: str, more: tuple[str, ...], **given: Any) -> None:
 @command.command("list")
 @click.option("--prefix", default="", help="List only names with this prefix.")
 @click.option("--namespace", help="List only this namespace.")
-def list_topics(prefix: str, namespace: str | None) -> None:
+@contains_option
+@limit_option
+def list_topics(prefix: str, namespace: str | None, contains: str, limit: int) -> None:
     """List topics by name."""
 
-    found = run(lambda client: client.admin.list_topics(namespace=namespace, prefix=prefix))
-    topics = [_topic_dict(topic) for topic in found]
+    found = run(
+        lambda client: client.admin.list_topics(
+            namespace=namespace, prefix=prefix, name_contains=contains, limit=limit + 1
+        )
+    )
+    topics = [_topic_dict(topic) for topic in limited(found, limit)]
     current_output().items(topics, _LIST_COLUMNS)
 
 

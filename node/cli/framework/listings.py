@@ -1,0 +1,29 @@
+"""Defines the options of the commands that list topics, subscriptions or queues."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+import click
+
+from node.cli.framework import failures
+
+T = TypeVar("T")
+
+contains_option = click.option(
+    "--contains", default="", help="List only names that contain this text, ignoring case."
+)
+limit_option = click.option(
+    "--limit",
+    type=click.IntRange(1),
+    default=100_000,
+    show_default=True,
+    help="List at most this many, and warn if there are more.",
+)
+
+
+def limited(found: list[T], limit: int) -> list[T]:
+    """Takes the result of a listing whose limit was one higher."""
+    if len(found) > limit:
+        failures.warn(f"only the first {limit:,} are listed: narrow the list, or raise --limit")
+    return found[:limit]
