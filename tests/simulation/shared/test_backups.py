@@ -35,9 +35,13 @@ def small_packs(monkeypatch):
     monkeypatch.setattr(shared_exporter, "SMALL_BYTES_MAX", 4_000)
 
 
+async def declare(client, name, **settings):
+    await client.routing.declare_queue(name, placement="shared", **settings)
+
+
 async def fill(client):
     for name in NAMES:
-        await client.routing.declare_queue(name)
+        await declare(client, name)
         await produce(client, name, [name.encode()])
 
 
@@ -66,10 +70,10 @@ def test_a_whole_backup_restores_small_and_large_queues_into_a_larger_cluster():
     async def scenario(scene):
         routing = scene.client.routing
         await fill(scene.client)
-        await routing.declare_queue("large")
+        await declare(scene.client, "large")
         await produce(scene.client, "large", [b"x" * 5_000])
         await routing.declare_exchange("dlx", "fanout", durable=False)
-        await routing.declare_queue("a:b", dead_letter_exchange="dlx")
+        await declare(scene.client, "a:b", dead_letter_exchange="dlx")
         await routing.bind("amq.fanout", queue="a:b")
         await routing.bind("dlx", queue="q0")
         await scene.create()
@@ -120,9 +124,7 @@ def test_single_queues_are_restored_from_packs():
     async def scenario(scene):
         client = scene.client
         await fill(client)
-        await client.routing.declare_queue(
-            "jobs", dead_letter_exchange="", dead_letter_routing_key="q1"
-        )
+        await declare(client, "jobs", dead_letter_exchange="", dead_letter_routing_key="q1")
         await scene.create()
         with pytest.raises(BackupFailed, match="has a topic default/q2"):
             await scene.restore(client, {"q1": "q2"})
@@ -205,10 +207,8 @@ def test_an_interrupted_restore_is_aborted_or_resumed(step):
 def test_a_letter_that_moves_between_two_packs_is_restored(monkeypatch, trouble):
     async def scenario(scene):
         client, job = scene.client, b"job" * (2_000 if trouble == "growth" else 1)
-        await client.routing.declare_queue("failed")
-        await client.routing.declare_queue(
-            "jobs", dead_letter_exchange="", dead_letter_routing_key="failed"
-        )
+        await declare(client, "failed")
+        await declare(client, "jobs", dead_letter_exchange="", dead_letter_routing_key="failed")
 
         async def reject():
             await produce(client, "jobs", [job])
@@ -256,7 +256,7 @@ def test_transactions_that_never_pause_are_restored_whole():
 def test_aborted_and_settled_records_stay_gone():
     async def scenario(scene):
         client = scene.client
-        await client.routing.declare_queue("jobs")
+        await declare(client, "jobs")
         await produce(client, "jobs", [b"done", b"leased"])
         done, _ = await pull(client, "jobs", "queue", 2, lease_ms=600_000)
         await client.settle([done.receipt])
@@ -284,7 +284,7 @@ def test_queues_that_are_replaced_or_moved_during_the_backup_are_restored_once()
 
         async def change():
             await client.routing.delete_queue("q0")
-            await client.routing.declare_queue("q0")
+            await declare(client, "q0")
             await produce(client, "q0", [b"q0"])
             await client.admin.alter_topic("q1", partitions=2)
 
@@ -295,3 +295,42 @@ def test_queues_that_are_replaced_or_moved_during_the_backup_are_restored_once()
             await assert_filled(restored)
 
     play(scenario)
+
+
+def test_a_packed_queue_keeps_its_schedules():
+    async def scenario(scene):
+        await declare(scene.client, "q")
+        await scene.client.schedules.create_schedule(b"later", queue="q", delay_ms=20_000)
+        await scene.create()
+        assert scene.backup.packed_topics == 1
+        async with scene.restored() as client:
+            await asyncio.sleep(25)
+            assert await drain(client, "q") == [b"later"]
+
+    play(scenario)
+
+
+def test_a_name_that_passes_to_another_stream_during_the_backup_is_stored_once(monkeypatch):
+    async def scenario(cluster):
+        redis = cluster.connect(1)
+        for key in ("live", "next"):
+            await redis.call("XADD", key, "1-1", "f", key)
+        number = cluster.brokers()[0].catalog.topic_by_name("default/next").number
+
+        def reads_its_rows(request):
+            return isinstance(request, pb.ExportTopicsRequest) and number in request.numbers
+
+        async def rename():
+            await asyncio.sleep(1)
+            assert await redis.call("RENAME", "next", "live") in ("OK", b"OK")
+
+        async with await ClusterBackend(cluster).connect() as client:
+            scene = BackupScene(cluster, client)
+            await scene.create(once(reads_its_rows, rename))
+            assert scene.backup.packed_topics == 1
+            await redis.call("DEL", "live")
+            await scene.restore(client)
+        assert await redis.call("XRANGE", "live", "-", "+") == [[b"1-1", [b"f", b"next"]]]
+
+    monkeypatch.setattr(asyncio, "to_thread", inline)
+    simulate(scenario, nodes=1)
