@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -14,9 +15,11 @@ from node.base.rpc.readable_names import readable
 from node.cli.framework.failures import CommandFailed
 from node.cli.framework.given_names import topic_candidates
 from node.cli.framework.target import resolve
+from node.store.metadata.topics.model import is_short_name
 from quorumq import Client, QuorumqError
 
 _LOOKUP_TIMEOUT_S = 2.0
+_NAMES_MAX = 1_000
 _Names = Callable[[click.Context, Client, str], Awaitable[list[str]]]
 
 
@@ -64,7 +67,17 @@ def _completion(names: _Names) -> Callable[[click.Context, click.Parameter, str]
 async def complete_topic(ctx: click.Context, client: Client, incomplete: str) -> list[str]:
 
     prefix = "" if "/" in incomplete else "default/"
-    found = await client.admin.list_topics()
+    found = await client.admin.list_topics(limit=_NAMES_MAX)
+    if len(found) == _NAMES_MAX and incomplete:
+        # What follows the first special character is stored in an escaped form.
+        namespace, _, name = incomplete.rpartition("/")
+        start = re.split(r"[^A-Za-z0-9-]", name)[0]
+        found += await client.admin.list_topics(
+            namespace=namespace if is_short_name(namespace) else "default",
+            prefix=start,
+            name_contains=name,
+            limit=_NAMES_MAX,
+        )
     return [_as_typed(topic.name).removeprefix(prefix) for topic in found]
 
 
@@ -73,7 +86,8 @@ async def complete_subscription(ctx: click.Context, client: Client, incomplete: 
 
     topic = ctx.params.get("topic")
     stored = topic_candidates(topic)[0] if isinstance(topic, str) else ""
-    return [_as_typed(one.name) for one in await client.admin.list_subscriptions(stored)]
+    found = await client.admin.list_subscriptions(stored, limit=None if stored else _NAMES_MAX)
+    return [_as_typed(one.name) for one in found]
 
 
 @_completion
@@ -115,7 +129,9 @@ async def complete_exchange(ctx: click.Context, client: Client, incomplete: str)
 @_completion
 async def complete_queue(ctx: click.Context, client: Client, incomplete: str) -> list[str]:
 
-    found = await client.routing.list_queues(namespace=_namespace(ctx), prefix=incomplete)
+    found = await client.routing.list_queues(
+        namespace=_namespace(ctx), prefix=incomplete, limit=_NAMES_MAX
+    )
     return [queue.name for queue in found]
 
 

@@ -73,7 +73,7 @@ def command(topics: tuple[str, ...], interval_s: float, times: int | None) -> No
     async def work(client: Client) -> None:
         if current_settings().timeout_s < _REQUESTS * _WITHOUT_LEADER_S:
             client.admin.timeout_ms = max(1, client.admin.timeout_ms // _REQUESTS)
-        chosen = topics or [one.name for one in await client.admin.list_topics()][:TOPICS_MAX]
+        chosen = topics or [one.name for one in await client.admin.list_topics(limit=TOPICS_MAX)]
         next_at = monotonic() + interval_s
         before, looked_at = await look(client, chosen, may_be_gone=not topics), monotonic()
         for number in count(1):

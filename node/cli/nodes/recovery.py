@@ -153,9 +153,8 @@ async def _find_lost_partitions(
     survivors = {node.node_id for node in cluster.nodes} - plan.lost.keys()
     # Shared topics are recovered with their groups. The metadata of an internal topic that does
     # not exist yet has an error and no partitions.
-    topics = await client.admin.list_topics()
-    names = [one.name for one in topics if one.config.placement != pb.PLACEMENT_SHARED]
-    names += INTERNAL_TOPICS
+    topics = await client.admin.list_topics(placement=pb.PLACEMENT_DEDICATED)
+    names = [*(topic.name for topic in topics), *INTERNAL_TOPICS]
     found, others = list[LostPartition](), 0
     for part in slices(names, _TOPICS_PER_REQUEST):
         for topic in (await client.admin.metadata(*part)).topics:

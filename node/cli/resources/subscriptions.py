@@ -14,6 +14,7 @@ from node.cli.framework import failures
 from node.cli.framework.configs import changes_given, config_option, reset_option, settings_given
 from node.cli.framework.given_names import QUEUE_SUBSCRIPTION
 from node.cli.framework.groups import CommandGroup
+from node.cli.framework.listings import contains_option, limit_option, limited
 from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import as_dict, shown_time
 from node.cli.framework.session import confirm, current_output, options, run, yes_option
@@ -136,11 +137,17 @@ def create(
 
 @command.command("list")
 @click.argument("topic", shell_complete=complete_topic, default="")
-def list_subscriptions(topic: str) -> None:
+@contains_option
+@limit_option
+def list_subscriptions(topic: str, contains: str, limit: int) -> None:
     """List the subscriptions of TOPIC, or of all topics."""
 
-    found = run(lambda client: client.admin.list_subscriptions(topic))
-    rows = [_subscription_dict(row) for row in found]
+    found = run(
+        lambda client: client.admin.list_subscriptions(
+            topic, name_contains=contains, limit=limit + 1
+        )
+    )
+    rows = [_subscription_dict(row) for row in limited(found, limit)]
     current_output().items(rows, _LIST_COLUMNS)
 
 

@@ -11,6 +11,7 @@ from typing import Any, Protocol, TypeVar
 
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import for_each
+from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.base.work.runners import WorkPace
 from node.base.work.steps import slices
 from node.protocols.rabbitmq_import.definitions import PREDECLARED
@@ -37,6 +38,7 @@ from quorumq.admin import Admin
 from quorumq.policies import Policies
 from quorumq.routing import Routing
 from quorumq.security import Security
+from quorumq.v1.admin_pb2 import PLACEMENT_DEDICATED
 from quorumq.v1.queues_pb2 import QueueConfig, QueueInfo
 from quorumq.v1.routing_pb2 import Binding, ExchangeConfig, ExchangeType
 from quorumq.v1.security_pb2 import AclAction
@@ -100,8 +102,9 @@ class TopologyImporter:
     async def run(self) -> None:
         """Raises the QuorumqError that ended the import. It can be repeated from any point."""
         exchanges = {(x.namespace, x.name): x.config for x in await self._routing.list_exchanges()}
-        queues = {(q.namespace, q.name): q for q in await self._routing.list_queues() if q.topic}
-        self._topics_left -= len(await self._client.admin.list_topics())
+        queues = await self._existing_queues()
+        dedicated = await self._client.admin.list_topics(placement=PLACEMENT_DEDICATED)
+        self._topics_left -= len(dedicated)
         self._usable.update(("exchange", *key) for key in exchanges)
         self._usable.update(("queue", *key) for key in queues)
         for namespace in self._report.namespaces.values():
@@ -149,6 +152,16 @@ class TopologyImporter:
         declare = partial(self._routing.declare_exchange, item.name, namespace=namespace, **wanted)
         if await self._change(item, "created" if current is None else "updated", declare):
             self._usable.add(("exchange", namespace, item.name))
+
+    async def _existing_queues(self) -> _ByName[QueueInfo]:
+        """Returns the replicated queues that have a name which occurs in the file."""
+        names = {planned.item.name for planned in self._plan.queues}
+        names.update(one.binding.queue for one in self._plan.bindings if one.binding.queue)
+        found = {}
+        for some in slices(sorted(names), PAGE_SIZE_MAX):
+            queues = await self._routing.list_queues(names=some)
+            found.update({(one.namespace, one.name): one for one in queues if one.topic})
+        return found
 
     async def _queue(self, existing: _ByName[QueueInfo], planned: PlannedQueue) -> None:
         item, namespace, config, policy = await self._policies.with_folded_queue(planned)

@@ -21,10 +21,20 @@ export const TARGETS = {
   POLICY_TARGET_QUORUM_QUEUES: "Quorum queues",
 };
 const NO_OVERFLOW = "QUEUE_OVERFLOW_UNSPECIFIED";
+const NO_PLACEMENT = "PLACEMENT_UNSPECIFIED";
 const RESOURCES_SHOWN = 10;
 
 /** @type {Field[]} */
 const KNOWN_FIELDS = [
+  {
+    name: "placement",
+    label: "Placement of new ones",
+    options: {
+      [NO_PLACEMENT]: "Not set",
+      PLACEMENT_SHARED: "Shared",
+      PLACEMENT_DEDICATED: "Dedicated",
+    },
+  },
   ...QUEUE_FIELDS,
   ...SUBSCRIPTION_FIELDS,
   ...TOPIC_FIELDS,
@@ -37,11 +47,14 @@ export const POLICY_SETTINGS = [
   "message_ttl_ms length_max length_bytes_max overflow dead_letter_exchange",
   "dead_letter_routing_key delivery_limit retry_delay_ms retry_delay_ms_max ack_timeout_ms",
   "idle_expiry_ms retention_ms retention_bytes replication_factor alternate_exchange",
+  "placement",
 ]
   .flatMap((names) => names.split(" "))
   .map((name) => {
     const { label = name, type, options } = KNOWN_FIELDS.find((it) => it.name === name) ?? {};
-    return { name, label, type, options: options && { ...options, [NO_OVERFLOW]: "Not set" } };
+    /** @type {Record<string, string>} */
+    const unset = name === "overflow" ? { [NO_OVERFLOW]: "Not set" } : {};
+    return { name, label, type, options: options && { ...options, ...unset } };
   });
 
 /** @type {Field[]} */
@@ -146,6 +159,7 @@ function policyOf(entered, before) {
   const { pattern = "", target, priority = "0", dead_letter_queue, ...settings } = values;
   if (!/^-?\d+$/.test(priority)) throw new Error("Priority must be a whole number.");
   if (settings.overflow === NO_OVERFLOW) settings.overflow = undefined;
+  if (settings.placement === NO_PLACEMENT) settings.placement = undefined;
   if (dead_letter_queue) {
     if (settings.dead_letter_exchange || settings.dead_letter_routing_key) {
       throw new Error("Give either a dead-letter queue, or an exchange and a routing key.");

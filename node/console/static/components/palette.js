@@ -28,17 +28,30 @@ import { icon } from "./icon.js";
 /** @typedef {{label: string, kind: string, symbol: import("./icon.js").IconName, link: string}} Destination */
 
 const SHOWN_MAX = 30;
+const LOADED_MAX = 1000;
 
 /** @type {(symbol: Destination["symbol"], label: string, kind: string, link: string) => Destination} */
 const to = (symbol, label, kind, link) => ({ symbol, label, kind, link });
 
-/** Loads the lists separately, so that a long or failing one does not hold up the others. */
-function useDestinations() {
-  const queues = useQuery([], listQueues);
+/** Loads the first names of a list. If there may be more, the node searches them for a word.
+ * @template T
+ * @param {(signal: AbortSignal, word: string, limit: number) => Promise<T[]>} list
+ * @param {string} word */
+function useNames(list, word) {
+  const first = useQuery([], (signal) => list(signal, "", LOADED_MAX));
+  const isSearched = word !== "" && (first.data?.length ?? 0) >= LOADED_MAX;
+  const found = useQuery(isSearched ? [word] : null, (signal) => list(signal, word, LOADED_MAX));
+  return isSearched ? found : first;
+}
+
+/** Loads the lists separately, so that a long or failing one does not hold up the others.
+ * @param {string} word */
+function useDestinations(word) {
+  const queues = useNames(listQueues, word);
   const groups = useQuery([], listGroups);
   const exchanges = useQuery([], listExchanges);
-  const topics = useQuery([], listTopics);
-  const subscriptions = useQuery([], (signal) => listSubscriptions("", signal));
+  const topics = useNames(listTopics, word);
+  const subscriptions = useNames((...rest) => listSubscriptions("", ...rest), word);
   const metadata = useQuery([], (signal) => admin("GetMetadata", {}, signal));
   const names = useStore(hashedNames);
   const queries = [queues, groups, exchanges, topics, subscriptions, metadata];
@@ -74,8 +87,9 @@ function useDestinations() {
 export function Palette({ views }) {
   const [text, setText] = useState("");
   const [cursor, setCursor] = useState(0);
-  const { found, isComplete, error } = useDestinations();
   const words = text.toLowerCase().split(/\s+/);
+  const longest = words.reduce((one, other) => (other.length > one.length ? other : one));
+  const { found, isComplete, error } = useDestinations(longest);
   const matches = [...views, ...found]
     .filter(({ label }) => words.every((word) => label.toLowerCase().includes(word)))
     .sort((a, b) => (text ? a.label.length - b.label.length : 0))

@@ -5,6 +5,8 @@ import { Store } from "./store.js";
 // Nodes answer within their default deadline of 10 s, except for CreateTopic.
 const RESPONSE_TIMEOUT_MS = 20_000;
 const PAGE_SIZE_MAX = 1000;
+// There may be a million topics, subscriptions and queues. Their lists end after so many pages.
+const PAGES_MAX = 10;
 
 /** Whether the serving node answered the latest request. */
 export const reachable = new Store(true);
@@ -124,43 +126,53 @@ export function policies(rpc, body, signal) {
   return request("POST", `policies/${rpc}`, body, signal);
 }
 
-/** Fetches the pages of a list until it ends or has at least `limit` items.
+/** Fetches the pages of a list until it ends, has at least `limit` items or has taken `pages`.
  * @param {(paging: {page_size: number, page_token: string}) => Promise<any>} fetchPage
  * @param {string} field The field of a page that holds its items.
  * @returns {Promise<any[]>} */
-export async function listAll(fetchPage, field, limit = Infinity) {
+export async function listAll(fetchPage, field, limit = Infinity, pages = Infinity) {
   const items = [];
-  let token = "";
+  let [token, fetched] = ["", 0];
   do {
     const page = await fetchPage({ page_size: Math.min(limit, PAGE_SIZE_MAX), page_token: token });
     items.push(...page[field]);
     token = page.next_page_token;
-  } while (token && items.length < limit);
+    fetched += 1;
+  } while (token && items.length < limit && fetched < pages);
   return items;
 }
 
 /** @param {AbortSignal} [signal]
  * @returns {Promise<Api.TopicInfo[]>} */
-export function listTopics(signal) {
-  return listAll((paging) => admin("ListTopics", paging, signal), "topics");
+export function listTopics(signal, name_contains = "", limit = Infinity) {
+  return listAll(
+    (paging) => admin("ListTopics", { name_contains, ...paging }, signal),
+    "topics",
+    limit,
+    PAGES_MAX,
+  );
 }
 
 /** @param {string} topic Empty for all topics.
  * @param {AbortSignal} [signal]
  * @returns {Promise<Api.SubscriptionInfo[]>} */
-export function listSubscriptions(topic, signal) {
+export function listSubscriptions(topic, signal, name_contains = "", limit = Infinity) {
   return listAll(
-    (paging) => admin("ListSubscriptions", { topic, ...paging }, signal),
+    (paging) => admin("ListSubscriptions", { topic, name_contains, ...paging }, signal),
     "subscriptions",
+    limit,
+    topic ? Infinity : 2 * PAGES_MAX,
   );
 }
 
 /** @param {AbortSignal} [signal]
  * @returns {Promise<Api.QueueInfo[]>} */
-export function listQueues(signal) {
+export function listQueues(signal, name_contains = "", limit = Infinity) {
   return listAll(
-    (paging) => routing("ListQueues", { all_namespaces: true, ...paging }, signal),
+    (paging) => routing("ListQueues", { all_namespaces: true, name_contains, ...paging }, signal),
     "queues",
+    limit,
+    PAGES_MAX,
   );
 }
 

@@ -5,13 +5,13 @@ import { NORMAL_MS, useQuery } from "./query.js";
 
 export const STATISTICS_MAX = 1000;
 
-/** Loads figures for all rows, so that they can be sorted by them. A longer list gets figures for
- * the topics that `visibleTopics` returns.
- * @param {number | undefined} rows
- * @param {() => string[]} visibleTopics */
-export function useListStatistics(rows, visibleTopics) {
-  const topics = (rows ?? 0) > STATISTICS_MAX ? [...new Set(visibleTopics())] : [];
+/** Loads figures for all rows, so that they can be sorted by them. A page of a longer list gets
+ * figures for its own topics.
+ * @param {{rows: unknown[], isLong: boolean}} listing
+ * @param {string[]} topicsOfRows */
+export function useListStatistics({ rows, isLong }, topicsOfRows) {
+  const topics = isLong ? [...new Set(topicsOfRows)] : [];
   /** @param {AbortSignal} signal */
   const load = (signal) => admin("GetStatistics", { topics, max_items: STATISTICS_MAX }, signal);
-  return useQuery(rows ? topics : null, load, NORMAL_MS);
+  return useQuery(rows.length ? topics : null, load, NORMAL_MS);
 }

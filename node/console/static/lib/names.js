@@ -63,9 +63,10 @@ export function queueOf({ topic, name }) {
  * @param {AbortSignal} [signal] */
 export async function findTopic(text, signal) {
   if (PLAIN.test(text) || text.endsWith("*")) return text;
-  const names = (await listTopics(signal)).map((it) => it.name);
+  const end = text.slice(text.lastIndexOf("/") + 1);
+  const names = (await listTopics(signal, end)).map((it) => it.name);
   if (names.includes(text) || names.includes(`default/${text}`)) return text;
-  const queues = await listQueues(signal);
+  const queues = await listQueues(signal, end);
   for (const wanted of [text, `default/${text}`]) {
     const found =
       queues.find((it) => `${readable(it.namespace)}/${it.name}` === wanted)?.topic ||

@@ -98,14 +98,16 @@ function clockJumpProblem({ clock_jump_ms: jumpMs, clock_jump_may_be_downtime: m
 
 /** @param {Api.GetClusterResponse} cluster */
 function fragileTopicsProblem({ fragile_topic_count: total, fragile_topics: names, nodes }) {
-  const only = total === 1 ? names[0] : undefined;
+  const isShared = total === 1 && names[0] === "$internal/shared";
+  const only = total === 1 && !isShared ? names[0] : undefined;
+  const several = isShared ? "The shared queues and streams" : plural(total, "topic");
   const problem = only
     ? leadingTo("View settings", topicHref(only, "settings"))
     : leadingTo("View topics", href(["topics"], { sort: "Replicas" }));
   const remedy = nodes.length > 2 ? "Raise the replicas to 3." : "Add a third node.";
   return problem(
     "warning",
-    `${only ? shortName(only) : plural(total, "topic")} cannot survive the failure of a node`,
+    `${only ? shortName(only) : several} cannot survive the failure of a node`,
     `A majority of the replicas must be up, so 1 or 2 replicas tolerate no failure. ${remedy}`,
   );
 }

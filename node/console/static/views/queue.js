@@ -58,7 +58,7 @@ export function Queue({ namespace, name, tab }) {
   /** Unlike GetQueue, the list answers without a partition leader.
    * @param {AbortSignal} signal */
   async function load(signal) {
-    const request = { namespace, prefix: name, page_size: 1, with_counts: true };
+    const request = { namespace, names: [name], page_size: 1, with_counts: true };
     const [first] = (await routing("ListQueues", request, signal)).queues;
     if (first?.name === name) return first;
     // This call tells a missing queue from a forbidden one.
@@ -98,7 +98,8 @@ function Replicated({ queue, query, tab: wanted }) {
       allowed: can("PRODUCE", topic),
     }),
   ];
-  const summary = html`A replicated queue, stored in ${link(topicHref(topic), "its topic")}. ${info && deadLetterNote(info)}`;
+  const placement = queue.shared ? "shares a Raft group" : "is dedicated";
+  const summary = html`A replicated queue, stored in ${link(topicHref(topic), "its topic")}, which ${placement}. ${info && deadLetterNote(info)}`;
   const oldest = figure(sums, sums?.oldest_unsettled_ms || undefined, duration);
   /** @type {Record<string, (it: Api.SubscriptionInfo) => import("../lib/ui.js").Content>} */
   const contents = {

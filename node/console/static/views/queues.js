@@ -2,50 +2,54 @@
 
 import { createQueue } from "../actions/queues.js";
 import { countOrUnknown, figureColumn } from "../components/figures.js";
+import { useListing } from "../components/listing.js";
 import { badge, button, card, link, Page } from "../components/page.js";
-import { empty, loaded } from "../components/states.js";
+import { empty } from "../components/states.js";
 import { subscriptionStatus } from "../components/status.js";
-import { numeric, pageOf, table, unsortable } from "../components/table.js";
-import { listQueues } from "../lib/api.js";
-import { duration, plural, qualifiedName } from "../lib/format.js";
-import { STATISTICS_MAX, useListStatistics } from "../lib/listing.js";
-import { SLOW_MS, useQuery } from "../lib/query.js";
-import { queueHref, useRoute } from "../lib/router.js";
+import { numeric, table, unsortable } from "../components/table.js";
+import { routing } from "../lib/api.js";
+import { duration, qualifiedName } from "../lib/format.js";
+import { useListStatistics } from "../lib/listing.js";
+import { queueHref } from "../lib/router.js";
 import { can } from "../lib/session.js";
 import { html } from "../lib/ui.js";
 
 /** @import { Column } from "../components/table.js" */
 
 export function Queues() {
-  const { params } = useRoute();
-  const query = useQuery([], listQueues, SLOW_MS);
-  const rows = query.data ?? [];
+  const listing = useListing("queue", async (request, signal) => {
+    const page = await routing("ListQueues", { all_namespaces: true, ...request }, signal);
+    return [page.queues, page.next_page_token];
+  });
+  const { rows, isLong } = listing;
   const byName = new Map(rows.map((it) => [`${it.namespace}/${it.name}`, it]));
   /** @param {Api.QueueInfo} it */
   const partsOf = (it) => [
     it,
-    ...it.member_queues.flatMap((name) => byName.get(`${it.namespace}/${name}`) ?? []),
+    // A member on another page has no figures, which makes the sums partial.
+    ...it.member_queues.map(
+      (name) => byName.get(`${it.namespace}/${name}`) ?? { ...it, topic: "" },
+    ),
   ];
-  const statistics = useListStatistics(rows.length, () =>
-    pageOf({ rows, columns: [], search: qualifiedName }, params)
-      .shown.flatMap(partsOf)
-      .flatMap((it) => it.topic || []),
+  const statistics = useListStatistics(
+    listing,
+    rows.flatMap((it) => it.topic || []),
   );
   const columns = columnsOf(statistics.data?.subscriptions ?? [], partsOf);
   const create = button("Create queue", createQueue, {
     kind: "primary",
     allowed: can("ADMIN", "*"),
   });
-  return html`<${Page} title="Queues" summary=${query.data && plural(rows.length, "queue")} actions=${create}>
+  return html`<${Page} title="Queues" summary=${listing.summary} actions=${create}>
     ${card(
       "",
-      loaded({ data: query.data, error: query.error ?? statistics.error }, () =>
+      listing.show(statistics.error, () =>
         table({
           label: "Queues",
           rows,
           id: (it) => `${it.namespace}/${it.name}`,
-          search: qualifiedName,
-          columns: rows.length > STATISTICS_MAX ? unsortable(columns) : columns,
+          search: isLong ? undefined : qualifiedName,
+          columns: isLong ? unsortable(columns) : columns,
           empty: empty(
             "queues",
             "No queues to show",

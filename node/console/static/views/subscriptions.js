@@ -1,15 +1,15 @@
 import { createSubscription } from "../actions/subscriptions.js";
 import { figureColumn } from "../components/figures.js";
+import { useListing } from "../components/listing.js";
 import { button, card, link, Page } from "../components/page.js";
-import { empty, loaded } from "../components/states.js";
+import { empty } from "../components/states.js";
 import { subscriptionStatus } from "../components/status.js";
-import { pageOf, table, unsortable } from "../components/table.js";
-import { listSubscriptions } from "../lib/api.js";
-import { duration, enumLabel, plural, shortName, subscriptionName } from "../lib/format.js";
+import { table, unsortable } from "../components/table.js";
+import { admin } from "../lib/api.js";
+import { duration, enumLabel, shortName, subscriptionName } from "../lib/format.js";
 import { STATISTICS_MAX, useListStatistics } from "../lib/listing.js";
 import { readable } from "../lib/names.js";
-import { SLOW_MS, useQuery } from "../lib/query.js";
-import { subscriptionHref, topicHref, useRoute } from "../lib/router.js";
+import { subscriptionHref, topicHref } from "../lib/router.js";
 import { can } from "../lib/session.js";
 import { html } from "../lib/ui.js";
 
@@ -17,21 +17,24 @@ import { html } from "../lib/ui.js";
 const search = ({ name, topic }) => `${readable(name)} ${shortName(topic)}`;
 
 export function Subscriptions() {
-  const { params } = useRoute();
-  const query = useQuery([], (signal) => listSubscriptions("", signal), SLOW_MS);
-  const rows = query.data ?? [];
-  const statistics = useListStatistics(rows.length, () =>
-    pageOf({ rows, columns: [], search }, params).shown.map((it) => it.topic),
+  const listing = useListing("subscription", async (request, signal) => {
+    const page = await admin("ListSubscriptions", request, signal);
+    return [page.subscriptions, page.next_page_token];
+  });
+  const { rows, isLong } = listing;
+  const statistics = useListStatistics(
+    listing,
+    rows.map((it) => it.topic),
   );
   const create = button("Create subscription", () => createSubscription(), {
     kind: "primary",
     allowed: can("ADMIN", "*"),
   });
-  return html`<${Page} title="Subscriptions" summary=${query.data && plural(rows.length, "subscription")} actions=${create}>
+  return html`<${Page} title="Subscriptions" summary=${listing.summary} actions=${create}>
     ${card(
       "",
-      loaded({ data: query.data, error: query.error ?? statistics.error }, () =>
-        subscriptionTable(rows, statistics.data?.subscriptions, true),
+      listing.show(statistics.error, () =>
+        subscriptionTable(rows, statistics.data?.subscriptions, true, isLong),
       ),
     )}
   <//>`;
@@ -40,7 +43,7 @@ export function Subscriptions() {
 /** @param {Api.SubscriptionInfo[]} rows
  * @param {Api.SubscriptionStatistics[] | undefined} statistics
  * @param {boolean} ofAllTopics */
-export function subscriptionTable(rows, statistics, ofAllTopics) {
+export function subscriptionTable(rows, statistics, ofAllTopics, isPage = false) {
   const byName = new Map(statistics?.map((it) => [`${it.topic} ${it.name}`, it]));
   /** @param {Api.SubscriptionInfo} it */
   const figures = (it) => byName.get(`${it.topic} ${it.name}`);
@@ -71,8 +74,8 @@ export function subscriptionTable(rows, statistics, ofAllTopics) {
     label: "Subscriptions",
     rows,
     id: (it) => `${it.topic} ${it.name}`,
-    search: ofAllTopics ? search : undefined,
-    columns: rows.length > STATISTICS_MAX ? unsortable(columns) : columns,
+    search: ofAllTopics && !isPage ? search : undefined,
+    columns: isPage || rows.length > STATISTICS_MAX ? unsortable(columns) : columns,
     empty: empty(
       "subscriptions",
       "No subscriptions to show",

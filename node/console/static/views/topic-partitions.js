@@ -33,6 +33,12 @@ const HELD_BACK = {
   },
 };
 
+/** @type {import("../components/table.js").Column<Api.PartitionDescription>} */
+const KEY_EXPIRES = {
+  label: "Key expires",
+  cell: (it) => (it.expires_at_ms ? when(it.expires_at_ms) : NONE),
+};
+
 /** @param {{topic: string, partitions: number}} props */
 export function TopicPartitions({ topic, partitions: total }) {
   const { partitions, controls } = usePartitionPage(total);
@@ -88,6 +94,7 @@ export function TopicPartitions({ topic, partitions: total }) {
             label: "Last record",
             cell: (it) => (it.last_append_time_ms ? when(it.last_append_time_ms) : NONE),
           },
+          ...(described.partitions.some((it) => it.expires_at_ms) ? [KEY_EXPIRES] : []),
           {
             label: "Actions",
             kind: "actions",

@@ -29,7 +29,7 @@ import { subscriptionTable } from "./subscriptions.js";
 import { TopicPartitions } from "./topic-partitions.js";
 import { TopicProducers } from "./topic-producers.js";
 import { TopicRecords } from "./topic-records.js";
-import { retentionText } from "./topics.js";
+import { placementText, retentionText } from "./topics.js";
 
 const TABS = {
   summary: "Summary",
@@ -84,7 +84,7 @@ export function Topic({ name, tab: wanted }) {
   const pending = planned ? `, ${planned} when the cluster has grown` : "";
   const summary =
     topic &&
-    `${plural(topic.config.partitions ?? 0, "partition")} · ${plural(topic.config.replication_factor ?? 0, "replica")}${pending} · Retention ${retentionText({ ...topic.config, ...effective })}`;
+    `${plural(topic.config.partitions ?? 0, "partition")} · ${plural(topic.config.replication_factor ?? 0, "replica")}${pending} · ${placementText(topic.config)} · Retention ${retentionText({ ...topic.config, ...effective })}`;
   return html`<${Page} title=${shortName(name)} parents=${[["Topics", href(["topics"])]]}
     badges=${figures && topicStatus(figures)} summary=${summary} actions=${actions}>
     ${loaded(query, ({ config }) => {

@@ -1,14 +1,14 @@
 import { createTopic } from "../actions/topics.js";
 import { figureColumn } from "../components/figures.js";
+import { useListing } from "../components/listing.js";
 import { badge, button, card, link, Page } from "../components/page.js";
-import { empty, loaded } from "../components/states.js";
+import { empty } from "../components/states.js";
 import { topicStatus } from "../components/status.js";
-import { numeric, pageOf, table, unsortable } from "../components/table.js";
-import { listTopics } from "../lib/api.js";
-import { duration, plural, shortName, size } from "../lib/format.js";
-import { STATISTICS_MAX, useListStatistics } from "../lib/listing.js";
-import { SLOW_MS, useQuery } from "../lib/query.js";
-import { topicHref, useRoute } from "../lib/router.js";
+import { numeric, table, unsortable } from "../components/table.js";
+import { admin } from "../lib/api.js";
+import { duration, shortName, size } from "../lib/format.js";
+import { useListStatistics } from "../lib/listing.js";
+import { topicHref } from "../lib/router.js";
 import { can } from "../lib/session.js";
 import { html } from "../lib/ui.js";
 
@@ -23,14 +23,22 @@ export function retentionText({ retention_ms, retention_bytes, retention_consume
   return limits.filter(Boolean).join(", ") || "unlimited";
 }
 
+/** @param {Api.TopicConfig} config */
+export function placementText({ placement }) {
+  return placement === "PLACEMENT_SHARED" ? "Shared" : "Dedicated";
+}
+
 export function Topics() {
-  const { params } = useRoute();
-  const query = useQuery([], listTopics, SLOW_MS);
-  const rows = query.data ?? [];
+  const listing = useListing("topic", async (request, signal) => {
+    const page = await admin("ListTopics", request, signal);
+    return [page.topics, page.next_page_token];
+  });
+  const { rows, isLong } = listing;
   /** @param {Api.TopicInfo} topic */
   const search = (topic) => shortName(topic.name);
-  const statistics = useListStatistics(rows.length, () =>
-    pageOf({ rows, columns: [], search }, params).shown.map((it) => it.name),
+  const statistics = useListStatistics(
+    listing,
+    rows.map((it) => it.name),
   );
   const byName = new Map(statistics.data?.topics.map((it) => [it.name, it]));
   /** @param {Api.TopicInfo} topic */
@@ -64,16 +72,16 @@ export function Topics() {
     kind: "primary",
     allowed: can("ADMIN", "*"),
   });
-  return html`<${Page} title="Topics" summary=${query.data && plural(rows.length, "topic")} actions=${create}>
+  return html`<${Page} title="Topics" summary=${listing.summary} actions=${create}>
     ${card(
       "",
-      loaded({ data: query.data, error: query.error ?? statistics.error }, () =>
+      listing.show(statistics.error, () =>
         table({
           label: "Topics",
           rows,
-          search,
+          search: isLong ? undefined : search,
           id: (it) => it.topic_id,
-          columns: rows.length > STATISTICS_MAX ? unsortable(columns) : columns,
+          columns: isLong ? unsortable(columns) : columns,
           empty: empty(
             "topics",
             "No topics to show",

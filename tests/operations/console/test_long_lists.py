@@ -1,0 +1,30 @@
+"""An operator finds one topic among more than the browser loads."""
+
+import asyncio
+
+import pytest_asyncio
+from playwright.async_api import expect
+
+from node.local_cluster import LocalCluster
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def cluster():
+    async with LocalCluster(1, http=True) as started:
+        yield started
+
+
+async def test_the_node_pages_and_searches_a_long_list(console, client):
+    for first in range(0, 1_050, 50):
+        names = [f"user-{number:04}" for number in range(first, first + 50)]
+        await asyncio.gather(*(client.admin.create_topic(n, placement="shared") for n in names))
+    await console.open("topics")
+    await expect(console.row("user-0049")).to_be_visible()
+    await console.press("Next")
+    await expect(console.row("user-0050")).to_be_visible()
+    search = console.page.get_by_role("searchbox", name="Search topics")
+    await search.press_sequentially("R-1049")
+    await expect(console.row("user-1049")).to_be_visible()
+    await expect(console.main.get_by_role("row")).to_have_count(2)
+    await console.follow("user-1049")
+    await console.shows("Shared")
