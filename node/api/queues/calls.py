@@ -64,7 +64,7 @@ class QueueApi(NamedQueueApi):
         """Returns the first accepted queues that the caller may see and whose keys follow that of
         the name `after`. It sorts them by name."""
         with AS_REFUSALS, await self._admission.admit("ListQueues", context):
-            await self._refresh(context)
+            await self._declarations.refresh(context)
             prefixes, found = key_prefixes(context.namespace, prefix), []
             start = context.queue_key(after) if after else ""
             async for key in scan_queue_keys(self._admission.catalog, prefixes, start):

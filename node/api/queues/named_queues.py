@@ -18,7 +18,7 @@ from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
 from node.api.queues.listing import QueueListing
 from node.api.queues.member_queues import MemberQueues
-from node.base.rpc.errors import RequestRefused, ignoring
+from node.base.rpc.errors import RequestRefused
 from node.messaging.queues.handle import QueueHandle
 from node.messaging.queues.service import NamedQueues
 from node.messaging.queues.spec import spec_of
@@ -173,16 +173,12 @@ class NamedQueueApi:
     async def _list(
         self, request: pb.ListQueuesRequest, context: RequestContext
     ) -> pb.ListQueuesResponse:
-        await self._refresh(context)
+        await self._service.declarations.refresh(context)
         listing = QueueListing(self._service, self._admission.catalog, request, context)
         chosen, token = await listing.page()
         infos = await self._service.describe_all(chosen, context, with_counts=request.with_counts)
         await self._members.complete(chosen, infos, context, with_counts=request.with_counts)
         return pb.ListQueuesResponse(queues=infos, next_page_token=token)
-
-    async def _refresh(self, context: RequestContext) -> None:
-        with ignoring("NO_LEADER"):  # A listing shows what this node knows.
-            await self._service.declarations.current("", context)
 
     async def _delete(
         self, owner: QueueOwner | None, request: pb.DeleteQueueRequest, context: RequestContext
