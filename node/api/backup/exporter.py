@@ -7,6 +7,7 @@ import heapq
 from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import deepcopy
+from dataclasses import replace
 from math import inf
 from typing import Any
 
@@ -19,7 +20,7 @@ from node.api.backup.captures import Captures, capture_lost, last_transaction, l
 from node.api.backup.places import routed
 from node.api.backup.shared_exporter import SharedExporter
 from node.base.rpc.call import Call, Deadline
-from node.base.rpc.errors import bad_request
+from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import ask_each
 from node.log.redis_streams.index import row_ids
 from node.messaging.schedules.pending import outcome_of
@@ -27,12 +28,13 @@ from node.messaging.transactions.service import TransactionService
 from node.partition.redis_streams.ids import pack_runs
 from node.store.metadata.catalog_access import CatalogAccess, shown
 from node.store.metadata.catalog_codec import CATALOG_CODEC
+from node.store.metadata.listing import scan_topics
 from node.store.metadata.objects.model import SCHEDULE_KIND, StoredObject
 from node.store.metadata.objects.schedule_sessions import awaited_session
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.routing.model import StoredBinding, StoredExchange
 from node.store.metadata.security.model import StoredAcl, StoredQuota, StoredToken, StoredUser
-from node.store.metadata.topics.model import NamedProducer, Subscription, Topic
+from node.store.metadata.topics.model import TOPICS_MAX, NamedProducer, Subscription, Topic
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica
 from node.store.replica.store import row_bytes, row_columns, stored_batch
@@ -92,18 +94,18 @@ class BackupExporter:
         if request.table not in _ROW_TYPES:
             raise bad_request("table", f"must be one of {', '.join(_ROW_TYPES)}")
         await self._access.current(Deadline.of(call))
-        catalog = self._access.catalog
+        catalog, row_type = self._access.catalog, _ROW_TYPES[request.table]
+        shared = {} if request.omits_shared else await self._as_dedicated(row_type)
         response = pb.ExportCatalogResponse(
             cluster_id=shown(catalog.cluster_id),
             machine_version=catalog.counters.machine_version,
             active_nodes=catalog.active_machine_count(),
         )
         response.rows.next_producer_id = catalog.numbers.next_producer_id
-        row_type = _ROW_TYPES[request.table]
-        (rows,) = (table.rows for table in catalog.tables() if table.row_type is row_type)
+        (rows,) = (table.rows | shared for table in catalog.tables() if table.row_type is row_type)
         if row_type is Topic:
             rows = {number: row for number, row in rows.items() if not row.is_internal}
-        if (groups := catalog.shared_groups()) is not None:
+        if request.omits_shared and (groups := catalog.shared_groups()) is not None:
             response.shared_groups.CopyFrom(CATALOG_CODEC.message_of(groups))
         size, after = 0, request.after
         for number in heapq.nsmallest(_CATALOG_PAGE_ROWS, (n for n in rows if n > after)):
@@ -116,6 +118,19 @@ class BackupExporter:
             response.next_after = 0
         await self._conclude_schedules(response.rows, Deadline.of(call))
         return response
+
+    async def _as_dedicated(self, row_type: type[Any]) -> dict[int, Any]:
+        """Returns the rows of shared topics by number, for the command of an older release."""
+        catalog, found = self._access.catalog, list[Any]()
+        if catalog.shared.counters.topics > TOPICS_MAX:
+            text = f"this command cannot back up over {TOPICS_MAX} shared topics; upgrade it"
+            raise RequestRefused("QUOTA", text, limit=("topics", TOPICS_MAX))
+        if row_type in (Topic, Subscription, StoredObject):
+            async for rows in scan_topics(catalog):
+                if rows.topic.is_shared:
+                    found += (replace(rows.topic, is_shared=False), *rows.subscriptions)
+                    found += rows.objects
+        return {row.number: row for row in found if type(row) is row_type}
 
     async def hold_commits(
         self, request: pb.HoldCommitsRequest, call: Call

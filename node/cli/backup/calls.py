@@ -105,7 +105,7 @@ class BackupCalls:
         for table in tables:
             if page.machine_version < _FIRST_VERSIONS.get(table, 0):
                 continue  # Older nodes would refuse the name, and the cluster has no such rows.
-            request = pb.ExportCatalogRequest(table=table)
+            request = pb.ExportCatalogRequest(table=table, omits_shared=True)
             while True:
                 page = await self.call(methods.EXPORT_CATALOG, request)
                 rows.MergeFrom(page.rows)

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from node.api.backup import shared_exporter
+from node.api.backup import exporter, shared_exporter
 from node.cli.backup import cut, manifest, pack_restore, reader, small_topics
 from node.cli.backup.abort import unfinished_topics
 from node.cli.backup.comparison import compare
@@ -17,6 +17,7 @@ from node.cli.backup.transfer import TransferProgress
 from node.cli.backup.verify import verify
 from node.store.replica import transfers
 from node.v1 import backup_pb2 as pb
+from quorumq import QuorumqError
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.integration.backups import HookedCalls, Interruption, produce, pull, values
 from tests.simulation.backup.harness import BackupScene, drain, inline, once, play
@@ -92,6 +93,25 @@ def test_a_whole_backup_restores_small_and_large_queues_into_a_larger_cluster():
             calls = HookedCalls(client)
             assert (await calls.catalog(("topics",))).shared_factor == 3
             assert [len(page) async for page in calls.shared_topics()] == [10]
+
+    play(scenario)
+
+
+def test_the_command_of_an_older_release_saves_shared_queues_as_dedicated_ones(monkeypatch):
+    async def as_older_command(request):
+        if isinstance(request, pb.ExportCatalogRequest):
+            request.omits_shared = False
+
+    async def scenario(scene):
+        await fill(scene.client)
+        await scene.create(as_older_command)
+        stored = scene.store.get(manifest.manifest_name(scene.backup.backup_id))
+        assert json.loads(stored)["format"] == 1
+        async with scene.restored() as client:
+            await assert_filled(client)
+        monkeypatch.setattr(exporter, "TOPICS_MAX", len(NAMES) - 1)
+        with pytest.raises(QuorumqError, match="upgrade it"):
+            await scene.create(as_older_command)
 
     play(scenario)
 
