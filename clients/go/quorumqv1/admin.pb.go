@@ -1499,6 +1499,7 @@ type PartitionDescription struct {
 	StableOffset         *uint64                 `protobuf:"varint,16,opt,name=stable_offset,json=stableOffset,proto3,oneof" json:"stable_offset,omitempty"`
 	OpenTransactionCount uint32                  `protobuf:"varint,17,opt,name=open_transaction_count,json=openTransactionCount,proto3" json:"open_transaction_count,omitempty"`
 	OpenTransactions     []*PartitionTransaction `protobuf:"bytes,18,rep,name=open_transactions,json=openTransactions,proto3" json:"open_transactions,omitempty"`
+	ExpiresAtMs          *int64                  `protobuf:"varint,19,opt,name=expires_at_ms,json=expiresAtMs,proto3,oneof" json:"expires_at_ms,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -1657,6 +1658,13 @@ func (x *PartitionDescription) GetOpenTransactions() []*PartitionTransaction {
 		return x.OpenTransactions
 	}
 	return nil
+}
+
+func (x *PartitionDescription) GetExpiresAtMs() int64 {
+	if x != nil && x.ExpiresAtMs != nil {
+		return *x.ExpiresAtMs
+	}
+	return 0
 }
 
 type PartitionTransaction struct {
@@ -10926,7 +10934,7 @@ var File_quorumq_v1_admin_proto protoreflect.FileDescriptor
 const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16quorumq/v1/admin.proto\x12\n" +
-	"quorumq.v1\x1a google/protobuf/field_mask.proto\x1a\x1cquorumq/v1/connections.proto\x1a\x17quorumq/v1/errors.proto\x1a\x1aquorumq/v1/messaging.proto\x1a\x17quorumq/v1/queues.proto\x1a\x18quorumq/v1/records.proto\"\xc4\t\n" +
+	"quorumq.v1\x1a google/protobuf/field_mask.proto\x1a\x1cquorumq/v1/connections.proto\x1a\x17quorumq/v1/errors.proto\x1a\x1aquorumq/v1/messaging.proto\x1a\x17quorumq/v1/queues.proto\x1a\x18quorumq/v1/records.proto\"\xbc\t\n" +
 	"\vTopicConfig\x12#\n" +
 	"\n" +
 	"partitions\x18\x01 \x01(\rH\x00R\n" +
@@ -10968,7 +10976,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x17_tombstone_retention_msB\x1a\n" +
 	"\x18_retention_keeps_backlogB\f\n" +
 	"\n" +
-	"_placementJ\x06\b\xe8\a\x10\xe9\aJ\x06\b\xe9\a\x10\xea\a\"\xb9\x02\n" +
+	"_placementJ\x06\b\xe8\a\x10\xeb\a\"\xb9\x02\n" +
 	"\tTopicInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12/\n" +
@@ -11020,7 +11028,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"matchIndex\x12\x14\n" +
 	"\x05alive\x18\x05 \x01(\bR\x05alive\x12\x17\n" +
 	"\ain_sync\x18\x06 \x01(\bR\x06inSync\x12\x16\n" +
-	"\x06worker\x18\a \x01(\rR\x06worker\"\xd6\x06\n" +
+	"\x06worker\x18\a \x01(\rR\x06worker\"\x91\a\n" +
 	"\x14PartitionDescription\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12/\n" +
 	"\x06leader\x18\x02 \x01(\v2\x12.quorumq.v1.LeaderH\x00R\x06leader\x88\x01\x01\x123\n" +
@@ -11041,11 +11049,13 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x0frecovered_at_ms\x18\x0f \x01(\x03H\x02R\rrecoveredAtMs\x88\x01\x01\x12(\n" +
 	"\rstable_offset\x18\x10 \x01(\x04H\x03R\fstableOffset\x88\x01\x01\x124\n" +
 	"\x16open_transaction_count\x18\x11 \x01(\rR\x14openTransactionCount\x12M\n" +
-	"\x11open_transactions\x18\x12 \x03(\v2 .quorumq.v1.PartitionTransactionR\x10openTransactionsB\t\n" +
+	"\x11open_transactions\x18\x12 \x03(\v2 .quorumq.v1.PartitionTransactionR\x10openTransactions\x12'\n" +
+	"\rexpires_at_ms\x18\x13 \x01(\x03H\x04R\vexpiresAtMs\x88\x01\x01B\t\n" +
 	"\a_leaderB\b\n" +
 	"\x06_errorB\x12\n" +
 	"\x10_recovered_at_msB\x10\n" +
-	"\x0e_stable_offset\"\xd6\x01\n" +
+	"\x0e_stable_offsetB\x10\n" +
+	"\x0e_expires_at_ms\"\xd6\x01\n" +
 	"\x14PartitionTransaction\x12%\n" +
 	"\x0etransaction_id\x18\x01 \x01(\tR\rtransactionId\x12&\n" +
 	"\ffirst_offset\x18\x02 \x01(\x04H\x00R\vfirstOffset\x88\x01\x01\x12\x15\n" +
