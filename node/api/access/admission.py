@@ -201,8 +201,8 @@ class Admission:
         async for _ in every(REVIEW_EVERY_S):
             self._authenticator.root_token.reload()
             self.quotas.forget_idle()
-            has_changed = reviewed_version != self.catalog.version
-            reviewed_version = self.catalog.version
+            has_changed = reviewed_version != self.catalog.alterations
+            reviewed_version = self.catalog.alterations
             for ticket in self._tickets:
                 if ticket.revocation is None and (why := self._revocation(ticket, has_changed)):
                     principal, host = ticket.context.principal, ticket.origin.host

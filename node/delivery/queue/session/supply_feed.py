@@ -13,6 +13,7 @@ from node.delivery.queue.session.demand import DemandPool
 from node.delivery.queue.session.node_link import LinkStream, NodeLink
 from node.delivery.queue.session.parking import PollParking
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.shared.model import FIRST_INSTANCE_ID
 from node.store.metadata.topics.model import Topic
 from node.v1 import consume_pb2 as pb
 
@@ -31,6 +32,7 @@ class DemandPools:
         self._open_link = open_link
         self._tasks = tasks
         self._feeds: dict[str, _SupplyFeed] = {}
+        self._of_first_group: dict[int, dict[_SupplyFeed, None]] = {}
         router.watch_leaders(self._leader_changed, self._group_ids)
 
     @contextmanager
@@ -44,6 +46,7 @@ class DemandPools:
                 self._run(topic, subscription_id, feed), name=f"supply {subscription_id}"
             )
             self._feeds[subscription_id] = feed
+            self._of_first_group.setdefault(topic.group_ids[0], {})[feed] = None
         feed.add(topic, partitions)
         if not feed.users:
             feed.changed.set()
@@ -79,13 +82,19 @@ class DemandPools:
                 await feed.run(links)
             finally:
                 del self._feeds[subscription_id]
+                first = topic.group_ids[0]
+                del self._of_first_group[first][feed]
+                if not self._of_first_group[first]:
+                    del self._of_first_group[first]
                 links.cancel()
 
     def _group_ids(self) -> list[int]:
         return [group_id for feed in self._feeds.values() for group_id in feed.partitions]
 
     def _leader_changed(self, group_id: int) -> None:
-        for feed in self._feeds.values():
+        # Every deletion of a shared topic arrives here, and must not visit all feeds.
+        is_instance = group_id >= FIRST_INSTANCE_ID
+        for feed in self._of_first_group.get(group_id, ()) if is_instance else self._feeds.values():
             if group_id in feed.partitions:
                 feed.changed.set()
 

@@ -306,9 +306,9 @@ class TransientQueues:
 
     def _close_lost(self) -> None:
         """Ends the queues whose objects were deleted while this node could not be heard."""
-        if self._checked_version == self._objects.catalog.version:
+        if self._checked_version == self._objects.catalog.edits:
             return
-        self._checked_version = self._objects.catalog.version
+        self._checked_version = self._objects.catalog.edits
         lost = [(q, self._owners[q]) for q in self._declared if not self.directory.has(q.target)]
         self.counters.transient_lost_queues += len(lost)
         for queue, owner in lost:
