@@ -13,6 +13,7 @@ from node.store.replica import shared_store
 from node.store.replica.instance import segment_name
 from node.store.shared import instances, keeper
 from node.store.storage.log_meta import unseal
+from node.store.storage.record_index import decode_row
 from node.v1.shared_pb2 import InstanceHead, SharedGroupState
 from tests.simulation.whole.ledger import now
 
@@ -72,7 +73,9 @@ async def _violations(cluster, facts):
         if slot is None:
             states = [one | _topic_rows(b) for one, (b, _) in zip(stored, replicas, strict=True)]
         else:
-            states = list(map(_without_layout, stored))
+            states = [
+                _comparable(one, g.machine) for one, (_, g) in zip(stored, replicas, strict=True)
+            ]
         for other in states[1:]:
             if names := sorted({name for name, _ in states[0].items() ^ other.items()}):
                 found.append(("replicas differ", f"group {group_id}: {names[:5]}"))
@@ -96,9 +99,9 @@ def _topic_rows(broker):
     return {b"t" + one.topic.name.encode(): repr(one) for one in broker.catalog.shared.rows()}
 
 
-def _without_layout(stored):
-    """Drops what depends on when a replica took its checkpoints: the bytes that it has saved, and
-    which segments have a page of their own."""
+def _comparable(stored, shared):
+    """Drops what depends on a replica's timing: the bytes that its checkpoints have saved, which
+    segments have a page of their own, and trimmed rows that it has left for the next trim."""
     own = SharedGroupState.FromString(unseal(stored[b"g"]))
     own.ClearField("saved_bytes")
     state = {**stored, b"g": own.SerializeToString()}
@@ -110,6 +113,10 @@ def _without_layout(stored):
                 state[segment_name(number, part)] = data
             for part in head.paged_names:
                 state[segment_name(number, part)] = unseal(stored[segment_name(number, part)])
+        elif name[:1] == b"i" and name[9:10] == b"r" and name[:9] in stored:
+            machine = shared.instance(int.from_bytes(name[1:9])).machine
+            if decode_row(name, row).next_offset <= machine.first_offset:
+                del state[name], state[name[:9] + b"e" + name[10:]]
     return state
 
 
