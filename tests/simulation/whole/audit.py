@@ -1,6 +1,7 @@
 """Drains a cluster whose faults have ended, and judges its ledger."""
 
 import asyncio
+from math import inf
 
 from quorumq.errors import LeaseLost
 from tests.simulation.whole import delivery_rules, transaction_rules
@@ -33,9 +34,15 @@ async def drain(world):
                 ]
             while queue.role != "delay" and await _take(world, queue):
                 clean_passes = 0
+            delayed_in = set()
             for one in await unsettled(world, queue):
                 message = world.ledger.messages[one.record.value]
                 if message.delay_ms == LONG_DELAY_MS and queue in message.route.queues:
+                    waiting.add((message, queue))
+                    delayed_in.add(one.partition)
+                elif _has_held_groups(world, queue) and one.partition > min(
+                    delayed_in, default=inf
+                ):
                     waiting.add((message, queue))
                 else:
                     due.append(f"{message} in {queue.name} (state {one.state})")
@@ -51,6 +58,14 @@ async def drain(world):
             for cause, name in _NODE_COUNTERS.items()
         }
     return FinalState(waiting, totals, node_totals)
+
+
+def _has_held_groups(world, queue):
+    """JMS sends message groups, which wait in an added partition for the older partitions."""
+    messages = world.ledger.messages.values()
+    return queue.has_grown and any(
+        m.producer == "JMS" and queue in m.route.queues for m in messages
+    )
 
 
 async def _take(world, queue):
