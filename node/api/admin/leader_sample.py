@@ -10,6 +10,7 @@ from itertools import islice
 
 from cluster.api import Cluster
 from cluster.interfaces import CorruptRow
+from node.base.rpc.call import Deadline
 from node.base.work.runners import WorkPace
 from node.delivery.dead_letters.pending import PendingLetters
 from node.partition.machine import PartitionMachine
@@ -23,7 +24,7 @@ from node.store.metadata.topics.model import Subscription, Topic
 from node.store.replica.local import LocalReplica
 from node.store.replica.open_transactions import blocking_transaction
 from node.store.replica.progress import consumers_of
-from node.store.shared.parked import READ_US, ParkedReadings, busiest_instances
+from node.store.shared.parked import READ_US, READING_S, ParkedReadings, busiest_instances
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
 
@@ -58,6 +59,7 @@ class LeaderSampler:
 
     async def take_of(self, topics: Iterable[Topic]) -> own.LeaderSample:
         sample, led_here = own.LeaderSample(), partial(self._router.led_here, loads=False)
+        within = Deadline(READING_S)
         for topic in topics:
             await self._pace.spend(_STEP_US)
             if led := [local for local in map(led_here, topic.group_ids) if local]:
@@ -69,11 +71,11 @@ class LeaderSampler:
                     await self._pace.spend(cost_us)
             elif topic.is_shared and not topic.is_hidden:
                 readings = self._parked.count
-                self._add_parked(sample, topic)
+                self._add_parked(sample, topic, within)
                 await self._pace.spend((self._parked.count - readings) * READ_US)
         return sample
 
-    def _add_parked(self, sample: own.LeaderSample, topic: Topic) -> None:
+    def _add_parked(self, sample: own.LeaderSample, topic: Topic, within: Deadline) -> None:
         now_ms = self._cluster.time.now_ms()
 
         def read(local: LocalReplica) -> tuple[int, bytes]:
@@ -83,7 +85,7 @@ class LeaderSampler:
             return now_ms, share.SerializeToString()
 
         host = self._router.instances.host(topic.group_ids[0])
-        if host is not None and (known := self._parked.get(topic, read)) is not None:
+        if host is not None and (known := self._parked.get(topic, read, within)) is not None:
             share = sample.topics.add()
             share.MergeFromString(known[1])
             at_work = self._cluster.replicas_at_work(host.raft)

@@ -9,13 +9,14 @@ from itertools import chain
 from typing import NamedTuple
 
 from cluster.interfaces import CorruptRow
+from node.base.rpc.call import Deadline
 from node.base.work.runners import WorkPace
 from node.server.observability.subscription_metrics import SubscriptionReading, read_subscriptions
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.survey import is_surveyed, surveyed_shared
 from node.store.metadata.topics.model import Topic
 from node.store.replica.local import LocalReplica
-from node.store.shared.parked import READ_US, ParkedReadings, busiest_instances
+from node.store.shared.parked import READ_US, READING_S, ParkedReadings, busiest_instances
 
 _TOPIC_US = 30
 
@@ -58,10 +59,12 @@ class InstanceReader:
         router, pace = self._router, WorkPace()
         topics = [rows.topic for rows in await surveyed_shared(router.catalog)]
         self._parked.keep({topic.group_ids[0] for topic in topics})
+        within = Deadline(READING_S)
         busy = [] if is_surveyed(router.catalog) else busiest_instances(router.led())
         for topic in chain(topics, filter(None, (router.catalog.topic(one.topic) for one in busy))):
             loaded, readings = router.led_here(topic.group_ids[0], loads=False), self._parked.count
-            parked = None if loaded else self._parked.get(topic, partial(self._figures, topic))
+            read = partial(self._figures, topic)
+            parked = None if loaded else self._parked.get(topic, read, within)
             yield Instance(topic, router.instances.host(topic.group_ids[0]), loaded, parked)
             await pace.spend(_TOPIC_US + (self._parked.count - readings) * READ_US)
 

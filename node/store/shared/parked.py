@@ -7,6 +7,7 @@ from heapq import nlargest
 from typing import Generic, TypeVar
 
 from cluster.api import OF_ONE_GROUP
+from node.base.rpc.call import Deadline
 from node.store.metadata.topics.model import Topic
 from node.store.replica.local import LocalReplica
 from node.store.replica.shared_store import SharedStore
@@ -15,6 +16,9 @@ from node.store.shared.instances import Instances
 T = TypeVar("T")
 
 READ_US = 500  # the cost of a reading that is not remembered
+# A new leader may have thousands to read. Several passes share them, so that none times out.
+READING_S = 1.5
+_UNUSED_MAX = 128
 LOADED_SHOWN_MAX = 1_000
 
 
@@ -41,8 +45,9 @@ class ParkedReadings(Generic[T]):
         self._known: dict[int, tuple[int, T]] = {}  # the term and the result, by instance id
         instances.led_watchers.append(self._forget)
 
-    def get(self, topic: Topic, read: Callable[[LocalReplica], T]) -> T | None:
-        """Returns None unless the instance is led here. It must not be loaded.
+    def get(self, topic: Topic, read: Callable[[LocalReplica], T], within: Deadline) -> T | None:
+        """Returns None unless the instance is led here, and was read by the deadline. It must not
+        be loaded.
 
         `read` gets a replica that does not lead, has the shared group as its group, and must not
         be kept.
@@ -52,6 +57,8 @@ class ParkedReadings(Generic[T]):
         if host is None or not (host.group.is_leader and (term := host.store.leader_term)):
             return None
         if (known := self._known.get(group_id)) is None or known[0] != term:
+            if not within.left_s():
+                return None
             shared = host.store
             assert isinstance(shared, SharedStore)
             self.count += 1
@@ -61,7 +68,8 @@ class ParkedReadings(Generic[T]):
             except OF_ONE_GROUP:
                 return None  # Requests report the damage.
             finally:
-                shared.unload_unused()
+                if shared.loaded_count > len(shared.held) + _UNUSED_MAX:
+                    shared.unload_unused()
             self._known[group_id] = known
         return known[1]
 
