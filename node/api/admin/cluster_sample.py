@@ -37,6 +37,11 @@ class ClusterSample:
     totals: pb.StatisticsTotals = field(default_factory=pb.StatisticsTotals)
     cost: int = 0
 
+    @property
+    def has_unread(self) -> bool:
+        """Whether a leader has left partitions out, as a new one does with many parked ones."""
+        return self.totals.unreported_partitions > self.totals.leaderless_partitions
+
 
 async def merge_samples(
     router: PartitionRouter, samples: Iterable[own.LeaderSample], only: Sequence[Topic] = ()

@@ -59,7 +59,7 @@ class TimedSample(NamedTuple):
 
     def is_valid(self, now: float, shape: tuple[int, ...]) -> bool:
         lifetime_s = min(SAMPLE_S_MAX, self.sample.cost * SAMPLE_S_PER_COST)
-        if shape != self.shape:
+        if shape != self.shape or self.sample.has_unread:
             lifetime_s /= 4
         return now - self.taken_at < max(SAMPLE_S_MIN, lifetime_s)
 

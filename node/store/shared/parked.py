@@ -18,7 +18,7 @@ T = TypeVar("T")
 READ_US = 500  # the cost of a reading that is not remembered
 # A new leader may have thousands to read. Several passes share them, so that none times out.
 READING_S = 1.5
-_UNUSED_MAX = 128
+_UNUSED_MAX = 80  # in one shared group
 LOADED_SHOWN_MAX = 1_000
 
 

@@ -73,10 +73,8 @@ class BacklogMeter:
         await self._add_topics(point, sample, taken_at)
         self._point, self._taken_at = point, taken_at
         self._renew_at = taken_at + min(_PAUSE_S_MAX, sample.cost * _PAUSE_S_PER_COST)
-        # A sample that other callers have begun earlier may lack the latest changes, and a new
-        # leader may not have read all of its parked instances yet.
-        is_unread = sample.totals.unreported_partitions > sample.totals.leaderless_partitions
-        self._covered = state if taken_at >= began_at and not is_unread else None
+        # A sample that other callers have begun earlier may lack the latest changes.
+        self._covered = state if taken_at >= began_at and not sample.has_unread else None
 
     async def _add_subscriptions(self, point: own.HistoryPoint, sample: ClusterSample) -> None:
         """The sample lists those with failures first, and then by backlog."""
