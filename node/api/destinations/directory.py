@@ -7,7 +7,6 @@ from bisect import bisect_left
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
-from functools import partial
 from itertools import chain, islice
 from typing import NamedTuple
 
@@ -112,16 +111,15 @@ def subscriber_of(queue: NamedQueue) -> Subscriber | None:
 
 
 class _Names(NamedTuple):
-    """Holds the sorted names that may be those of topics, and of queues. If too many shared topics
-    begin alike, it has only dedicated ones and is not complete."""
+    """Holds the sorted names that may be those of topics, and of queues."""
 
     topics: list[str]
     queues: list[str]
-    is_complete: bool
 
 
 class DestinationDirectory:
-    """Takes names as clients give them. It raises RequestRefused for one that cannot be escaped."""
+    """Takes names as clients give them. It raises RequestRefused for one that cannot be escaped,
+    and for a pattern with whose beginning too many destinations begin."""
 
     def __init__(
         self, catalog: TopicCatalog, queues: QueueDirectory, transient: TransientDirectory
@@ -187,11 +185,7 @@ class DestinationDirectory:
 
     def queues(self, namespace: str, pattern: str) -> Iterator[NamedQueue]:
         """Yields the matching queues, without those that serve another destination."""
-        if not (names := self._names_in(namespace, _start_of(pattern))).is_complete:
-            most = survey.SURVEYED_MAX
-            text = f"more than {most} queues begin like {pattern!r}; use a longer beginning"
-            raise RequestRefused("QUOTA", text, limit=("queues_per_pattern", most))
-        for name in _matching(names.queues, pattern):
+        for name in _matching(self._names_in(namespace, _start_of(pattern)).queues, pattern):
             if (queue := self.queue(namespace, name)) is not None:
                 yield queue
 
@@ -215,8 +209,20 @@ class DestinationDirectory:
         return {
             name: self.queue(namespace, subscriber.prefix + name)
             for pattern in subscriber.topics
-            for name, _ in self.topics(namespace, pattern)
+            for name in self.topics_of(namespace, subscriber, pattern)
         }
+
+    def topics_of(self, namespace: str, subscriber: Subscriber, pattern: str) -> list[str]:
+        """Returns the topics that match one of a subscriber's patterns. If they are too many to
+        search, it returns those on which a sender has created the member."""
+        if not self._is_crowded(namespace, _start_of(pattern)):
+            return [name for name, _ in self.topics(namespace, pattern)]
+        prefix = subscriber.prefix
+        starts = key_prefixes(namespace, prefix)
+        keys = (key for start in starts for key in queue_keys(self._catalog, start))
+        names = (_name_of(key) for key in islice(keys, survey.SURVEYED_MAX))
+        topics = [name.removeprefix(prefix) for name in names if name.startswith(prefix)]
+        return [name for name in topics if matches(pattern, name) and self.topic(namespace, name)]
 
     def lacking_member(self, namespace: str, topic: str) -> Iterator[tuple[NamedQueue, Subscriber]]:
         """Yields the subscribers that cover a topic and have no open queue on it yet."""
@@ -238,15 +244,15 @@ class DestinationDirectory:
         """All consumers with a pattern look at these after each change, so they are shared."""
         self._forget_outdated()
         if (names := self._names.get((namespace, start))) is None:
+            if self._is_crowded(namespace, start):
+                most = survey.SURVEYED_MAX
+                text = f"more than {most} destinations begin with {start!r}; use a longer beginning"
+                raise RequestRefused("QUOTA", text, limit=("destinations_per_pattern", most))
             catalog, prefixes = self._catalog, key_prefixes(namespace, start)
-            is_complete = not self._is_crowded(namespace, start)
-            scan = partial(topic_names, catalog, with_shared=is_complete)
-            topics = (_topic_name(key) for prefix in prefixes for key in scan(prefix))
-            keys = (key for one in prefixes if is_complete for key in queue_keys(catalog, one))
+            topics = (_topic_name(key) for one in prefixes for key in topic_names(catalog, one))
+            keys = (key for one in prefixes for key in queue_keys(catalog, one))
             names = self._names[namespace, start] = _Names(
-                sorted(set(topics) - {""}),
-                sorted(filter(None, map(self._queue_name, keys))),
-                is_complete,
+                sorted(set(topics) - {""}), sorted(filter(None, map(self._queue_name, keys)))
             )
         return names
 

@@ -45,7 +45,7 @@ class MemberQueues:
             return []
         namespace, keys = namespace_of(queue.key), set[str]()
         for pattern in subscriber.topics:
-            for topic, _ in self._directory.topics(namespace, pattern):
+            for topic in self._directory.topics_of(namespace, subscriber, pattern):
                 with suppress(RequestRefused):  # The member's name may be too long.
                     keys.add(f"{namespace}/{escape(subscriber.prefix + topic)}")
         members = filter(None, map(self._queues.known, keys - {queue.key}))

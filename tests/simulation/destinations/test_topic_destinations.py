@@ -8,10 +8,10 @@ from node.api.context import RequestContext
 from node.api.destinations.directory import matches
 from node.api.queues.consuming import Disposition
 from node.protocols.activemq.destinations.errors import Problem
+from node.store.metadata.listing import queue_keys
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2 as queues
 from quorumq.v1.records_pb2 import Record
-from node.store.metadata.listing import queue_keys
 from tests.simulation.destinations.harness import DLQ, fails, simulate, simulated
 
 NUMBERS = [str(number) for number in range(20)]
@@ -74,8 +74,8 @@ def test_a_subscriber_outlasts_a_leader_and_new_partitions(seed):
     async def scenario(cluster):
         await cluster.jms().send("topic://t", "too early")
         (group_id,) = cluster.brokers()[0].catalog.topic_by_name("default/t").group_ids
-        await cluster.until(lambda: cluster.brokers()[0].cluster.leader_of(group_id), "a leader")
-        leader = cluster.brokers()[0].cluster.leader_of(group_id)[0]
+        await cluster.until(lambda: cluster.brokers()[0].router.leadership(group_id), "a leader")
+        leader = cluster.brokers()[0].router.leadership(group_id)[0]
         jms = cluster.jms(leader % 3 + 1)
         consumer = await jms.subscribe("topic://t")
         await alter(cluster, "t", partitions=3)

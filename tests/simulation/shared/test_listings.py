@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from node.base.rpc.paging import after_of
+from node.protocols.activemq.destinations.errors import DestinationError
 from node.protocols.redis import key_listing
 from node.server.observability import replica_metrics as metrics
 from node.server.observability.instance_metrics import InstanceReader
@@ -133,8 +134,22 @@ async def test_a_wildcard_follows_new_queues_unless_too_many_begin_like_it(clust
     consumer = await jms.subscribe("few.*")
     await jms.send("few.new", "new")
     assert sorted(await consumer.bodies(2)) == ["new", "old"]
-    with pytest.raises(Exception, match="use a longer beginning"):
+    with pytest.raises(DestinationError, match="use a longer beginning"):
         await jms.subscribe("many.*")
+
+
+@pytest.mark.usefixtures("crowded")
+@destinations.simulated()
+async def test_a_durable_wildcard_works_however_many_topics_begin_like_it(cluster):
+    jms = await cluster.named("app")
+    for name in "abc":
+        await jms.send(f"topic://t.{name}", "early")
+    consumer = await jms.subscribe("topic://t.>", durable_name="d")
+    for name in "az":
+        await jms.send(f"topic://t.{name}", name)
+    assert sorted(await consumer.bodies(2)) == ["a", "z"]
+    with pytest.raises(DestinationError, match="use a longer beginning"):
+        await jms.subscribe("topic://t.>")
 
 
 async def gauge(readers, name):
