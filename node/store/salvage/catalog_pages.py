@@ -69,8 +69,8 @@ class CatalogPages:
 
     def mend(self) -> bool:
         """Returns whether the counters were right."""
-        for number, name in self._pages.starting_with(b"#"):
-            self._mend_name(int.from_bytes(number), name)
+        for key, name in self._pages.starting_with(b"#"):
+            self._mend_name(int.from_bytes(key), name)
         for name, _ in self._pages.starting_with(b"t"):
             self._mend_topic(name)
         self._drop_references(b"s", self._subscriptions)

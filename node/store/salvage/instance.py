@@ -47,7 +47,7 @@ Batch = tuple[int, int]  # The append time and the size tell a batch from nearly
 class Logged(NamedTuple):
     """Locates a command in the group's log, and counts the forced recoveries before it."""
 
-    index: int
+    group_index: int
     recoveries: int
 
 
@@ -84,7 +84,7 @@ class StoredInstance:
         self._has_lost_segments = False
         if (data := pages.page(head_name(number))) is not None:
             self._read_head(InstanceHead.FromString(data))
-        self.unsaved = [one for one in logged if one.index > self.head.group_index]
+        self.unsaved = [one for one in logged if one.group_index > self.head.group_index]
         self._numbered = dict(enumerate(self.unsaved, self.head.applied_index + 1))
         self._recoveries = self.head.recoveries
 
@@ -108,7 +108,7 @@ class StoredInstance:
         """Returns whether an ordinary replay would lead to a state whose records are readable."""
         if self._has_lost_segments or len(self._runs()) > 1 or self._follows_gap():
             return False
-        if self.unsaved and self.unsaved[0].index <= self._log.checkpoint_index:
+        if self.unsaved and self.unsaved[0].group_index <= self._log.checkpoint_index:
             return False
         machine = restored(self, FIRST_VERSION)
         saved_offset, recoveries = machine.next_offset, self.head.recoveries
@@ -187,7 +187,7 @@ class StoredInstance:
     # --- the commands in the group's log ---------------------------------------------------------
 
     def _data(self, logged: Logged) -> bytes | memoryview:
-        entry = self._log.stored.entry(logged.index)
+        entry = self._log.stored.entry(logged.group_index)
         addressed = None if entry is None else decode_entry(entry)
         assert isinstance(addressed, tuple)
         return addressed[1]
@@ -204,7 +204,7 @@ class StoredInstance:
         """A head is taken to be current, unless the log has a command that it should include."""
         if not self.unsaved:
             return False
-        first, saved = self.unsaved[0].index, self._log.checkpoint_index
+        first, saved = self.unsaved[0].group_index, self._log.checkpoint_index
         if self._log.lacks_heads and self.checkpoint is None and self.index.last() is None:
             saved = first  # No row shows whether the instance is new.
         return self._log.has_gap(saved if first > saved else self.head.group_index, first)
@@ -212,7 +212,7 @@ class StoredInstance:
     def _runs(self) -> list[list[Logged]]:
         """Divides the unsaved commands at the gaps of the log."""
         gaps = self._log.gaps
-        runs = groupby(self.unsaved, lambda logged: bisect_left(gaps, logged.index))
+        runs = groupby(self.unsaved, lambda logged: bisect_left(gaps, logged.group_index))
         return [list(run) for _, run in runs]
 
     def _number_commands(self) -> None:
@@ -257,7 +257,7 @@ class StoredInstance:
                 previous, lone = row, []
             elif isinstance(append := codec.decode(data), c.Append):
                 logged = self._logged_batches.get(_batch_of(append), ())
-                is_unsaved = any(one.index > self.head.group_index for one in logged)
+                is_unsaved = any(one.group_index > self.head.group_index for one in logged)
                 if offset < saved.next_offset or not is_unsaved:
                     lone.append((offset, len(append.batch)))
         self._put_rows(lone, previous, saved)

@@ -199,6 +199,12 @@ class Replicas:
         is_damaged |= self._list_instances(salvaged, shared, group.partition)
         if is_damaged:
             lost = shared.lost_entries
+            if lost or not shared.stored.recorded_last_index:
+                what = f"{lost:,} entries of its log are" if lost else "the end of its log may be"
+                self.findings.append(
+                    f"shared group {group.partition}: {what} lost, so any of its topics may lack"
+                    " its latest changes"
+                )
             for instance, loss, lacks_state in shared.rebuild(
                 replica_id,
                 deleted=lambda number: self._is_deleted(salvaged, number),
@@ -208,11 +214,6 @@ class Replicas:
                 if (topic := catalog.topic(instance.number)) is not None:
                     for finding in _describe_instance(loss, lacks_state=lacks_state):
                         self._report(topic.name, finding)
-            if count := shared.lost_entries:
-                self.findings.append(
-                    f"shared group {group.partition}: {count:,} entries of its log are lost, so any"
-                    " of its topics may lack its latest changes"
-                )
             self._rebuilt[replica_id] = lost
         for number in shared.numbers():
             if (row := shared.last_row(number)) is None:

@@ -84,7 +84,9 @@ class StoredSharedGroup:
         earlier = self._state.recoveries - saved_recoveries
         self._state.recoveries = earlier + recoveries
         for logged in self._logged.values():
-            logged[:] = [Logged(one.index, max(0, one.recoveries + earlier)) for one in logged]
+            logged[:] = [
+                Logged(one.group_index, max(0, one.recoveries + earlier)) for one in logged
+            ]
         return GroupLog(stored, saved, max(1, last, saved), gaps, self.lacks_heads)
 
     def _note_changes(self, changes: InstanceChanges, term: int, *, is_saved: bool) -> None:

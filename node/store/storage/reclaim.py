@@ -143,8 +143,8 @@ class Reclaimer:
         """Runs the most urgent compaction, and returns whether there was one."""
         logs = {log.group_id: log for log in self._logs()}
         live = {group_id: log.log_bytes for group_id, log in logs.items()}
-        for group_id, paged in self._paged.items():
-            live[group_id] = live.get(group_id, 0) + paged.live_bytes
+        for paged_id, paged in self._paged.items():
+            live[paged_id] = live.get(paged_id, 0) + paged.live_bytes
         live[_ALL_GROUPS] = live_bytes = sum(live.values())
         free = self._files.disk_free_bytes()
         short = free < 2 * self._options.disk_free_bytes_min

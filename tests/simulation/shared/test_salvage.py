@@ -260,6 +260,6 @@ def test_queues_keep_every_message_that_no_finding_names(seed):
             if " are lost" not in own:
                 assert set(sent[key]) - taken <= set(bodies), findings
             if not (own or any("of its log" in one for one in findings)):
-                assert taken.isdisjoint(bodies)
+                assert taken.isdisjoint(bodies), (findings, stored[at : at + count])
 
     simulate_amqp(scenario, seed=seed, nodes=1)
