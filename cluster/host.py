@@ -96,8 +96,7 @@ class Host:
         self.groups: dict[int, Group] = {}
         self.salvage_marks = SalvageMarks(engine)
         self.peers = Peers(node_id, clock, silence_ticks=options.peer_silence_ticks)
-        self._random = random
-        self._failed = failed
+        self._random, self._failed = random, failed
         self._tasks = TaskGroup(f"host-{node_id}", on_failure=self._task_failed)
         self._pending_groups: dict[int, Group] = {}  # groups with work for the next turn
         self._uncollected: dict[int, Group] = {}  # applied groups waiting for the flush to end

@@ -63,7 +63,7 @@ RESTRICTED = {
     # The connection layer knows no protocol, and adapters reach the broker only through its API.
     "node.protocols.connection": ("node.api", "node.base", "cluster.tasks", *_TLS, "quorumq.v1"),
     "node.protocols": ("node.api", "node.base", "node.v1", "cluster.tasks", *_TLS, "quorumq"),
-    "node.store.storage": ("node.base", "node.v1", "cluster.interfaces", "cluster.tasks"),
+    "node.store.storage": ("node.base", "node.v1", *_each("cluster", "interfaces pages tasks")),
     "node.store.replica": (
         *_each(
             "node",
@@ -92,6 +92,8 @@ EXCEPTIONS = {
     ),
     # Both rewrite stored rows of cluster/, so they need its encodings.
     _each("node.store", "migration salvage"): _each("cluster", "founding salvaged v1"),
+    # A salvage gives the groups that it finds a place in the catalog.
+    ("node.store.salvage.catalog",): ("cluster.controller.apply_groups",),
     # The first format stored a message that only the gRPC adapter still accepts.
     ("node.store.migration.catalog",): ("node.protocols.grpc.legacy_messages",),
     # The importer checks definitions by the catalog's rules before it sends them.
