@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from google.protobuf.message import DecodeError
 
+from cluster.interfaces import StorageError
 from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.store.metadata.policies.matching import Subject
 from node.store.metadata.policies.subjects import named_subject, queue_kind
@@ -92,7 +93,10 @@ class TransientDirectory:
 
     def has(self, target: TransientTarget) -> bool:
         """Returns whether the catalog has this very queue, and not a later one of its name."""
-        current = self.get(target.key)
+        try:
+            current = self.get(target.key)
+        except StorageError:  # Exclusive queues are in memory, so only a miss reads the disk.
+            return False
         return current is not None and current.token == target.token
 
     def all(self) -> Sequence[TransientTarget]:
