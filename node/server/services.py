@@ -148,7 +148,10 @@ class Services:
         self._random = cluster.platform.random
         self._wall_ms = cluster.time.now_ms
         self._tasks = TaskGroup("services", on_failure=cluster.task_failed)
-        self._access = CatalogAccess(cluster.controller, router.catalog, self._tasks)
+        self._barrier = TopologyBarrier(cluster, self._tasks)
+        self._access = CatalogAccess(
+            cluster.controller, router.catalog, self._tasks, is_leased=self._barrier.is_current
+        )
         self._objects = ObjectStore(router, self._access, self._random)
         self._window = FanOutWindow(lambda group_id: router.leadership(group_id) is not None)
         self._build_dead_letters()
@@ -256,8 +259,7 @@ class Services:
         """Builds named queues, exchanges and transactions."""
         cluster, router, counters, tasks = self._cluster, self._router, self._counters, self._tasks
         admin, dispatchers = self._admin, self._consuming.dispatchers
-        barrier = TopologyBarrier(cluster, tasks)
-        self._access.is_leased = barrier.is_current
+        barrier = self._barrier
         self._transient = transient = TransientQueues(
             cluster,
             router,

@@ -87,11 +87,16 @@ class CatalogAccess:
     """
 
     def __init__(
-        self, controller: ControllerAccess, catalog: TopicCatalog, tasks: TaskGroup | None = None
+        self,
+        controller: ControllerAccess,
+        catalog: TopicCatalog,
+        tasks: TaskGroup | None = None,
+        *,
+        is_leased: Callable[[], bool] = lambda: False,
     ) -> None:
         self.controller = controller
         self.catalog = catalog
-        self.is_leased: Callable[[], bool] = lambda: False
+        self.is_leased = is_leased
         self._refreshes = SharedRounds(tasks, "catalog refresh", self._refresh)
         self._batches = SharedRounds(
             tasks, "catalog commands", self._propose_all, items_max=_COMMANDS_PER_BATCH

@@ -39,6 +39,7 @@ from node.base.rpc.fan_out import ask_all
 from node.base.work.budget import LARGE_BYTES
 from node.partition import commands
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.instances import Instances
 from node.store.metadata.leaderships import Leaderships
 from node.store.metadata.shared.model import topic_of_instance
 from node.store.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Topic, is_topic_name
@@ -47,7 +48,6 @@ from node.store.replica import codec
 from node.store.replica.instance import InstanceStore
 from node.store.replica.instance_group import InstanceGroup
 from node.store.replica.local import LocalReplica, LocalReplicas
-from node.store.shared.instances import Instances
 from node.store.storage.iteration import is_table_damage
 from node.v1 import forward_pb2 as wire
 from quorumq.channel import Kind, M, Method, N, Q, R, method

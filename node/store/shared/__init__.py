@@ -1,1 +1,1 @@
-"""Hosts many partitions in one Raft group, and loads each only while it is in use."""
+"""Wakes, parks, reports and moves the instances of shared groups."""

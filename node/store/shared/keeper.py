@@ -23,12 +23,12 @@ from cluster.interfaces import CorruptRow, StorageError
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import wait_at_most
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.instances import Instances
 from node.store.metadata.shared.commands import ForgetNotices
 from node.store.metadata.shared.model import slot_of_instance
 from node.store.metadata.topics.model import namespace_of
 from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.replica.shared_store import SharedStore, encode_changes
-from node.store.shared.instances import Instances
 from node.v1.shared_pb2 import InstanceChanges, InstanceSize
 
 _PAUSE_S = 0.1  # Changes that arrive within it share an entry.

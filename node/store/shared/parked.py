@@ -8,10 +8,10 @@ from typing import Generic, TypeVar
 
 from cluster.api import OF_ONE_GROUP
 from node.base.rpc.call import Deadline
+from node.store.metadata.instances import Instances
 from node.store.metadata.topics.model import Topic
 from node.store.replica.local import LocalReplica
 from node.store.replica.shared_store import SharedStore
-from node.store.shared.instances import Instances
 
 T = TypeVar("T")
 

@@ -9,8 +9,8 @@ from cluster.controller.leader_reach import LeaderReach
 from node.delivery.queue.leader.dispatcher import Dispatcher
 from node.log.maintenance import LeaderMaintenance
 from node.partition import commands
+from node.store.metadata import instances
 from node.store.metadata.topics import apply
-from node.store.shared import instances
 from tests.simulation.api.adapters import simulate
 from tests.simulation.api.declared import declared
 from tests.simulation.api.test_queue_limits import into

@@ -1,8 +1,9 @@
 import pytest
 
+from node.store.metadata import instances
 from node.store.metadata.shared import apply, rows
 from node.store.replica import shared_store
-from node.store.shared import instances, keeper
+from node.store.shared import keeper
 
 
 @pytest.fixture(autouse=True)

@@ -7,8 +7,8 @@ import pytest
 from cluster import cluster_time
 from node.delivery.subscription_use import SubscriptionUseProbe
 from node.messaging.policies import impact, sweeper
+from node.store.metadata import instances
 from node.store.metadata.shared.rows import SharedTopics
-from node.store.shared import instances
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as messaging
 from quorumq.v1.policies_pb2 import POLICY_TARGET_TOPICS

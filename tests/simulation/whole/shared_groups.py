@@ -6,12 +6,13 @@ from collections import Counter, defaultdict
 from cluster import features, pages
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.cli.backup import small_topics
+from node.store.metadata import instances
 from node.store.metadata.shared import apply, rows
 from node.store.metadata.shared.model import slot_of_instance
 from node.store.metadata.topics.model import namespace_of
 from node.store.replica import shared_store
 from node.store.replica.instance import segment_name
-from node.store.shared import instances, keeper
+from node.store.shared import keeper
 from node.store.storage.log_meta import unseal
 from node.store.storage.record_index import decode_row
 from node.v1.shared_pb2 import InstanceHead, SharedGroupState
