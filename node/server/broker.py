@@ -13,6 +13,7 @@ from functools import partial
 from cluster.api import Bootstrap, CatalogMachine, Cluster, ClusterOptions, Platform
 from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup
 from cluster.interfaces import LogStore, SnapshotStore, StorageError
+from cluster.pages import PageUsage
 from cluster.tasks import TaskGroup
 from node.base.config import default_of
 from node.base.counters import NodeCounters
@@ -148,10 +149,10 @@ class Broker:
     def _controller_storage(self) -> tuple[LogStore, SnapshotStore]:
         log = RaftLog(self.engine, CONTROLLER_GROUP_ID, self._tail_budget)
         failed = self.cluster.platform.failed
-        checkpoints = CheckpointStore(self.engine, CONTROLLER_GROUP_ID, failed)
+        usage = PageUsage(lambda: self.catalog.shared.counters.topics * _TOPIC_BYTES)
+        checkpoints = CheckpointStore(self.engine, CONTROLLER_GROUP_ID, failed, usage)
         self.catalog.pages.attach(checkpoints)
-        checkpoints.usage.live_bytes = lambda: self.catalog.shared.counters.topics * _TOPIC_BYTES
-        self.reclaimer.follow_pages(CONTROLLER_GROUP_ID, checkpoints.usage)
+        self.reclaimer.follow_pages(CONTROLLER_GROUP_ID, usage)
         return log, checkpoints
 
     def _new_store(

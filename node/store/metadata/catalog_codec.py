@@ -16,7 +16,15 @@ from node.store.metadata.shared import model as shared_model
 from node.store.metadata.sweeps import model as sweep_model
 from node.store.metadata.topics import commands, model
 from node.v1 import catalog_pb2 as pb
-from node.v1 import definitions_pb2, objects_pb2, policies_pb2, restore_pb2, routing_pb2, security_pb2, shared_pb2
+from node.v1 import (
+    definitions_pb2,
+    objects_pb2,
+    policies_pb2,
+    restore_pb2,
+    routing_pb2,
+    security_pb2,
+    shared_pb2,
+)
 
 CATALOG_CODEC = Codec(
     (commands, pb),

@@ -126,7 +126,7 @@ class LocalReplicas:
         self.opened = 0  # counts all replicas opened since the start
         self._replicas: dict[int, LocalReplica] = {}
         self._led: dict[int, LocalReplica] = {}  # may include recently deposed leaders
-        self.instances: dict[int, LocalReplica] = {}  # the loaded ones; see store/shared/
+        self.instances: dict[int, LocalReplica] = {}  # the loaded ones; see metadata/instances.py
         self.attention = Attention()
         self._changed: dict[int, None] = {}  # groups to reconcile
         self._has_work = asyncio.Event()

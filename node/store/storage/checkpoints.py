@@ -57,11 +57,12 @@ class CheckpointStore:
         engine: Engine,
         group_id: int,
         damaged: Callable[[CorruptCheckpoint], None] = lambda _error: None,
+        usage: PageUsage | None = None,
     ) -> None:
         """Loads the meta row. Raises CorruptCheckpoint. `damaged` receives the error of a corrupt
         page, which cannot be written again from memory."""
         self.is_checkpoint_requested = False
-        self.usage = PageUsage()
+        self.usage = usage or PageUsage()
         self._damaged = damaged
         self._engine = engine
         self._group_id = group_id

@@ -6,8 +6,8 @@ import pytest
 
 from cluster import features
 from node.api.queues.calls import QueueSpec
-from node.v1 import consume_pb2 as link_pb
 from node.store.metadata.listing import topic_names
+from node.v1 import consume_pb2 as link_pb
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.records_pb2 import Record

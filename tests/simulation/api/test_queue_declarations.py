@@ -1,8 +1,8 @@
 """Tests how protocol adapters create, find, change and delete queues."""
 
 import asyncio
-from dataclasses import replace
 import json
+from dataclasses import replace
 
 import pytest
 

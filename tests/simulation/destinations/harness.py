@@ -15,8 +15,8 @@ from node.protocols.activemq.destinations.errors import DestinationError
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.destinations.options import SubscribeOptions
 from node.protocols.activemq.destinations.service import Destinations
-from quorumq.v1.queues_pb2 import GetQueueRequest
 from node.store.metadata.listing import topic_names
+from quorumq.v1.queues_pb2 import GetQueueRequest
 from tests.simulation.amqp.harness import AmqpCluster, AmqpNode
 from tests.simulation.loop import run_simulation
 from tests.simulation.protocol_servers import server_parts

@@ -11,6 +11,7 @@ from node.base.rpc.errors import RequestRefused
 from node.base.rpc.produce_request import ReceivedProduce
 from node.protocols.amqp import methods as m
 from node.protocols.http.adapter import HttpAdapter
+from node.store.metadata.listing import topic_rows
 from node.store.metadata.topics.names import escape
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
@@ -20,7 +21,6 @@ from quorumq.v1 import routing_pb2 as routing
 from quorumq.v1 import schedules_pb2 as schedules
 from quorumq.v1.records_pb2 import Header, Record
 from quorumq.v1.transactions_pb2 import OpenTransactionalProducerRequest
-from node.store.metadata.listing import topic_rows
 from tests.simulation.api.secured import Secured, caller, root
 from tests.simulation.groups.harness import coordinator_of
 from tests.simulation.openwire.client import JmsClient
