@@ -2,6 +2,7 @@ package quorumq
 
 import (
 	"context"
+	"iter"
 
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -46,7 +47,12 @@ func (c *Client) DescribeTopic(ctx context.Context, topic string) (*pb.DescribeT
 
 // ListTopics returns the topics whose names, after the namespace, start with the prefix.
 func (c *Client) ListTopics(ctx context.Context, prefix string) ([]*pb.TopicInfo, error) {
-	return allPages(func(token string) ([]*pb.TopicInfo, string, error) {
+	return collect(c.Topics(ctx, prefix))
+}
+
+// Topics yields what [Client.ListTopics] returns, and holds only one page at a time. It ends after an error.
+func (c *Client) Topics(ctx context.Context, prefix string) iter.Seq2[*pb.TopicInfo, error] {
+	return paged(func(token string) ([]*pb.TopicInfo, string, error) {
 		request := &pb.ListTopicsRequest{NamePrefix: prefix, PageSize: pageSize, PageToken: token}
 		page, err := c.cluster.admin.ListTopics(ctx, request)
 		return page.GetTopics(), page.GetNextPageToken(), err
@@ -126,14 +132,37 @@ func updateMask(config proto.Message, reset []string) *fieldmaskpb.FieldMask {
 	return mask
 }
 
-func allPages[T any](fetch func(token string) (items []T, next string, err error)) (all []T, _ error) {
-	for token := ""; ; {
-		items, next, err := fetch(token)
+func allPages[T any](fetch func(token string) (items []T, next string, err error)) ([]T, error) {
+	return collect(paged(fetch))
+}
+
+func paged[T any](fetch func(token string) (items []T, next string, err error)) iter.Seq2[T, error] {
+	return func(yield func(T, error) bool) {
+		for token := ""; ; {
+			items, next, err := fetch(token)
+			if err != nil {
+				var none T
+				yield(none, err)
+				return
+			}
+			for _, item := range items {
+				if !yield(item, nil) {
+					return
+				}
+			}
+			if token = next; token == "" {
+				return
+			}
+		}
+	}
+}
+
+func collect[T any](items iter.Seq2[T, error]) (all []T, _ error) {
+	for item, err := range items {
 		if err != nil {
 			return nil, err
 		}
-		if all, token = append(all, items...), next; token == "" {
-			return all, nil
-		}
+		all = append(all, item)
 	}
+	return all, nil
 }

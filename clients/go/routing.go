@@ -2,6 +2,7 @@ package quorumq
 
 import (
 	"context"
+	"iter"
 	"math"
 	"slices"
 
@@ -124,9 +125,14 @@ func (r Routing) GetQueue(ctx context.Context, name string) (*pb.QueueInfo, erro
 
 // ListQueues returns the queues whose names start with the prefix. Counting their messages takes longer.
 func (r Routing) ListQueues(ctx context.Context, prefix string, withCounts bool) ([]*pb.QueueInfo, error) {
+	return collect(r.Queues(ctx, prefix, withCounts))
+}
+
+// Queues yields what [Routing.ListQueues] returns, and holds only one page at a time. It ends after an error.
+func (r Routing) Queues(ctx context.Context, prefix string, withCounts bool) iter.Seq2[*pb.QueueInfo, error] {
 	request := &pb.ListQueuesRequest{Prefix: prefix, WithCounts: withCounts, PageSize: pageSize}
 	request.Namespace, request.AllNamespaces = listingScope(r.namespace)
-	return allPages(func(token string) ([]*pb.QueueInfo, string, error) {
+	return paged(func(token string) ([]*pb.QueueInfo, string, error) {
 		request.PageToken = token
 		page, err := r.cluster.routing.ListQueues(ctx, request)
 		return page.GetQueues(), page.GetNextPageToken(), err

@@ -51,6 +51,7 @@ import io.quorumq.v1.TransactionServiceGrpc;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.function.Consumer;
 
 /**
  * Manages topics and subscriptions, and inspects queues and transactions. The calls block, and
@@ -99,14 +100,19 @@ public final class Admin {
 
   /** Returns the topics whose name, after the namespace, begins with the prefix. */
   public List<TopicInfo> listTopics(String prefix) {
-    var request = ListTopicsRequest.newBuilder().setNamePrefix(prefix).setPageSize(PAGE_SIZE);
     List<TopicInfo> topics = new ArrayList<>();
+    forEachTopic(prefix, topics::add);
+    return topics;
+  }
+
+  /** Visits what {@link #listTopics} returns, and holds only one page at a time. */
+  public void forEachTopic(String prefix, Consumer<TopicInfo> action) {
+    var request = ListTopicsRequest.newBuilder().setNamePrefix(prefix).setPageSize(PAGE_SIZE);
     do {
       var page = call(AdminServiceGrpc.getListTopicsMethod(), request.build());
-      topics.addAll(page.getTopicsList());
+      page.getTopicsList().forEach(action);
       request.setPageToken(page.getNextPageToken());
     } while (!request.getPageToken().isEmpty());
-    return topics;
   }
 
   /** Deletes a topic with its records and subscriptions. */

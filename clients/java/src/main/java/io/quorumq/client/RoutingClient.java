@@ -27,6 +27,7 @@ import io.quorumq.v1.UnbindRequest;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.function.Consumer;
 
 /**
  * Manages the exchanges, named queues and bindings of one namespace, and publishes through the
@@ -138,16 +139,21 @@ public final class RoutingClient {
 
   /** Returns the queues whose name begins with the prefix. Counting their messages takes longer. */
   public List<QueueInfo> listQueues(String prefix, boolean withCounts) {
+    List<QueueInfo> queues = new ArrayList<>();
+    forEachQueue(prefix, withCounts, queues::add);
+    return queues;
+  }
+
+  /** Visits what {@link #listQueues} returns, and holds only one page at a time. */
+  public void forEachQueue(String prefix, boolean withCounts, Consumer<QueueInfo> action) {
     var request = ListQueuesRequest.newBuilder().setPrefix(prefix).setPageSize(PAGE_SIZE);
     request.setAllNamespaces(coversAll()).setNamespace(coversAll() ? "" : namespace);
     request.setWithCounts(withCounts);
-    List<QueueInfo> queues = new ArrayList<>();
     do {
       var page = call(RoutingServiceGrpc.getListQueuesMethod(), request.build());
-      queues.addAll(page.getQueuesList());
+      page.getQueuesList().forEach(action);
       request.setPageToken(page.getNextPageToken());
     } while (!request.getPageToken().isEmpty());
-    return queues;
   }
 
   /** Discards the ready messages of a queue, and returns their number. */
