@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import AsyncIterator
 from contextlib import nullcontext
 from logging.handlers import BufferingHandler
 from pathlib import Path
@@ -90,14 +91,21 @@ class _NoStreams:
     def deleted_at_once(self, _topic: str) -> int:
         return 100
 
-    def known_topics(self, *_: object) -> list[object]:
+    def active_nodes(self, *_: object) -> list[object]:
         return []
+
+    async def topics(self, *_: object) -> AsyncIterator[object]:
+        for rows in await self._nothing():
+            yield rows
+
+    def resume(self, *_: object) -> str:
+        return ""
 
     def watching(self, _names: object) -> nullcontext[asyncio.Event]:
         return nullcontext(asyncio.Event())
 
-    ensure_expiry = ensure_version = catch_up = topics = _nothing
-    active_nodes = known_topics
+    ensure_expiry = ensure_version = catch_up = admit_listing = _nothing
+    uncounted, random_start = partitions, resume
 
 
 async def _anyone(operation: str, context: RequestContext) -> Ticket:
