@@ -36,6 +36,8 @@ async def test_commands_for_topics_take_the_names_of_queues(single_node):
     assert f"default/{LONG}" in await text_of(cluster, "subscription", "describe", LONG)
     described = await quorumq(cluster, "topic", "describe", "mail:outbound", "-o", "json")
     assert described.json["topic"]["name"] == "default/mail.3Aoutbound.esc"
+    assert "mail:outbound" in await text_of(cluster, "topic", "list", "--prefix", "default/mail:o")
+    assert "outbound" in await text_of(cluster, "queue", "describe", "default/mail:outbound")
     missing = await quorumq(cluster, "lag", "mail:outbound", "no:such")
     assert missing.code == failures.NOT_FOUND
     assert "mail:outbound" in missing.err

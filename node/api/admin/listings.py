@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.store.metadata.catalog_access import CatalogAccess
-from node.store.metadata.listing import scan_names, scan_topics
+from node.store.metadata.listing import escaped_prefix, scan_names, scan_topics
 from node.store.metadata.listing_pages import Page, searched_name
 from node.store.metadata.public_rows import subscription_info, topic_info
 from node.store.metadata.shared.model import SharedRows
@@ -33,11 +33,14 @@ class AdminListings:
             )
         await self._access.fresh(Deadline.of(call))
         catalog, text = self._catalog, request.name_contains.lower()
+        prefix = request.name_prefix
+        if not is_short_name(prefix):  # Only the escaped names of other protocols can match.
+            prefix = escaped_prefix(prefix)
         page = Page[Topic](catalog, request.page_size, request.page_token)
 
         def is_wanted(name: str) -> bool:
             its_namespace, _, short = name.partition("/")
-            matches = namespace in (None, its_namespace) and short.startswith(request.name_prefix)
+            matches = namespace in (None, its_namespace) and short.startswith(prefix)
             return matches and (not text or text in searched_name(name)) and call.may_list(name)
 
         def select(name: str) -> Iterator[tuple[str, Topic]]:
@@ -48,7 +51,7 @@ class AdminListings:
 
         scan = scan_names(
             catalog,
-            self._prefixes(namespace, request.name_prefix),
+            self._prefixes(namespace, prefix),
             page.start,
             with_shared=request.placement != pb.PLACEMENT_DEDICATED,
         )

@@ -63,7 +63,7 @@ class PackRestore:
 
     async def publish(self) -> None:
         if self.hidden:
-            self.progress.begin("revealing small topics", len(self.hidden))
+            self.progress.begin("making small topics visible", len(self.hidden))
             await end_hidden(self.calls, sorted(self.hidden), self.progress, discards=False)
 
     async def _fill(self, topics: list[PackedTopic]) -> None:

@@ -20,7 +20,7 @@ from node.cli.framework.numbers import ByteSize, Milliseconds
 from node.cli.framework.output import as_dict
 from node.cli.framework.session import confirm, current_output, options, run, yes_option
 from node.cli.resources.effective_settings import EffectiveSettings, describe_with_settings
-from node.cli.resources.topics import placement_option
+from node.cli.resources.topics import placement_option, warn_if_placed_otherwise
 from quorumq.v1 import queues_pb2 as pb
 
 _force_option = click.option(
@@ -187,6 +187,7 @@ def create(
         changes=True,
     )
     _show(declared.queue, EffectiveSettings())
+    warn_if_placed_otherwise(placement, declared.queue.shared)
 
 
 @command.command("list")

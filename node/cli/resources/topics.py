@@ -16,7 +16,7 @@ from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import as_dict, shown_bytes, shown_name, shown_time, table
 from node.cli.framework.session import confirm, current_output, options, run, yes_option
 from node.cli.resources.effective_settings import describe_with_settings
-from node.store.metadata.topics.model import SHARED_TOPIC
+from node.store.metadata.topics.model import SHARED_TOPIC, is_short_name
 from quorumq import Client
 from quorumq.v1 import admin_pb2 as pb
 
@@ -24,6 +24,7 @@ _LIST_COLUMNS = (
     ("topic", "name"),
     ("partitions", "partitions"),
     ("replicas", "replication_factor"),
+    ("placement", "placement"),
     ("retention size", "retention_bytes"),
     ("retention time", "retention_ms"),
     ("created", "created"),
@@ -90,6 +91,7 @@ def create(name: str, more: tuple[str, ...], **given: Any) -> None:
 
     topic = run(work, changes=True)
     current_output().one(_topic_dict(topic))
+    warn_if_placed_otherwise(given["placement"], topic.config.placement == pb.PLACEMENT_SHARED)
     factor = topic.config.replication_factor
     if pending := topic.pending_replication_factor:
         failures.warn(
@@ -103,6 +105,14 @@ def create(name: str, more: tuple[str, ...], **given: Any) -> None:
         )
 
 
+def warn_if_placed_otherwise(wanted: str | None, is_shared: bool) -> None:
+    if wanted == ("dedicated" if is_shared else "shared"):
+        advice = ". `quorumq topic alter NAME --placement dedicated` moves it" if is_shared else ""
+        failures.warn(
+            f"it is not {wanted}, because it already existed or an operator policy applies{advice}"
+        )
+
+
 @command.command("list")
 @click.option("--prefix", default="", help="List only names with this prefix.")
 @click.option("--namespace", help="List only this namespace.")
@@ -110,7 +120,8 @@ def create(name: str, more: tuple[str, ...], **given: Any) -> None:
 @limit_option
 def list_topics(prefix: str, namespace: str | None, contains: str, limit: int) -> None:
     """List topics by name."""
-
+    if namespace is None and "/" in prefix and is_short_name(prefix.partition("/")[0]):
+        namespace, _, prefix = prefix.partition("/")
     found = run(
         lambda client: client.admin.list_topics(
             namespace=namespace, prefix=prefix, name_contains=contains, limit=limit + 1
@@ -148,6 +159,8 @@ def describe(name: str) -> None:
     if more := sum(one.open_transaction_count for one in described.partitions) - len(listed):
         print(f"and {more:,} more; see `quorumq transaction list`")
     for partition in described.partitions:
+        if partition.HasField("expires_at_ms"):
+            print(f"the Redis key expires {shown_time(partition.expires_at_ms)}")
         if partition.HasField("recovered_at_ms"):
             when = shown_time(partition.recovered_at_ms)
             print(f"partition {partition.partition} lost its majority, and was recovered {when}:")
@@ -251,6 +264,7 @@ def _topic_dict(topic: pb.TopicInfo) -> dict[str, Any]:
         "name": topic.name,
         "topic_id": topic.topic_id,
         **as_dict(topic.config),
+        "placement": "SHARED" if topic.config.placement == pb.PLACEMENT_SHARED else "DEDICATED",
         **({"pending_replication_factor": pending} if pending else {}),
         "hash_slots": topic.hash_slots,
         "partition_epoch": topic.partition_epoch,

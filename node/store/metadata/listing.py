@@ -31,11 +31,15 @@ _ESCAPED_BYTE = re.compile(rb"\A_|[^A-Za-z0-9_-]")
 _UNHASHED_MAX = 131  # A hashed name keeps so many characters of its escaped form.
 
 
+def escaped_prefix(start: str) -> str:
+    """Returns how the names that `escape` changes begin, if they began with `start`."""
+    data = start.encode(errors="replace")
+    return _ESCAPED_BYTE.sub(lambda byte: b".%02X" % ord(byte[0]), data).decode()[:_UNHASHED_MAX]
+
+
 def key_prefixes(namespace: str, start: str) -> list[str]:
     """Returns the beginnings that `escape` can give the clients' names that begin with `start`."""
-    data = start.encode(errors="replace")
-    escaped = _ESCAPED_BYTE.sub(lambda byte: b".%02X" % ord(byte[0]), data).decode()
-    forms = [escaped[:_UNHASHED_MAX], *([start] if start.isascii() else [])]
+    forms = [escaped_prefix(start), *([start] if start.isascii() else [])]
     return disjoint([f"{namespace}/{form}" for form in forms])
 
 
