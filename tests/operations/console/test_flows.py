@@ -63,7 +63,7 @@ async def test_topics_and_subscriptions_are_created_edited_and_deleted(console, 
     await console.submit("Create", {"Retention time": "7 d", "Partitions": "5000"})
     await expect(console.dialog.get_by_role("alert")).to_contain_text("partitions")
     await console.submit("Create", {"Partitions": "2"})
-    await console.shows("2 partitions · 3 replicas · Retention 7 d")
+    await console.shows("2 partitions · 3 replicas · Dedicated · Retention 7 d")
     await console.press("Edit")
     await console.submit("Save", {"Retention time": "", "Retention size": "1.5 GiB"})
     await console.shows("Retention 1.5 GiB")
