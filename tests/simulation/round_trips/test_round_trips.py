@@ -39,9 +39,9 @@ async def move_leader(cluster, node_id):
     group_id = group_of(cluster, "t")
     await cluster.until(lambda: len(cluster.replicas(group_id)) == 3, "replicas")
     await cluster.until(lambda: cluster.leader(group_id), "leader")
-    wanted = cluster.nodes[node_id].broker.replicas.get(group_id).group
+    wanted = cluster.nodes[node_id].broker.router.local(group_id).raft
     if not wanted.is_leader:
-        cluster.leader(group_id).group.transfer_leadership(wanted.replica_id)
+        cluster.leader(group_id).raft.transfer_leadership(wanted.replica_id)
         await cluster.until(lambda: wanted.is_leader, "transfer")
 
 
