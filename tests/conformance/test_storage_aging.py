@@ -25,6 +25,11 @@ def start(folder: Path, settings: EngineSettings | None = None) -> closing[Rocks
     return closing(opener(folder / "engine", mark_path=folder / "mark", settings=settings))
 
 
+def read_bytes() -> int:
+    """Returns how much this thread has read from files."""
+    return int(Path("/proc/thread-self/io").read_text().split()[1])
+
+
 def effective_options(folder: Path) -> dict[str, str]:
     """Returns the options that RocksDB recorded when it last opened or changed them."""
     newest = max((folder / "engine").glob("OPTIONS-*"))
@@ -74,6 +79,21 @@ async def test_a_reopened_engine_has_the_options_of_a_new_one(tmp_path: Path) ->
     assert int(options["write_buffer_size"]) == 3 * MIB
     assert options["filter_policy"] != "nullptr"
     assert float(options["blob_garbage_collection_age_cutoff"]) == 0
+
+
+@pytest.mark.longer
+async def test_the_filter_of_a_table_with_many_small_rows_stays_cached(tmp_path: Path) -> None:
+    with start(tmp_path) as engine:
+        for first in range(0, 500_000, 50_000):
+            batch = engine.new_batch()
+            for number in range(first, first + 50_000):
+                batch.put((2 * number).to_bytes(8), b"")
+            engine.write(batch)
+        await engine.compact_range(b"\0", b"\1")
+        engine.get((1).to_bytes(8))
+        before = read_bytes()
+        assert not any(engine.get((2 * number + 1).to_bytes(8)) for number in range(100))
+        assert read_bytes() - before < MIB
 
 
 def test_trims_never_overlap_even_across_restarts(tmp_path: Path) -> None:

@@ -15,6 +15,7 @@ LEVEL_ZERO_FILES_MAX = 60
 # so whether or not a file contains garbage, so the share is zero until the Compactor raises it.
 BLOB_AGE_CUTOFF = 0.0
 _BYTES_PER_SYNC = 1 << 20
+_BLOCK_BYTES = 16 << 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,10 +82,13 @@ def _options(settings: EngineSettings) -> rocksdict.Options:
     options.set_blob_gc_age_cutoff(BLOB_AGE_CUTOFF)
     options.set_blob_gc_force_threshold(0.5)
     table = rocksdict.BlockBasedOptions()
-    table.set_block_cache(rocksdict.Cache(settings.block_cache_bytes))
+    # The default cache has shards of 512 KiB. The filter of a table with many small rows exceeds
+    # that, and would be read from the file for every lookup.
+    cache = rocksdict.Cache.new_hyper_clock_cache(settings.block_cache_bytes, _BLOCK_BYTES)
+    table.set_block_cache(cache)
     table.set_cache_index_and_filter_blocks(True)
     table.set_pin_l0_filter_and_index_blocks_in_cache(True)
     table.set_bloom_filter(10, False)
-    table.set_block_size(16 << 10)
+    table.set_block_size(_BLOCK_BYTES)
     options.set_block_based_table_factory(table)
     return options
