@@ -232,7 +232,8 @@ def test_the_millisecond_loop_rounds_delays_as_uvloop_does() -> None:
         for delay_s in (0.0504, 0.0496, 0.0004, 0.0001):
             loop.call_later(delay_s, fired.append, delay_s)
         await asyncio.sleep(0.2)
-        assert loop.time() * 1000 == pytest.approx(round(loop.time() * 1000), abs=1e-3)
+        now_ms = loop.time() * 1000
+        assert now_ms == pytest.approx(round(now_ms), abs=1e-3)
         return fired
 
     simulated = run_simulation(order_of_timers, 0, loop_type=MillisecondLoop)
