@@ -130,7 +130,10 @@ class LeaderBalance:
             groups = known[first : first + _SLICE_GROUPS]
             led += led_groups(groups, leader_of=self._host.peers.leader_node, usable=usable)
             await asyncio.sleep(0)
-        return leader_moves(led, moves_max=self._options.moves_max)
+        heavy, moves_max = self._catalog.heavy_groups(), self._options.moves_max
+        moves = leader_moves([one for one in led if one.group_id in heavy], moves_max=moves_max)
+        others = [one for one in led if one.group_id not in heavy]
+        return moves + leader_moves(others, moves_max=moves_max - len(moves))
 
     def _usable(self) -> list[int]:
         """Returns the nodes that may lead."""

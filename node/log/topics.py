@@ -16,7 +16,12 @@ from node.base.rpc.call import HOLD_S, Call, Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.base.rpc.field_masks import merged, refuse_others, refuse_unknown_fields
 from node.log.partition_growth.driver import GrowthDriver
-from node.log.placement.choice import default_factor, is_placed_shared, shared_factors
+from node.log.placement.choice import (
+    default_factor,
+    is_placed_shared,
+    shared_creation,
+    shared_factors,
+)
 from node.log.placement.dedication import check_dedication, dedicate
 from node.log.placement.lost_groups import replace_lost_groups
 from node.store.metadata.assignment import assign_replicas
@@ -26,7 +31,6 @@ from node.store.metadata.policies.matching import ResourceKind, Subject
 from node.store.metadata.policies.subjects import named_subject
 from node.store.metadata.policies.topics import policy_factor, topic_factor
 from node.store.metadata.public_rows import topic_config, topic_info
-from node.store.metadata.shared.apply import lacks_groups
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics.growth import grown
 from node.store.metadata.topics.model import (
@@ -120,7 +124,9 @@ class AdminTopics:
         subject = queue or named_subject(name, ResourceKind.TOPIC)
         catalog = self._access.catalog
         if is_placed_shared(catalog, config, subject, by_default=prefers_shared):
-            return self._shared_command(name, config)
+            factor, final = shared_factors(catalog)
+            settings = _settings(config, self._feature_level, final if final > factor else 0)
+            return shared_creation(self._cluster, catalog, name, factor, settings)
         by_policy = policy_factor(catalog, subject)
         factor = max(config.replication_factor, by_policy) or self._replication_factor(config)
         pending = 0 if by_policy else _pending_default(config, factor)
@@ -131,22 +137,6 @@ class AdminTopics:
             replication_factor=factor,
             settings=_settings(config, self._feature_level, pending),
             assignment=assign_replicas(self._cluster, partitions, factor, rotation),
-        )
-
-    def _shared_command(self, name: str, config: pb.TopicConfig) -> t.CreateTopic:
-        catalog = self._access.catalog
-        factor, final = shared_factors(catalog)
-        pending = final if final > factor else 0
-        adds_group = lacks_groups(catalog) and factor <= catalog.active_machine_count()
-        rotation = catalog.numbers.next_topic
-        return t.CreateTopic(
-            name=name,
-            partitions=1,
-            replication_factor=factor,
-            settings=_settings(config, self._feature_level, pending),
-            assignment=assign_replicas(self._cluster, 1, factor, rotation) if adds_group else (),
-            is_shared=True,
-            group_settings=_settings(pb.TopicConfig(), 1, pending) if adds_group else b"",
         )
 
     def _preview(self, command: t.CreateTopic) -> pb.TopicInfo:

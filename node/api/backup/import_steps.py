@@ -71,14 +71,6 @@ def check_topic(topic: catalog_pb2.Topic, catalog: TopicCatalog) -> None:
         raise RequestRefused("BAD_CONFIG", f"topic {topic.name}: {': '.join(wrong[0])}")
 
 
-def group_settings_of(topic: catalog_pb2.Topic) -> bytes:
-    """Returns the settings of the shared groups, which inherit a pending replication factor."""
-    config = admin_pb2.TopicConfig(feature_level=1)
-    if pending := admin_pb2.TopicConfig.FromString(topic.settings).replication_factor:
-        config.replication_factor = pending
-    return config.SerializeToString(deterministic=True)
-
-
 def subscription_command(topic_id: str, row: Subscription) -> t.CreateSubscription:
     return t.CreateSubscription(
         topic_id=topic_id,

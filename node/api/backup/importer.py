@@ -13,7 +13,6 @@ from node.api.backup.import_steps import (
     check_batches,
     check_topic,
     checked_backup_id,
-    group_settings_of,
     parsed,
     propose_all,
     refuse_if_full,
@@ -25,6 +24,7 @@ from node.api.backup.shared_importer import SharedImporter
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import ask_each
+from node.log.placement.choice import shared_creation
 from node.partition import commands
 from node.partition.commands import UNSTAMPED
 from node.store.metadata.assignment import assign_replicas
@@ -185,25 +185,24 @@ class BackupImporter:
         return topic
 
     def _create_command(self, request: pb.BeginRestoreRequest) -> r.CreateHiddenTopic:
-        topic = request.topic
-        rotation = self._catalog.numbers.next_topic
-        assignment = assign_replicas(
-            self._cluster, topic.partitions, topic.replication_factor, rotation
-        )
+        topic, cluster, catalog = request.topic, self._cluster, self._catalog
+        factor, rotation = topic.replication_factor, catalog.numbers.next_topic
+        if topic.is_shared:
+            creation = shared_creation(cluster, catalog, topic.name, factor, topic.settings)
+        else:
+            creation = t.CreateTopic(
+                name=topic.name,
+                partitions=topic.partitions,
+                replication_factor=factor,
+                settings=topic.settings,
+                assignment=assign_replicas(cluster, topic.partitions, factor, rotation),
+            )
         return r.CreateHiddenTopic(
             backup_id=request.backup_id,
             original_id=topic.topic_id,
             created_at_ms=topic.created_at_ms,
             growths=rows_of(topic.growths),
-            topic=t.CreateTopic(
-                name=topic.name,
-                partitions=topic.partitions,
-                replication_factor=topic.replication_factor,
-                settings=topic.settings,
-                assignment=assignment,
-                is_shared=topic.is_shared,
-                group_settings=group_settings_of(topic) if topic.is_shared else b"",
-            ),
+            topic=creation,
         )
 
     async def _subscribe(self, topic: Topic, row: Subscription, deadline: Deadline) -> str:

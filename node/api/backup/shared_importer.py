@@ -17,7 +17,6 @@ from node.api.backup.import_steps import (
     check_batches,
     check_topic,
     checked_backup_id,
-    group_settings_of,
     parsed,
     propose_all,
     refuse_if_full,
@@ -28,13 +27,12 @@ from node.api.backup.shared_exporter import shared_store_of
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, of_reply
 from node.base.rpc.fan_out import ask_each
+from node.log.placement.choice import shared_creation
 from node.partition import commands
 from node.partition.commands import UNSTAMPED
-from node.store.metadata.assignment import assign_replicas
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter, topic_deleted
 from node.store.metadata.restore import commands as r
-from node.store.metadata.shared.model import SHARED_GROUPS
 from node.store.metadata.topics.model import Topic
 from node.store.replica.local import LocalReplica
 from node.store.replica.shared_store import SharedStore
@@ -74,15 +72,14 @@ class SharedImporter:
         topics, first = _hidden_topics(rows), rows.topics[0]
 
         def command() -> r.CreateHiddenSharedTopics:
-            factor, pool = first.replication_factor, self._catalog.shared_groups()
-            is_complete = pool is not None and pool.partitions == SHARED_GROUPS
-            count, rotation = 1 if is_complete else SHARED_GROUPS, self._catalog.numbers.next_topic
+            factor = first.replication_factor
+            one = shared_creation(self._cluster, self._catalog, first.name, factor, first.settings)
             return r.CreateHiddenSharedTopics(
                 backup_id=backup_id,
                 topics=topics,
                 replication_factor=factor,
-                assignment=assign_replicas(self._cluster, count, factor, rotation),
-                group_settings=group_settings_of(first),
+                assignment=one.assignment,
+                group_settings=one.group_settings,
             )
 
         await self._access.command(command, c.Done, deadline)

@@ -1,12 +1,16 @@
-"""Decides whether a new topic is shared."""
+"""Decides whether a new topic is shared, and places the shared groups."""
 
 from __future__ import annotations
 
 from cluster import features
+from cluster.api import Cluster
 from node.base.rpc.errors import RequestRefused
+from node.store.metadata.assignment import assign_replicas
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.policies.matching import Subject
 from node.store.metadata.policies.topics import policy_factor, policy_placement
+from node.store.metadata.shared.apply import missing_groups
+from node.store.metadata.topics.commands import CreateTopic
 from node.store.metadata.topics.model import REPLICATION_FACTOR
 from node.store.metadata.topics.replication import pending_factor
 from node.store.metadata.topics.subscription_settings import bad_config
@@ -23,6 +27,28 @@ def shared_factors(catalog: TopicCatalog) -> tuple[int, int]:
     if (pool := catalog.shared_groups()) is None:
         return default_factor(catalog), REPLICATION_FACTOR
     return pool.replication_factor, pending_factor(pool) or pool.replication_factor
+
+
+def shared_creation(
+    cluster: Cluster, catalog: TopicCatalog, name: str, factor: int, settings: bytes
+) -> CreateTopic:
+    """Returns the command for a shared topic. Its groups inherit a pending replication factor."""
+    assignment, group_settings = tuple[int, ...](), b""
+    if (missing := missing_groups(catalog)) and factor <= catalog.active_machine_count():
+        assignment = assign_replicas(cluster, missing, factor, catalog.numbers.next_topic)
+        config = pb.TopicConfig(feature_level=1)
+        if pending := pb.TopicConfig.FromString(settings).replication_factor:
+            config.replication_factor = pending
+        group_settings = config.SerializeToString(deterministic=True)
+    return CreateTopic(
+        name=name,
+        partitions=1,
+        replication_factor=factor,
+        settings=settings,
+        assignment=assignment,
+        is_shared=True,
+        group_settings=group_settings,
+    )
 
 
 def is_placed_shared(

@@ -99,6 +99,10 @@ class TopicCatalog(SweepTables, Catalog):
         rows = self.users, self.acls, self.quotas, self.exchanges, self.bindings
         return super().is_unused and not any(rows)
 
+    def heavy_groups(self) -> tuple[int, ...]:
+        """A shared group's transfer disturbs many queues, and cannot offset one partition."""
+        return () if (pool := self.shared_groups()) is None else pool.group_ids
+
     def skip_forgotten_ids(self) -> None:
         """A new producer or subscription would otherwise inherit the state of a forgotten one."""
         self.take_number("next_producer_id", PRODUCER_ID_MARGIN, of=TopicCounters)

@@ -9,6 +9,7 @@ from node.messaging.queues.replicated.declarations import QueueDeclarations
 from node.messaging.queues.replicated.queue import ReplicatedQueue
 from node.protocols.amqp import methods as m
 from node.store.metadata.shared import apply
+from node.store.metadata.topics.commands import CreateTopic
 from node.store.shared import keeper
 from tests.simulation.amqp.harness import simulate as simulate_amqp
 from tests.simulation.redis.harness import simulate as simulate_redis
@@ -44,6 +45,40 @@ def test_concurrent_streams_share_entries_and_leave_the_caches_alone():
             assert await cluster.connect(3).call("XLEN", f"s{number}") == 2
 
     simulate_redis(scenario)
+
+
+@pytest.mark.parametrize("nodes", [3, 5])
+def test_groups_that_are_created_at_once_are_spread_and_keep_their_leaders(monkeypatch, nodes):
+    def leaderships(cluster):
+        broker = cluster.brokers()[0]
+        return list(map(broker.cluster.host.peers.leader_of, broker.catalog.heavy_groups()))
+
+    async def scenario(cluster):
+        catalog = cluster.brokers()[0].catalog
+        await asyncio.gather(
+            *(cluster.connect(1 + n % 2).call("XADD", f"s{n}", "*", "f", "v") for n in range(7))
+        )
+        await cluster.until(lambda: all(leaderships(cluster)), "leaders")
+        before = leaderships(cluster)
+        replicas = [catalog.replica_count_on(node_id) for node_id in cluster.nodes]
+        assert len(before) == 7
+        assert max(replicas) - min(replicas) <= 2
+        for node_id in (before[0][0],) * 3:
+            await create_led_by(cluster, node_id)
+        await asyncio.sleep(16)
+        assert leaderships(cluster) == before
+
+    monkeypatch.setattr(apply, "SHARED_GROUPS", 7)
+    simulate_redis(scenario, nodes=nodes)
+
+
+async def create_led_by(cluster, node_id):
+    broker = cluster.brokers()[0]
+    name = f"default/t{broker.catalog.numbers.next_topic}"
+    command = CreateTopic(
+        name=name, partitions=1, replication_factor=1, settings=b"", assignment=(node_id,)
+    )
+    await broker.cluster.controller.propose(command, timeout_ms=5_000)
 
 
 def test_a_queue_takes_one_entry_and_ends_a_cached_miss():

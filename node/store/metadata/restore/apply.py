@@ -93,14 +93,12 @@ def create_hidden_shared_topics(
 def _create_hidden_shared(
     tables: SecurityTables, command: r.CreateHiddenSharedTopics, one: r.HiddenSharedTopic
 ) -> CatalogReply:
-    pool, factor = tables.shared_groups(), command.replication_factor
-    first = factor * (0 if pool is None else pool.partitions)
     create = CreateTopic(
         name=one.name,
         partitions=1,
-        replication_factor=factor,
+        replication_factor=command.replication_factor,
         settings=one.settings,
-        assignment=command.assignment[first : first + factor],
+        assignment=command.assignment,
         is_shared=True,
         group_settings=command.group_settings,
     )

@@ -44,7 +44,7 @@ class CreateHiddenSharedTopics(CatalogCommand):
     """Creates hidden shared topics with their rows, up to the first step that is refused. That
     refusal is the reply only if nothing has changed.
 
-    `assignment` has `replication_factor` nodes for each of the shared groups, which may not exist.
+    `assignment` and `group_settings` are those of CreateTopic.
     """
 
     backup_id: str

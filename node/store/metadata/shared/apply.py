@@ -26,27 +26,36 @@ def choose_slot(tables: TopicTables, command: CreateTopic) -> int | CatalogRefus
         message = f"the limit shared_topics_max of {SHARED_TOPICS_MAX} is reached"
         return CatalogRefused(reason=CatalogReason.QUOTA, message=message)
     factor = command.replication_factor
-    if pool is not None and not (lacks_groups(tables) and pool.replication_factor == factor):
+    if pool is not None and not (missing_groups(tables) and pool.replication_factor == factor):
         return counters.topics_ever // TOPICS_PER_RUN % pool.partitions
-    if refused := refuse_groups(
-        tables, partitions=1, replication_factor=factor, assignment=command.assignment
-    ):
+    # Concurrent commands have the same plan, so each must take another part of it.
+    nodes = command.assignment[-factor * missing_groups(tables) :][:factor]
+    if refused := refuse_groups(tables, partitions=1, replication_factor=factor, assignment=nodes):
         return refused if pool is None else counters.topics_ever % pool.partitions
     pool = pool or _new_pool(tables, command)
     group_ids = create_groups(
         tables,
         owner=pool.number,
         replication_factor=factor,
-        assignment=command.assignment,
+        assignment=_least_leading_first(tables, pool, nodes),
         first_partition=pool.partitions,
     )
     tables.put(replace(pool, partitions=pool.partitions + 1, group_ids=pool.group_ids + group_ids))
     return pool.partitions
 
 
-def lacks_groups(tables: TopicTables) -> bool:
-    """Returns whether the next shared topic needs an assignment for another shared group."""
-    return (pool := tables.shared_groups()) is None or pool.partitions < SHARED_GROUPS
+def missing_groups(tables: TopicTables) -> int:
+    """Returns for how many shared groups the next shared topic needs an assignment."""
+    pool = tables.shared_groups()
+    return max(0, SHARED_GROUPS - (0 if pool is None else pool.partitions))
+
+
+def _least_leading_first(
+    tables: TopicTables, pool: Topic, nodes: tuple[int, ...]
+) -> tuple[int, ...]:
+    """Evens out the preferred leaders within the pool, so that the balancer need not move any."""
+    preferred = [group.desired_nodes()[0] for group in map(tables.group, pool.group_ids) if group]
+    return tuple(sorted(nodes, key=preferred.count))
 
 
 def _new_pool(tables: TopicTables, command: CreateTopic) -> Topic:

@@ -31,8 +31,8 @@ class CreateTopic(CatalogCommand):
     `assignment` lists `replication_factor` node ids for each partition in order. The first node of
     each partition is its preferred leader (see `placement.assign`).
 
-    A topic that `is_shared` needs the assignment only while the shared groups are incomplete, and
-    the first one gives their internal topic its `group_settings`.
+    The assignment of a topic that `is_shared` is that of all shared groups that are still missing.
+    The first such topic gives their internal topic its `group_settings`.
     """
 
     name: str
