@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -44,6 +45,9 @@ _ABORT_REASONS = (
     "NO_LEADER",
 )
 _LOOP_LOOK_S = 0.01
+# Waking up that often would be a quarter of an idle node's work. The short interval therefore applies
+# only for a while after one in which the loop has used this share of a core.
+_IDLE_LOOK_S, _BUSY_SHARE, _BUSY_FOR_S = 0.05, 0.2, 1.0
 _TOLD_GAP_S = 1.0  # in less than that, others lead what was led here
 
 
@@ -276,14 +280,17 @@ class NodeCounters:
 
 async def watch_loop(counters: NodeCounters) -> None:
     """For ever: how much later than it should this task gets its turn. Everything on the node waits
-    so long meanwhile. A gap shows up to 10 ms shorter than it was. The loop was busy in it as far
-    as its thread did not wait for a core, which other processes had."""
+    so long meanwhile. A gap shows up to one interval shorter than it was. The loop was busy in it
+    as far as its thread did not wait for a core, which other processes had."""
     loop = asyncio.get_running_loop()
     with _core_waits() as waited_s:
-        before_s = waited_s()
+        before_s, busy_until = waited_s(), 0.0
         while True:
-            due = loop.time() + _LOOP_LOOK_S
-            await asyncio.sleep(_LOOP_LOOK_S)
+            look_s = _LOOP_LOOK_S if loop.time() < busy_until else _IDLE_LOOK_S
+            due, cpu_s = loop.time() + look_s, time.thread_time()
+            await asyncio.sleep(look_s)
+            if time.thread_time() - cpu_s > _BUSY_SHARE * look_s:
+                busy_until = loop.time() + _BUSY_FOR_S
             gap_s, now_s = max(0.0, loop.time() - due), waited_s()
             counters.loop_gap_seconds.observe(gap_s)
             if gap_s > _TOLD_GAP_S:
