@@ -66,7 +66,7 @@ class Broker:
         self.engine = platform.engine
         self.counters = counters
         self._options = options
-        self._tail_budget = TailBudget(options.tail_budget_bytes)
+        self.tail_budget = TailBudget(options.tail_budget_bytes)
         self.catalog = catalog = TopicCatalog()
         self.cluster = cluster = Cluster(
             platform,
@@ -85,7 +85,7 @@ class Broker:
         self.replicas = LocalReplicas(
             cluster,
             self.engine,
-            tail_budget=self._tail_budget,
+            tail_budget=self.tail_budget,
             new_store=self._new_store,
             on_deleted=self.reclaimer.deleted,
             damaged=platform.failed,
@@ -147,7 +147,7 @@ class Broker:
         self._tasks.start(self.router.repair(local, error), name=f"repair-{local.group_id}")
 
     def _controller_storage(self) -> tuple[LogStore, SnapshotStore]:
-        log = RaftLog(self.engine, CONTROLLER_GROUP_ID, self._tail_budget)
+        log = RaftLog(self.engine, CONTROLLER_GROUP_ID, self.tail_budget)
         failed = self.cluster.platform.failed
         usage = PageUsage(lambda: self.catalog.shared.counters.topics * _TOPIC_BYTES)
         checkpoints = CheckpointStore(self.engine, CONTROLLER_GROUP_ID, failed, usage)

@@ -70,7 +70,7 @@ from node.protocols.grpc.origins import behind, direct_origin
 from node.protocols.grpc.relay import DESCRIPTORS_PER_CONNECTION, ClientRelay
 from node.protocols.grpc.sockets import DirectSockets, RelayedSockets
 from node.protocols.http.monitoring import MonitoringPort
-from node.server import huge_pages
+from node.server import huge_pages, idle_memory
 from node.server.broker import Broker, BrokerOptions
 from node.server.listeners import OptionalListeners
 from node.server.observability import logs
@@ -230,6 +230,8 @@ class Node:
         self._tasks.start(watch_loop(self.counters), name="loop watch")
         opened = collector.spare_replicas(lambda: broker.replicas.opened)
         self._tasks.start(opened, name="garbage collector")
+        releasing = idle_memory.release_when_idle(partial(_empty_caches, folder, broker))
+        self._tasks.start(releasing, name="idle memory")
         # Finding the cluster can take long, and liveness probes must succeed meanwhile.
         await self._show_metrics(broker, folder, watch, services)
         self._listeners.prepare(self._server_parts(broker, services), self._tls)
@@ -509,6 +511,11 @@ async def run(config: NodeConfig, supervision: Supervision | None = None) -> int
     if error is None:
         return startup.EXIT_OK
     raise stopped_by(error, config)
+
+
+def _empty_caches(folder: DataFolder, broker: Broker) -> None:
+    folder.engine.release_memory()  # It writes the open batch first.
+    broker.tail_budget.shrink(0)
 
 
 def _change_before_restart(

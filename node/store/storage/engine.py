@@ -24,6 +24,7 @@ import sys
 import time
 import weakref
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import rocksdict
@@ -34,6 +35,7 @@ from node.store.storage.engine_compaction import Compactor
 from node.store.storage.engine_options import (
     LEVEL_ZERO_FILES_MAX,
     WRITE_BUFFERS_MAX,
+    new_block_cache,
     open_rocksdb,
     open_tables,
 )
@@ -97,9 +99,15 @@ class RocksEngine:
     """
 
     def __init__(
-        self, database: rocksdict.Rdict, mark: DurableMark, path: Path, settings: EngineSettings
+        self,
+        database: rocksdict.Rdict,
+        cache: rocksdict.Cache,
+        mark: DurableMark,
+        path: Path,
+        settings: EngineSettings,
     ) -> None:
         self._database = database
+        self._cache, self._cache_bytes = cache, settings.block_cache_bytes
         self._compaction_bytes_max = _COMPACTION_WRITE_BUFFERS * settings.write_buffer_bytes
         self._mark = mark
         self._path = path
@@ -124,9 +132,10 @@ class RocksEngine:
         """Creates an empty engine. Neither path may exist. Raises StorageError."""
         assert not path.exists(), f"{path} exists"
         settings = settings or EngineSettings()
+        cache = new_block_cache(settings)
         try:
-            database = open_rocksdb(path, settings)
-            return cls(database, DurableMark.create(mark_path), path, settings)
+            database = open_rocksdb(path, settings, cache)
+            return cls(database, cache, DurableMark.create(mark_path), path, settings)
         except Exception as error:
             raise StorageError(f"cannot create an engine in {path}: {error}") from error
 
@@ -143,10 +152,10 @@ class RocksEngine:
             raise LostDurableData(f"{missing} is missing")
         settings = settings or EngineSettings()
         kept = _preserve_wal_files(path)
-        mark = _open_mark(mark_path)
+        mark, cache = _open_mark(mark_path), new_block_cache(settings)
         try:
             _check_manifest(path, settings, mark.number)
-            database = _open_database(path, settings, open_rocksdb)
+            database = _open_database(path, settings, partial(open_rocksdb, cache=cache))
             recovered = _last_batch_number(database)
         except StorageError:
             mark.close()
@@ -159,7 +168,7 @@ class RocksEngine:
         # RocksDB writes what it recovers to a synced table file before it opens. Everything that is
         # readable now survives a power failure, even if it was only in the page cache.
         mark.set(recovered)
-        return cls(database, mark, path, settings)
+        return cls(database, cache, mark, path, settings)
 
     # Reading
 
@@ -291,6 +300,13 @@ class RocksEngine:
     async def collect_garbage(self, is_due: bool) -> None:
         """Turns blob garbage collection in automatic compactions on or off."""
         await self._compactor.collect_garbage(is_due)
+
+    def release_memory(self) -> None:
+        """Empties the block cache, and starts to flush the memtable. Raises StorageError."""
+        self._write_open_batch()
+        self._cache.set_capacity(0)
+        self._cache.set_capacity(self._cache_bytes)
+        self._flush_memtable()
 
     def stored_bytes(self) -> int:
         """Returns the size of the live files, excluding the write-ahead log."""

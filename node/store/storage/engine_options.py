@@ -26,9 +26,20 @@ class EngineSettings:
     block_cache_bytes: int = default_of("block_cache_bytes")
 
 
-def open_rocksdb(path: Path, settings: EngineSettings) -> rocksdict.Rdict:
+def new_block_cache(settings: EngineSettings) -> rocksdict.Cache:
+    """Returns a cache with a single shard, because their number follows the initial capacity.
+
+    The filter of a table with many small rows exceeds a shard of the usual 512 KiB, and would be
+    read from the file for every lookup.
+    """
+    cache = rocksdict.Cache(_BLOCK_BYTES)
+    cache.set_capacity(settings.block_cache_bytes)
+    return cache
+
+
+def open_rocksdb(path: Path, settings: EngineSettings, cache: rocksdict.Cache) -> rocksdict.Rdict:
     """Opens or creates the database. rocksdict reports every failure as a plain Exception."""
-    options = _options(settings)
+    options = _options(settings, cache)
     # Without `column_families`, rocksdict takes the column family's options from the OPTIONS file
     # of the previous run, with an 8 MiB block cache and no bloom filter.
     return rocksdict.Rdict(str(path), options, column_families={"default": options})
@@ -36,14 +47,14 @@ def open_rocksdb(path: Path, settings: EngineSettings) -> rocksdict.Rdict:
 
 def open_tables(path: Path, settings: EngineSettings) -> rocksdict.Rdict:
     """Opens the database without its write-ahead log, and without changing or deleting a file."""
-    options = _options(settings)
+    options = _options(settings, new_block_cache(settings))
     options.create_if_missing(False)
     options.set_wal_dir(str(path.parent))  # It has no logs.
     access = rocksdict.AccessType.read_only(False)
     return rocksdict.Rdict(str(path), options, {"default": options}, access)
 
 
-def _options(settings: EngineSettings) -> rocksdict.Options:
+def _options(settings: EngineSettings, cache: rocksdict.Cache) -> rocksdict.Options:
     options = rocksdict.Options(raw_mode=True)
     options.create_if_missing(True)
     # `recovered_number` depends on this mode, and RocksDB's default may change.
@@ -82,9 +93,6 @@ def _options(settings: EngineSettings) -> rocksdict.Options:
     options.set_blob_gc_age_cutoff(BLOB_AGE_CUTOFF)
     options.set_blob_gc_force_threshold(0.5)
     table = rocksdict.BlockBasedOptions()
-    # The default cache has shards of 512 KiB. The filter of a table with many small rows exceeds
-    # that, and would be read from the file for every lookup.
-    cache = rocksdict.Cache.new_hyper_clock_cache(settings.block_cache_bytes, _BLOCK_BYTES)
     table.set_block_cache(cache)
     table.set_cache_index_and_filter_blocks(True)
     table.set_pin_l0_filter_and_index_blocks_in_cache(True)

@@ -37,7 +37,7 @@ class TailBudget:
         self._batch = batch
         self.batch_number += 1
         if self.bytes > self.bytes_max:
-            self._shrink()
+            self.shrink(self.bytes_max * 3 // 4)
 
     def grew(self, cache: TailCache, size: int) -> None:
         self.bytes += size
@@ -47,9 +47,9 @@ class TailBudget:
     def forget(self, cache: TailCache) -> None:
         self._caches.pop(cache, None)
 
-    def _shrink(self) -> None:
-        """Evicts entries. Caches that keep all of theirs are not visited, and so cost nothing."""
-        goal = self.bytes_max * 3 // 4
+    def shrink(self, goal: int) -> None:
+        """Evicts entries, which must all have been written, until `goal` bytes are left. Caches
+        that keep all of theirs are not visited, and so cost nothing."""
         while self.bytes > goal:
             cache = next(iter(self._caches))
             cache.evict(self.bytes - goal)

@@ -1,0 +1,44 @@
+"""Returns the memory of past work to the operating system once a node is idle.
+
+Caches stay full after a burst, and the C library keeps what has been freed.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import logging
+import time
+from collections.abc import Callable
+
+from cluster.interfaces import StorageError
+from node.base.background.timing import every
+
+logger = logging.getLogger(__name__)
+
+_INTERVAL_S = 10.0
+_IDLE_CPU_SHARE = 0.1
+_BURST_CPU_S = 10.0  # Less work than this fills no cache.
+
+
+async def release_when_idle(empty_caches: Callable[[], None]) -> None:
+    """Calls `empty_caches` in the first idle interval after a burst of work."""
+    burst_s, before_s, is_trim_due = 0.0, time.process_time(), False
+    async for _ in every(_INTERVAL_S):
+        used_s, before_s = time.process_time() - before_s, time.process_time()
+        if used_s > _IDLE_CPU_SHARE * _INTERVAL_S:
+            burst_s += used_s
+        elif burst_s >= _BURST_CPU_S:
+            burst_s, is_trim_due = 0.0, True
+            try:
+                empty_caches()
+            except StorageError as error:  # The next write of a replica stops the node.
+                logger.warning("cannot empty the caches: %s", error)
+            _trim_heap()
+        elif is_trim_due:  # The memtable has been flushed meanwhile.
+            is_trim_due = False
+            _trim_heap()
+
+
+def _trim_heap() -> None:
+    if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:  # only in glibc
+        trim(0)
