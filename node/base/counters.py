@@ -45,8 +45,8 @@ _ABORT_REASONS = (
     "NO_LEADER",
 )
 _LOOP_LOOK_S = 0.01
-# Waking up that often would be a quarter of an idle node's work. The short interval therefore applies
-# only for a while after one in which the loop has used this share of a core.
+# Waking up that often would be a quarter of an idle node's work. The short interval therefore
+# applies only for a while after one in which the loop has used this share of a core.
 _IDLE_LOOK_S, _BUSY_SHARE, _BUSY_FOR_S = 0.05, 0.2, 1.0
 _TOLD_GAP_S = 1.0  # in less than that, others lead what was led here
 
