@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
+from itertools import filterfalse
 
 from cluster import features
 from cluster.controller import commands as c
@@ -181,7 +182,7 @@ class Moves:
                     break
 
     def fit_replication(self) -> None:
-        for owner in self._catalog.owners():
+        for owner in filterfalse(self._catalog.is_replicated_as_asked, self._catalog.owners()):
             for group_id in owner.group_ids:
                 group = self._catalog.group(group_id)
                 assert group is not None, f"{owner.name} lacks group {group_id}"

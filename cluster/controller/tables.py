@@ -89,6 +89,7 @@ class Tables:
         self.replica_count = 0  # over all groups
         self._node_replicas: dict[int, dict[int, int]] = {}
         self._preferred: dict[int, int] = {}
+        self._sizes: dict[tuple[int, int], int] = {}  # groups by owner and number of desired voters
         self._unsettled: dict[int, None] = {}
         self._former_parents: dict[int, int] = {}
         self._members.follow(self._node_changed)
@@ -223,8 +224,13 @@ class Tables:
 
     def replica_count_on(self, node_id: int) -> int:
         """Counts the node's partition replicas. Departing ones count until they are dropped."""
-        held = self._node_replicas.get(node_id, {})
-        return len(held) - sum(group_id == CONTROLLER_GROUP_ID for group_id in held.values())
+        controller = self.group(CONTROLLER_GROUP_ID)
+        own = sum(one.node_id == node_id for one in controller.replicas) if controller else 0
+        return len(self._node_replicas.get(node_id, ())) - own
+
+    def is_replicated_as_asked(self, owner: GroupOwner) -> bool:
+        """Returns whether each of the owner's groups desires as many voters as its factor."""
+        return self._sizes.get((owner.number, owner.replication_factor)) == len(owner.group_ids)
 
     def preferred_count_on(self, node_id: int) -> int:
         """Counts the groups whose preferred leader is on the node."""
@@ -332,6 +338,8 @@ class Tables:
             on_node[replica.replica_id] = group.group_id
         leader = group.node_of(group.desired[0])
         self._preferred[leader] = self._preferred.get(leader, 0) + 1
+        size = group.owner, len(group.desired)
+        self._sizes[size] = self._sizes.get(size, 0) + 1
         if not group.is_settled():
             self._unsettled[group.group_id] = None
 
@@ -342,4 +350,7 @@ class Tables:
             if not self._node_replicas[replica.node_id]:
                 del self._node_replicas[replica.node_id]
         self._preferred[group.node_of(group.desired[0])] -= 1
+        size = group.owner, len(group.desired)
+        if count := self._sizes.pop(size) - 1:
+            self._sizes[size] = count
         self._unsettled.pop(group.group_id, None)

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 
 from cluster import features
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
@@ -53,7 +53,8 @@ class KeyCompactor:
 
     async def run(self) -> None:
         async for _ in every(self._interval_s):
-            led, seen = self._replicas.led(), self._queues_seen
+            is_compacted, seen = cache(self._is_compacted), self._queues_seen
+            led = [local for local in self._replicas.led() if is_compacted(local.topic)]
             self._queues_seen = {n: seen[n] for one in led if (n := one.group_id) in seen}
             for number, local in enumerate(led, 1):
                 try:
@@ -67,6 +68,10 @@ class KeyCompactor:
                     logger.info("group %d: compaction stopped: %s", local.group_id, reason)
                 if number % _PARTITIONS_PER_YIELD == 0:
                     await asyncio.sleep(0)
+
+    def _is_compacted(self, topic: int) -> bool:
+        settings = settings_of_number(self._catalog, topic)
+        return settings is not None and settings.compaction
 
     async def _compact_if_due(self, local: LocalReplica) -> None:
         if (settings := self._settings_in_force(local)) is None:

@@ -91,7 +91,9 @@ class Broker:
             damaged=platform.failed,
         )
         self._uptime = Uptime(cluster, self._time_went_back)
-        self._corrector = TimeCorrector(self.replicas, interval_ms=options.retention_interval_ms)
+        self._corrector = TimeCorrector(
+            self.replicas, cluster.time, interval_ms=options.retention_interval_ms
+        )
         self.router = PartitionRouter(cluster, catalog, self.replicas)
         self.maintenance = LeaderMaintenance(
             self.replicas, catalog, damaged=self._repair, interval_ms=options.retention_interval_ms

@@ -405,6 +405,12 @@ class PartitionStore:
     def _cluster_ms(self) -> int:
         return self._clock.wall_ms() - self._clock_offset_ms()
 
+    def is_behind(self, cluster_ms: int) -> bool:
+        """Returns True only if no correction is due at that time. It reads no clock."""
+        machine = self.machine
+        is_past = self._stamped_wall_ms <= cluster_ms and machine.wall_time_ms <= cluster_ms
+        return is_past and not machine.time_corrections
+
     def due_correction(self) -> CorrectTime | None:
         """Returns a command if wall time is ahead of the cluster's, or was wrongly set back."""
         if self.is_correcting:

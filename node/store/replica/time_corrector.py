@@ -6,7 +6,7 @@ import asyncio
 import logging
 
 from cluster import features
-from cluster.api import RaftRefused
+from cluster.api import ClusterTime, RaftRefused
 from node.base.background.timing import wait_at_most
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica, LocalReplicas
@@ -20,7 +20,8 @@ _PARTITIONS_PER_YIELD = 32
 class TimeCorrector:
     """Checks all partitions every `interval_ms`, and sooner those that have asked for it."""
 
-    def __init__(self, replicas: LocalReplicas, *, interval_ms: int) -> None:
+    def __init__(self, replicas: LocalReplicas, time: ClusterTime, *, interval_ms: int) -> None:
+        self._time = time
         self._replicas = replicas
         self._interval_s = interval_ms / 1000
         self._requested: dict[int, None] = {}
@@ -39,7 +40,8 @@ class TimeCorrector:
     async def run(self) -> None:
         while True:
             await wait_at_most(self._interval_s, self._serve_requests())
-            await self._correct_all(self._replicas.led())
+            now_ms, led = self._time.now_ms(), self._replicas.led()
+            await self._correct_all([one for one in led if not one.store.is_behind(now_ms)])
 
     async def _serve_requests(self) -> None:
         while True:
