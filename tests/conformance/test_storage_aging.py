@@ -11,6 +11,7 @@ from random import Random
 import pytest
 
 from cluster.interfaces import StorageError
+from node.base.background.timing import poll_until
 from node.store.storage.engine import RANGE_TOMBSTONES_MAX, EngineSettings, RocksEngine
 from node.store.storage.reclaim import DELETED_GROUPS_MAX, Reclaimer, ReclaimOptions
 from node.store.storage.record_index import RecordIndex, RecordRow
@@ -23,6 +24,19 @@ def start(folder: Path, settings: EngineSettings | None = None) -> closing[Rocks
     folder.mkdir(exist_ok=True)
     opener = RocksEngine.open if (folder / "engine").exists() else RocksEngine.create
     return closing(opener(folder / "engine", mark_path=folder / "mark", settings=settings))
+
+
+async def test_released_memory_loses_nothing(tmp_path: Path) -> None:
+    with start(tmp_path) as engine:
+        for number in range(2_000):
+            engine.open_batch().put(number.to_bytes(8), bytes(1_000))
+        engine.release_memory()
+        await poll_until(lambda: engine.figure("cur-size-all-mem-tables") < MIB, 0.01)
+        assert len(list(engine.scan(b"\0", b"\1"))) == 2_000
+        assert engine.figure("block-cache-usage") > MIB
+        engine.release_memory()
+        assert engine.figure("block-cache-usage") < MIB // 4
+        assert engine.figure("block-cache-capacity") >= MIB
 
 
 def read_bytes() -> int:

@@ -347,7 +347,9 @@ class SharedStore(PartitionStore):
         self.sealed.pop(number, None)
         self._changed.pop(number, None)
         if (store := self._loaded.pop(number, None)) is not None:
-            self._deleted.append((number, store))
+            # A checkpoint that is being built may still add pages to it.
+            head = InstanceHead(saved_bytes=store.saved_bytes, paged_names=store.paged_names)
+            self._deleted.append((number, store if number in self._saving else head))
         elif (data := self.pages.get(head_name(number))) is not None:
             self._deleted.append((number, InstanceHead.FromString(data)))
         elif not self._recoveries:  # Otherwise it may have rows of abandoned entries.

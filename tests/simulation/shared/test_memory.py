@@ -16,6 +16,7 @@ from node.partition.machine import PartitionMachine
 from node.protocols.amqp import methods as m
 from node.protocols.redis import entry_adding
 from node.store.metadata.topics.model import Topic
+from node.store.replica import shared_store
 from node.store.replica.instance import InstanceStore
 from tests.simulation.amqp.harness import simulate as simulate_amqp
 from tests.simulation.redis.harness import simulate as simulate_redis
@@ -119,3 +120,16 @@ def test_streams():
         await assert_nothing_is_left(cluster)
 
     simulate_redis(scenario, nodes=2)
+
+
+def test_deleted_streams_do_not_wait_for_a_checkpoint(monkeypatch):
+    async def scenario(cluster):
+        client = cluster.connect(1)
+        for key in (f"stream-{number}" for number in range(COUNT)):
+            await client.call("XADD", key, "*", "f", "v")
+            await client.call("DEL", key)
+        await asyncio.sleep(10)
+        assert sum(type(one) is InstanceStore for one in gc.get_objects()) <= 4
+
+    monkeypatch.setattr(shared_store, "LOADS_PER_CHECKPOINT", 1_000)
+    simulate_redis(scenario, nodes=1)
