@@ -877,6 +877,7 @@ type DeclareQueueRequest struct {
 	Partitions        *uint32                `protobuf:"varint,5,opt,name=partitions,proto3,oneof" json:"partitions,omitempty"`
 	ReplicationFactor *uint32                `protobuf:"varint,6,opt,name=replication_factor,json=replicationFactor,proto3,oneof" json:"replication_factor,omitempty"`
 	Shared            *bool                  `protobuf:"varint,7,opt,name=shared,proto3,oneof" json:"shared,omitempty"`
+	PrefersShared     bool                   `protobuf:"varint,8,opt,name=prefers_shared,json=prefersShared,proto3" json:"prefers_shared,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -956,6 +957,13 @@ func (x *DeclareQueueRequest) GetReplicationFactor() uint32 {
 func (x *DeclareQueueRequest) GetShared() bool {
 	if x != nil && x.Shared != nil {
 		return *x.Shared
+	}
+	return false
+}
+
+func (x *DeclareQueueRequest) GetPrefersShared() bool {
+	if x != nil {
+		return x.PrefersShared
 	}
 	return false
 }
@@ -1605,7 +1613,7 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\fMessageMeter\x12\x14\n" +
 	"\x05total\x18\x01 \x01(\x04R\x05total\x12\x1d\n" +
 	"\n" +
-	"per_second\x18\x02 \x01(\x01R\tperSecond\"\xe0\x02\n" +
+	"per_second\x18\x02 \x01(\x01R\tperSecond\"\x87\x03\n" +
 	"\x13DeclareQueueRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12/\n" +
@@ -1615,7 +1623,8 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"partitions\x18\x05 \x01(\rH\x01R\n" +
 	"partitions\x88\x01\x01\x122\n" +
 	"\x12replication_factor\x18\x06 \x01(\rH\x02R\x11replicationFactor\x88\x01\x01\x12\x1b\n" +
-	"\x06shared\x18\a \x01(\bH\x03R\x06shared\x88\x01\x01B\t\n" +
+	"\x06shared\x18\a \x01(\bH\x03R\x06shared\x88\x01\x01\x12%\n" +
+	"\x0eprefers_shared\x18\b \x01(\bR\rprefersSharedB\t\n" +
 	"\a_policyB\r\n" +
 	"\v_partitionsB\x15\n" +
 	"\x13_replication_factorB\t\n" +

@@ -107,6 +107,7 @@ class Routing(ServiceCalls):
         partitions: int | None = None,
         replication_factor: int | None = None,
         placement: Literal["shared", "dedicated"] | None = None,
+        prefers_shared: bool = False,
         **settings: int | timedelta | str | None,
     ) -> queues_pb2.DeclareQueueResponse:
         """Creates a queue unless it exists. Raises AlreadyExists if it has other settings.
@@ -114,7 +115,8 @@ class Routing(ServiceCalls):
         `settings` are fields of QueueConfig, such as `length_max=1000, overflow="reject-publish"`.
         Without `config`, the queue is durable by default. `policy` replaces the settings that apply
         although declarations do not name them. `partitions`, `replication_factor` and `placement`
-        are those of the topic that is created for the queue."""
+        are those of the topic that is created for the queue. With `prefers_shared`, that is shared
+        where possible, unless `placement` or a policy decides."""
         if placement is not None:
             _check_choice("placement", placement, PLACEMENTS)
         if isinstance(overflow := settings.get("overflow"), str):
@@ -131,6 +133,7 @@ class Routing(ServiceCalls):
             partitions=partitions,
             replication_factor=replication_factor,
             shared=None if placement is None else placement == "shared",
+            prefers_shared=prefers_shared,
         )
         response = await self._call(methods.DECLARE_QUEUE, request)
         if not response.already_existed:

@@ -61,7 +61,9 @@ class NamedQueueApi:
         An adapter sets `is_server_named` if it has generated the name.
         """
         operation = "DeclareQueue" if owner is None else "DeclareExclusiveQueue"
-        declare = partial(self._declare, owner, is_server_named, prefers_shared)
+        declare = partial(
+            self._declare, owner, is_server_named, prefers_shared or request.prefers_shared
+        )
         rule = partial(self._declare_rule, is_server_named)
         return await self._admission.change(operation, declare, rule)(request, context)
 

@@ -31,14 +31,11 @@ from node.protocols.rabbitmq_import.report import (
 from node.protocols.rabbitmq_import.storing_policies import PolicyImporter
 from node.store.metadata.policies.precedence import values_of
 from node.store.metadata.routing.model import BINDINGS_PER_COMMAND_MAX
-from node.store.metadata.topics.model import TOPICS_MAX
 from node.store.metadata.topics.queue_settings import refuse_other_config
 from quorumq import errors
-from quorumq.admin import Admin
 from quorumq.policies import Policies
 from quorumq.routing import Routing
 from quorumq.security import Security
-from quorumq.v1.admin_pb2 import PLACEMENT_DEDICATED
 from quorumq.v1.queues_pb2 import QueueConfig, QueueInfo
 from quorumq.v1.routing_pb2 import Binding, ExchangeConfig, ExchangeType
 from quorumq.v1.security_pb2 import AclAction
@@ -66,7 +63,6 @@ _Change = Callable[[], Awaitable[object]]
 class BrokerClient(Protocol):
     """Describes the part of `quorumq.Client` that an import uses."""
 
-    admin: Admin
     policies: Policies
     routing: Routing
     security: Security
@@ -97,14 +93,11 @@ class TopologyImporter:
             client.policies, plan, report, is_dry_run=is_dry_run, allow_data_loss=allow_data_loss
         )
         self._usable: set[tuple[str, str, str]] = set()  # kind, namespace and name
-        self._topics_left = TOPICS_MAX
 
     async def run(self) -> None:
         """Raises the QuorumqError that ended the import. It can be repeated from any point."""
         exchanges = {(x.namespace, x.name): x.config for x in await self._routing.list_exchanges()}
         queues = await self._existing_queues()
-        dedicated = await self._client.admin.list_topics(placement=PLACEMENT_DEDICATED)
-        self._topics_left -= len(dedicated)
         self._usable.update(("exchange", *key) for key in exchanges)
         self._usable.update(("queue", *key) for key in queues)
         for namespace in self._report.namespaces.values():
@@ -179,22 +172,16 @@ class TopologyImporter:
                 return
             if not await self._may_replace_policy(item, current, policy):
                 return
-        elif self._topics_left <= 0:
-            problem = f"Each queue needs a topic, and a cluster has at most {TOPICS_MAX:,}."
-            self._report.skip(item, problem, "Use --vhost to divide them among clusters.")
-            return
-        self._topics_left -= current is None
         declare = partial(
             self._routing.declare_queue,
             item.name,
             namespace=namespace,
             config=config,
             policy=policy,
+            prefers_shared=True,
         )
         if await self._change(item, "created" if current is None else "updated", declare):
             self._usable.add(("queue", namespace, item.name))
-        else:
-            self._topics_left += current is None
 
     async def _may_replace_policy(
         self, item: ImportItem, current: QueueInfo, policy: QueueConfig

@@ -17,6 +17,7 @@ from node.protocols.rabbitmq_import import applying
 from node.protocols.rabbitmq_import.definitions import DefinitionsFile
 from node.protocols.rabbitmq_import.plan import ImportPlan
 from node.protocols.rabbitmq_import.report import ImportReport
+from node.store.metadata.topics.model import TOPICS_MAX
 from quorumq.v1 import queues_pb2 as pb
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.amqp.harness import simulate
@@ -195,15 +196,13 @@ def test_policies_that_cannot_be_stored_apply_to_the_queues_of_the_file(
 
 
 @pytest.mark.longer
-def test_a_dry_run_finds_conflicts_and_the_limit_on_queues(capsys):
+def test_a_dry_run_finds_conflicts_and_takes_more_queues_than_can_be_dedicated(capsys):
     async def scenario(cluster):
         async with await ClusterBackend(cluster).connect() as client:
             await client.routing.declare_queue("0", length_max=1)
-            queues = [{"name": str(number)} for number in range(applying.TOPICS_MAX + 1)]
-            _, problems = await imported(client, capsys, {"queues": queues}, is_dry_run=True)
-            assert problems == {
-                "0": "It exists with a different length_max.",
-                "10000": "Each queue needs a topic, and a cluster has at most 10,000.",
-            }
+            queues = [{"name": str(number)} for number in range(TOPICS_MAX + 1)]
+            totals, problems = await imported(client, capsys, {"queues": queues}, is_dry_run=True)
+            assert problems == {"0": "It exists with a different length_max."}
+            assert totals["created"] == TOPICS_MAX
 
     simulate(scenario, nodes=1)

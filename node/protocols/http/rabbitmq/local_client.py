@@ -9,7 +9,6 @@ from node.api.broker import BrokerApi
 from node.api.context import RequestContext
 from node.api.rpc_calls import api_call
 from node.base.rpc.errors import RequestRefused
-from quorumq.admin import Admin
 from quorumq.channel import Method, Q, R
 from quorumq.connection import Connection
 from quorumq.errors import from_message
@@ -19,11 +18,10 @@ from quorumq.security import Security
 
 
 class LocalClient:
-    """Has the services of `quorumq.Client`. Each call is authorized and audited like any other."""
+    """Has some services of `quorumq.Client`. Each call is authorized and audited like any other."""
 
     def __init__(self, api: BrokerApi, context: RequestContext) -> None:
         connection = cast("Connection", _LocalConnection(api, context))
-        self.admin = Admin(connection)
         self.policies = Policies(connection)
         self.routing = Routing(connection)
         self.security = Security(connection)
