@@ -234,7 +234,9 @@ class Services:
             partition_bytes_max=options.queue_bytes_max,
         )
         leader = RedisStreamLeader(self._producing.node)
-        self._entries = RedisStreamService(router, self._access, leader, self._random, self._tasks)
+        self._entries = RedisStreamService(
+            self._cluster, router, self._access, leader, self._random, self._tasks
+        )
 
     def _build_admin(self) -> None:
         node_id, endpoints = self._cluster.node_id, self._options.protocol_endpoints

@@ -104,7 +104,7 @@ class _NoStreams:
     def watching(self, _names: object) -> nullcontext[asyncio.Event]:
         return nullcontext(asyncio.Event())
 
-    ensure_expiry = ensure_version = catch_up = admit_listing = _nothing
+    ensure_expiry = ensure_version = catch_up = admit_listing = await_removals = _nothing
     uncounted, random_start = partitions, resume
 
 

@@ -189,6 +189,7 @@ class StreamEntriesApi:
         self._admission = admission
         self._usage = usage
         self.watching = TopicArrivals(router).watching
+        self.await_removals = service.await_removals
 
     async def open_writer(
         self,

@@ -14,16 +14,24 @@ from math import inf
 from google.protobuf.empty_pb2 import Empty
 
 from cluster import features
-from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused, Throttled
+from cluster.api import (
+    Cluster,
+    ProposalLost,
+    ProposalOutcomeUnknown,
+    RaftRefused,
+    Throttled,
+    peer_method,
+)
 from cluster.controller.commands import Done
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import RETRY_S, SLOW_RETRY_S, backoff_s, poll_until
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
+from node.base.rpc.fan_out import ask_all
 from node.log.read.held_back import await_transactions
 from node.partition.commands import ChangeEntries, EntriesChanged
 from node.partition.redis_streams.expiry import EXPIRED, NEVER
-from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.catalog_access import FRESH_S, CatalogAccess
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter, propose
 from node.store.metadata.topics.commands import DeleteTopic
 from node.store.replica.local import LocalReplica
@@ -34,6 +42,9 @@ ChangeStream = Callable[[LocalReplica, pb.ChangeEntriesRequest], Awaitable[pb.En
 _DELETIONS_AT_ONCE = 128  # Those of shared topics share entries of the controller.
 _LAG_MS_MAX = 5_000  # Confirmed time that lags by more will catch up at once, after a clock jump.
 _WAIT_S_MAX = 86_400.0
+_REMOVED_POLL_S = 0.005
+
+_AWAIT_REMOVALS = peer_method("expiry.await", Empty, Empty)
 
 
 class StreamExpiry:
@@ -42,11 +53,13 @@ class StreamExpiry:
 
     def __init__(
         self,
+        cluster: Cluster,
         router: PartitionRouter,
         access: CatalogAccess,
         change_entries: ChangeStream,
         tasks: TaskGroup,
     ) -> None:
+        self._calls = cluster.calls
         self._router = router
         self._access = access
         self._change_entries = change_entries
@@ -54,6 +67,7 @@ class StreamExpiry:
         self._timers: dict[int, asyncio.TimerHandle] = {}  # by group
         self._removing: set[int] = set()
         self._deletions = asyncio.Semaphore(_DELETIONS_AT_ONCE)
+        cluster.calls.serve(_AWAIT_REMOVALS, self._await_removals_here)
         router.guard(("entries.", "pending."), self._refuse_if_due)
         router.watch_led(self._review)
         router.instances.rests.append(_time_to_deadline_ms)
@@ -91,6 +105,21 @@ class StreamExpiry:
         self._refuse_if_due(local)
         deadline_ms = store.machine.entries.expiry.committed_ms
         return pb.StreamDeadline(deadline_ms=deadline_ms, now_ms=store.stamp().wall_time_ms)
+
+    async def await_removals(self) -> None:
+        """Waits at most FRESH_S for the deletion of the streams that any node has found due."""
+        router = self._router
+        nodes = [one.node_id for one in router.catalog.members() if router.reaches(one.node_id)]
+        await ask_all(
+            nodes, lambda one: self._calls.try_ask(one, _AWAIT_REMOVALS, Empty(), FRESH_S)
+        )
+
+    async def _await_removals_here(self, _request: Empty) -> Empty:
+        begun = self._removing.copy()
+        await poll_until(
+            lambda: begun.isdisjoint(self._removing), _REMOVED_POLL_S, Deadline(FRESH_S)
+        )
+        return Empty()
 
     def _refuse_if_due(self, local: LocalReplica) -> None:
         """The request is retried until the topic is deleted, or its deadline has moved."""

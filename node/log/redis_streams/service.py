@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 from google.protobuf.empty_pb2 import Empty
 
 from cluster import features
-from cluster.api import RandomSource
+from cluster.api import Cluster, RandomSource
 from cluster.tasks import TaskGroup
 from node.base.background.coalescer import Coalescer
 from node.base.background.timing import wait_at_most
@@ -93,6 +93,7 @@ class RedisStreamService:
 
     def __init__(
         self,
+        cluster: Cluster,
         router: PartitionRouter,
         access: CatalogAccess,
         leader: RedisStreamLeader,
@@ -101,7 +102,8 @@ class RedisStreamService:
     ) -> None:
         self._router = router
         self._random = random
-        expiry = StreamExpiry(router, access, leader.change, tasks)
+        expiry = StreamExpiry(cluster, router, access, leader.change, tasks)
+        self.await_removals = expiry.await_removals
         self._deadline = router.offer("entries.deadline", expiry.deadline)
         self._change = router.offer(
             "entries.change", expiry.change, changes=True, edits_request=True

@@ -29,12 +29,19 @@ def _keys_of_topic(topic: Topic) -> list[bytes]:
     return [b"%b#%d" % (key, n) for n in range(topic.partitions)] if topic.partitions > 1 else [key]
 
 
+async def _begin_listing(session: ClientSession) -> RequestContext:
+    """The catalog has no deadlines, so an expired key is listed until its topic is deleted."""
+    context = session.new_context()
+    await session.api.stream_entries.await_removals()
+    await session.keys.admit_listing(context)
+    return context
+
+
 async def _matching(
     session: ClientSession, pattern: bytes, after: str = "", count: float = inf
 ) -> tuple[list[bytes], Topic | None]:
     """Returns the matching keys of `count` topics, and the topic that follows those."""
-    context, pace = session.new_context(), WorkPace()
-    await session.keys.admit_listing(context)
+    context, pace = await _begin_listing(session), WorkPace()
     matches, found = compile_pattern(pattern).fullmatch, dict[bytes, None]()
     starts = text_starts(literal_start(pattern))
     async for rows in session.keys.topics(session.namespace, starts, after):
@@ -75,9 +82,7 @@ async def _keys(session: ClientSession, args: Sequence[bytes]) -> Reply:
 
 
 async def _dbsize(session: ClientSession, _args: Sequence[bytes]) -> Reply:
-    context = session.new_context()
-    await session.keys.admit_listing(context)
-    return await count_keys(session, session.namespace, context)
+    return await count_keys(session, session.namespace, await _begin_listing(session))
 
 
 async def _randomkey(session: ClientSession, _args: Sequence[bytes]) -> Reply:
