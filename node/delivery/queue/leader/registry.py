@@ -96,24 +96,22 @@ class DispatcherRegistry:
         if not is_known and not self._router.catalog.is_deleted(subscription_id):
             text = f"node {self._router.node_id} has not heard of the subscription yet"
             raise RequestRefused("NO_LEADER", text)
-        if self._is_opening(dispatcher.local, subscription_id):
-            raise RequestRefused("NO_LEADER", "the partition was just added, and is not ready yet")
+        if dispatcher.local.store.machine.queues.get(subscription_id) is None:
+            self._refuse_if_opening(dispatcher.local, subscription_id)
         return dispatcher.local, dispatcher.queue(subscription_id)
 
     def admit(self, local: LocalReplica, append: Append) -> tuple[QueueLeader, Overflow] | bool:
         """Asks the queues of a partition that this node leads. See `Dispatcher.admit`."""
         return not len(local.store.machine.queues) or self._dispatcher(local).admit(append)
 
-    def _is_opening(self, local: LocalReplica, subscription_id: str) -> bool:
-        """Returns whether node/log/partition_growth has yet to open the queue here. Raises
-        RequestRefused if its creator or the maintenance has."""
-        if local.store.machine.queues.get(subscription_id) is not None:
-            return False
+    def _refuse_if_opening(self, local: LocalReplica, subscription_id: str) -> None:
+        """Raises RequestRefused NO_LEADER if a queue that the partition lacks is yet to open."""
         catalog = self._router.catalog
         if (due := due_opening(catalog, local)) and due.subscription_id == subscription_id:
             raise _NotOpenYet("NO_LEADER", "the queue was just created, and is not ready yet")
         topic, row = catalog.topic(local.topic), catalog.subscription_by_id(subscription_id)
-        return topic is not None and row is not None and topic.was_added_after(local.partition, row)
+        if topic and row and topic.was_added_after(local.partition, row):
+            raise RequestRefused("NO_LEADER", "the partition was just added, and is not ready yet")
 
     def _dispatcher(self, local: LocalReplica) -> Dispatcher:
         known = self._dispatchers.get(local.group_id)
