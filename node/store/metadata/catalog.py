@@ -107,8 +107,10 @@ class TopicCatalog(SweepTables, Catalog):
         """A new producer or subscription would otherwise inherit the state of a forgotten one."""
         self.take_number("next_producer_id", PRODUCER_ID_MARGIN, of=TopicCounters)
         self.take_number("next_subscription", _FORGOTTEN_SUBSCRIPTIONS_MAX, of=TopicCounters)
-        if self.shared_groups() is not None:  # Instances are known by their topics' numbers.
-            self.take_number("next_topic", _FORGOTTEN_SUBSCRIPTIONS_MAX, of=TopicCounters)
+        if pool := self.shared_groups():  # Instances are known by their topics' numbers.
+            first = self.take_number("next_topic", _FORGOTTEN_SUBSCRIPTIONS_MAX, of=TopicCounters)
+            for slot in range(pool.partitions):
+                self.shared.add_forgotten(slot, range(first, self.numbers.next_topic))
 
     def place_of(self, group_id: int) -> tuple[str, int] | None:
         """Returns a group's topic name and partition; None for the controller or a deleted one."""

@@ -8,6 +8,7 @@ leader simply continues.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice
 
@@ -27,6 +28,7 @@ from node.store.metadata.instances import Instances
 from node.store.metadata.shared.commands import ForgetNotices
 from node.store.metadata.shared.model import slot_of_instance
 from node.store.metadata.topics.model import namespace_of
+from node.store.replica.instance import head_name
 from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.replica.shared_store import SharedStore, encode_changes
 from node.v1.shared_pb2 import InstanceChanges, InstanceSize
@@ -35,6 +37,7 @@ _PAUSE_S = 0.1  # Changes that arrive within it share an entry.
 _WAIT_S_MAX = 60.0  # The clock may jump meanwhile.
 _CONTROLLER_MS = 1_000
 _CHANGES_PER_ENTRY = 128  # of each kind
+_FORGOTTEN_PER_ENTRY = 32  # Each takes a seek.
 _LOADS_PER_ROUND = 32
 _TO_LOAD_MAX = 1_024  # Further notices wait on disk.
 # A group has at most this many instances loaded for their own sake, within the last _SETTLE_S.
@@ -163,6 +166,7 @@ class _Keeper:
                     self._store.may_create = True
 
     async def _propose_changes(self) -> None:
+        noticed, notices_end = await self._noticed()
         if not self.leads:
             return
         store, changes = self._store, InstanceChanges()
@@ -174,8 +178,7 @@ class _Keeper:
                     changes.sizes.append(self._sizes[number])
                 changes.due_at_ms.append(due_at_ms)
                 self._next_due = min(self._next_due, (due_at_ms, 0) if due_at_ms else _NEVER)
-        notices = self._notices()[: _CHANGES_PER_ENTRY if len(self._to_load) < _TO_LOAD_MAX else 0]
-        for number in dict.fromkeys(self._catalog.shared.notice(self._slot, n) for n in notices):
+        for number in dict.fromkeys(noticed):
             topic = self._catalog.topic(number)
             if topic is None or not (topic.is_shared or topic.founders):
                 self._to_delete[number] = None
@@ -189,7 +192,7 @@ class _Keeper:
             await self._host.group.propose(encode_changes(changes), expected_term=self._term)
         if changes.sealed:
             self._host.raft.announce_commit()  # The other founders wait for it.
-        self._handled_notices = max(self._handled_notices, notices.stop)
+        self._handled_notices = max(self._handled_notices, notices_end)
         for number, due_at_ms in parking.items():
             if self.parking.get(number) == due_at_ms and not self._is_parked_again(number, changes):
                 del self.parking[number]
@@ -197,6 +200,30 @@ class _Keeper:
         for number in changes.deleted:
             del self._to_delete[number]
         self._to_load.update(dict.fromkeys(changes.woken))
+
+    async def _noticed(self) -> tuple[list[int], int]:
+        """Returns the topics of the next notices, and the first notice that is not done with them.
+        One for forgotten topics is done only when none of their instances is left."""
+        notices = self._notices()[: _CHANGES_PER_ENTRY if len(self._to_load) < _TO_LOAD_MAX else 0]
+        found: list[int] = []
+        for notice in notices:
+            if len(numbers := self._catalog.shared.notice(self._slot, notice)) == 1:
+                found += numbers
+                continue
+            await self._cluster.checkpoint(self._host.raft, lambda: None)  # It writes all heads.
+            forgotten = list(islice(self._unlisted(numbers), _FORGOTTEN_PER_ENTRY))
+            # The catalog may have changed meanwhile, so the following notices wait.
+            return found + forgotten, notice if forgotten else notice + 1
+        return found, notices.stop
+
+    def _unlisted(self, numbers: range) -> Iterator[int]:
+        """Yields the stored instances in a range that have no topic, which a salvage may add."""
+        pages, first, end = self._store.pages, numbers.start, head_name(numbers.stop)
+        while self.leads and (page := next(pages.scan(head_name(first), end), None)):
+            number = int.from_bytes(page[0][1:9])
+            if page[0] == head_name(number) and self._catalog.topic(number) is None:
+                yield number
+            first = number + 1
 
     def _unsealed(self) -> list[int]:
         """With an older catalog, it could seal an empty instance in the place of a moved one."""

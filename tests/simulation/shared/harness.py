@@ -1,5 +1,8 @@
 """Inspects the shared groups of a simulated cluster without loading anything."""
 
+from dataclasses import replace
+
+from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.store.replica.shared_store import SharedStore
 from node.store.storage import keys
 
@@ -36,3 +39,24 @@ async def restart_all(cluster):
         ),
         "restarted nodes",
     )
+
+
+async def lead_on(cluster, group_id, node_id):
+    """Makes a node the leader of a Raft group."""
+    wanted = cluster.nodes[node_id].broker.replicas.get(group_id)
+    if not wanted.group.is_leader:
+        cluster.leader(group_id).group.transfer_leadership(wanted.group.replica_id)
+    await cluster.until(lambda: wanted.store.leader_term, "another leader")
+
+
+def stop_catalog(cluster, node_id):
+    """Drops the controller's Raft messages to a node. Returns the function that ends this."""
+    receiver = cluster.nodes[node_id].broker.cluster
+    receive = receiver.receive
+
+    def receive_others(peer, envelope):
+        others = [one for one in envelope.messages if one[0] != CONTROLLER_GROUP_ID]
+        receive(peer, replace(envelope, messages=others))
+
+    receiver.receive = receive_others
+    return lambda: delattr(receiver, "receive")

@@ -6,7 +6,7 @@
     q  queue key                    the number of its topic, unless the key is the topic's name
     c  namespace                    the number of its shared topics
     h  restore mark                 see restore/apply.py
-    n  slot u8, notice number u64   the number of the topic that the notice names
+    n  slot u8, notice number u64   the number of the topic that it names, or the ends of a range
 
 What the cache holds never affects a result.
 """
@@ -148,9 +148,10 @@ class SharedTopics:
         page = self._pages.get(b"c" + namespace.encode(errors="replace")) if self.factor else None
         return int.from_bytes(page or b"")
 
-    def notice(self, slot: int, number: int) -> int:
-        """Returns the number of the topic that an existing notice names."""
-        return int.from_bytes(self._pages.get(_notice_name(slot, number)))
+    def notice(self, slot: int, number: int) -> range:
+        """Returns the numbers of the topics that an existing notice names."""
+        page = self._pages.get(_notice_name(slot, number))
+        return range(int.from_bytes(page[:8]), int.from_bytes(page[-8:]) + 1)
 
     # --- listings --------------------------------------------------------------------------------
     # They bypass the cache. An iterator must not be used after the event loop has run.
@@ -240,8 +241,15 @@ class SharedTopics:
             del one.idle_marks[row.subscription]
 
     def add_notice(self, topic: Topic) -> None:
-        slot, ends = slot_of_instance(topic.group_ids[0]), list(self.counters.next_notices)
-        self._pages.put(_notice_name(slot, ends[slot]), _u64(topic.number))
+        self._add_notice(slot_of_instance(topic.group_ids[0]), _u64(topic.number))
+
+    def add_forgotten(self, slot: int, numbers: range) -> None:
+        """Adds one notice for all topics that a forced recovery may have forgotten."""
+        self._add_notice(slot, _u64(numbers[0]) + _u64(numbers[-1]))
+
+    def _add_notice(self, slot: int, page: bytes) -> None:
+        ends = list(self.counters.next_notices)
+        self._pages.put(_notice_name(slot, ends[slot]), page)
         ends[slot] += 1
         self._update(next_notices=tuple(ends))
 

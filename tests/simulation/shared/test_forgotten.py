@@ -1,0 +1,58 @@
+"""Checks that the instances of topics which a recovered controller has forgotten are deleted."""
+
+import asyncio
+
+from node.cli.nodes import recovery
+from node.store.shared import keeper
+from quorumq.v1.admin_pb2 import PLACEMENT_SHARED
+from tests.conformance.delivery_backends import ClusterBackend
+from tests.simulation.api.adapters import simulate
+from tests.simulation.coordinator.harness import Client
+from tests.simulation.shared.admin import topic_of
+from tests.simulation.shared.harness import (
+    lead_on,
+    shared_replicas,
+    stop_catalog,
+    stored_pages,
+    until_parked,
+)
+from tests.simulation.shared.test_cluster_changes import create_filled
+
+
+def test_they_leave_the_disk_and_the_storage_quota(monkeypatch):
+    monkeypatch.setattr(keeper, "_FORGOTTEN_PER_ENTRY", 1)
+
+    async def scenario(cluster):
+        await create_filled(cluster, "a", "b")
+        await until_parked(cluster)
+        kept = {topic_of(cluster, f"default/{name}").number for name in "ab"}
+        leader = cluster.brokers()[0].controller.leader_node
+        survivor = max(cluster.nodes.keys() - {leader})
+        lost = sorted(cluster.nodes.keys() - {survivor})
+        broker = cluster.nodes[survivor].broker
+        size = sum(one.store.sizes.total("default") for one in shared_replicas(cluster)) // 3
+        for group_id in broker.catalog.shared_groups().group_ids:
+            await lead_on(cluster, group_id, leader)
+        resume = stop_catalog(cluster, survivor)
+        await create_filled(cluster, "c", "d", "e", "f")
+        await until_parked(cluster)
+        # The instances of the other group have no pages yet.
+        await stored_pages(broker, broker.replicas.get(group_id).group)
+        for node_id in lost:
+            await cluster.nodes[node_id].crash()
+        await asyncio.sleep(3)
+        resume()
+        async with await ClusterBackend(cluster).connect() as client:
+            plan = await recovery.plan_recovery(client, await client.admin.get_cluster(), lost)
+            await recovery.carry_out(client, plan)
+        assert topic_of(cluster, "default/c") is None
+        await asyncio.sleep(3)
+        replicas = shared_replicas(cluster)
+        pages = [name for one in replicas for name in await stored_pages(broker, one.group)]
+        assert {int.from_bytes(name[1:9]) for name in pages if name[:1] in b"ib"} == kept
+        assert sum(local.store.sizes.total("default") for local in replicas) == size
+        client = Client(cluster, survivor)
+        await client.topics("c", placement=PLACEMENT_SHARED)
+        assert [await client.values(name) for name in "abc"] == [[b"a"], [b"b"], []]
+
+    simulate(scenario)
