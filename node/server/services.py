@@ -233,7 +233,7 @@ class Services:
             bytes_max=options.produce.node_bytes_max,
             partition_bytes_max=options.queue_bytes_max,
         )
-        leader = RedisStreamLeader(self._producing.node)
+        leader = RedisStreamLeader(self._producing.node, self._access)
         self._entries = RedisStreamService(
             self._cluster, router, self._access, leader, self._random, self._tasks
         )

@@ -84,7 +84,7 @@ class StreamExpiry:
                     rule.ms = EXPIRED
         try:
             if change.HasField("set_expiry"):
-                return await _propose(local, change)
+                return await propose_change(local, change)
             return await self._change_entries(local, request)
         except RequestRefused:
             self._refuse_if_due(local)
@@ -191,15 +191,15 @@ class StreamExpiry:
         elif expiry.undecided:
             await await_transactions(store, lambda: bool(expiry.undecided))
         else:
-            await _propose(local, pb.EntryChange(expire_ms=expiry.deadline_ms))
+            await propose_change(local, pb.EntryChange(expire_ms=expiry.deadline_ms))
 
 
-async def _propose(local: LocalReplica, change: pb.EntryChange) -> pb.EntryResult:
+async def propose_change(local: LocalReplica, change: pb.EntryChange) -> pb.EntryResult:
     try:
         reply = await propose(local, ChangeEntries(local.store.stamp(), change.SerializeToString()))
     except Throttled as error:
         raise LeaderNotReady(str(error)) from error
-    assert isinstance(reply, EntriesChanged), f"{reply!r} to a change of the deadline"
+    assert isinstance(reply, EntriesChanged), f"{reply!r} to a change of a stream"
     return pb.EntryResult.FromString(reply.result)
 
 

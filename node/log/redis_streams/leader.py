@@ -23,7 +23,13 @@ from node.log.read.held_back import (
 from node.log.redis_streams import index
 from node.log.redis_streams.batch import pause_if_large
 from node.log.redis_streams.pages import fill_between
-from node.log.redis_streams.renaming import await_proposals, has_other_name, require_name
+from node.log.redis_streams.renaming import (
+    await_proposals,
+    catch_up,
+    has_other_name,
+    may_miss_renaming,
+    require_name,
+)
 from node.log.redis_streams.subscribers import add_needed_offset
 from node.partition.commands import (
     Append,
@@ -44,6 +50,7 @@ from node.partition.redis_streams.ids import (
     unpack_id,
     unpack_ids,
 )
+from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import LeaderNotReady, topic_deleted
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica import codec
@@ -61,12 +68,15 @@ class _Undecided(Exception):
 class RedisStreamLeader:
     """Its methods are partition operations, and may be repeated."""
 
-    def __init__(self, node: SendContext) -> None:
+    def __init__(self, node: SendContext, access: CatalogAccess) -> None:
+        self._access = access
         self._node = node
         self._router = node.router
 
     async def change(self, local: LocalReplica, request: pb.ChangeEntriesRequest) -> pb.EntryResult:
         await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
+        if request.topic and may_miss_renaming(self._router, local):
+            await catch_up(self._access, local)
         change, store, term = request.change, local.store, local.store.leader_term
         if is_renamed := has_other_name(self._router, local, request.topic):
             await await_proposals(local)  # An earlier attempt may be among them.

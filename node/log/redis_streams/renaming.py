@@ -3,6 +3,9 @@
 The catalog changes the name. An XADD may be under way by then, and whoever renamed the stream may
 read and delete it next. The leader therefore refuses entries for another name, and a renaming waits
 until the leader knows the new one and has applied what it accepted before.
+
+A later leader may have an older catalog. The renaming therefore logs the topic's settings version,
+and a leader that has a lower one catches up first. Other streams never need the controller.
 """
 
 from __future__ import annotations
@@ -17,15 +20,17 @@ from cluster.controller.commands import Done
 from node.base.background.timing import poll_until
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
+from node.log.redis_streams.expiry import propose_change
 from node.store.metadata.catalog_access import FRESH_S, CatalogAccess
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter, topic_deleted
 from node.store.metadata.renaming.commands import RenameTopic
 from node.store.metadata.topics.model import Topic
 from node.store.replica.local import LocalReplica
 from node.v1 import definitions_pb2 as own
+from node.v1 import entries_pb2 as pb
 
 _APPLIED_POLL_S = 0.002
-_LEADER_S = 5.0  # A leader that is elected later learns the name long before.
+_RENAMER = 0  # No node has this writer, whose changes are numbered by settings versions.
 
 
 class StreamRenaming:
@@ -68,21 +73,45 @@ class StreamRenaming:
         with ignoring("ALREADY_EXISTS"):
             await self._access.command(make, Done, deadline)
             group_ids = source[-1].group_ids
-            await self._router.ask_all(group_ids, self._settle, Empty(), Deadline(_LEADER_S))
+            for answer in await self._router.ask_all(group_ids, self._settle, Empty(), deadline):
+                if isinstance(answer, RequestRefused) and answer.reason != "TOPIC_NOT_FOUND":
+                    text = f"the leader has not confirmed the new name: {answer.error.message}"
+                    raise RequestRefused("OUTCOME_UNKNOWN", text)
             return True
         return False
 
     async def _settle_here(self, local: LocalReplica, _request: Empty) -> Empty:
-        if not await self._access.fresh(Deadline(FRESH_S)):
-            raise LeaderNotReady("the controller does not answer")
-        await await_proposals(local)
+        await self._router.ensure_machine_version(local, features.KEY_EXPIRY)
+        await catch_up(self._access, local)
+        if (topic := self._access.catalog.topic(local.topic)) is not None:
+            change = pb.EntryChange(writer=_RENAMER, number=topic.settings_version)
+            change.set_expiry.SetInParent()  # Without rules, only the number is stored.
+            with ignoring("OPERATION_CONFLICT"):  # It has expired, or has a higher number.
+                await propose_change(local, change)
         return Empty()
 
 
+async def catch_up(access: CatalogAccess, local: LocalReplica) -> None:
+    """Learns of the renamings of earlier terms. Raises LeaderNotReady."""
+    term = local.store.leader_term
+    if not await access.fresh(Deadline(FRESH_S)):
+        raise LeaderNotReady("the controller does not answer")
+    local.caught_up_term = term
+
+
+def may_miss_renaming(router: PartitionRouter, local: LocalReplica) -> bool:
+    """After a restore or a forced recovery, even a current catalog may have a lower version."""
+    logged = local.store.machine.entries.writers.get(_RENAMER)
+    if logged is None or local.caught_up_term == local.store.leader_term:
+        return False
+    topic = router.catalog.topic(local.topic)
+    return topic is not None and topic.settings_version < logged.number
+
+
 def has_other_name(router: PartitionRouter, local: LocalReplica, name: str) -> bool:
-    """Returns whether the leader's catalog disagrees with the name that a sender gave, if any."""
+    """Returns whether the leader's catalog cannot confirm the name that a sender gave, if any."""
     topic = router.catalog.topic(local.topic) if name else None
-    return topic is not None and topic.name != name
+    return topic is not None and (topic.name != name or may_miss_renaming(router, local))
 
 
 async def require_name(router: PartitionRouter, local: LocalReplica, name: str) -> None:

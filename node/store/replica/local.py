@@ -66,6 +66,7 @@ class LocalReplica:
     topic: int
     partition: int
     moved_index: int = 0
+    caught_up_term: int = 0  # when it last led and caught up with the renamings of its topic
     letters_held_until: float = 0.0  # loop time; until then a backup keeps dead letters out
     named_readers: NamedReaders = field(default_factory=NamedReaders)
     adding: ProposedEntries | None = None  # the oldest XADD in flight, outside transactions

@@ -14,20 +14,50 @@ from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2, routing_pb2
 from tests.simulation.api.adapters import ANYONE, api_of
 from tests.simulation.redis.harness import ErrorReply, simulate
-from tests.simulation.shared.harness import restart_all, until_parked
+from tests.simulation.shared.harness import lead_on, restart_all, stop_catalog, until_parked
 
 ENTRY = [b"1-0", [b"f", b"v"]]
 NO_KEY = ErrorReply("ERR no such key")
 
 
-@pytest.mark.parametrize("is_shared", [True, False])
-def test_entries_groups_and_the_deadline_move_and_replace_the_destination(is_shared, monkeypatch):
+@pytest.fixture(params=[True, False])
+def is_shared(request, monkeypatch):
     create = AdminTopics.create_command
 
     def create_placed(self, *args, **options):
-        return create(self, *args, **options | {"prefers_shared": is_shared})
+        return create(self, *args, **options | {"prefers_shared": request.param})
 
     monkeypatch.setattr(AdminTopics, "create_command", create_placed)
+    return request.param
+
+
+def hold_entries(cluster):
+    """Delays the XADDs of node 1 until the returned event is set."""
+    service, resumed = cluster.nodes[1].services._entries, asyncio.Event()
+    send = service._send
+
+    async def send_late(*args):
+        await resumed.wait()
+        return await send(*args)
+
+    service._send = send_late
+    return resumed
+
+
+async def lagging_follower(cluster):
+    """Adds an entry to `a` and `other`, and then stops the catalog of a node that follows `a`.
+    Returns a's Raft group, that node, and the function that resumes its catalog."""
+    broker = cluster.brokers()[0]
+    for key in "a", "other":
+        await cluster.connect().call("XADD", key, 1, "f", "v")
+    await asyncio.sleep(0.5)
+    group_id = broker.catalog.host_of(broker.catalog.topic_by_name("default/a").group_ids[0])
+    node_id = max(cluster.nodes.keys() - {broker.controller.leader_node})
+    await lead_on(cluster, group_id, 1)
+    return group_id, node_id, stop_catalog(cluster, node_id)
+
+
+def test_entries_groups_and_the_deadline_move_and_replace_the_destination(is_shared):
     new = b"\xff" * 900  # Only the topic's settings have such a key.
 
     async def scenario(cluster):
@@ -137,14 +167,7 @@ def test_an_entry_that_a_rename_has_overtaken_goes_to_the_old_name():
     async def scenario(cluster):
         writer, client = cluster.connect(), cluster.connect()
         await writer.call("XADD", "a", 1, "f", "v")
-        service, resumed = cluster.nodes[1].services._entries, asyncio.Event()
-        send = service._send
-
-        async def send_late(*args):
-            await resumed.wait()
-            return await send(*args)
-
-        service._send = send_late
+        resumed = hold_entries(cluster)
         late = writer.send("XADD", "a", 2, "f", "late")
         await asyncio.sleep(0.1)
         await client.call("RENAME", "a", "b")
@@ -154,6 +177,40 @@ def test_an_entry_that_a_rename_has_overtaken_goes_to_the_old_name():
         assert await client.call("XLEN", "a") == 1
 
     simulate(scenario, nodes=1)
+
+
+def test_a_leader_that_has_not_learned_of_a_rename_takes_no_entry_for_the_old_name(is_shared):
+    async def scenario(cluster):
+        group_id, node_id, resume_catalog = await lagging_follower(cluster)
+        client, resumed = cluster.connect(), hold_entries(cluster)
+        late = cluster.connect().send("XADD", "a", 2, "f", "late")
+        await asyncio.sleep(0.1)
+        await client.call("RENAME", "a", "b")
+        assert await client.call("XRANGE", "b", "-", "+") == [ENTRY]
+        await lead_on(cluster, group_id, node_id)
+        resumed.set()
+        await asyncio.sleep(0.5)
+        catalog = cluster.brokers()[0].catalog
+        await lead_on(
+            cluster, catalog.host_of(catalog.topic_by_name("default/other").group_ids[0]), node_id
+        )
+        assert await client.call("XADD", "other", 2, "f", "v") == b"2-0"  # It needs no controller.
+        resume_catalog()
+        assert await late == b"2-0"
+        assert await client.call("XRANGE", "b", "-", "+") == [ENTRY]
+        assert await client.call("XLEN", "a") == 1
+
+    simulate(scenario)
+
+
+@pytest.mark.longer
+def test_a_rename_is_not_confirmed_while_the_leader_cannot_learn_of_it():
+    async def scenario(cluster):
+        group_id, node_id, _ = await lagging_follower(cluster)
+        await lead_on(cluster, group_id, node_id)
+        assert "has not confirmed" in str(await cluster.connect().send("RENAME", "a", "b"))
+
+    simulate(scenario)
 
 
 def test_only_one_of_two_equal_requests_succeeds_and_a_repeat_changes_nothing(monkeypatch):
