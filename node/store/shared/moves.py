@@ -80,13 +80,9 @@ class Moves:
         self._replicas.release(group_id, replica_id, last_batch)
 
     def _source(self, topic: Topic) -> LocalReplica | None:
-        """Returns the replica of the shared group if it has the sealed instance.
-
-        After a restart, the checkpoint may still list an instance whose records are deleted. A
-        current catalog then says that the move is over.
-        """
+        """Returns the replica of the shared group if it has the sealed instance."""
         pool = self._catalog.shared_groups()
-        if pool is None or not self._replicas.is_catalog_current or not self._moving(topic.number):
+        if pool is None or not self._moving(topic.number):
             return None
         host = self._replicas.get(pool.group_ids[slot_of_instance(topic.group_ids[0])])
         if host is None or host.raft.failure is not None or host.raft.is_salvaged:
@@ -101,6 +97,14 @@ class Moves:
             return None
         assert isinstance(source.store, SharedStore)
         with closing(Seed(self._engine, source.store, topic.number)) as seed:
+            # After a restart or a catch-up, the checkpoint may list an instance whose records are
+            # already deleted. A current catalog then says that the move is over.
+            try:
+                await self._cluster.controller.refresh()
+            except ControllerUnavailable:
+                return None
+            if not self._moving(topic.number):
+                return None
             for _ in seed.copy(topic.founders):
                 await asyncio.sleep(0)
                 while self._is_disk_busy and self._catalog.topic(topic.number):  # noqa: ASYNC110

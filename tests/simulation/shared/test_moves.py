@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from cluster.controller import commands as c
-from cluster.controller.model import OperationKind
+from cluster.controller.model import CONTROLLER_GROUP_ID, OperationKind
 from node.base.rpc.errors import RequestRefused
 from node.store.metadata.shared import moving
 from node.store.metadata.shared.commands import BeginMove
@@ -216,3 +216,42 @@ def test_segments_with_pages_of_their_own_move_too(monkeypatch):
         assert await client.pipeline(["XPENDING", "s", "g"], ["XRANGE", "s", "-", "+"]) == before
 
     simulate(scenario, nodes=1)
+
+
+@pytest.mark.longer
+def test_a_founder_with_an_old_catalog_does_not_copy_a_deleted_instance(monkeypatch):
+    """A catch-up brings the sender's last checkpoint, but only the records that it still has."""
+
+    async def scenario(cluster):
+        await fill(cluster.connect(1), 5)
+        topic = topic_of(cluster)
+        ids = CONTROLLER_GROUP_ID, cluster.brokers()[0].catalog.host_of(topic.group_ids[0])
+        groups = {one: [one.cluster.host.groups[n] for n in ids] for one in cluster.brokers()}
+        late = next(one for one in groups if not any(group.is_leader for group in groups[one]))
+        controller, shared = groups.pop(late)
+        is_cut_off = True
+
+        def drop_messages(patch, group, condition):
+            step = group.step
+            patch.setattr(group, "step", lambda message: condition() or step(message))
+
+        with monkeypatch.context() as patch:
+            drop_messages(patch, controller, late.catalog.moving_topics)
+            drop_messages(patch, shared, lambda: is_cut_off or shared.machine.sealed)
+            await cluster.connect(1).call("XADD", "s", 6, "f", 6)
+            await asyncio.sleep(3)
+            for broker, (_, group) in groups.items():
+                await broker.cluster.checkpoint(group, lambda: None)
+            await next(iter(groups)).controller.propose(BeginMove(topic_id=topic.topic_id))
+            await cluster.until(
+                lambda: not any(group.machine.exists(topic.number) for _, group in groups.values()),
+                "the deletion of the instance",
+            )
+            is_cut_off = False
+            await cluster.until(lambda: shared.machine.sealed, "a catch-up")
+            assert shared.checkpoint_index == shared.applied_index
+            await asyncio.sleep(1)
+        await until_left(cluster, topic)
+        await until_equal(cluster, topic, 6)
+
+    simulate(scenario)
