@@ -36,6 +36,7 @@ class Capture:
     """Holds a partition as it was at one applied index."""
 
     used_at: float
+    prefix: bytes  # of the record index in the snapshots
     task: asyncio.Task[None] | None = None
     failure: RequestRefused | None = None
     summary: pb.CapturePartitionResponse = field(default_factory=pb.CapturePartitionResponse)
@@ -72,7 +73,8 @@ class Captures:
         if capture is None:
             if len(self._captures) >= CAPTURES_MAX:
                 raise RequestRefused("THROTTLED", "too many partitions are being backed up")
-            capture = self._captures[key] = Capture(asyncio.get_running_loop().time())
+            capture = Capture(asyncio.get_running_loop().time(), local.store.index.prefix)
+            self._captures[key] = capture
             name = f"capture of group {local.group_id}"
             capture.task = self._tasks.start(self._take(local, capture), name=name)
             self._tasks.start(self._expire(key, capture), name=f"expiry of the {name}")
@@ -85,9 +87,13 @@ class Captures:
         return capture
 
     def get(self, local: LocalReplica, capture_id: str) -> Capture:
-        """Raises RequestRefused if the capture has expired or was taken by another leader."""
+        """Raises RequestRefused if the capture has expired or was taken by another leader, or if
+        the partition is now stored under keys that its snapshots lack."""
         capture = self._captures.get((local.group_id, capture_id))
         if capture is None or capture.task is not None or capture.failure is not None:
+            raise capture_lost()
+        if capture.prefix != local.store.index.prefix:
+            self.release(local, capture_id)
             raise capture_lost()
         capture.used_at = asyncio.get_running_loop().time()
         return capture

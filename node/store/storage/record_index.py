@@ -65,6 +65,11 @@ class RecordIndex:
         self._is_floor_checked = False
         self._corrected_ms: Callable[[int, int], int] | None = None
 
+    @property
+    def prefix(self) -> bytes:
+        """Where the rows are stored. A catch-up or a move changes that for an instance."""
+        return self._prefix
+
     def correct_times(self, corrected_ms: Callable[[int, int], int] | None) -> None:
         """Makes reads return `corrected_ms(base offset, stored time)` as a row's append time."""
         self._corrected_ms = corrected_ms

@@ -317,6 +317,31 @@ def test_queues_that_are_replaced_or_moved_during_the_backup_are_restored_once()
     play(scenario)
 
 
+@pytest.mark.parametrize("step", [pb.ExportStateRequest, pb.ExportRecordsRequest])
+def test_a_queue_that_moves_while_its_capture_is_copied_keeps_its_records(monkeypatch, step):
+    """After an abort, records that a capture does not show would be taken for aborted ones."""
+    monkeypatch.setattr(small_topics, "LISTED_MAX", 1)
+
+    async def scenario(scene):
+        client = scene.client
+        await declare(client, "jobs")
+        tx = client.transaction()
+        await tx.start()
+        tx.send("jobs", b"lost")
+        await tx.flush()
+        await tx.abort()
+        await produce(client, "jobs", [b"kept"])
+
+        async def move():
+            await client.admin.alter_topic("jobs", placement="dedicated")
+
+        await scene.create(once(lambda request: isinstance(request, step), move))
+        async with scene.restored() as restored:
+            assert await drain(restored, "jobs") == [b"kept"]
+
+    play(scenario)
+
+
 def test_a_packed_queue_keeps_its_schedules():
     async def scenario(scene):
         await declare(scene.client, "q")
