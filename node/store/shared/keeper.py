@@ -187,7 +187,7 @@ class _Keeper:
             elif number not in store.held or number not in store.awake:
                 changes.woken.append(number)
         changes.sealed.extend(self._unsealed())
-        changes.deleted.extend(islice(self._to_delete, _CHANGES_PER_ENTRY))
+        changes.deleted.extend(self._to_delete)  # all, because their notices will be forgotten
         if changes.ByteSize():
             await self._host.group.propose(encode_changes(changes), expected_term=self._term)
         if changes.sealed:

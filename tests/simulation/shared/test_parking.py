@@ -3,10 +3,14 @@
 import asyncio
 
 from cluster.api import ControllerUnavailable
+from node.store.metadata.shared import apply
+from node.store.metadata.topics.commands import DeleteTopic
 from node.store.replica.shared_store import encode_changes
+from node.store.shared import keeper
 from node.v1.shared_pb2 import InstanceChanges
 from tests.simulation.redis.harness import simulate
 from tests.simulation.shared.harness import (
+    restart_all,
     shared_replicas,
     stored_pages,
     until_parked,
@@ -49,5 +53,38 @@ def test_a_deleted_instance_is_not_parked_afterwards():
         late = InstanceChanges(parked=[number], due_at_ms=[cluster.clock.wall_ms() + _DAY_MS])
         await local.group.propose(encode_changes(late))
         assert await stored_pages(broker, local.group) == [b"g"]
+
+    simulate(scenario, nodes=1)
+
+
+def test_a_notice_is_forgotten_only_after_its_instance_is_deleted(monkeypatch):
+    """A new leader finds deleted instances among the awake ones, and those may fill an entry."""
+    monkeypatch.setattr(apply, "SHARED_GROUPS", 1)
+    monkeypatch.setattr(keeper, "_CHANGES_PER_ENTRY", 2)
+
+    async def scenario(cluster):
+        client, parked, awake = cluster.connect(), "abcdef", "uvwxyz"
+        for key in parked + awake:
+            await client.call("XADD", key, "*", "f", "v")
+        await until_parked(cluster)
+        await asyncio.sleep(1)
+        with monkeypatch.context() as patch:
+            patch.setattr(keeper, "_PAUSE_S", 1_000)
+            for key in awake:
+                await client.call("XADD", key, "*", "f", "v")
+            await asyncio.sleep(2)
+            (broker,) = cluster.brokers()
+            first = broker.catalog.shared.counters.next_notices[0]
+            for key in parked + awake:
+                topic_id = broker.catalog.topic_by_name(f"default/{key}").topic_id
+                await broker.controller.propose(DeleteTopic(topic_id=topic_id))
+            await cluster.nodes[1].crash()
+        cluster.nodes[1].start()
+        catalog = cluster.brokers()[0].catalog
+        await cluster.until(lambda: catalog.shared.counters.first_notices[0] >= first + 4, "work")
+        await restart_all(cluster)
+        await asyncio.sleep(5)
+        (local,) = shared_replicas(cluster)
+        assert await stored_pages(cluster.brokers()[0], local.group) == [b"g"]
 
     simulate(scenario, nodes=1)
