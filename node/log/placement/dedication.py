@@ -20,7 +20,7 @@ from node.store.metadata.partition_router import topic_deleted
 from node.store.metadata.policies.matching import MATCHED_PER_TURN, policies_of
 from node.store.metadata.policies.topics import topic_factor
 from node.store.metadata.shared.commands import BeginMove
-from node.store.metadata.shared.moving import exceeded_limit, refuse_move
+from node.store.metadata.shared.moving import exceeded_limit, refuse_move, staying_voters
 from node.store.metadata.topics.commands import AlterTopic, TopicAltered
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.replication import pending_factor
@@ -49,7 +49,7 @@ async def dedicate(access: CatalogAccess, topic: Topic, deadline: Deadline) -> T
 
     def may_begin() -> bool:
         host = catalog.host_group(topic.group_ids[0]) if current().is_shared else None
-        return host is None or host.is_settled()
+        return host is None or bool(staying_voters(host))
 
     def make() -> BeginMove:
         check_dedication(catalog, current())

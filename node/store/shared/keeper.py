@@ -25,9 +25,10 @@ from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import wait_at_most
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.instances import Instances
-from node.store.metadata.shared.commands import ForgetNotices
+from node.store.metadata.shared.commands import BeginMove, ForgetNotices
 from node.store.metadata.shared.model import slot_of_instance
-from node.store.metadata.topics.model import namespace_of
+from node.store.metadata.shared.moving import refuse_move, staying_voters
+from node.store.metadata.topics.model import Topic, namespace_of
 from node.store.replica.instance import head_name
 from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.replica.shared_store import SharedStore, encode_changes
@@ -150,6 +151,9 @@ class _Keeper:
                 await self._propose_changes()
                 wait_s = self._load_some() if self.leads else 0.0
                 await self._forget_notices()
+                if forgotten := self._forgotten_moves():
+                    await self._repeat_moves(forgotten)
+                    wait_s = 0.0
             if self.parking or self._to_delete or self.has_notices or not self._store.may_create:
                 wait_s = 0.0
             if wait_s is None:
@@ -230,6 +234,22 @@ class _Keeper:
         moving = self._catalog.moving_topics() if self._store.may_create else ()
         own = (one.number for one in moving if slot_of_instance(one.group_ids[0]) == self._slot)
         return sorted(number for number in own if number not in self._store.sealed)
+
+    def _forgotten_moves(self) -> list[Topic]:
+        """Returns the sealed topics whose BeginMove the controller lost in a forced recovery."""
+        topics = map(self._catalog.topic, self._store.sealed if self._store.may_create else ())
+        return [topic for topic in topics if topic is not None and topic.is_shared]
+
+    async def _repeat_moves(self, topics: list[Topic]) -> None:
+        """Waits until the catalog knows of the group's own recovery, or the lost replicas would
+        become founders."""
+        for topic in topics:
+            row, real = self._catalog.group(self._host.group_id), self._host.raft.configuration
+            is_known = row is not None and set(staying_voters(row)) == set(real.voters)
+            if is_known and refuse_move(self._catalog, topic) is None:
+                command = BeginMove(topic_id=topic.topic_id)
+                with suppress(ControllerUnavailable):
+                    await self._cluster.controller.propose(command, timeout_ms=_CONTROLLER_MS)
 
     def _changes_parking(self, number: int, due_at_ms: int) -> bool:
         """A read loads an instance without waking it, and needs no entry afterwards either."""

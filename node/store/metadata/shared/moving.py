@@ -32,12 +32,12 @@ def begin_move(tables: TopicTables, command: BeginMove) -> CatalogReply:
         return refused
     host = tables.host_group(topic.group_ids[0])
     assert host is not None, f"{topic.name} has no shared group"
-    if not host.is_settled():  # A replica that is leaving or arriving may never get the seal.
+    if not (voters := staying_voters(host)):
         message = f"the replicas of the shared group of {topic.name} are being moved"
         return CatalogRefused(reason=CatalogReason.STALE, message=message)
-    first = tables.take_number("next_replica_id", len(host.desired))
-    founders = tuple(range(first, first + len(host.desired)))
-    sources = filter(None, map(host.replica, host.desired))
+    first = tables.take_number("next_replica_id", len(voters))
+    founders = tuple(range(first, first + len(voters)))
+    sources = filter(None, map(host.replica, voters))
     tables.put(
         CatalogGroup(
             group_id=topic.group_ids[0],
@@ -54,6 +54,15 @@ def begin_move(tables: TopicTables, command: BeginMove) -> CatalogReply:
     )
     tables.unshare(replace(topic, is_shared=False, founders=founders))
     return Done()
+
+
+def staying_voters(host: CatalogGroup) -> tuple[int, ...]:
+    """Returns the replicas that are sure to get a seal, or none while a voter is leaving. After a
+    forced recovery, the other desired replicas may not arrive for a long time."""
+    voters = host.observed.voters
+    if host.observed.voters_outgoing or not set(voters) <= set(host.desired):
+        return ()
+    return tuple(one for one in host.desired if one in voters)
 
 
 def finish_move(tables: TopicTables, command: FinishMove) -> CatalogReply:
