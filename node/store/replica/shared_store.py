@@ -19,6 +19,7 @@ from __future__ import annotations
 import struct
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
+from heapq import nlargest
 from itertools import chain
 from typing import Any
 
@@ -49,7 +50,7 @@ STATE = b"g"
 # A checkpoint is requested after this many loads, which bounds memory and the work of a replay.
 LOADS_PER_CHECKPOINT = 128
 SPARE_INSTANCES = 64  # So many stay loaded although nothing needs them.
-_LARGE_KEPT_MS = 60_000  # An instance with large segments takes long to load again.
+_LARGE_KEPT_MS = 60_000  # As many of the largest stay this long, since they are slow to load.
 
 
 def for_instance(number: int, command: bytes) -> bytes:
@@ -239,10 +240,13 @@ class SharedStore(PartitionStore):
         if (store := self._loaded.get(number)) is not None:
             self._loaded.move_to_end(number)
         else:
-            store = self._loaded[number] = self._read(number)
             self._loads += 1
-            if self._loads % LOADS_PER_CHECKPOINT == 0 and self._changed:
-                self.pages.request_checkpoint()
+            if self._loads % LOADS_PER_CHECKPOINT == 0:
+                if self._changed:
+                    self.pages.request_checkpoint()
+                else:
+                    self.unload_unused()
+            store = self._loaded[number] = self._read(number)
         store.used_at_ms = self._clock.monotonic_ms()
         return store
 
@@ -301,8 +305,11 @@ class SharedStore(PartitionStore):
         needed = self.held, self._changed, self._saving
         unused = [one for n, one in self._loaded.items() if not any(n in among for among in needed)]
         kept_since_ms = self._clock.monotonic_ms() - _LARGE_KEPT_MS
-        for store in unused[: max(0, len(unused) - SPARE_INSTANCES)]:
-            if store.used_at_ms < kept_since_ms or not store.paged_names:
+        older = unused[: max(0, len(unused) - SPARE_INSTANCES)]
+        large = (one for one in older if one.used_at_ms >= kept_since_ms and one.paged_names)
+        kept = set(nlargest(SPARE_INSTANCES, large, key=lambda one: len(one.paged_names)))
+        for store in older:
+            if store not in kept:
                 del self._loaded[store.number]
 
     def release(self, number: int) -> None:
