@@ -53,6 +53,9 @@ T = TypeVar("T")
 # stays available while the controller has no leader.
 FRESH_S = 1.0
 
+# Every other use of the controller waits behind the creations and deletions that are proposed.
+PROPOSED_CHANGES_MAX = 128
+_PROPOSAL_S = 3.0  # One that waits for its turn keeps this much time, or half of what it has.
 _COMMANDS_PER_BATCH = 64
 _BATCHED_BYTES_MAX = 4 << 10  # of the settings and attributes in one command
 _LATE_S = 0.01  # A shared round reports its own failure first, which names the cause.
@@ -101,6 +104,7 @@ class CatalogAccess:
         self._batches = SharedRounds(
             tasks, "catalog commands", self._propose_all, items_max=_COMMANDS_PER_BATCH
         )
+        self._turns = asyncio.Semaphore(PROPOSED_CHANGES_MAX)
 
     # Reads
 
@@ -198,8 +202,8 @@ class CatalogAccess:
         """Proposes the command that `make` derives from the current catalog, and retries while it
         is refused as stale. On return, the local catalog includes the result.
 
-        Raises RequestRefused: from `make`, with the catalog's refusal, with NO_LEADER if nothing
-        was done, or with OUTCOME_UNKNOWN, after which the call may be repeated.
+        Raises RequestRefused: from `make`, with the catalog's refusal, with NO_LEADER or THROTTLED
+        if nothing was done, or with OUTCOME_UNKNOWN, after which the call may be repeated.
         """
         await self.current(deadline)
         return await self.submit(make, reply_type, deadline)
@@ -226,7 +230,7 @@ class CatalogAccess:
             command = make()
             try:
                 if self._is_batched(command):
-                    reply = await _take_part(self._batches, (command, deadline), deadline)
+                    reply = await self._propose_in_turn(command, deadline)
                 else:
                     (reply,) = await self._propose_all([(command, deadline)])
             except ControllerUnavailable as error:
@@ -249,6 +253,24 @@ class CatalogAccess:
             case t.DeleteTopic() if topic := self.catalog.topic_by_id(command.topic_id):
                 return topic.is_shared
         return False
+
+    async def _propose_in_turn(
+        self, command: c.CatalogCommand, deadline: Deadline
+    ) -> c.CatalogReply:
+        """Raises RequestRefused THROTTLED if the command would be proposed too late."""
+        reserve_s = min(_PROPOSAL_S, deadline.left_s() / 2)
+        try:
+            async with asyncio.timeout_at(
+                deadline.at - reserve_s if self._turns.locked() else None
+            ):
+                await self._turns.acquire()
+        except TimeoutError:
+            text = "too many queues and streams are being created or deleted through this node"
+            raise RequestRefused("THROTTLED", text, retry_after_ms=1_000) from None
+        try:
+            return await _take_part(self._batches, (command, deadline), deadline)
+        finally:
+            self._turns.release()
 
     async def _propose_all(
         self, wanted: Sequence[tuple[c.CatalogCommand, Deadline]]
