@@ -54,6 +54,7 @@ class AdminApi:
         self._admission = admission
         self._catalog = admission.catalog
         self._catch_up = service.topology.catch_up
+        self._sources_of = partial(sources_of, admission.catalog, service.dead_letters)
         self.list_connections = connections.list_connections
         self.list_consumers = connections.list_consumers
         self.describe_connection = connections.describe_connection
@@ -203,7 +204,10 @@ class AdminApi:
                 if not context.has(Permission(Action.ADMIN)):
                     await self._catch_up(Deadline(FRESH_S))
                     name = request.dead_letter_topic or request.selection.dead_letter_topic
-                    sources = await sources_of(self._catalog, context.qualify(name))
+                    name = context.qualify(name)
+                    # The search may read the topic. A rule denies any other caller.
+                    if context.has(Permission(Action.ADMIN, name)):
+                        sources = await self._sources_of(name, context)
         return await self._redrive(partial(self._redrive_source_rule, sources))(request, context)
 
     def _redrive_source_rule(

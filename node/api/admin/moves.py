@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from cluster import features
 from cluster.controller.model import OperationKind
-from node.base.rpc.call import Deadline
+from node.api.admin.dead_letter_summary import DeadLetterSummaries
+from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.work.runners import PacedItems
 from node.delivery.dead_letters.selection import is_move
@@ -13,12 +14,14 @@ from node.delivery.subscriptions.views import SubscriptionViews
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter, full_name
-from node.store.metadata.survey import surveyed_topics
+from node.store.metadata.survey import is_surveyed, surveyed_topics
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from quorumq.v1 import admin_pb2 as pb
 
 _COUNT_S = 2.0
 _TOPICS_PER_TURN = 50
+SOURCES_BYTES_MAX = 12_000  # The operation stores their names.
+_SEARCH_S = 5.0
 
 
 class MoveChecks:
@@ -70,14 +73,38 @@ class MoveChecks:
         return row
 
 
-async def sources_of(catalog: TopicCatalog, dead_letter_topic: str) -> list[str]:
-    """Returns the surveyed topics with a queue whose dead letters can reach this one. All names
-    are full."""
+async def sources_of(
+    catalog: TopicCatalog, summaries: DeadLetterSummaries, dead_letter_topic: str, call: Call
+) -> list[str]:
+    """Returns the topics with a queue whose dead letters can reach this one. All names are full.
+
+    If there are too many topics to search or to return, it returns those that the oldest dead
+    letters have come from. Raises RequestRefused.
+    """
     finder = TargetFinder(catalog)
-    return [
-        topic.name
-        async for topic in PacedItems(await surveyed_topics(catalog), _TOPICS_PER_TURN)
-        if any(
-            dead_letter_topic in finder.targets_of(row) for row in catalog.queues_of(topic.number)
-        )
-    ]
+
+    def is_source(topic: Topic | None) -> bool:
+        rows = catalog.queues_of(topic.number) if topic else []
+        return any(dead_letter_topic in finder.targets_of(row) for row in rows)
+
+    if is_surveyed(catalog):
+        topics = PacedItems(await surveyed_topics(catalog), _TOPICS_PER_TURN)
+        names = [topic.name async for topic in topics if is_source(topic)]
+        if sum(map(_stored_bytes, names)) <= SOURCES_BYTES_MAX:
+            return names
+    found, room = dict[str, None](), SOURCES_BYTES_MAX
+    request = pb.SummarizeDeadLettersRequest(dead_letter_topic=dead_letter_topic)
+    within = Deadline(min(_SEARCH_S, Deadline.of(call).left_s() / 4))
+    while True:
+        page = await summaries.summarize(request, call)
+        async for name in PacedItems([one.source_topic for one in page.groups], _TOPICS_PER_TURN):
+            is_new = name not in found and is_source(catalog.topic_by_name(name))
+            if is_new and (room := room - _stored_bytes(name)) >= 0:
+                found[name] = None
+        if room < 0 or not (page.next_page_token and within.left_s()):
+            return list(found) or [dead_letter_topic]  # An empty list would allow any topic.
+        request.page_token = page.next_page_token
+
+
+def _stored_bytes(name: str) -> int:
+    return len(name) + 3

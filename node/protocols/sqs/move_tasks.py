@@ -40,7 +40,9 @@ class MoveTasks:
                 call.parameters, "MaxNumberOfMessagesPerSecond", 1, RATE_MAX, 0
             ),
         )
-        if not await self._resolver.sources_of(source, call):
+        # Among many queues, the search for a source could take minutes.
+        is_checked = self._api.queues.is_surveyed(call.context.namespace)
+        if is_checked and not await self._resolver.sources_of(source, call):
             raise invalid("Source queue must be configured as a Dead Letter Queue.")
         if arn := call.parameters.get("DestinationArn"):
             destination = await self._queue(arn, "DestinationArn", call)
