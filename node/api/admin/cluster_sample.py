@@ -30,17 +30,19 @@ class ClusterSample:
     """Lists all topics and subscriptions, those with problems first.
 
     `cost` is the number of partitions, topics and places that the nodes have visited for it.
+    `omitted` is the number of shared topics that it leaves out because they are too many.
     """
 
     topics: list[pb.TopicStatistics] = field(default_factory=list)
     subscriptions: list[pb.SubscriptionStatistics] = field(default_factory=list)
     totals: pb.StatisticsTotals = field(default_factory=pb.StatisticsTotals)
     cost: int = 0
+    omitted: int = 0
 
     @property
     def has_unread(self) -> bool:
         """Whether a leader has left partitions out, as a new one does with many parked ones."""
-        return self.totals.unreported_partitions > self.totals.leaderless_partitions
+        return self.totals.unreported_partitions - self.omitted > self.totals.leaderless_partitions
 
 
 async def merge_samples(
@@ -87,7 +89,9 @@ async def merge_samples(
     if not (only or is_surveyed(router.catalog)):
         catalog, totals = router.catalog, merged.totals
         topic_count = catalog.topic_count + catalog.shared.counters.topics
-        totals.partitions += max(0, topic_count - totals.topics)
+        merged.omitted = max(0, topic_count - totals.topics)
+        totals.partitions += merged.omitted
+        totals.unreported_partitions += merged.omitted
         totals.topics = topic_count
         totals.subscriptions = catalog.subscription_count + catalog.shared.counters.subscriptions
     return merged

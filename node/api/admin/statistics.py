@@ -121,6 +121,8 @@ class AdminStatistics:
                 ),
             )
             totals = await totals_of(topics, subscriptions)
+            if sample.omitted and not names:  # How many of them the caller may see is not known.
+                totals.unreported_partitions += 1
         count = request.max_items or ITEMS
         response = pb.GetStatisticsResponse(
             topics=topics[:count],

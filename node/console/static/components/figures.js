@@ -3,6 +3,7 @@
 import { count, NONE } from "../lib/format.js";
 import { isPartial } from "../lib/statistics.js";
 import { html } from "../lib/ui.js";
+import { notice } from "./states.js";
 
 /** @import { Sums } from "../lib/statistics.js" */
 /** @typedef {(value: number | null | undefined) => string} Format */
@@ -16,6 +17,16 @@ export function figure(sums, value, format = count) {
   if (!sums) return NONE;
   if (!isPartial(sums)) return format(value);
   return value ? `≥ ${format(value)}` : UNKNOWN;
+}
+
+/** Returns a notice if the statistics leave out partitions although they have a leader.
+ * @param {Api.StatisticsTotals | undefined} totals */
+export function omissionNotice(totals) {
+  if (!totals || totals.unreported_partitions <= totals.leaderless_partitions) return undefined;
+  return notice(
+    "info",
+    "This page does not cover all topics. Above 10,000 shared queues and streams, look one up by name to see its figures.",
+  );
 }
 
 /** Returns a sortable column of sums.

@@ -1,4 +1,4 @@
-import { figureColumn } from "../components/figures.js";
+import { figureColumn, omissionNotice } from "../components/figures.js";
 import { badge, card, link, Page } from "../components/page.js";
 import { empty, loaded } from "../components/states.js";
 import { numeric, table } from "../components/table.js";
@@ -49,6 +49,7 @@ export function DeadLetterTopics() {
           link(subscriptionHref(it.topic, it.name), subscriptionLabel(it.topic, it.name)),
         ]);
   return html`<${Page} title="Dead letters" summary="Records that a queue gave up on, by the topic that keeps them. The counts are estimates.">
+    ${omissionNotice(all.data?.totals)}
     ${card(
       "",
       loaded({ data: query.data, error: query.error ?? statistics.error ?? all.error }, () =>

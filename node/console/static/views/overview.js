@@ -1,6 +1,6 @@
 import { createTopic } from "../actions/topics.js";
 import { clusterCharts } from "../components/cluster-charts.js";
-import { figure, figureColumn } from "../components/figures.js";
+import { figure, figureColumn, omissionNotice } from "../components/figures.js";
 import { overTime } from "../components/history.js";
 import { badge, button, card, link, Page, tiles } from "../components/page.js";
 import { problemList } from "../components/problem-list.js";
@@ -57,12 +57,15 @@ export function Overview() {
   return html`<${Page} title="Overview" badges=${verdict} summary=${summary}
     actions=${running > 0 && link(href(["operations"]), `${plural(running, "operation")} running`)}>
     ${cluster.error && reachable.value && notice("warning", `The state of the nodes is unknown: ${cluster.error.message}`)}
+    ${omissionNotice(totals)}
     ${loaded(query, (samples) => [
       problems.length
         ? card("Needs attention", problemList(problems))
         : isKnown &&
           notice("good", html`<strong>Nothing needs attention.</strong> ${scope} look healthy.`),
-      latest(samples).totals.topics ? [figures(samples), charts(samples)] : firstSteps(),
+      latest(samples).totals.topics || isPartial(latest(samples).totals)
+        ? [figures(samples), charts(samples)]
+        : firstSteps(),
       html`<div class="columns">${totals?.topics ? backlogs(latest(samples)) : undefined}${cluster.data && nodes(cluster.data, latest(samples))}</div>`,
     ])}
   <//>`;
