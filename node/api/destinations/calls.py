@@ -419,6 +419,7 @@ class DestinationApi:
 
     async def delete_subscriber(self, subscriber: Subscriber, context: RequestContext) -> None:
         """Fails with OPERATION_CONFLICT if one of its queues has a consumer."""
+        namespace = context.namespace
 
         async def delete(name: str) -> None:
             request = DeleteQueueRequest(name=name, if_unused=True)
@@ -426,10 +427,15 @@ class DestinationApi:
             await self._queues.delete(key, request, context, owner=None, check=lambda _: None)
 
         async def delete_members() -> None:
-            if subscriber.has_members:
-                for member in self.directory.members(context.namespace, subscriber).values():
-                    if member is not None:
-                        await delete(member.name)
+            """Among many topics, one search finds only some. A sender may create them again."""
+            deleted = set[str]()
+            while subscriber.has_members:
+                members = filter(None, self.directory.members(namespace, subscriber).values())
+                if not (names := [one.name for one in members if one.name not in deleted]):
+                    return
+                deleted.update(names)
+                for name in names:
+                    await delete(name)
 
         async def run() -> None:
             # In this order a failure leaves no member behind, nor does a concurrent sender.

@@ -279,15 +279,15 @@ class DestinationDirectory:
         return "" if _is_internal(name) or held_for(self._catalog, key) else name
 
     def _subscribers_in(self, namespace: str) -> list[Subscriber]:
-        """Returns those that have members."""
+        """Returns those that have members. Only they own a topic, so the search passes over the
+        ordinary subscribers, of which each of a million topics may have one."""
         self._forget_outdated()
         if (found := self._subscribers.get(namespace)) is None:
             found = self._subscribers[namespace] = []
             for beginning in _PATTERN_KEYS:
-                for key in list(queue_keys(self._catalog, namespace + beginning)):
-                    queue = self._queues.get(key)
-                    if queue is not None and queue.owns_topic and (one := subscriber_of(queue)):
-                        found.append(one)
+                for name in list(topic_names(self._catalog, namespace + beginning)):
+                    owners = (queue for queue in self._queues.of_topic(name) if queue.owns_topic)
+                    found += filter(None, map(subscriber_of, owners))
         return found
 
     def _belongs_to_queue(self, topic: Topic) -> bool:
