@@ -227,11 +227,7 @@ class Node:
         )
         if self._tls is not None:
             self._tasks.start(self._tls.watch_files(), name="TLS files")
-        self._tasks.start(watch_loop(self.counters), name="loop watch")
-        opened = collector.spare_replicas(lambda: broker.replicas.opened)
-        self._tasks.start(opened, name="garbage collector")
-        releasing = idle_memory.release_when_idle(partial(_empty_caches, folder, broker))
-        self._tasks.start(releasing, name="idle memory")
+        self._watch_process(folder, broker)
         # Finding the cluster can take long, and liveness probes must succeed meanwhile.
         await self._show_metrics(broker, folder, watch, services)
         self._listeners.prepare(self._server_parts(broker, services), self._tls)
@@ -249,6 +245,16 @@ class Node:
         self._tasks.start(watch.run(), name="disk watch")
         self._report_health(broker)
         logger.info("this node serves clients at %s", config.listen)
+
+    def _watch_process(self, folder: DataFolder, broker: Broker) -> None:
+        def empty_caches() -> None:
+            folder.engine.release_memory()  # It writes the open batch first.
+            broker.tail_budget.shrink(0)
+
+        self._tasks.start(watch_loop(self.counters), name="loop watch")
+        opened = collector.spare_replicas(lambda: broker.replicas.opened)
+        self._tasks.start(opened, name="garbage collector")
+        self._tasks.start(idle_memory.release_when_idle(empty_caches), name="idle memory")
 
     async def _find_cluster(self, broker: Broker) -> None:
         """Starts the broker. If it cannot rejoin without the data that it has set aside, the node
@@ -511,11 +517,6 @@ async def run(config: NodeConfig, supervision: Supervision | None = None) -> int
     if error is None:
         return startup.EXIT_OK
     raise stopped_by(error, config)
-
-
-def _empty_caches(folder: DataFolder, broker: Broker) -> None:
-    folder.engine.release_memory()  # It writes the open batch first.
-    broker.tail_budget.shrink(0)
 
 
 def _change_before_restart(
