@@ -55,15 +55,32 @@ def _long(text: bytes) -> bytes:
 _QUORUM = _long(_short(b"x-queue-type") + b"S" + _long(b"quorum"))
 _PERSISTENT = struct.pack(">HHQHB", 60, 0, len(_BODY), 1 << 12, 2)
 _CONTENT = _frame(2, 1, _PERSISTENT) + _frame(3, 1, _BODY)
+_CRASH = struct.pack(">HHH", 10, 50, 541) + _short(b"INTERNAL_ERROR")
+
+
+class _ChannelCrashed(ClusterFailed):
+    """RabbitMQ has closed the connection, as it sometimes does under concurrent declarations."""
 
 
 class AmqpQueueClient:
     """Declares quorum queues, and publishes mandatory messages with confirms."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self._writer = reader, writer
+    def __init__(self, url: str) -> None:
+        self._url = urlsplit(url)
 
-    async def log_in(self, user: str, password: str) -> None:
+    async def connect(self) -> None:
+        url = self._url
+        self._reader, self._writer = await asyncio.open_connection(url.hostname, url.port)
+        try:
+            await self._log_in(url.username or "guest", url.password or "guest")
+        except BaseException:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        self._writer.transport.abort()
+
+    async def _log_in(self, user: str, password: str) -> None:
         await self._call(b"AMQP\0\0\x09\x01", _START)
         login = _short(b"PLAIN"), _long(f"\0{user}\0{password}".encode()), _short(b"en_US")
         limits = await self._call(_method(0, 10, 11, _long(b""), *login), _TUNE)
@@ -73,7 +90,12 @@ class AmqpQueueClient:
         await self._call(_method(1, 85, 10, b"\0"), _SELECT_OK)
 
     async def create(self, name: bytes) -> None:
-        await self._declare(name, _DURABLE)
+        try:
+            await self._declare(name, _DURABLE)
+        except _ChannelCrashed:
+            self.close()
+            await self.connect()
+            await self._declare(name, _DURABLE)
         await self.send(name)
 
     async def send(self, name: bytes) -> None:
@@ -97,20 +119,19 @@ class AmqpQueueClient:
         except (asyncio.IncompleteReadError, ConnectionError):
             raise ClusterFailed("the broker closed the connection") from None
         if payload[: _METHOD.size] != _METHOD.pack(*expected):
-            raise ClusterFailed(f"the broker sent {payload!r} instead of the method {expected}")
+            error = _ChannelCrashed if payload.startswith(_CRASH) else ClusterFailed
+            raise error(f"the broker sent {payload!r} instead of the method {expected}")
         return payload[_METHOD.size :]
 
 
 @asynccontextmanager
 async def amqp_client(url: str) -> AsyncIterator[QueueClient]:
-    parts = urlsplit(url)
-    reader, writer = await asyncio.open_connection(parts.hostname, parts.port)
+    client = AmqpQueueClient(url)
+    await client.connect()
     try:
-        client = AmqpQueueClient(reader, writer)
-        await client.log_in(parts.username or "guest", parts.password or "guest")
         yield client
     finally:
-        writer.transport.abort()
+        client.close()
 
 
 def connector(protocol: str, address: str, *, needs_wait: bool = False) -> Connect:
