@@ -50,7 +50,14 @@ def crashed(tmp_path_factory):
     engine._mark.set(engine.commit_number)
     engine._database.cancel_all_background(True)
     rows = dict(engine.scan(b"", COMMIT_NUMBER))
-    copy = shutil.copytree(running, tmp_path_factory.mktemp("crashed") / "data")
+    live = {one["name"].lstrip("/") for one in engine._database.live_files()}
+
+    def unused_tables(_, names):
+        """A cancelled compaction leaves an incomplete one, which is no intact file."""
+        return [name for name in names if name.endswith(".sst") and name not in live]
+
+    copy = tmp_path_factory.mktemp("crashed") / "data"
+    shutil.copytree(running, copy, ignore=unused_tables)
     engine.close()
     return copy, rows
 
