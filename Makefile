@@ -14,7 +14,9 @@ TYPED += bench/sqs_client.py $(wildcard bench/scenarios/sqs*.py)
 TYPED += $(wildcard bench/scenarios/kafka*.py) clients/examples/protocols
 TYPED += $(wildcard bench/amqp*.py bench/scenarios/amqp*.py)
 TYPED += $(wildcard bench/soak*.py bench/scenarios/soak*.py)
-TYPED += bench/scenarios/redis_backlog.py $(wildcard bench/scenarios/transaction*.py)
+TYPED += bench/distance.py bench/scenarios/mirror.py bench/scenarios/redis_backlog.py $(wildcard bench/scenarios/transaction*.py)
+TYPED += bench/alternation.py bench/object_store.py $(wildcard bench/storage*.py)
+TYPED += bench/scenarios/rebuild.py bench/scenarios/tiered.py
 GENERATOR := clients/python/hatch_build.py
 
 .DEFAULT_GOAL := setup
@@ -22,7 +24,7 @@ GENERATOR := clients/python/hatch_build.py
   stress test-install test-compatibility \
   stress-simulated stress-real jepsen jepsen-install fuzz adapters lint-programs test-clients test-languages test-operations \
   test-sqs test-kafka test-kafka-parity test-amqp test-amqp-parity test-redis test-redis-parity test-benchmarks \
-  test-activemq test-activemq-parity soak demo cluster wheels lock clean
+  test-activemq test-activemq-parity test-mqtt soak demo cluster wheels lock clean
 
 help: ## List these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-19s %s\n", $$1, $$2 }' Makefile
@@ -101,10 +103,10 @@ test-in-process: setup
 test-all: ## Run every test, including more seeds, parity, fuzzing and all fault runs (takes hours)
 	$(MAKE) --no-print-directory EXHAUSTIVE=1 test stress lint-programs test-install test-compatibility \
 	  test-operations test-sqs test-kafka test-kafka-parity test-amqp test-amqp-parity test-redis test-redis-parity \
-	  test-activemq test-activemq-parity test-clients test-languages test-benchmarks fuzz jepsen
+	  test-activemq test-activemq-parity test-mqtt test-clients test-languages test-benchmarks fuzz jepsen
 
 # These tests mostly wait.
-stress-real test-compatibility: CLUSTERS = 4
+test-compatibility: CLUSTERS = 4
 stress: stress-simulated stress-real ## Run the long tests: more seeds, and faults on real processes
 
 stress-simulated: setup ## Run the long tests that use virtual time
@@ -154,7 +156,7 @@ adapters: setup ## Build the conformance adapters of the Go, Java and TypeScript
 lint-programs: adapters ## Lint the console, those libraries and the suites' client programs, and build the latter
 	$(MAKE) --no-print-directory -C node/console lint
 	$(call in_libraries,lint)
-	for suite in sqs kafka amqp redis activemq; do $(MAKE) --no-print-directory -C tests/$$suite lint programs || exit; done
+	for suite in sqs kafka amqp redis activemq mqtt; do $(MAKE) --no-print-directory -C tests/$$suite lint programs || exit; done
 
 test-clients: setup ## Unit-test the Go, Java and TypeScript libraries (needs their toolchains)
 	$(call in_libraries,test)
@@ -209,6 +211,10 @@ test-activemq-parity: setup ## Compare JMS and STOMP scenarios and random select
 	$(MAKE) --no-print-directory -C tests/activemq programs
 	$(PY) -m pytest -q tests/activemq/parity
 
+test-mqtt: setup ## Test MQTT with paho, MQTT.js and Mosquitto's tools (needs Java, Maven, Node.js and mosquitto-clients)
+	$(MAKE) --no-print-directory -C tests/mqtt programs
+	$(PYTEST) tests/mqtt
+
 soak: setup ## Check resource use over an accelerated week of traffic
 	$(PY) -m bench soak
 
@@ -243,4 +249,5 @@ clean: ## Remove .venv, generated code and caches
 	$(MAKE) --no-print-directory -C tests/amqp clean
 	$(MAKE) --no-print-directory -C tests/redis clean
 	$(MAKE) --no-print-directory -C tests/activemq clean
+	$(MAKE) --no-print-directory -C tests/mqtt clean
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -3,6 +3,7 @@
     leader_of, leader_change ...   the leaders of groups
     catalog, controller            reading and changing the cluster's metadata
     calls                          making and serving calls between nodes (calls.py)
+    transfers                      the rate limit and progress of bulk copies (transfers.py)
     create_replica ...             this node's replicas; a Group offers proposals and reads
 
 interfaces.py defines the storage, transport and clocks that the caller must provide.
@@ -64,6 +65,8 @@ from cluster.recovery import Recovery, RecoveryRefused
 from cluster.registration import NotAMember, Registration
 from cluster.resumption import ControllerReplaced, Resumption
 from cluster.tasks import TaskGroup
+from cluster.token_bucket import TokenBucket
+from cluster.transfers import Transfer, TransferKind, TransferProgress, Transfers
 from cluster.v1 import calls_pb2 as pb
 
 __all__ = [
@@ -96,7 +99,12 @@ __all__ = [
     "RecoveryRefused",
     "SavedTime",
     "Throttled",
+    "TokenBucket",
+    "Transfer",
+    "TransferKind",
+    "TransferProgress",
     "Transferring",
+    "Transfers",
     "UnknownMachineVersion",
     "peer_method",
 ]
@@ -432,13 +440,21 @@ class Cluster:
         """Counts the voters that are in sync in a group that this node leads."""
         return len(group.configuration.voters) - len(self.out_of_sync(group))
 
+    def is_replica_alive(self, group: Group, replica_id: int) -> bool:
+        """Returns whether the replica's node is alive and still has it. A replica on a lost disk
+        remains a voter until its successor has caught up, and never lags in an idle group."""
+        row = self.catalog.group(group.group_id)
+        replica = row.replica(replica_id) if row else None
+        is_gone = replica is not None and self.catalog.is_gone(replica.node_id, replica.incarnation)
+        return not is_gone and self.is_alive(self.node_of(replica_id))
+
     def out_of_sync(self, group: Group) -> list[int]:
-        """Returns the nodes of the voters that are silent, unreachable or persistently lagging."""
+        """Returns the nodes of the voters that are lost, unreachable or persistently lagging."""
         return [
             node_id
             for voter in group.configuration.voters
             for node_id in (self.node_of(voter),)
-            if not self.is_alive(node_id)
+            if not self.is_replica_alive(group, voter)
             or self.trouble(node_id) is not None
             or group.has_stayed_behind(voter)
         ]

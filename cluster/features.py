@@ -10,7 +10,7 @@ from typing import Final
 
 # The oldest and the newest version that this software can apply.
 MACHINE_VERSION_MIN: Final = 1
-MACHINE_VERSION: Final = 18
+MACHINE_VERSION: Final = 22
 
 QUEUES: Final = 2  # Queue subscriptions, and the commands that describe and redrive them.
 STREAM_OWNERS: Final = 2
@@ -93,3 +93,15 @@ CROWDED_PRODUCERS: Final = 17  # A full table forgets the producers that have be
 KEY_EXPIRY: Final = 17  # A Redis stream can have a deadline.
 
 SHARED_GROUPS: Final = 18  # Many topics can share a Raft group.
+
+MIRRORS: Final = 19  # Read-only topics follow another cluster or broker.
+
+TIERING: Final = 20  # Old records can move to a remote store.
+
+GROUP_COORDINATORS: Final = 21  # Internal partitions hold the members of Kafka groups.
+COMMITTED_EPOCHS: Final = 21  # A group's offset keeps the leader epoch that was committed with it.
+SHARE_GROUPS: Final = 21  # Kafka's share groups and group configs.
+DENY_ENTRIES: Final = 21  # An ACL entry can deny, and can name all users.
+APPEND_TIMESTAMPS: Final = 21  # A topic can give its records their append time as timestamp.
+
+MQTT: Final = 22  # The sessions, subscriptions, wills and mappings of MQTT.

@@ -134,6 +134,7 @@ class Group:
         self.entries_since_checkpoint = 0
         self.bytes_since_checkpoint = 0
         self.checkpointing = False  # a checkpoint is being built or fetched
+        self.gate: Callable[[bytes], None] | None = None  # may refuse a proposal by raising
         self.pinned: list[int] = []  # indexes from which outgoing catch-ups need the log
         self.refused_index = 0  # the last entry rejected because of this node's disk
         self.failure: BaseException | None = None
@@ -254,6 +255,8 @@ class Group:
         """
         if not self.is_leader:
             raise NotLeader("this replica does not lead")
+        if self.gate is not None:
+            self.gate(data)
         index = self.core.propose([data], expected_term=expected_term)
         self.core.log.unstable[-1].command = command
         future: asyncio.Future[object] = asyncio.get_running_loop().create_future()

@@ -20,6 +20,7 @@ import logging
 from collections.abc import AsyncIterator, Callable
 
 from cluster.calls import PeerCalls
+from cluster.catch_ups import CatchUps
 from cluster.checkpointer import Checkpointer
 from cluster.cluster_time import ClusterTime
 from cluster.commit_notifier import CommitNotifier
@@ -45,6 +46,8 @@ from cluster.interfaces import (
     Transport,
     WriteBatch,
 )
+from cluster.laggards import Laggards
+from cluster.peer_server import closing
 from cluster.peers import News, Peers
 from cluster.raft.configuration import Configuration
 from cluster.raft.messages import AppendEntries, Heartbeat, PreVote
@@ -53,6 +56,7 @@ from cluster.running_clock import RunningClock
 from cluster.salvaged import SalvageMarks
 from cluster.snapshot import CatchUpFetcher, CatchUpServer
 from cluster.tasks import TaskGroup
+from cluster.transfers import Transfers
 from cluster.turn import GROUP_BYTES, Outbox, TurnBatch
 
 logger = logging.getLogger(__name__)
@@ -63,6 +67,7 @@ _EARLY_PRE_VOTES_MAX = 4096
 _ELECTION_BACKLOG_MAX = 200
 _PRIORITIZE_ABOVE_GROUPS = 200  # a turn processes about 250 groups
 _TICK_SLICE_GROUPS = 500  # about 5 ms of work
+_LAGGARD_TICKS, _EXPIRY_TICKS = 5, 20  # between looks for new and for abandoned catch-ups
 _OPEN_BYTES_MAX = 256 << 10  # beyond this, postponing a write saves little and lengthens the next
 _LONG_TURN_BYTES = 8 << 20
 
@@ -94,6 +99,7 @@ class Host:
         self.time = ClusterTime(clock, grace_ms=options.clock_jump_grace_ms)
         self.options = options
         self.groups: dict[int, Group] = {}
+        self.transfers = Transfers()
         self.salvage_marks = SalvageMarks(engine)
         self.peers = Peers(node_id, clock, silence_ticks=options.peer_silence_ticks)
         self._random, self._failed = random, failed
@@ -115,6 +121,14 @@ class Host:
         self._repairer = EntryRepairer(
             engine, self.calls, self._tasks, self.groups, self.peers.node_of, self._stop_group
         )
+        self._intake = Intake(engine, self.peers, room_bytes_min=options.room_bytes_min)
+        self._build_catch_ups()
+
+    def _build_catch_ups(self) -> None:
+        engine, options = self.engine, self.options
+        self._laggards = Laggards(self.peers, self.calls, self._tasks, self.transfers, self._want)
+        self._catch_ups = CatchUps(self.transfers, self.groups)
+        self._catch_ups.serve(self.calls)
         self._catch_up_server = CatchUpServer(
             engine,
             served_max=options.catch_ups_max,
@@ -123,11 +137,11 @@ class Host:
             repair_pages=self.repair_pages,
             renew=self.checkpointer.renew,
         )
-        self._intake = Intake(engine, self.peers, room_bytes_min=options.room_bytes_min)
         self._fetcher = CatchUpFetcher(
             engine,
-            transport,
+            self.transport,
             self._tasks,
+            self._catch_ups,
             fetched_max=options.catch_ups_max,
             has_room=self._intake.has_room,
             node_of=self.peers.node_of,
@@ -350,6 +364,8 @@ class Host:
     def _collect(self, group: Group, batch: TurnBatch, _: bool) -> bool:
         """Collects a group's writes and messages. Returns whether the batch needs an fsync."""
         batch.select_group(group)
+        if group.core.configuration.learners:
+            self._laggards.notice(group)
         messages, must_sync, install = group.collect(batch)
         if messages:
             self._outbox.post(group, messages)
@@ -474,12 +490,16 @@ class Host:
         if self._open_bytes:
             self._write_open_batch()
         self.checkpointer.tick(self.groups)
+        if self._ticks % _EXPIRY_TICKS == 0:
+            self._catch_ups.expire()
         if self._ticks % self.options.beat_ticks == 0:
             self._outbox.send(beat=True)
 
     def _tick_group(self, group: Group) -> None:
         self.checkpointer.consider(group)
         group.apply_soon()
+        if self._ticks % _LAGGARD_TICKS == 0:
+            self._laggards.notice(group)
         if self._clocks.tick(group):
             self._pending_groups[group.group_id] = group
 
@@ -566,8 +586,12 @@ class Host:
             raise PeerError("NOT_FOUND", f"group {request.group_id} is not here")
         if request.from_replica != group.replica_id:
             raise PeerError("NOT_FOUND", f"replica {request.from_replica} is not here")
-        async for chunk in self._catch_up_server.serve(group, request):
-            yield chunk
+        self._laggards.notice(group)
+        is_urgent = self._laggards.is_urgent(group, request.to_replica)
+        served = self._catch_up_server.serve(group, request, is_urgent=is_urgent)
+        async with closing(served) as chunks:
+            async for chunk in chunks:
+                yield chunk
 
 
 def _priority(wanted: tuple[int, Group]) -> int:

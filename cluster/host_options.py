@@ -32,6 +32,7 @@ class HostOptions:
                             entries and, down to half of this value, certain others (intake.py)
     catch_ups_max           concurrent checkpoint fetches, and likewise concurrent ones served
     catch_up_chunk_bytes    entries or segments in one catch-up message
+    transfer_bytes_per_s    limit on catch-ups and uploads unless the catalog has one; 0 is none
     """
 
     tick_ms: int = 50
@@ -49,4 +50,5 @@ class HostOptions:
     turn_bytes_max: int = 4 << 20
     room_bytes_min: int = 256 << 20
     catch_ups_max: int = 2
-    catch_up_chunk_bytes: int = 512 << 10
+    catch_up_chunk_bytes: int = 128 << 10  # live traffic waits about 6 ms per MiB on each side
+    transfer_bytes_per_s: int = 0

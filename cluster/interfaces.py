@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequenc
 from dataclasses import dataclass
 from typing import Protocol
 
-from cluster.pages import PageStore
+from cluster.pages import PageStore, PageUsage
 
 # Implementations import the Raft types that appear in these interfaces from here.
 from cluster.raft.configuration import Configuration as Configuration
@@ -106,6 +106,10 @@ class Engine(EngineReader, Protocol):
     Writes are visible immediately, and durable when a `sync` that began after them returns. Crash
     recovery yields a prefix of the written batches, never part of a batch.
     """
+
+    @property
+    def is_encrypted(self) -> bool:
+        """Whether values are encrypted. Keys never are, so they must then hold no text of users."""
 
     def new_batch(self) -> WriteBatch: ...
     def write(self, batch: WriteBatch) -> None:
@@ -297,6 +301,8 @@ class SnapshotStore(PageStore, Protocol):
     atomically. A reader, or recovery after a crash, sees either the old checkpoint or the complete
     new one. A name that begins with PAGE is that of a page (pages.py), which `segments` omits.
     """
+
+    usage: PageUsage
 
     def meta(self, reader: EngineReader | None = None) -> CheckpointMeta | None: ...
     def segments(self, reader: EngineReader | None = None) -> Iterator[tuple[bytes, bytes]]:

@@ -22,11 +22,13 @@ class PageUsage:
 
     The machine supplies `live_bytes`, which is an estimate. The store adds to the deletions, and
     whoever compacts them resets them. `deleted_bytes` has only what a catch-up has discarded.
+    A running catch-up keeps `staged_bytes`.
     """
 
     live_bytes: Callable[[], int] = int
     deleted_bytes: int = 0
     deleted_pages: int = 0
+    staged_bytes: int = 0
 
 
 class PageStore(Protocol):

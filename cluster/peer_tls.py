@@ -16,6 +16,7 @@ from cluster.interfaces import PeerError
 from cluster.tls_stream import TlsStream
 
 NODE_URI_PREFIX = "urn:quorumq:node:"
+MQTT_CLIENT_URI_PREFIX = "urn:quorumq:mqtt-client:"  # A percent-encoded client id follows.
 _NODE_URI = re.compile(f"{NODE_URI_PREFIX}([1-9][0-9]{{0,9}})")
 
 

@@ -7,6 +7,9 @@ fetches them again.
 
 When everything has arrived, one batch switches the log, the checkpoint and the machine, so a crash
 leaves either the old replica or the new one. A failed fetch is retried.
+
+The receiver keeps to its rate limit by reading slowly (catch_ups.py). A limited catch-up may thus
+hold its slot for hours, so urgent ones have slots of their own on both sides.
 """
 
 from __future__ import annotations
@@ -15,8 +18,10 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing
+from functools import partial
 from itertools import islice, takewhile
 
+from cluster.catch_ups import CatchUp, CatchUps
 from cluster.checkpointer import yield_until_writable
 from cluster.group import OF_ONE_GROUP, Group
 from cluster.interfaces import (
@@ -47,7 +52,8 @@ _SEGMENT_BYTES = 256  # the fixed cost of a segment in a chunk, since pages are 
 
 
 class CatchUpServer:
-    """Serves up to `served_max` catch-ups at a time, and rejects further ones with BUSY.
+    """Serves up to `served_max` catch-ups at a time and as many urgent ones, and rejects further
+    ones with BUSY.
 
     `repair` fixes a corrupt entry or rows, and `repair_pages` pages (cluster/entry_repair.py).
     `renew` rewrites a corrupt checkpoint.
@@ -69,18 +75,20 @@ class CatchUpServer:
         self._renew = renew
         self._served_max = served_max
         self._chunk_bytes = chunk_bytes
-        self._serving = 0
+        self._serving = {False: 0, True: 0}  # by urgency
 
-    async def serve(self, group: Group, request: CatchUpRequest) -> AsyncIterator[CatchUpChunk]:
+    async def serve(
+        self, group: Group, request: CatchUpRequest, *, is_urgent: bool = False
+    ) -> AsyncIterator[CatchUpChunk]:
         """Streams a catch-up from one snapshot of the engine. The log is pinned meanwhile, so that
         the receiver can continue from the checkpoint with ordinary appends."""
-        if self._serving >= self._served_max:
-            raise PeerError("BUSY", f"{self._serving} catch-ups are being served")
+        if self._serving[is_urgent] >= self._served_max:
+            raise PeerError("BUSY", f"{self._served_max} catch-ups are being served")
         meta = group.snapshots.meta()
         if meta is None:
             raise PeerError("NOT_FOUND", f"group {group.group_id} has no checkpoint here")
         snapshot = self._engine.snapshot()
-        self._serving += 1
+        self._serving[is_urgent] += 1
         group.pinned.append(meta.index)
         try:
             yield CatchUpChunk(meta=meta)
@@ -102,7 +110,7 @@ class CatchUpServer:
                 await self._repair(group, 0)
             raise PeerError("CORRUPT", f"group {group.group_id}: {error}") from error
         finally:
-            self._serving -= 1
+            self._serving[is_urgent] -= 1
             group.pinned.remove(meta.index)
             snapshot.close()
 
@@ -170,9 +178,9 @@ class CatchUpServer:
 class CatchUpFetcher:
     """Fetches the checkpoints that leaders request for this node's replicas.
 
-    At most `fetched_max` fetches run at a time. Each is retried with backoff while its replica
-    still needs it. `has_room` reports whether a group may write bulk data. `failed` stops a replica
-    that cannot continue.
+    At most `fetched_max` fetches run at a time, and as many urgent ones. Each is retried with
+    backoff while its replica still needs it. `has_room` reports whether a group may write bulk
+    data. `failed` stops a replica that cannot continue.
     """
 
     def __init__(
@@ -180,6 +188,7 @@ class CatchUpFetcher:
         engine: Engine,
         transport: Transport,
         tasks: TaskGroup,
+        catch_ups: CatchUps,
         *,
         fetched_max: int,
         has_room: Callable[[int], bool],
@@ -190,7 +199,9 @@ class CatchUpFetcher:
         self._engine = engine
         self._transport = transport
         self._tasks = tasks
-        self._slots = asyncio.Semaphore(fetched_max)
+        self._catch_ups = catch_ups
+        self._slots = {is_urgent: asyncio.Semaphore(fetched_max) for is_urgent in (False, True)}
+        self._waiting: dict[Group, asyncio.Timeout] = {}  # for a slot
         self._has_room = has_room
         self._node_of = node_of
         self._installed = installed
@@ -212,22 +223,39 @@ class CatchUpFetcher:
 
     async def _fetch(self, group: Group) -> None:
         """Releases its slot between attempts, so that a dead sender blocks no other replica."""
-        pause_s = 0.1
-        while self._install_request(group) is not None:
-            if not self._has_room(group.group_id):
-                await asyncio.sleep(_FULL_PAUSE_S)
-                continue
+        pause_s, logged = 0.1, ""
+        with self._catch_ups.fetching(group, partial(self._hurry, group)) as catch_up:
+            while self._install_request(group) is not None:
+                if not self._has_room(group.group_id):
+                    await asyncio.sleep(_FULL_PAUSE_S)
+                    continue
+                try:
+                    await self._fetch_once(group, catch_up)
+                except PeerError as error:
+                    if logged != (logged := str(error)):  # A sender may be busy for hours.
+                        logger.warning("group %d: catch-up: %s", group.group_id, error)
+                    await asyncio.sleep(pause_s)
+                    pause_s = min(2 * pause_s, 2.0)
+                except OF_ONE_GROUP as error:
+                    self._failed(group, error)
+                self._discard_segments(group)
+
+    async def _take_slot(self, group: Group, catch_up: CatchUp) -> asyncio.Semaphore:
+        while True:
+            slots = self._slots[catch_up.transfer.is_urgent]
             try:
-                async with self._slots:
-                    if (install_request := self._install_request(group)) is not None:
-                        await self._fetch_once(group, install_request)
-            except PeerError as error:
-                logger.warning("group %d: catch-up: %s", group.group_id, error)
-                await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, 2.0)
-            except OF_ONE_GROUP as error:
-                self._failed(group, error)
-            self._discard_segments(group)
+                async with asyncio.timeout(None) as self._waiting[group]:
+                    await slots.acquire()
+                return slots
+            except TimeoutError:
+                continue
+            finally:
+                self._waiting.pop(group, None)
+
+    def _hurry(self, group: Group) -> None:
+        """Interrupts the wait for an ordinary slot."""
+        if (waiting := self._waiting.pop(group, None)) is not None:
+            waiting.reschedule(0)
 
     def _discard_segments(self, group: Group) -> None:
         """No attempt reuses them, and their pages may be all records of the group."""
@@ -239,16 +267,25 @@ class CatchUpFetcher:
     def _install_request(self, group: Group) -> InstallSnapshot | None:
         return group.core.install if group.failure is None else None
 
-    async def _fetch_once(self, group: Group, install_request: InstallSnapshot) -> None:
-        if group.checkpointing:
-            raise PeerError("BUSY", "a checkpoint is being written here")
-        group.checkpointing = True
+    async def _fetch_once(self, group: Group, catch_up: CatchUp) -> None:
+        slots = await self._take_slot(group, catch_up)
         try:
-            await self._receive(group, install_request)
+            if (install_request := self._install_request(group)) is None:
+                return
+            if group.checkpointing:
+                raise PeerError("BUSY", "a checkpoint is being written here")
+            group.checkpointing = True
+            try:
+                await self._receive(group, install_request, catch_up)
+            finally:
+                group.checkpointing = False
+                catch_up.fetch_ended(group.checkpoint_index)
         finally:
-            group.checkpointing = False
+            slots.release()
 
-    async def _receive(self, group: Group, install_request: InstallSnapshot) -> None:
+    async def _receive(
+        self, group: Group, install_request: InstallSnapshot, catch_up: CatchUp
+    ) -> None:
         node_id = self._node_of(install_request.sender)
         if not node_id:
             raise PeerError(
@@ -275,6 +312,7 @@ class CatchUpFetcher:
                 meta = chunk.meta or meta
                 self._stage(group, chunk)
                 staged_index = group.log.staged_index
+                await catch_up.receive(chunk, unless=lambda: self._install_request(group) is None)
                 if chunk.segments:  # segments cannot resume, so wait rather than fail
                     await yield_until_writable(self._engine)
                 else:

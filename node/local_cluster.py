@@ -21,8 +21,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from node.base.config import ACTIVEMQ_LISTENERS, variable_of
+from node.base.config import ACTIVEMQ_LISTENERS, MQTT_LISTENERS, variable_of
 from node.base.cpus import usable_cpus
+from node.base.encryption.key_file import create_key_file
 from node.base.tls.directory import LOOPBACK_HOSTS, TlsDirectory
 from node.local_node import LocalNode, NodeEnded, failover_url, free_ports, is_free
 
@@ -42,7 +43,9 @@ class LocalCluster:
     `kafka_bootstrap`. With `amqp`, each node serves AMQP 0-9-1 at its `amqp_url`. With `redis`,
     each node serves Redis Streams at its `redis_url`. With `activemq`, each node serves its
     `openwire_url`, `stomp_endpoint` and `stomp_websocket_url`, and JMS clients connect to
-    `jms_url`. Each node runs `workers` worker processes."""
+    `jms_url`. With `mqtt`, each node serves its `mqtt_url` and `mqtt_websocket_url`. Each node runs
+    `workers` worker processes. With `encrypted`, the nodes encrypt their data with the keys in
+    `key_file`."""
 
     def __init__(
         self,
@@ -58,7 +61,9 @@ class LocalCluster:
         amqp: bool = False,
         redis: bool = False,
         activemq: bool = False,
+        mqtt: bool = False,
         workers: int = 1,
+        encrypted: bool = False,
     ) -> None:
         # Set it before the end to look at what a temporary cluster left behind.
         self.keep_files = base_dir is not None or bool(os.environ.get("QUORUMQ_KEEP_FILES"))
@@ -67,6 +72,11 @@ class LocalCluster:
         self._settings = dict(settings or {})
         if workers != 1:
             self._settings["workers"] = workers
+        self.key_file = self.base_dir.absolute() / "encryption.key"
+        if encrypted:
+            if not self.key_file.exists():
+                create_key_file(self.key_file)
+            self._settings["encryption_key_file"] = self.key_file
         given = str(self._settings.get("workers", 1))
         self._workers = int(given) if given.isdigit() else usable_cpus()
         self._last_id = nodes
@@ -75,6 +85,7 @@ class LocalCluster:
         self.http = http
         listeners = {"http": http, "sqs": sqs, "kafka": kafka, "amqp": amqp, "redis": redis}
         listeners |= dict.fromkeys(ACTIVEMQ_LISTENERS, activemq)
+        listeners |= dict.fromkeys(MQTT_LISTENERS, mqtt)
         self._listeners = [name for name, is_on in listeners.items() if is_on]
         self.tls = TlsDirectory(self.base_dir.absolute() / "tls")
         if secure and not self.tls.ca_file.exists():

@@ -189,6 +189,21 @@ class LocalNode:
         """Returns the URL for STOMP over WebSocket, or "" if there is no such port."""
         return self._url("stomp_websocket_listen", "ws", "wss")
 
+    @property
+    def mqtt_endpoint(self) -> str:
+        """Returns `host:port` for MQTT clients, or "" if there is no MQTT port."""
+        return str(self.settings.get("mqtt_listen", ""))
+
+    @property
+    def mqtt_url(self) -> str:
+        """Returns the URL for MQTT over TCP, or "" if there is no such port."""
+        return self._url("mqtt_listen", "mqtt", "mqtts")
+
+    @property
+    def mqtt_websocket_url(self) -> str:
+        """Returns the URL for MQTT over WebSocket, or "" if there is no such port."""
+        return self._url("mqtt_websocket_listen", "ws", "wss")
+
     def _url(self, setting: str, plain: str = "http", encrypted: str = "https") -> str:
         endpoint = self.settings.get(setting)
         scheme = encrypted if self.settings.get("tls_cert_file") else plain

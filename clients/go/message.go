@@ -1,6 +1,7 @@
 package quorumq
 
 import (
+	"encoding/binary"
 	"hash/crc32"
 	"time"
 
@@ -45,6 +46,23 @@ type Message struct {
 // and its initial slot map. Both numbers must be positive.
 func PartitionForKey(key []byte, partitions, hashSlots int) int {
 	return int(crc32.ChecksumIEEE(key) % uint32(hashSlots) % uint32(partitions))
+}
+
+// kafkaPartition returns the partition that Kafka's Java client chooses for a key, by its murmur2 hash.
+func kafkaPartition(key []byte, partitions int) int {
+	const seed, factor = 0x9747b28c, 0x5bd1e995
+	hash := seed ^ uint32(len(key))
+	for ; len(key) >= 4; key = key[4:] {
+		word := binary.LittleEndian.Uint32(key) * factor
+		hash = hash*factor ^ (word^word>>24)*factor
+	}
+	if len(key) > 0 {
+		var rest [4]byte
+		copy(rest[:], key)
+		hash = (hash ^ binary.LittleEndian.Uint32(rest[:])) * factor
+	}
+	hash = (hash ^ hash>>13) * factor
+	return int((hash^hash>>15)&0x7fffffff) % partitions
 }
 
 func partitionForHash(hash uint32, topic *pb.TopicMetadata) int {

@@ -42,6 +42,8 @@ type ProducerOptions struct {
 	Compression Compression
 	// DeliveryTimeout is the time from Send until an unacknowledged record fails. The default is two minutes.
 	DeliveryTimeout time.Duration
+	// KafkaKeyHash chooses the partition of a key as Kafka's Java client does.
+	KafkaKeyHash bool
 }
 
 func (o *ProducerOptions) resolve() error {
@@ -239,6 +241,8 @@ func (p *Producer) route(m *Message, r *encodedRecord) (*sendQueue, *Error) {
 	switch {
 	case m.Partition != nil:
 		partition = *m.Partition
+	case m.Key != nil && p.options.KafkaKeyHash:
+		partition, r.isPinned = kafkaPartition(m.Key, len(p.queues)), true
 	case m.Key != nil:
 		partition = partitionForHash(r.keyHash, p.routing)
 	case m.DedupID != "":

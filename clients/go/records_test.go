@@ -40,9 +40,17 @@ func TestPartitionerVectors(t *testing.T) {
 			CRC32                 uint32
 			Partitions, Partition int
 		}
+		KafkaVectors []struct {
+			KeyHex                string `json:"key_hex"`
+			Partitions, Partition int
+		} `json:"kafka_vectors"`
 	}
 	is(t, json.Unmarshal(data, &file), nil)
-	equal(t, len(file.Vectors) > 0, true)
+	equal(t, len(file.Vectors) > 0 && len(file.KafkaVectors) > 0, true)
+	for _, v := range file.KafkaVectors {
+		key, _ := hex.DecodeString(v.KeyHex)
+		equal(t, kafkaPartition(key, v.Partitions), v.Partition)
+	}
 	for _, v := range file.Vectors {
 		key, _ := hex.DecodeString(v.KeyHex)
 		equal(t, PartitionForKey(key, v.Partitions, v.HashSlots), v.Partition)

@@ -244,8 +244,10 @@ class PartitionDriver:
         )
 
     def _is_caught_up(self, group: Group, replica_id: int) -> bool:
-        match_index = group.match_index(replica_id)
-        return 0 < match_index >= group.last_index - _LAG_ENTRIES_MAX
+        """Under a rate limit, even a few entries may take minutes."""
+        if not 0 < group.match_index(replica_id) >= group.last_index - _LAG_ENTRIES_MAX:
+            return False
+        return not group.core.progress[replica_id].is_paced
 
     # --- one step of one group -------------------------------------------------------------------
 

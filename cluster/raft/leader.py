@@ -68,6 +68,7 @@ def append(state: RaftState, lead: LeaderState, kind: EntryKind, datas: list[byt
         entries.append(Entry.create(index=index, term=state.term, kind=kind, data=data))
         lead.uncommitted.append((index, len(data)))
         lead.uncommitted_bytes += len(data)
+        lead.appended_bytes += len(data)
         index += 1
     state.append(entries)
     lead.idle_ticks = 0
@@ -427,8 +428,8 @@ def collect(state: RaftState, lead: LeaderState) -> list[tuple[object, int]]:
     for member in _recipients(state, lead):
         progress = lead.progress[member]
         for _ in range(state.options.turn_appends_max):
-            previous = _send_append(state, member, progress, previous)
-            if progress.next_index > last_index or not _may_send(state, progress):
+            previous = _send_append(state, lead, member, previous)
+            if progress.next_index > last_index or not _may_send(state, lead, progress):
                 break
     if lead.heartbeat_elapsed >= state.options.heartbeat_ticks and not state.quiesced:
         _send_heartbeats(state)
@@ -447,14 +448,16 @@ def _recipients(state: RaftState, lead: LeaderState) -> list[int]:
     recipients, last_index = [], state.log.last_index
     for member, progress in lead.progress.items():
         has_all = progress.next_index > last_index and progress.state is _REPLICATE
-        if not has_all and member != state.replica_id and _may_send(state, progress):
+        if not has_all and member != state.replica_id and _may_send(state, lead, progress):
             recipients.append(member)
     return recipients
 
 
-def _may_send(state: RaftState, progress: Progress) -> bool:
+def _may_send(state: RaftState, lead: LeaderState, progress: Progress) -> bool:
     """Returns whether the replica lacks entries and flow control allows sending some."""
     options, last_index = state.options, state.log.last_index
+    if progress.allowance(lead.appended_bytes) <= 0:
+        return False
     if progress.state is _REPLICATE:
         return (
             progress.next_index <= last_index
@@ -484,16 +487,17 @@ def _confirm_reads(state: RaftState, lead: LeaderState) -> list[tuple[object, in
 
 
 def _send_append(
-    state: RaftState, member: int, progress: Progress, append: _Append | None
+    state: RaftState, lead: LeaderState, member: int, append: _Append | None
 ) -> _Append | None:
     """Sends the replica its next entries and returns them, or sends it to a checkpoint.
 
     `append` is the previous result in this turn. Followers that keep up all need the same entries.
     """
-    log = state.log
+    log, progress = state.log, lead.progress[member]
     if append is None or append[0] != progress.next_index - 1:
+        bytes_max = min(state.options.append_bytes_max, progress.allowance(lead.appended_bytes))
         try:
-            append = _read_append(state, progress.next_index - 1)
+            append = _read_append(state, progress.next_index - 1, bytes_max)
         except Compacted:
             progress.become_snapshot(log.first_index - 1)
             _send_install(state, member, progress)
@@ -508,7 +512,7 @@ def _send_append(
     return append
 
 
-def _read_append(state: RaftState, prev: int) -> _Append:
+def _read_append(state: RaftState, prev: int, bytes_max: int) -> _Append:
     """Reads the entries after `prev` that fit in one message. Raises Compacted."""
     log = state.log
     prev_term = log.term(prev)
@@ -516,7 +520,7 @@ def _read_append(state: RaftState, prev: int) -> _Append:
     # A probe carries entries too. Most probes succeed, so this saves a round trip.
     if prev < log.last_index:
         last = min(log.last_index, prev + state.options.entries_max)
-        entries = log.entries(prev + 1, last, state.options.append_bytes_max)
+        entries = log.entries(prev + 1, last, bytes_max)
     return prev, prev_term, entries, data_bytes(entries)
 
 

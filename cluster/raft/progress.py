@@ -11,6 +11,7 @@ PROBE --success--> REPLICATE --rejection, loss--> PROBE --compacted--> SNAPSHOT 
 
 from __future__ import annotations
 
+import sys
 from enum import Enum
 
 
@@ -30,9 +31,13 @@ class Progress:
     """The replication state of one replica. Invariant: match_index < next_index.
 
     `recent_active` is set if the replica has responded since the last quorum check.
+
+    A *paced* replica gets only as many bytes as the leader has appended since, plus those that its
+    owner allows.
     """
 
     __slots__ = (
+        "_allowed_bytes",
         "acked_round",
         "inflight",
         "inflight_bytes",
@@ -41,6 +46,7 @@ class Progress:
         "next_index",
         "quiesced",
         "recent_active",
+        "sent_bytes",
         "sent_watched",
         "snapshot_index",
         "stalled",
@@ -60,6 +66,29 @@ class Progress:
         self.match_watched = 0  # match_index and the last index sent, as of the last `watch`
         self.sent_watched = 0
         self.stalled = False
+        self.sent_bytes = 0  # the data of all entries sent, including repeats
+        self._allowed_bytes: int | None = None  # how far that may exceed the leader's appends
+
+    @property
+    def is_paced(self) -> bool:
+        return self._allowed_bytes is not None
+
+    def pace(self, appended_bytes: int) -> None:
+        """Paces the replica, beginning with an allowance of zero."""
+        self._allowed_bytes = self.sent_bytes - appended_bytes
+
+    def unpace(self) -> None:
+        self._allowed_bytes = None
+
+    def allow(self, size: int) -> None:
+        if self._allowed_bytes is not None:
+            self._allowed_bytes += size
+
+    def allowance(self, appended_bytes: int) -> int:
+        """Returns the bytes that may be sent now. An entry that exceeds them leaves a debt."""
+        if self._allowed_bytes is None:
+            return sys.maxsize
+        return self._allowed_bytes + appended_bytes - self.sent_bytes
 
     def become_probe(self) -> None:
         if self.state is ProgressState.SNAPSHOT:
@@ -101,6 +130,7 @@ class Progress:
 
     def sent(self, last_index: int, data_bytes: int) -> None:
         """Records that an AppendEntries ending at `last_index` was sent."""
+        self.sent_bytes += data_bytes
         if self.state is ProgressState.REPLICATE:
             self.next_index = last_index + 1
             self.inflight.append((last_index, data_bytes))

@@ -94,6 +94,7 @@ class LeaderState:
         self.ticks = 0
         self.uncommitted: deque[tuple[int, int]] = deque()  # (index, data bytes)
         self.uncommitted_bytes = 0
+        self.appended_bytes = 0  # the data of all entries of this term
         self.heartbeat_elapsed = 0
         self.idle_ticks = 0
         self.transferee = 0

@@ -19,12 +19,16 @@ from node.api.access.rules import (
 from node.api.access.sessions import own_session
 from node.api.access.ticket import Ticket
 from node.api.admin.calls import AdminApi
+from node.api.admin.mqtt.calls import MqttAdminApi
 from node.api.admin.security import SecurityApi
 from node.api.auth.quotas import Traffic
 from node.api.backup.calls import BackupApi
+from node.api.channels import ChannelApi
 from node.api.context import RequestContext
 from node.api.destinations.calls import DestinationApi
 from node.api.exchanges.calls import RoutingApi
+from node.api.mirrors.calls import MirrorApi
+from node.api.mqtt.calls import MqttApi
 from node.api.policies import PolicyApi
 from node.api.queues.ack_timeouts import AckTimeouts
 from node.api.queues.calls import QueueApi
@@ -33,10 +37,13 @@ from node.api.redis_streams.entries import StreamEntriesApi
 from node.api.redis_streams.groups import StreamGroupApi
 from node.api.redis_streams.renaming import StreamRenamingApi
 from node.api.schedules import ScheduleApi
+from node.api.topics.group_configs import GroupConfigApi
 from node.api.topics.groups import GroupApi
 from node.api.topics.log_reading import LogReadingApi
 from node.api.topics.log_writing import LogWritingApi
 from node.api.topics.publishing import PublishApi
+from node.api.topics.share_groups import ShareGroupApi
+from node.api.topics.shares import ShareApi
 from node.api.transactions.calls import TransactionApi
 from node.base.rpc.call import Send
 from node.base.rpc.errors import bad_request
@@ -67,12 +74,18 @@ class BrokerApi:
     ack_timeouts: AckTimeouts
     destinations: DestinationApi
     groups: GroupApi
+    share_groups: ShareGroupApi
+    group_configs: GroupConfigApi
     stream_groups: StreamGroupApi
     stream_entries: StreamEntriesApi
     stream_renaming: StreamRenamingApi
+    channels: ChannelApi
     transactions: TransactionApi
     schedules: ScheduleApi
     policies: PolicyApi
+    mirrors: MirrorApi
+    mqtt: MqttApi
+    mqtt_admin: MqttAdminApi
     wall_ms: Callable[[], int]
     # Adapters cannot reach these, because the services check no rights.
     read: InitVar[ReadService]
@@ -87,6 +100,7 @@ class BrokerApi:
         self._admission = admission
         self._quotas = admission.quotas
         self.work = self.routing.work
+        self.shares = ShareApi(delivery, admission)
         self.publish = self.publisher.publish_batch
         self.publish_stream = self.publisher.publish_stream
         self.open_producer = self.publisher.open_producer

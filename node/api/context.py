@@ -9,7 +9,14 @@ from dataclasses import dataclass, field
 from node.api.admin.connections.activity import ClientActivity
 from node.api.auth.authorizer import Authorizer
 from node.api.auth.credentials import Credentials, Origin
-from node.api.auth.permissions import ANONYMOUS, Action, Permission, Principal
+from node.api.auth.permissions import (
+    ALL_SUBSCRIPTIONS,
+    ALL_TOPICS,
+    ANONYMOUS,
+    Action,
+    Permission,
+    Principal,
+)
 from node.base.rpc.errors import RequestRefused
 from node.store.metadata.topics.model import is_short_name
 from node.store.metadata.topics.names import escape
@@ -72,6 +79,19 @@ class RequestContext:
 
     def has(self, permission: Permission) -> bool:
         return self.authorizer is None or self.authorizer.allows(self.principal, permission)
+
+    def is_denied(self, permission: Permission) -> bool:
+        """Returns whether a deny entry applies. `has` checks this too."""
+        return self.authorizer is not None and self.authorizer.denies(self.principal, permission)
+
+    def is_denied_group(self, action: Action, key: str) -> bool:
+        """Returns whether a deny entry applies to the consumer group with this escaped name."""
+        authorizer = self.authorizer
+        return authorizer is not None and authorizer.denies_group(self.principal, action, key)
+
+    def may_list_all(self) -> bool:
+        """Returns whether a listing of the whole cluster needs no filter."""
+        return self.may_list(None) and self.may_list(ALL_TOPICS, ALL_SUBSCRIPTIONS)
 
     def may_list(self, topic: str | None, subscription: str | None = None) -> bool:
         return self.authorizer is None or self.has(

@@ -145,7 +145,8 @@ def _change_rule(
     """A pattern can match any name, so a right on a part of the namespace does not suffice."""
     named = request.policy if isinstance(request, pb.SetPolicyRequest) else request
     namespace = context.resolve_namespace(named.namespace)
-    yield Permission(Action.ADMIN, None if named.is_operator else f"{namespace}/*")
+    right = Permission(Action.ADMIN, f"{namespace}/*")
+    yield Permission(Action.ADMIN, effects=(right,)) if named.is_operator else right
 
 
 def _namespace(request: pb.GetEffectiveSettingsRequest, context: RequestContext) -> str:

@@ -23,7 +23,10 @@ from node.base.records.ingest import RECORDS_MAX as RECORDS_MAX
 from node.base.records.ingest import RESERVED_PREFIX
 from node.base.records.ingest import TTL_MS_MAX as TTL_MS_MAX
 from node.base.records.ingest import BatchLimits as BatchLimits
+from node.base.records.timestamps import APPEND_TIMED as APPEND_TIMED
+from node.base.records.timestamps import marks_of as marks_of
 from node.base.records.wire_fields import fields_of as fields_of
+from node.messaging.mqtt.message import MQTT_PROTOCOL
 from node.messaging.schedules.cron import ACTIVEMQ_PREFIX as ACTIVEMQ_PREFIX
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import records_pb2 as pb
@@ -48,6 +51,7 @@ class WireProtocol(Enum):
     AMQP = b"\x03"
     REDIS = b"\x04"
     JMS = JMS_PROTOCOL
+    MQTT = MQTT_PROTOCOL
 
 
 def is_ordinary_name(name: str) -> bool:

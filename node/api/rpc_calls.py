@@ -11,12 +11,15 @@ from node.api.broker import BrokerApi
 # The attribute of BrokerApi for each service. The messaging calls have names of their own.
 _API_OF_SERVICE = {
     "quorumq.v1.AdminService": "admin",
+    "quorumq.v1.MirrorService": "mirrors",
+    "quorumq.v1.MqttService": "mqtt_admin",
     "quorumq.v1.PolicyService": "policies",
     "quorumq.v1.RoutingService": "routing",
     "quorumq.v1.ScheduleService": "schedules",
     "quorumq.v1.SecurityService": "security",
     "quorumq.v1.TransactionService": "transactions",
     "node.v1.BackupService": "backup",
+    "node.v1.FeedService": "mirrors",
 }
 
 

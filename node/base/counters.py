@@ -123,6 +123,15 @@ class NodeCounters:
         "Occurrences of schedules that this node skipped because they were too late."
     )
     schedules: ScheduleGauges = ScheduleGauges()
+    mqtt_mapping_published_messages: int = _counter(
+        "Records that this node published to MQTT through a mapping."
+    )
+    mqtt_mapping_skipped_records: int = _counter(
+        "Records of other protocols in mapped topics that had expired or matched no filter."
+    )
+    mqtt_mapping_refused_messages: int = _counter(
+        "Messages of a mapping that the queue of at least one MQTT session refused for good."
+    )
     read_records: int = _counter("Records that this node sent to readers.")
     read_bytes: int = _counter("Bytes that this node sent to readers.")
     # See node.partition.queues.rows.QueueCounts.
@@ -233,6 +242,16 @@ class NodeCounters:
     transient_lost_queues: int = _counter(
         "Exclusive queues on this node that the cluster deleted because the node was silent."
     )
+    live_published_messages: int = _counter(
+        "Messages that this node offered to the connected subscribers of Redis and MQTT."
+    )
+    live_forwarded_messages: int = _counter(
+        "Messages that this node passed to another node for its connected subscribers."
+    )
+    live_dropped_messages: int = _counter(
+        "Messages for connected subscribers that this node gave up, as a node was silent or behind."
+    )
+    live_subscriptions_now: int = 0
     transient_queues_now: int = 0
     transient_bytes_now: int = 0
     transient_spilled_bytes_now: int = 0

@@ -36,6 +36,20 @@ class BadWorkers(StartupError):
     reason = "CONFIG"
 
 
+class WrongKey(StartupError):
+    """The key that opens encrypted data is not configured, or the key file cannot be used."""
+
+    exit_code = EXIT_CONFIG
+    reason = "WRONG_KEY"
+
+
+class KeyCommandFailed(StartupError):
+    """The key service may be down for a while, so a supervisor should start the node again."""
+
+    exit_code = 19
+    reason = "KEY_COMMAND_FAILED"
+
+
 class PortInUse(StartupError):
     exit_code = 10
     reason = "PORT_IN_USE"

@@ -30,8 +30,8 @@ def command(ctx: click.Context, shell: str) -> None:
     """Print a shell completion script.
 
     It completes commands, options, and the names of topics, subscriptions, exchanges, queues,
-    policies, groups, transactions, users and contexts. To enable it, add one of these lines to the
-    shell's startup file:
+    policies, mirrors, groups, transactions, users and contexts. To enable it, add one of these
+    lines to the shell's startup file:
 
     \b
       eval "$(quorumq completion bash)"
@@ -140,6 +140,11 @@ async def complete_schedule(ctx: click.Context, client: Client, incomplete: str)
 
     found = await client.schedules.list_schedules(namespace=_namespace(ctx), prefix=incomplete)
     return [schedule.schedule_id for schedule in found]
+
+
+@_completion
+async def complete_mirror(_ctx: click.Context, client: Client, _incomplete: str) -> list[str]:
+    return [one.name for one in await client.mirrors.list_mirrors()]
 
 
 @_completion

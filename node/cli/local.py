@@ -52,6 +52,7 @@ from node.local_node import NodeEnded
 @click.option("--amqp", is_flag=True, help="Serve AMQP 0-9-1 on every node.")
 @click.option("--redis", is_flag=True, help="Serve Redis Streams on every node.")
 @click.option("--activemq", is_flag=True, help="Serve OpenWire and STOMP on every node.")
+@click.option("--mqtt", is_flag=True, help="Serve MQTT on every node.")
 def command(
     nodes: int,
     base_dir: Path | None,
@@ -108,6 +109,7 @@ def _welcome(cluster: LocalCluster) -> str:
     scheme = "https" if cluster.secure else "http"
     first = cluster.nodes[1]
     stomp_urls = [url for url in (first.stomp_url, first.stomp_websocket_url) if url]
+    mqtt_urls = [url for url in (first.mqtt_url, first.mqtt_websocket_url) if url]
     lines = [
         f"A cluster of {len(cluster.nodes)} nodes is ready. Data and logs: {cluster.base_dir}",
         "",
@@ -123,6 +125,7 @@ def _welcome(cluster: LocalCluster) -> str:
         *(["", f"Redis: {cluster.nodes[1].redis_url}"] if cluster.nodes[1].redis_url else []),
         *(["", f"JMS: {cluster.jms_url}"] if cluster.jms_url else []),
         *(["", f"STOMP: {' '.join(stomp_urls)}"] if stomp_urls else []),
+        *(["", f"MQTT: {' '.join(mqtt_urls)}"] if mqtt_urls else []),
         "",
         "Talk to it from another terminal:",
         "",
@@ -190,6 +193,8 @@ def _status(cluster: LocalCluster) -> dict[str, Any]:
             "openwire_url": node.openwire_url,
             "stomp_endpoint": node.stomp_endpoint,
             "stomp_websocket_url": node.stomp_websocket_url,
+            "mqtt_url": node.mqtt_url,
+            "mqtt_websocket_url": node.mqtt_websocket_url,
             "data_dir": str(node.data_dir),
             "log": str(node.log_path),
         }

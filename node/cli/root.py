@@ -24,6 +24,7 @@ COMMANDS = {
     "serve": ("node.cli.nodes.serve", "Run a node."),
     "dev": ("node.cli.nodes.dev", "Run a local development cluster."),
     "tls": ("node.cli.security.tls", "Create a CA and issue certificates."),
+    "key": ("node.cli.security.keys", "Create and list encryption keys."),
     "migrate": (
         "node.cli.nodes.migrate",
         "Convert a data folder written before the first release.",
@@ -53,6 +54,7 @@ COMMANDS = {
     ),
     "policy": ("node.cli.resources.policies", "Give settings to queues and topics by name."),
     "schedule": ("node.cli.resources.schedules", "Publish a record later or repeatedly."),
+    "mqtt": ("node.cli.resources.mqtt", "Manage MQTT sessions, retained messages and mappings."),
     "dlq": ("node.cli.messages.dlq", "List, summarize, redrive and purge dead letters."),
     "trace": ("node.cli.messages.trace", "Show where a record is and what became of it."),
     "top": ("node.cli.activity.top", "Show live throughput and backlog."),
@@ -63,6 +65,7 @@ COMMANDS = {
     "transaction": ("node.cli.activity.transactions", "List, describe and abort transactions."),
     "cluster": ("node.cli.nodes.cluster", "Inspect and administer the cluster."),
     "backup": ("node.cli.backup.command", "Back up and restore a running cluster."),
+    "mirror": ("node.cli.mirrors.command", "Copy another cluster or broker, and take over."),
     "import": ("node.cli.resources.imports", "Recreate the topology of a RabbitMQ cluster."),
     "user": ("node.cli.security.users", "Create, list, disable and delete users."),
     "token": ("node.cli.security.tokens", "Create, list and revoke API tokens."),
@@ -74,7 +77,7 @@ COMMANDS = {
     "completion": ("node.cli.completion", "Print a shell completion script."),
 }
 # These commands connect to no cluster, so they would silently ignore the global options.
-_LOCAL_COMMANDS = ("serve", "dev", "tls", "migrate", "salvage", "completion")
+_LOCAL_COMMANDS = ("serve", "dev", "tls", "key", "migrate", "salvage", "completion")
 
 
 class LazyCommands(CommandGroup):

@@ -31,6 +31,7 @@ from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.matching import MATCHED_PER_TURN, policies_of
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.policies.subjects import owning_queue
+from node.store.metadata.read_only import read_only_state
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics.model import IdleMark, Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.subscription_settings import idle_expiry_ms
@@ -125,7 +126,8 @@ class IdleSubscriptions:
             known, led = led, {}
             for number, rows in expiring.items():
                 topic = catalog.topic(number)
-                if not topic or topic.is_hidden or not self._router.led_here(topic.group_ids[0]):
+                is_active = topic and not catalog.is_passive(number)
+                if not (topic and is_active and self._router.led_here(topic.group_ids[0])):
                     continue
                 clocks = led[number] = known.get(number) or _TopicClocks()
                 if clocks.is_polling:
@@ -149,7 +151,7 @@ class IdleSubscriptions:
             return
         del self._stirred[group_id]
         local = self._router.led_here(group_id, loads=False)
-        if local and local.group is not local.raft and not self._catalog.is_hidden(local.topic):
+        if local and local.group is not local.raft and not self._catalog.is_passive(local.topic):
             rows = list(filter(self._period_ms, self._catalog.subscriptions_of(local.topic)))
         if rows:
             self._instances.setdefault(group_id, _TopicClocks()).follow(rows, self._period_ms)
@@ -177,7 +179,12 @@ class IdleSubscriptions:
         """A policy's expiry also depends on a queue's name and on its number of partitions."""
         catalog = self._catalog
         by_policy = catalog.edits if policies_of(catalog).sets("idle_expiry_ms") else 0
-        return catalog.subscription_changes, catalog.policy_changes, by_policy
+        return (
+            catalog.subscription_changes,
+            catalog.policy_changes,
+            by_policy,
+            *read_only_state(catalog),
+        )
 
     def _period_ms(self, row: Subscription) -> int:
         if row.kind is SubscriptionKind.QUEUE and policies_of(self._catalog).sets("idle_expiry_ms"):

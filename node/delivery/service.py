@@ -31,6 +31,7 @@ from node.delivery.push.sources import ReplicatedSources, SessionRole
 from node.delivery.queue.leader.census import TAKEOVER_PREFIX
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.queue.receipts import subscription_of
+from node.delivery.queue.session.fetcher import LEASING_MAX, FetchServices, QueueFetcher
 from node.delivery.queue.session.heartbeats import HeartbeatRelay
 from node.delivery.queue.session.node_link import LinkStream
 from node.delivery.queue.session.pull import PullService
@@ -47,6 +48,7 @@ from node.log.read.service import ReadService
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.objects.group_records import refuse_active_group
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.read_only import require_writable
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.subscription_settings import (
     QueueSettings,
@@ -103,6 +105,10 @@ class ConsumeService:
         self._pools = DemandPools(router, self._open_link, tasks)
         self._heartbeats = HeartbeatRelay(router, self.dispatchers, tasks)
         self._pulling = PullService(router, self.dispatchers, self._pools, tasks)
+        leasing = asyncio.Semaphore(LEASING_MAX)
+        self._fetching = FetchServices(
+            router, self._pools, self._pulling, self._settling, leasing, tasks
+        )
         self.owners = PartitionOwners(router, tasks, self.dispatchers.growth_order)
         IdleSubscriptions(router, access, self.dispatchers, tasks)
         self._reading = reading
@@ -232,14 +238,23 @@ class ConsumeService:
         )
         return pb.AckResponse(results=results)
 
-    async def pull(self, request: pb.PullRequest, call: Call) -> wire.PullResponse:
-        deadline = Deadline.of(call)
+    async def pulled_queue(
+        self, request: pb.PullRequest, deadline: Deadline
+    ) -> tuple[Topic, Subscription]:
         topic, subscription = await self._subscription(request, deadline)
         if subscription.kind is not SubscriptionKind.QUEUE:
             text = f"{subscription.name} is of kind STREAM: use Consume, or Read and Commit"
             raise bad_request("subscription", text)
+        return topic, subscription
+
+    async def pull(self, request: pb.PullRequest, call: Call) -> wire.PullResponse:
+        topic, subscription = await self.pulled_queue(request, Deadline.of(call))
         session_id = request.session_id or self._new_session_id()
         return await self._pulling.pull(topic, subscription, request, session_id, call)
+
+    async def fetcher(self, caller: str, consumer_name: str) -> QueueFetcher:
+        await self._router.ensure_cluster_version(features.SHARE_GROUPS)
+        return QueueFetcher(self._fetching, caller, self._new_session_id()[:12], consumer_name)
 
     # --- validation and lookups ------------------------------------------------------------------
 
@@ -249,6 +264,7 @@ class ConsumeService:
         topic_id = request.topic_id if request.HasField("topic_id") else None
         wanted = request.subscription_id if request.HasField("subscription_id") else None
         topic = await self._router.topic(request.topic, topic_id, deadline)
+        require_writable(self._router.catalog, topic.number)
         if not isinstance(request, pb.AckRequest):
             topic = await self._router.with_partition(topic, _highest_partition(request), deadline)
         return topic, await self._access.known_subscription(

@@ -77,6 +77,8 @@ class KeyCompactor:
         if (settings := self._settings_in_force(local)) is None:
             return
         store, machine = local.store, local.store.machine
+        if machine.local_offset > machine.first_offset:
+            return  # Objects are never rewritten, so it waits until retention has removed them.
         progress, now_ms = machine.compaction, store.confirmed_ms()
         old_end = machine.stable_offset
         if settings.compaction_lag_ms:

@@ -13,11 +13,13 @@ from dataclasses import dataclass
 from itertools import filterfalse
 from math import ceil, inf
 
+from cluster import features
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptRow
 from node.base.background.timing import every
 from node.log.queue_opening import due_opening
-from node.partition.commands import Command
+from node.partition.commands import Command, MirroredStamp, Promote
+from node.partition.mirrors.table import Role
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.policies.topics import maintained_settings
 from node.store.metadata.topics.topic_settings import TopicSettings
@@ -31,6 +33,9 @@ _TRIM_STEPS_MAX, _TRIM_PAUSE_S = 100, 0.01  # per partition and interval
 _EVICTION_SCANS = 16  # So many calls of `due_eviction` cover all producers.
 _HELD_BACK_MS_MIN = 10_000
 _DROP_SCANS = 4  # So many calls of `due_drop` cover all positions.
+# An instance starts with this version. It needs later ones only for features that activate them,
+# and raising it would cost each new queue another entry.
+_INSTANCE_VERSION = features.SHARED_GROUPS
 
 
 @dataclass(slots=True)
@@ -72,7 +77,8 @@ class LeaderMaintenance:
             for group_id in self._findings.keys() - {local.group_id for local in led}:
                 del self._findings[group_id]
             for number, local in enumerate(led):
-                if local.group.is_leader and not self._is_quiet(local, now):
+                is_due = local.group.is_leader and not self._is_quiet(local, now)
+                if is_due and not self._catalog.is_passive(local.topic):
                     self.look_at(local)
                     await self._finish_trim(local)
                     await self._evict_producers(local)
@@ -109,7 +115,13 @@ class LeaderMaintenance:
         if settings is None:
             return
         store = local.store
-        self._propose(local, store.due_machine_version(self._catalog.counters.machine_version))
+        if (promotion := due_promotion(self._catalog, local)) is not None:
+            self._propose(local, promotion)
+            return
+        version = self._catalog.counters.machine_version
+        if local.group is not local.raft:
+            version = min(version, _INSTANCE_VERSION)
+        self._propose(local, store.due_machine_version(version))
         self._propose(local, store.due_configure(settings.machine))
         if self._replicas.is_catalog_current and (opening := due_opening(self._catalog, local)):
             local.moves_back()
@@ -219,6 +231,26 @@ class LeaderMaintenance:
             logger.debug("group %d: %s not proposed: %s", local.group_id, command, error)
             return
         future.add_done_callback(_log_failure)
+
+
+def due_promotion(catalog: TopicCatalog, local: LocalReplica) -> Promote | None:
+    """Takes a partition of a writable topic. It is still a copy only if a salvage or a forced
+    recovery has lost its mirror or its promotion, and would then refuse every write."""
+    if local.store.machine.mirror.role != Role.COPY:
+        return None
+    rows = catalog.subscriptions_of(local.topic)
+    return Promote(
+        MirroredStamp(0, 0),
+        catalog.counters.machine_version,
+        old_ids=tuple(row.source_id or row.subscription_id for row in rows),
+        new_ids=tuple(row.subscription_id for row in rows),
+        old_producer_ids=(),
+        new_producer_ids=(),
+        first_producer_id=0,
+        end_producer_id=catalog.numbers.next_producer_id,
+        keeps_origins=False,
+        source_topic_id="",
+    )
 
 
 def _log_failure(future: asyncio.Future[object]) -> None:

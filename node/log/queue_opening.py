@@ -25,7 +25,8 @@ def due_opening(catalog: TopicCatalog, local: LocalReplica) -> OpenQueue | None:
     if catalog.count_subscriptions(SubscriptionKind.QUEUE, local.topic) <= len(machine.queues):
         return None
     topic = catalog.topic(local.topic)
-    if topic is None or topic.is_hidden or machine.machine_version < features.MANY_QUEUES:
+    is_enabled = machine.machine_version >= features.MANY_QUEUES
+    if topic is None or catalog.is_passive(topic.number) or not is_enabled:
         return None
     for row in catalog.queues_of(local.topic):
         is_open = machine.queues.get(row.subscription_id) is not None

@@ -12,6 +12,7 @@ from cluster import features
 from cluster.api import Cluster
 from cluster.controller import commands as c
 from cluster.controller.model import OperationKind
+from node.base.filters.topic_filters import SESSION_QUEUE_PREFIX
 from node.base.rpc.call import HOLD_S, Call, Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.base.rpc.field_masks import merged, refuse_others, refuse_unknown_fields
@@ -24,6 +25,7 @@ from node.log.placement.choice import (
 )
 from node.log.placement.dedication import check_dedication, dedicate
 from node.log.placement.lost_groups import replace_lost_groups
+from node.log.placement.tiering import TieringChecks
 from node.store.metadata.assignment import assign_replicas
 from node.store.metadata.catalog_access import CatalogAccess, full_limit
 from node.store.metadata.partition_router import PartitionRouter, full_name
@@ -36,6 +38,7 @@ from node.store.metadata.topics.growth import grown
 from node.store.metadata.topics.model import (
     INTERNAL_TOPICS,
     REPLICATION_FACTOR,
+    RETAINED_TOPIC,
     SHARED_TOPIC,
     Topic,
     TopicGrowth,
@@ -43,14 +46,26 @@ from node.store.metadata.topics.model import (
 from node.store.metadata.topics.queue_settings import refuse_lifetime
 from node.store.metadata.topics.replication import pending_factor
 from node.store.metadata.topics.subscription_settings import effective_config
-from node.store.metadata.topics.topic_settings import feature_level_of, violations, with_defaults
+from node.store.metadata.topics.topic_settings import (
+    TIERING_FIELDS,
+    asks_for_tiering,
+    feature_level_of,
+    violations,
+    with_defaults,
+)
 from quorumq.v1 import admin_pb2 as pb
 
 
 class AdminTopics:
     def __init__(
-        self, cluster: Cluster, router: PartitionRouter, access: CatalogAccess, growth: GrowthDriver
+        self,
+        cluster: Cluster,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        growth: GrowthDriver,
+        tiering: TieringChecks,
     ) -> None:
+        self.tiering = tiering
         self._growth = growth
         self._cluster = cluster
         self._router = router
@@ -80,6 +95,7 @@ class AdminTopics:
         catalog = self._access.catalog
         topic, created_id = catalog.topic_by_name(name), ""
         if topic is None:
+            await self.tiering.check_limits(None, config, "config")
             if request.validate_only:
                 return pb.CreateTopicResponse(topic=self._preview(make()))
             created_id = await self._create(make, deadline)
@@ -125,7 +141,7 @@ class AdminTopics:
         catalog = self._access.catalog
         if is_placed_shared(catalog, config, subject, by_default=prefers_shared):
             factor, final = shared_factors(catalog)
-            settings = _settings(config, self._feature_level, final if final > factor else 0)
+            settings = stored_settings(config, self._feature_level, final if final > factor else 0)
             return shared_creation(self._cluster, catalog, name, factor, settings)
         by_policy = policy_factor(catalog, subject)
         factor = max(config.replication_factor, by_policy) or self._replication_factor(config)
@@ -135,7 +151,7 @@ class AdminTopics:
             name=name,
             partitions=partitions,
             replication_factor=factor,
-            settings=_settings(config, self._feature_level, pending),
+            settings=stored_settings(config, self._feature_level, pending),
             assignment=assign_replicas(self._cluster, partitions, factor, rotation),
         )
 
@@ -185,6 +201,7 @@ class AdminTopics:
         await self._access.current(deadline)
         await self._ensure_version(request.config)
         topic, command, partitions = self._alteration(name, topic_id, request)
+        await self.tiering.check_change(topic, command.settings, deadline)
         if partitions > topic.partitions:
             await self._growth.check(
                 replace(topic, replication_factor=command.replication_factor), partitions
@@ -219,9 +236,11 @@ class AdminTopics:
     async def prepare_alteration(
         self, name: str, topic_id: str | None, request: pb.AlterTopicRequest, deadline: Deadline
     ) -> None:
-        """Moves a shared topic if `alter_command` needs that. Raises RequestRefused."""
+        """Makes the checks that `alter_command` cannot, and moves a shared topic if it needs that.
+        Raises RequestRefused."""
         topic, command, partitions = self._alteration(name, topic_id, request)
-        if _needs_own_group(topic, command, partitions, request):
+        await self.tiering.check_change(topic, command.settings, deadline)
+        if _needs_own_group(topic, command, partitions, request) and not request.validate_only:
             await dedicate(self._access, topic, deadline)
 
     def alter_command(
@@ -257,6 +276,10 @@ class AdminTopics:
             wrong.append(("config.placement", "a dedicated topic cannot become shared"))
         if new.partitions < topic.partitions:
             wrong.append(("config.partitions", f"may only rise, from {topic.partitions}"))
+        if new.partitions > topic.partitions == 1 and name.endswith(f"/{RETAINED_TOPIC}"):
+            wrong.append(("config.partitions", "must be 1 for retained MQTT messages"))
+        if new.partitions > topic.partitions == 1 and f"/{SESSION_QUEUE_PREFIX}" in name:
+            wrong.append(("config.partitions", "must be 1 for an MQTT session"))
         level = with_defaults(old).feature_level
         if new.feature_level < level:
             wrong.append(("config.feature_level", f"may only rise, from {level}"))
@@ -273,10 +296,12 @@ class AdminTopics:
         if is_chosen and factor < (least := topic_factor(self._access.catalog, topic)):
             _refuse_violations([("config.replication_factor", f"a policy requires {least}")])
         pending = _pending_default(new, factor) if is_chosen else pending_factor(topic)
+        keeps_settings = topic.mirror and list(named) == ["replication_factor"]  # the source's
+        settings = stored_settings(new, self._feature_level, pending)
         command = t.AlterTopic(
             topic_id=topic.topic_id,
             settings_version=topic.settings_version,
-            settings=_settings(new, self._feature_level, pending),
+            settings=topic.settings if keeps_settings else settings,
             replication_factor=factor,
         )
         return topic, command, new.partitions
@@ -360,11 +385,13 @@ def _needs_own_group(
     is_asked = request.config.placement == pb.PLACEMENT_DEDICATED and (
         not paths or "placement" in paths
     )
+    config = pb.TopicConfig.FromString(command.settings)
     return (topic.is_shared or bool(topic.founders)) and (
         is_asked
         or partitions > topic.partitions
         or command.replication_factor != topic.replication_factor
-        or pb.TopicConfig.FromString(command.settings).compaction
+        or config.compaction
+        or asks_for_tiering(config)
     )
 
 
@@ -374,7 +401,7 @@ def _pending_default(config: pb.TopicConfig, factor: int) -> int:
     return REPLICATION_FACTOR if is_short else 0
 
 
-def _settings(config: pb.TopicConfig, feature_level: int, pending: int) -> bytes:
+def stored_settings(config: pb.TopicConfig, feature_level: int, pending: int) -> bytes:
     """Returns what the catalog keeps: the fields that were given, the pending replication factor,
     and the feature level, so that it does not rise with the software."""
     kept = pb.TopicConfig()
@@ -386,6 +413,9 @@ def _settings(config: pb.TopicConfig, feature_level: int, pending: int) -> bytes
         kept.replication_factor = pending
     if not kept.dedup_overflow:
         kept.ClearField("dedup_overflow")  # older nodes could not read UNSPECIFIED
+    for name in TIERING_FIELDS:
+        if not getattr(kept, name):
+            kept.ClearField(name)  # The settings then have no field that older nodes lack.
     if not kept.HasField("feature_level"):
         kept.feature_level = feature_level
     return kept.SerializeToString(deterministic=True)

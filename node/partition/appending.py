@@ -22,6 +22,9 @@ _NO_ROOM = c.CommandRefused(
     "the partition retains too many aborted records; shorten the topic's retention",
     limit=("aborted_state_bytes_per_partition", ABORTED_BYTES_MAX),
 )
+_NO_ROOM_FOR_GAPS = replace(
+    _NO_ROOM, message="the partition's offsets have too many gaps; delete old records at the source"
+)
 _CROWDED_ID = ID_MAX - (1 << 20)  # Above it, the ids may not suffice for a whole batch.
 _NO_IDS = c.CommandRefused(c.Reason.QUOTA, "a Redis client has used up the partition's entry ids")
 
@@ -30,6 +33,8 @@ def append_batch(machine: Partition, index: int, append: c.Append) -> c.Outcome:
     base_offset, entries = machine.next_offset, machine.entries
     if entries.last_id > _CROWDED_ID and not append.entries:
         return _NO_IDS, ()
+    if append.kept is not None and not machine.compacted.has_room_for_aborts:
+        return _NO_ROOM_FOR_GAPS, ()
     if append.dedup_ids:
         reply, skipped = _assign_runs(machine, append)
     elif append.transaction is None:
@@ -38,6 +43,8 @@ def append_batch(machine: Partition, index: int, append: c.Append) -> c.Outcome:
         reply, skipped = _assign_in_transaction(machine, index, append, append.transaction), 0
     if machine.next_offset == base_offset:
         return reply, ()
+    if append.kept is not None:
+        machine.compacted.add_gaps(base_offset, machine.next_offset, append.kept)
     if not machine.transactions.writing:
         machine.stable_offset = machine.next_offset
         if append.grants and not skipped:  # They refer to places in the whole batch.

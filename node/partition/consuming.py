@@ -25,6 +25,8 @@ def deliver(machine: Partition, command: c.Deliver) -> c.Reply:
         else:
             applier = TurnApplier(queue, turn, machine.log_time_ms, machine.wall_time_ms)
             outcomes.append(applier.apply(machine.stable_offset))
+            if applier.evicted_records:
+                machine.mqtt.count_dropped(queue.subscription_id, applier.evicted_records)
     return c.Delivered(tuple(outcomes))
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from cluster import features
@@ -125,6 +125,14 @@ class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
             bucket = subscription_bucket(subscription_id)
             for key in [key for key in self._rows(bucket) if key[2] == subscription_id]:
                 del self._change(bucket)[key]
+
+    def renamed(self, ids: Mapping[str, str]) -> DeadLetterOrigins:
+        """Returns the rows whose topic and subscription both have a new id."""
+        origins = DeadLetterOrigins()
+        for (topic_id, partition, subscription_id), row in sorted(self.items()):
+            if topic_id in ids and subscription_id in ids:
+                origins._set((ids[topic_id], partition, ids[subscription_id]), row)
+        return origins
 
     def ids_in(self, bucket: int) -> list[str]:
         """Returns the sorted subscription ids in one of the `bucket_count` buckets."""

@@ -8,18 +8,24 @@ broker, and stops the replica.
 from __future__ import annotations
 
 import struct
+from dataclasses import replace
 from functools import partial
 
 from cluster import features
 from node.partition import appending, consuming, transaction_steps, trimming
 from node.partition import commands as c
 from node.partition.cleanup.holes import Hole
+from node.partition.mirrors import copying
+from node.partition.mirrors.promotion import promote
+from node.partition.mirrors.table import Role
 from node.partition.partition import Partition
 from node.partition.redis_groups.steps import change_group
 from node.partition.redis_streams.aborts import forget_earlier_aborts
 from node.partition.redis_streams.changes import add_entries, change_entries
 
 _LOST_IDS_MAX = 1 << 32  # lease ids or generations that a lost majority may have issued
+_READ_ONLY = c.CommandRefused(c.Reason.READ_ONLY, "the partition is a mirror's copy")
+_NOT_NEXT = c.CommandRefused(c.Reason.OPERATION_CONFLICT, "it is not the next entry of the source")
 
 
 class PartitionMachine(Partition):
@@ -29,6 +35,48 @@ class PartitionMachine(Partition):
         """Applies the command of the entry at `index`. A command may depend on the entry's `term`,
         although none does yet."""
         self.skip(index)
+        if type(command.stamp) is c.MirroredStamp:
+            return self._apply_mirrored(index, command.stamp.source_index, command)
+        if type(command) is c.Offload:
+            return trimming.offload(self, command.segment)
+        if self.mirror.role == Role.COPY and type(command) is not c.RequireCatalog:
+            return _READ_ONLY, ()
+        return self._dispatch(index, command)
+
+    def _apply_mirrored(self, index: int, source_index: int, command: c.Command) -> c.Outcome:
+        table = self.mirror
+        if table.role == Role.PROMOTED:
+            return c.Noted() if isinstance(command, c.Promote) else _NOT_NEXT, ()
+        table.role, table.has_changed = Role.COPY, True
+        if source_index:
+            if table.copy_index or source_index != table.source_index + 1:
+                return _NOT_NEXT, ()
+            table.source_index = source_index
+            return c.Noted(), self._repeat(index, source_index, command)
+        if isinstance(command, c.Promote):
+            outcome = promote(self, command)
+            self._set_machine_version(c.SetMachineVersion(command.stamp, command.machine_version))
+            return outcome
+        if isinstance(command, c.BeginCopy):
+            return copying.begin(self, index, command)
+        if table.copy_index or isinstance(command, c.FinishCopy):
+            return copying.fill(self, index, command)
+        return self._dispatch(index, command)
+
+    def _repeat(self, index: int, source_index: int, command: c.Command) -> tuple[c.Effect, ...]:
+        """Applies the command under the source's index, which the state and later commands may
+        name. Only the records are indexed in this log."""
+        if isinstance(command, c.RequireCatalog | c.Offload):  # They concern only the source.
+            return ()
+        self.applied_index = source_index
+        _, effects = self._dispatch(source_index, command)
+        self.applied_index = index
+        for effect in effects:
+            if type(effect) is c.RecordsAppended:
+                effect.index = index
+        return effects
+
+    def _dispatch(self, index: int, command: c.Command) -> c.Outcome:
         self._advance_clocks(command.stamp)
         if type(command) is c.Append:
             if command.entries:
@@ -38,6 +86,8 @@ class PartitionMachine(Partition):
             return consuming.deliver(self, command), ()
         if type(command) is c.ChangeEntries:
             return change_entries(self, command.data)
+        if type(command) is c.ChangeMqttSession:
+            return self._change_mqtt_session(command), ()
         return self._apply_other(index, command)
 
     def skip(self, index: int) -> None:
@@ -49,6 +99,11 @@ class PartitionMachine(Partition):
         """Handles a forced recovery (cluster/recovery.py), whose term begins with a configuration
         instead of a no-op. The surviving replica does not know which lease ids and generations the
         lost ones issued, so it skips all that they could have used."""
+        if self.mirror.role == Role.COPY:
+            return  # It must stay equal to its source, and has issued nothing.
+        if self.machine_version >= features.MIRRORS:
+            self.mirror.recoveries += 1
+            self.mirror.has_changed = True
         if self.machine_version >= features.RECOVERY_FENCING:
             self.queues.skip_ids(_LOST_IDS_MAX)
             self.positions.skip_generations(_LOST_IDS_MAX)
@@ -64,6 +119,8 @@ class PartitionMachine(Partition):
             case c.Coordinate():
                 result = self.coordinator.apply(command.data, self.log_time_ms, self.wall_time_ms)
                 reply = c.Coordinated(result)
+            case c.ChangeGroupRows():
+                reply = c.GroupRowsChanged(self.group_rows.apply(command.data, self.wall_time_ms))
             case c.ChangeGroup():
                 return change_group(self, command.data)
             case c.OpenProducer():
@@ -96,9 +153,7 @@ class PartitionMachine(Partition):
             case c.ExpireProducers():
                 reply = self._expire_producers(command)
             case c.Configure():
-                if command.settings.version > self.settings.version:
-                    self.settings = command.settings
-                reply = c.Configured(self.settings)
+                reply = self._configure(command.settings)
             case c.SetMachineVersion():
                 reply = self._set_machine_version(command)
             case c.FenceSlotMap():
@@ -110,8 +165,39 @@ class PartitionMachine(Partition):
             case c.SkipOffsets() | c.StageState() | c.FinishImport():
                 reply = self._import(index, command) or c.Imported()
             case _:
-                raise AssertionError(f"no command: {command}")
+                reply = self._note_for_mirrors(command)
         return reply, ()
+
+    def _change_mqtt_session(self, command: c.ChangeMqttSession) -> c.Reply:
+        """The command implies its machine version, which saves each new session an entry."""
+        if self.machine_version < features.MQTT:
+            self._set_machine_version(c.SetMachineVersion(command.stamp, features.MQTT))
+        return self.mqtt.apply(command.data, self.queues, self.stable_offset, self.log_time_ms)
+
+    def _configure(self, settings: c.Settings) -> c.Configured:
+        if settings.version > self.settings.version:
+            self.settings = settings
+        return c.Configured(self.settings)
+
+    def _note_for_mirrors(self, command: c.Command) -> c.Noted:
+        table = self.mirror
+        match command:
+            case c.AwaitPlaces():
+                return c.Noted()
+            case c.NoteDecision():
+                # A participant that has no work must count as complete too.
+                if not self.transactions.has_ended(key := (command.producer_id, command.number)):
+                    table.decisions[key] = command.places
+            case c.RequireCatalog():
+                table.catalog_version = command.version
+            case c.MoveCursor() if command.lineage:
+                table.cursors[command.mirror] = replace(command, stamp=c.UNSTAMPED)
+            case c.MoveCursor():
+                table.cursors.pop(command.mirror, None)
+            case _:
+                raise AssertionError(f"no command: {command}")
+        table.has_changed = True
+        return c.Noted()
 
     def _import(
         self, index: int, command: c.SkipOffsets | c.StageState | c.FinishImport
@@ -132,7 +218,7 @@ class PartitionMachine(Partition):
         return None
 
     def _finish_import(self, command: c.FinishImport) -> c.CommandRefused | None:
-        """Holes and sizes describe this log, so they stay. Everything else is replaced."""
+        """Holes, sizes and the remote part describe this log, so only they stay."""
         try:
             state = self.restored(self.applied_index, self.imports.segments(command.sha256))
         except (ValueError, LookupError, AssertionError, struct.error) as error:
@@ -160,6 +246,7 @@ class PartitionMachine(Partition):
         state.positions.succeed(self.positions)
         self.settings, self.producers, self.dedup = state.settings, state.producers, state.dedup
         self.positions, self.queues, self.redrives = state.positions, state.queues, state.redrives
+        self.mqtt = state.mqtt
         self.queues.context.machine_version = self.machine_version
         state.holes.copy_from(self.holes)  # the queues refer to that object
         self.holes = state.holes

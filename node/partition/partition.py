@@ -18,7 +18,10 @@ from node.partition.coordinator.table import CoordinatorTable
 from node.partition.dead_letters import DeadLetterOrigins
 from node.partition.dedup import DedupWindow
 from node.partition.fence import SlotMapFence
+from node.partition.group_rows import GroupRowTable
 from node.partition.imports import StateImport
+from node.partition.mirrors.table import MirrorTable
+from node.partition.mqtt_session import MqttSessionTable
 from node.partition.offset_bits import run_bits
 from node.partition.positions import Positions
 from node.partition.producers import Producers
@@ -28,6 +31,7 @@ from node.partition.queues.redrives import Redrives
 from node.partition.queues.registry import Queues
 from node.partition.redis_streams.idempotence import IdempotenceWindow
 from node.partition.redis_streams.table import EntryTable
+from node.partition.remote_boundary import RemoteBoundary
 from node.partition.state import (
     FORMAT_VERSION,
     FrozenPartition,
@@ -56,6 +60,8 @@ class Partition:
     `stable_offset` is the first offset of the oldest open transaction, or else `next_offset`. Only
     the records below it may be delivered, settled, compacted or trimmed.
     """
+
+    _stale_segments: tuple[bytes, ...] = ()  # of a state that this one has replaced
 
     def __init__(self, machine_version: int = features.MACHINE_VERSION_MIN) -> None:
         self.applied_index = 0
@@ -87,6 +93,10 @@ class Partition:
         self.idle_marks = IdleMarks()
         self.transactions = Transactions()
         self.coordinator = CoordinatorTable()
+        self.group_rows = GroupRowTable()
+        self.mqtt = MqttSessionTable()
+        self.mirror = MirrorTable()
+        self.remote = RemoteBoundary()
 
     def done_below(self, subscription_id: str) -> int:
         """Returns the offset below which a subscription of either kind needs no record."""
@@ -97,6 +107,16 @@ class Partition:
         if known is not None and known.position >= self.shared_end:
             return self.stable_offset
         return 0 if known is None else known.position
+
+    @property
+    def local_offset(self) -> int:
+        """The offset below which records are only in the remote store."""
+        return max(self.first_offset, self.remote.end_offset)
+
+    @property
+    def visible_end(self) -> int:
+        """The next offset as readers see it, without the records of a mirror's unfinished copy."""
+        return self.mirror.copy_offset if self.mirror.copy_index else self.next_offset
 
     @property
     def shared_end(self) -> int:
@@ -121,7 +141,7 @@ class Partition:
     def live_ranges(self) -> list[tuple[int, int]]:
         """Returns the first and the end offset of each run between holes."""
         firsts = [self.first_offset, *(hole.next_offset for hole in self.holes)]
-        ends = [*(hole.first_offset for hole in self.holes), self.next_offset]
+        ends = [*(hole.first_offset for hole in self.holes), self.visible_end]
         return [(first, end) for first, end in zip(firsts, ends, strict=True) if first < end]
 
     def live_offset(self, offset: int) -> int:
@@ -165,7 +185,29 @@ class Partition:
         segments: list[FrozenSegment] = [(_CORE, lambda: core)]
         for table in self._tables().values():
             segments += table.freeze()
+        if self._stale_segments:
+            kept = {name for name, _ in segments}
+            segments += [(name, None) for name in self._stale_segments if name not in kept]
+            self._stale_segments = ()
         return FrozenPartition(self.applied_index, segments)
+
+    def whole_state(self) -> list[tuple[bytes, bytes]]:
+        """Returns all segments. It takes the place of the next freeze."""
+        self.mark_all_changed()
+        return [(name, data) for name, data in self.freeze().changed_segments() if data is not None]
+
+    def segment_names(self) -> tuple[bytes, ...]:
+        """Returns the names that a checkpoint may have. Only `become` may be the next step."""
+        self.mark_all_changed()
+        names = [name for table in self._tables().values() for name, _ in table.freeze()]
+        return tuple(dict.fromkeys((*self._stale_segments, *names)))
+
+    def become(self, state: Partition, stale: tuple[bytes, ...] | None = None) -> None:
+        """Replaces the whole state. The next freeze deletes the segments of the former one, which
+        are those of `segment_names` by default."""
+        state._stale_segments = self.segment_names() if stale is None else stale
+        vars(self).update(vars(state))
+        self.mark_all_changed()
 
     def mark_all_changed(self) -> None:
         """Makes the next freeze return the whole state."""
@@ -181,15 +223,19 @@ class Partition:
             b"dedup": self.dedup,
             b"entries": self.entries,
             b"fence": self.fence,
+            b"groups": self.group_rows,
             b"holes": self.holes,
             b"idempotence": self.idempotence,
             b"idle": self.idle_marks,
             b"import": self.imports,
+            b"mirror": self.mirror,
+            b"mqtt": self.mqtt,
             b"origins": self.origins,
             b"positions": self.positions,
             b"producers": self.producers,
             b"queues": self.queues,
             b"redrives": self.redrives,
+            b"remote": self.remote,
             b"time": self.time_corrections,
             b"transactions": self.transactions,
         }
@@ -227,7 +273,7 @@ class Partition:
             raise UnknownFormat("a checkpoint that lacks dedup ids")
         machine.redrives.departed.raise_to(machine.first_offset)
         machine.letters_end = machine.next_offset
-        machine.stable_offset = machine.transactions.stable_offset(machine.next_offset)
+        machine.stable_offset = machine.transactions.stable_offset(machine.visible_end)
         yield machine
 
     def _encode_core(self) -> bytes:

@@ -31,14 +31,16 @@ from node.partition.commands import (
     PositionCommitted,
     Reason,
 )
-from node.partition.staged_positions import STAGED_SEGMENT, StagedPositions
+from node.partition.commands.positions import NO_LEADER_EPOCH
+from node.partition.staged_positions import STAGED_SEGMENT, StagedPositions, pack_mark, read_mark
 from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
 
 _PREFIX = b"positions/"
 _OWNERS = b"positions/owners"  # sorts after all buckets
 _HEAD = struct.Struct("<HHQQQ")  # lengths of id and metadata, position, generation, log time
 _HAS_MARK = 1 << 15  # set in the length of the metadata if a mark follows it
-_MARK = struct.Struct("<QQq")  # epoch, sequence, offset
+_HAS_LEADER_EPOCH = 1 << 14  # also set if the mark has its second format
+_MARK_FLAGS = (0, _HAS_MARK, _HAS_MARK | _HAS_LEADER_EPOCH)
 _OWNER = struct.Struct("<HHQQ")  # lengths of ids of subscription and session, timeout, stream
 _SUPERSEDED = CommandRefused(
     Reason.STALE_GENERATION, "another commit has already reached this position"
@@ -58,6 +60,10 @@ class Position(NamedTuple):
     def group_offset(self) -> int:
         """Returns the offset that a consumer group reads back, or -1 if it has none."""
         return self.position if self.mark is None else self.mark.offset
+
+    @property
+    def leader_epoch(self) -> int:
+        return NO_LEADER_EPOCH if self.mark is None else self.mark.leader_epoch
 
 
 class Owner(NamedTuple):
@@ -114,7 +120,7 @@ class Positions(BucketTable[str, Position]):
         if known is not None and commit.position < known.position and self._is_owners(commit):
             return PositionCommitted(known.position)  # A later commit has overtaken this one.
         # The mark stays, so that a late commit of a group cannot undo this one.
-        mark = replace(known.mark, offset=commit.position) if known and known.mark else None
+        mark = GroupMark(*_order(known.mark), commit.position) if known and known.mark else None
         position = Position(commit.position, generation, log_time_ms, commit.metadata, mark)
         self._discard_overtaken(commit)
         refused = self._put(commit.subscription_id, position, count_max)
@@ -186,7 +192,8 @@ class Positions(BucketTable[str, Position]):
         if known is None:  # The entry is made now, so that the commit cannot fail.
             known = Position(first_offset, 0, log_time_ms, "", mark and GroupMark(0, 0, -1))
         if mark is not None and (known.mark is None or known.mark.epoch < mark.epoch):
-            known = known._replace(mark=GroupMark(mark.epoch, 0, known.group_offset))
+            raised = GroupMark(mark.epoch, 0, known.group_offset, known.leader_epoch)
+            known = known._replace(mark=raised)
         self._put(subscription_id, known._replace(log_time_ms=log_time_ms), POSITIONS_MAX)
         former = self._staged.of(subscription_id).get(transaction)
         if former is None or self._follows(commit, former):
@@ -217,9 +224,9 @@ class Positions(BucketTable[str, Position]):
         mark = known.mark
         if commit.mark is not None:  # A newer coordinator may have raised the epoch since.
             latest = max(commit.mark, mark or commit.mark, key=_order)
-            mark = replace(latest, offset=commit.mark.offset)
+            mark = replace(commit.mark, epoch=latest.epoch, sequence=latest.sequence)
         elif mark is not None:
-            mark = replace(mark, offset=at)
+            mark = GroupMark(*_order(mark), at)
         position = Position(at, known.generation, log_time_ms, commit.metadata, mark)
         self._put(commit.subscription_id, position, POSITIONS_MAX)
 
@@ -347,13 +354,12 @@ def _encode(bucket: dict[str, Position]) -> bytes:
     for subscription_id in sorted(bucket):
         known = bucket[subscription_id]
         name, metadata = subscription_id.encode(), known.metadata.encode()
-        flagged = len(metadata) | (_HAS_MARK if known.mark else 0)
+        form, mark = pack_mark(known.mark)
+        flagged = len(metadata) | _MARK_FLAGS[form]
         parts.append(
             _HEAD.pack(len(name), flagged, known.position, known.generation, known.log_time_ms)
         )
-        parts += (name, metadata)
-        if known.mark:
-            parts.append(_MARK.pack(known.mark.epoch, known.mark.sequence, known.mark.offset))
+        parts += (name, metadata, mark)
     return b"".join(parts)
 
 
@@ -361,8 +367,9 @@ def _decode(name: bytes, data: bytes) -> dict[str, Position]:
     reader = SegmentReader(name, data)
     bucket: dict[str, Position] = {}
     for id_bytes, flagged, position, generation, log_time_ms in reader.rows(_HEAD):
-        subscription_id, metadata = reader.text(id_bytes), reader.text(flagged & ~_HAS_MARK)
-        mark = GroupMark(*reader.numbers(_MARK)) if flagged & _HAS_MARK else None
+        flags = flagged & _MARK_FLAGS[-1]
+        subscription_id, metadata = reader.text(id_bytes), reader.text(flagged - flags)
+        mark = read_mark(reader, flags.bit_count())
         bucket[subscription_id] = Position(position, generation, log_time_ms, metadata, mark)
     return bucket
 

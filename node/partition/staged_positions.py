@@ -6,12 +6,14 @@ import struct
 from functools import partial
 
 from node.partition.commands import GroupMark, PositionCommit
+from node.partition.commands.positions import NO_LEADER_EPOCH
 from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
 
 STAGED_SEGMENT = b"positions/staged"  # sorts after all buckets
-# Transaction, lengths of id and metadata, position, generation or -1, whether a mark follows.
-_HEAD = struct.Struct("<QHHQq?")
-_MARK = struct.Struct("<QQq")  # epoch, sequence, offset
+# Transaction, lengths of id and metadata, position, generation or -1, format of the mark.
+_HEAD = struct.Struct("<QHHQqB")
+# Epoch, sequence and offset. The second format adds the leader epoch, and 0 stands for no mark.
+_MARKS = {1: struct.Struct("<QQq"), 2: struct.Struct("<QQqi")}
 
 
 class StagedPositions:
@@ -64,14 +66,27 @@ class StagedPositions:
 
     def restore(self, name: bytes, data: bytes) -> None:
         reader = SegmentReader(name, data)
-        for transaction, id_bytes, text_bytes, position, generation, has_mark in reader.rows(_HEAD):
+        for transaction, id_bytes, text_bytes, position, generation, form in reader.rows(_HEAD):
             subscription_id, metadata = reader.text(id_bytes), reader.text(text_bytes)
-            mark = GroupMark(*reader.numbers(_MARK)) if has_mark else None
+            mark = read_mark(reader, form)
             checked = None if generation < 0 else generation
             self.put(
                 transaction, PositionCommit(subscription_id, position, checked, metadata, mark)
             )
         self._has_changed, self._is_stored = False, True
+
+
+def pack_mark(mark: GroupMark | None) -> tuple[int, bytes]:
+    """Returns the format and the bytes. Older versions can read a mark without a leader epoch."""
+    if mark is None:
+        return 0, b""
+    if mark.leader_epoch == NO_LEADER_EPOCH:
+        return 1, _MARKS[1].pack(mark.epoch, mark.sequence, mark.offset)
+    return 2, _MARKS[2].pack(mark.epoch, mark.sequence, mark.offset, mark.leader_epoch)
+
+
+def read_mark(reader: SegmentReader, form: int) -> GroupMark | None:
+    return GroupMark(*reader.numbers(_MARKS[min(form, 2)])) if form else None
 
 
 def _encode(rows: list[tuple[int, PositionCommit]]) -> bytes:
@@ -81,8 +96,7 @@ def _encode(rows: list[tuple[int, PositionCommit]]) -> bytes:
         mark = commit.mark
         generation = -1 if commit.generation is None or mark else commit.generation
         sizes = len(name), len(metadata)
-        parts.append(_HEAD.pack(transaction, *sizes, commit.position, generation, bool(mark)))
-        parts += (name, metadata)
-        if mark:
-            parts.append(_MARK.pack(mark.epoch, mark.sequence, mark.offset))
+        form, packed = pack_mark(mark)
+        parts.append(_HEAD.pack(transaction, *sizes, commit.position, generation, form))
+        parts += (name, metadata, packed)
     return b"".join(parts)

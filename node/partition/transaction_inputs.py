@@ -1,7 +1,7 @@
 """Applies the consuming side of a transaction: its acknowledgements and its stream positions.
 
 `transaction` is a number that no other open transaction of the partition has. The state belongs to
-the queues and the positions, and is checkpointed with them.
+the queues, the positions and the MQTT session, and is checkpointed with them.
 """
 
 from __future__ import annotations
@@ -24,6 +24,8 @@ def check_inputs(
             first, last = lost
             which = f"offset {first}" if first == last else f"offsets {first} to {last}"
             return CommandRefused(Reason.LEASE_LOST, f"the lease of {which} has ended")
+    if inputs.mqtt_receipt and (refused := machine.mqtt.check_receipt(inputs.mqtt_receipt)):
+        return refused
     if not inputs.positions:
         return None
     return machine.positions.check_staging(
@@ -38,6 +40,8 @@ def prepare_inputs(machine: Partition, transaction: int, inputs: StageInputs) ->
         assert queue is not None, f"{one.subscription_id} was not checked"
         prepared_acks.prepare(queue, transaction, one)
         staged.prepare(queue, transaction, one)
+    if inputs.mqtt_receipt:
+        machine.mqtt.stage_receipt(transaction, inputs.mqtt_receipt)
     for commit in inputs.positions:
         machine.positions.stage(
             transaction, commit, first_offset=machine.first_offset, log_time_ms=machine.log_time_ms
@@ -52,6 +56,7 @@ def end_inputs(machine: Partition, transaction: int, *, is_committed: bool) -> N
             prepared_acks.end(
                 queue, transaction, is_committed=is_committed, wall_time_ms=machine.wall_time_ms
             )
+    machine.mqtt.end_transaction(transaction, is_committed=is_committed)
     machine.positions.end_transaction(
         transaction,
         is_committed=is_committed,

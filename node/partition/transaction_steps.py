@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from node.partition import commands as c
 from node.partition.partition import Partition
 from node.partition.redis_streams.aborts import end_entries
@@ -42,6 +44,8 @@ def end_transaction(
         wall_time_ms=machine.wall_time_ms,
         reply=reply,
     )
+    if machine.mirror.decisions.pop((ref.producer_id, ref.number), None) is not None:
+        machine.mirror.has_changed = True
     if ended is None:
         return c.TransactionEnded(transactions.outcome(ref))
     machine.stable_offset = transactions.stable_offset(machine.next_offset)
@@ -50,7 +54,7 @@ def end_transaction(
     if ended.records:
         end_entries(machine, ended, is_committed=is_committed)
         if not is_committed:
-            _remove_records(machine, ended)
+            remove_records(machine, ended.ranges())
     end_inputs(machine, ended.index, is_committed=is_committed)
     return c.TransactionEnded(is_committed)
 
@@ -64,9 +68,9 @@ def abort_transactions(machine: Partition) -> None:
     machine.transactions.removals = removals
 
 
-def _remove_records(machine: Partition, aborted: OpenTransaction) -> None:
-    """Turns the records into gaps, which readers and queues treat like compacted ones."""
-    for first, end, stored_bytes in aborted.ranges():
+def remove_records(machine: Partition, ranges: Iterable[tuple[int, int, int]]) -> None:
+    """Turns unstable records into gaps, which readers and queues treat like compacted ones."""
+    for first, end, stored_bytes in ranges:
         machine.compacted.add_run(first, end, stored_bytes)
         machine.transactions.removals += 1
     for queue in machine.queues:

@@ -115,12 +115,16 @@ class Transactions:
     def get(self, ref: TransactionRef) -> OpenTransaction | None:
         return self.open.get((ref.producer_id, ref.number))
 
+    def has_ended(self, key: Key) -> bool:
+        """Returns False for a transaction whose producer is forgotten."""
+        ended = self._ended.get(key[0])
+        return key not in self.open and ended is not None and key[1] <= ended.number
+
     def check(self, ref: TransactionRef) -> CommandRefused | None:
         """Returns None if the transaction is open or may be opened."""
         if (ref.producer_id, ref.number) in self.open:
             return None
-        ended = self._ended.get(ref.producer_id)
-        if ended is not None and ref.number <= ended.number:
+        if self.has_ended((ref.producer_id, ref.number)):
             text = f"transaction {ref.number} of producer {ref.producer_id} has ended"
             return CommandRefused(Reason.TRANSACTION_NOT_OPEN, text)
         if ref.started_ms <= self._forgotten_ms:

@@ -1,4 +1,4 @@
-"""Applies the commands that remove records: trims and compaction."""
+"""Applies the commands that remove records from the disks: trims, compaction and offloads."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from node.partition.cleanup.compacted import (
     CHUNK_OFFSETS,
 )
 from node.partition.cleanup.holes import Hole
+from node.partition.mirrors.table import Role
 from node.partition.partition import Partition
 
 
@@ -86,3 +87,22 @@ def compact(machine: Partition, command: c.Compact | c.EndCompaction) -> c.Outco
         return c.RecordsCompacted(held_records=wanted.bit_count()), ()
     compacted = c.RecordsCompacted(records, stored_bytes, wanted.bit_count() - records)
     return compacted, (compacted,)
+
+
+def offload(machine: Partition, segment: c.RemoteSegment) -> c.Outcome:
+    """Accepts a segment that leaves no record behind and overlaps no earlier one. Trims may have
+    removed some of its records meanwhile."""
+    # A mirror's copy has the version of its source, and its leader has checked that of the cluster.
+    if machine.machine_version < features.TIERING and machine.mirror.role != Role.COPY:
+        text = f"tiered storage needs machine version {features.TIERING}"
+        return c.CommandRefused(c.Reason.FEATURE_NOT_ENABLED, text), ()
+    end = machine.next_offset if machine.mirror.copy_index else machine.stable_offset
+    local_offset = machine.local_offset
+    if not machine.remote.end_offset <= segment.base_offset <= local_offset < segment.next_offset:
+        text = f"the local records begin at offset {local_offset}"
+        return c.CommandRefused(c.Reason.OPERATION_CONFLICT, text), ()
+    if segment.next_offset > end:
+        return c.CommandRefused(c.Reason.OPERATION_CONFLICT, f"offset {end} is not stable"), ()
+    machine.remote.move(segment.next_offset, segment.blocks[-1].last_index)
+    offloaded = c.Offloaded(segment)
+    return offloaded, (offloaded,)

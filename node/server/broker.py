@@ -19,16 +19,19 @@ from node.base.config import default_of
 from node.base.counters import NodeCounters
 from node.log.compactor import KeyCompactor
 from node.log.maintenance import LeaderMaintenance
+from node.log.tiering.service import TieringService
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_codec import CATALOG_CODEC
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.shared.model import instance_id
 from node.store.metadata.topics.model import SHARED_TOPIC
+from node.store.metadata.write_gate import WriteGate
 from node.store.replica.attention import Attention
 from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.replica.shared_store import SharedStore
 from node.store.replica.store import PartitionStore
 from node.store.replica.sweeper import CompactionSweeper
+from node.store.replica.tiered import Tiering
 from node.store.replica.time_corrector import TimeCorrector
 from node.store.replica.uptime import Uptime
 from node.store.shared.clock_steps import wake_parked
@@ -38,6 +41,9 @@ from node.store.storage.checkpoints import CheckpointStore
 from node.store.storage.raft_log import RaftLog
 from node.store.storage.reclaim import Reclaimer, ReclaimOptions
 from node.store.storage.tail_cache import TailBudget
+from node.store.tiering.cache import RemoteCache
+from node.store.tiering.errors import NotCached
+from node.store.tiering.remote import RemoteStore
 
 logger = logging.getLogger(__name__)
 
@@ -48,6 +54,7 @@ _TOPIC_BYTES = 400  # an estimate of the catalog's pages for one shared topic
 class BrokerOptions(ClusterOptions):
     reclaim: ReclaimOptions = field(default_factory=ReclaimOptions)
     tail_budget_bytes: int = default_of("tail_budget_bytes")
+    remote_cache_bytes: int = default_of("remote_cache_bytes")
     clock_skew_ms_max: int = default_of("clock_skew_ms_max")
     retention_interval_ms: int = default_of("retention_interval_ms")
 
@@ -61,7 +68,9 @@ class Broker:
         bootstrap: Bootstrap,
         options: BrokerOptions,
         counters: NodeCounters,
+        remote: RemoteStore | None = None,
     ) -> None:
+        self.remote = remote
         self.me = bootstrap.me
         self.engine = platform.engine
         self.counters = counters
@@ -77,6 +86,7 @@ class Broker:
         )
         self.controller = cluster.controller
         self._tasks = TaskGroup(f"broker-{cluster.node_id}", on_failure=cluster.task_failed)
+        self.remote_cache = RemoteCache(remote, self._tasks, bytes_max=options.remote_cache_bytes)
         self.reclaimer = Reclaimer(
             self.engine,
             logs=lambda: [local.log for local in self.replicas.all()],
@@ -89,6 +99,7 @@ class Broker:
             new_store=self._new_store,
             on_deleted=self.reclaimer.deleted,
             damaged=platform.failed,
+            gate=WriteGate(cluster, catalog, self._tasks).check,
         )
         self._uptime = Uptime(cluster, self._time_went_back)
         self._corrector = TimeCorrector(
@@ -102,6 +113,21 @@ class Broker:
         self.router.instances.led_watchers.append(self._corrector.check)
         SharedKeepers(cluster, catalog, self.replicas, self.router.instances, self._tasks)
         Moves(cluster, catalog, self.replicas, self._tasks)
+        self.tiering = self._new_tiering()
+
+    def _new_tiering(self) -> TieringService:
+        return TieringService(
+            self.cluster,
+            self.catalog,
+            self.replicas,
+            self.counters,
+            self._tasks,
+            store=self.remote,
+            cache=self.remote_cache,
+            damaged=self._repair,
+            repair=self.router.repair,
+            interval_ms=self._options.retention_interval_ms,
+        )
 
     async def start(self) -> None:
         """Returns when this node belongs to a cluster. Its groups elect their leaders
@@ -114,6 +140,7 @@ class Broker:
         self._tasks.start(self._uptime.run(), name="uptime")
         self._tasks.start(self._corrector.run(), name="time-corrector")
         self._start_compaction()
+        self.tiering.start()
 
     def _start_compaction(self) -> None:
         catalog, interval_ms = self.catalog, self._options.retention_interval_ms
@@ -145,7 +172,8 @@ class Broker:
         self._tasks.start(wake_parked(self.cluster, self.catalog), name="wake parked")
 
     def _repair(self, local: LocalReplica, error: StorageError) -> None:
-        logger.warning("group %d: %s", local.group_id, error)
+        if not isinstance(error, NotCached):
+            logger.warning("group %d: %s", local.group_id, error)
         self._tasks.start(self.router.repair(local, error), name=f"repair-{local.group_id}")
 
     def _controller_storage(self) -> tuple[LogStore, SnapshotStore]:
@@ -161,7 +189,8 @@ class Broker:
         self, row: CatalogGroup, log: RaftLog, checkpoints: CheckpointStore, attention: Attention
     ) -> PartitionStore:
         topic = self.catalog.topic(row.owner)
-        new_store: Callable[..., PartitionStore] = PartitionStore
+        tiering = Tiering(self.engine, checkpoints, self.remote_cache)
+        new_store: Callable[..., PartitionStore] = partial(PartitionStore, tiering=tiering)
         if topic is not None and topic.name == SHARED_TOPIC:
             id_of = partial(instance_id, slot=row.partition)
             new_store = partial(SharedStore, checkpoints=checkpoints, id_of=id_of)

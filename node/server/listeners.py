@@ -57,6 +57,10 @@ _LISTENERS = {
     "stomp_websocket": _ListenerKind(
         "activemq.stomp.server:StompWebSocketServer", "WebSocket", "STOMP over WebSocket"
     ),
+    "mqtt": _ListenerKind("mqtt.server:MqttServer", "MQTT", "MQTT"),
+    "mqtt_websocket": _ListenerKind(
+        "mqtt.server:MqttWebSocketServer", "MQTT WebSocket", "MQTT over WebSocket"
+    ),
 }
 
 
@@ -80,14 +84,8 @@ class OptionalListeners:
             and (kind.is_per_worker or not is_retiring)
         }
         self._adapters: dict[str, ListenerAdapter] = {}
-        self._limits: dict[str, int] = {}
-        for name in self._endpoints:
-            self._limits[name] = listener_connections_max(
-                open_files_max,
-                getattr(config, f"{name}_connections_max"),
-                name=name.upper(),
-                taken=self.connections_max,
-            )
+        configured = {name: getattr(config, f"{name}_connections_max") for name in self._endpoints}
+        self._limits = listener_connections_max(open_files_max, configured)
 
     @property
     def connections_max(self) -> int:

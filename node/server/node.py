@@ -50,6 +50,7 @@ from node.api.auth.options import SecurityOptions
 from node.base import startup
 from node.base.config import NodeConfig
 from node.base.counters import NodeCounters, watch_loop
+from node.base.encryption.key_source import KeySource
 from node.base.rpc.errors import status_of
 from node.base.rpc.peer_channel import PeerChannel, PeerServices
 from node.base.tls.certificates import hosts_of
@@ -77,6 +78,7 @@ from node.server.observability import logs
 from node.server.observability.exposition import Sources, metrics_port, read_metrics
 from node.server.observability.health import Health
 from node.server.observability.instance_metrics import InstanceReader
+from node.server.remote_setup import remote_store_of
 from node.server.services import ServiceOptions, Services
 from node.server.tls_setup import load_tls
 from node.store.metadata.catalog_access import shown
@@ -87,6 +89,7 @@ from node.store.salvage import directory as salvage
 from node.store.storage import set_aside
 from node.store.storage.checkpoints import CorruptCheckpoint
 from node.store.storage.disk_watch import DiskWatch
+from node.store.storage.encryption import Encryption
 from node.store.storage.engine import EngineSettings
 from node.store.storage.folder import (
     FORMAT_VERSION,
@@ -151,6 +154,7 @@ class Node:
         self.random = random.Random(secrets.randbits(64))
         self.failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self.folder: DataFolder | None = None
+        self._encryption: Encryption | None = None
         self._unreplaced: Path | None = None  # where the node's data was set aside
         self.broker: Broker | None = None
         self._spill: SpillFolder | None = None
@@ -190,11 +194,7 @@ class Node:
     async def start(self) -> None:
         """Raises StartupError."""
         config = self.config
-        folder = self.folder = _open_folder(config, self._supervision)
-        if reason := folder.lost_durable_data:
-            text = "durable data was lost, this node rejoins as a new incarnation: %s"
-            logger.critical(text, reason)
-        self._unreplaced = set_aside.unreplaced(folder.path)
+        folder = await self._open_data()
         identity = Identity(
             node_id=config.node_id,
             incarnation=folder.incarnation,
@@ -205,7 +205,10 @@ class Node:
         _name_from_catalog(config, broker)
         watch = self._disk_watch(folder, broker)
         self._spill = SpillFolder(
-            folder.path / SPILL, watch, disk_free_bytes_min=config.disk_free_bytes_min
+            folder.path / SPILL,
+            watch,
+            disk_free_bytes_min=config.disk_free_bytes_min,
+            is_encrypted=folder.engine.is_encrypted,
         )
         services = self.services = Services(
             broker.cluster,
@@ -216,6 +219,7 @@ class Node:
             counters=self.counters,
             options=_service_options(config, self._connections_max),
             pace=self._turns.start,
+            has_remote_store=broker.remote is not None,
         )
         peer_server = PeerServer(
             broker.cluster,
@@ -243,13 +247,28 @@ class Node:
             await self._supervision.await_catalog(self)
         await self._serve_clients(services)
         self._tasks.start(watch.run(), name="disk watch")
+        if self._encryption is not None:
+            self._tasks.start(self._encryption.convert(), name="conversion")
         self._report_health(broker)
         logger.info("this node serves clients at %s", config.listen)
 
+    async def _open_data(self) -> DataFolder:
+        config = self.config
+        folder = self.folder = await _open_folder(config, self._supervision)
+        if reason := folder.lost_durable_data:
+            text = "durable data was lost, this node rejoins as a new incarnation: %s"
+            logger.critical(text, reason)
+        self._unreplaced = set_aside.unreplaced(folder.path)
+        if source := _key_source(config):
+            self._encryption = Encryption(folder, source, reserved_bytes=config.disk_free_bytes_min)
+            self._tasks.start(self._encryption.watch_keys(), name="encryption keys")
+        return folder
+
     def _watch_process(self, folder: DataFolder, broker: Broker) -> None:
         def empty_caches() -> None:
-            folder.engine.release_memory()  # It writes the open batch first.
+            folder.database.release_memory()  # It writes the open batch first.
             broker.tail_budget.shrink(0)
+            broker.remote_cache.clear()
 
         self._tasks.start(watch_loop(self.counters), name="loop watch")
         opened = collector.spare_replicas(lambda: broker.replicas.opened)
@@ -263,8 +282,9 @@ class Node:
         async def salvage_if_stranded(aside: Path) -> None:
             await broker.cluster.await_stranded()
             logger.warning("this node cannot rejoin its cluster empty, and salvages %s", aside)
+            keyring = self._encryption.keyring if self._encryption else None
             try:
-                self._failed(await salvage.prepare(aside, self.config.node_id))
+                self._failed(await salvage.prepare(aside, self.config.node_id, keyring))
             except startup.StartupError as error:
                 logger.critical("%s", error)
 
@@ -285,7 +305,8 @@ class Node:
             hand_over=lambda: broker.hand_over_leaderships(within_s=config.grace_ms / 1000),
             set_avoids_leadership=broker.cluster.set_avoids_leadership,
             set_disk_full=broker.cluster.set_disk_full,
-            set_aside=set_aside.SetAsideData(folder.path),
+            set_aside=set_aside.SetAsideData(folder.path, folder.keyring),
+            encryption=self._encryption,
         )
 
     def _report_health(self, broker: Broker) -> None:
@@ -326,7 +347,9 @@ class Node:
             new_cluster_id=lambda: secrets.token_hex(16),
             bind_cluster=bind_cluster,
         )
-        return Broker(platform, bootstrap, broker_options(config), self.counters)
+        return Broker(
+            platform, bootstrap, broker_options(config), self.counters, remote_store_of(config)
+        )
 
     async def _serve_clients(self, services: Services) -> None:
         await self._listeners.start()
@@ -387,15 +410,18 @@ class Node:
             cluster=broker.cluster,
             catalog=broker.catalog,
             counters=self.counters,
-            engine=folder.engine,
+            engine=folder.database,
             replicas=broker.replicas.all,
             instances=InstanceReader(broker.router),
+            tiering=broker.tiering.status,
             is_ready=lambda: self.health.is_ready,
             disk_full=lambda: watch.full,
             inflight_bytes=lambda: services.inflight_bytes,
             held_requests=lambda: services.held_requests,
+            mirrors=services.mirrors.tools.board,
             tls=self._tls,
             set_aside_bytes=lambda: sum(one.size_bytes for one in watch.set_aside),
+            encryption=self._encryption,
         )
         if self._is_worker or not self.config.metrics_listen:
             return
@@ -435,6 +461,8 @@ class Node:
             await self.transport.close()
         if self.peer_server is not None:
             await self.peer_server.close()
+        if self._encryption is not None:
+            self._encryption.close()
         if self.folder is not None:
             self.folder.close()
 
@@ -512,7 +540,7 @@ async def run(config: NodeConfig, supervision: Supervision | None = None) -> int
         del node, error  # Any reference to the engine keeps its files locked.
         gc.unfreeze()
         gc.collect()
-        with contextlib.closing(_open_folder(config, supervision)) as folder:
+        with contextlib.closing(await _open_folder(config, supervision)) as folder:
             change(folder)
     if error is None:
         return startup.EXIT_OK
@@ -627,11 +655,13 @@ def broker_options(config: NodeConfig) -> BrokerOptions:
             replay_entries_max=config.replay_entries_max,
             tail_bytes_max=config.tail_bytes_max,
             catch_ups_max=config.catch_ups_max,
+            transfer_bytes_per_s=config.transfer_bytes_per_s,
             room_bytes_min=max(config.disk_free_bytes_min // 2, 2 * ROOM_TO_OPEN_BYTES),
         ),
         # Space is reclaimed before appends have to be refused.
         reclaim=ReclaimOptions(disk_free_bytes_min=config.disk_free_bytes_min),
         tail_budget_bytes=config.tail_budget_bytes,
+        remote_cache_bytes=config.remote_cache_bytes,
         clock_skew_ms_max=config.clock_skew_ms_max,
         retention_interval_ms=config.retention_interval_ms,
     )
@@ -644,11 +674,17 @@ def _name_from_catalog(config: NodeConfig, broker: Broker) -> None:
     worker_names.resolve_with(lambda one: own.get(one) or broker.catalog.machine_of(one))
 
 
-def _open_folder(config: NodeConfig, supervision: Supervision | None) -> DataFolder:
+def _key_source(config: NodeConfig) -> KeySource | None:
+    return KeySource.of(config.encryption_key_file, config.encryption_key_command)
+
+
+async def _open_folder(config: NodeConfig, supervision: Supervision | None) -> DataFolder:
+    source = _key_source(config)
     return DataFolder.open(
         config.data_dir,
         node_id=config.node_id,
         lock=supervision.lock if supervision and not config.worker else None,
+        keyring=await source.fetch() if source else None,
         limits=FolderLimits(
             disk_free_bytes_min=config.disk_free_bytes_min,
             ballast_bytes=config.disk_ballast_bytes,

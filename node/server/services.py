@@ -23,6 +23,8 @@ from node.api.admin.connections.holdings import Holdings
 from node.api.admin.connections.local import LocalConnections
 from node.api.admin.connections.service import AdminConnections
 from node.api.admin.limits import LIMITS
+from node.api.admin.mqtt.calls import MqttAdminApi
+from node.api.admin.mqtt.sessions import SessionAdmin
 from node.api.admin.security import SecurityApi
 from node.api.admin.service import AdminService
 from node.api.auth.audit import AuditLog
@@ -36,8 +38,11 @@ from node.api.backup.calls import BackupApi
 from node.api.backup.exporter import BackupExporter
 from node.api.backup.importer import BackupImporter
 from node.api.broker import BrokerApi
+from node.api.channels import ChannelApi
 from node.api.destinations.calls import DestinationApi
 from node.api.exchanges.calls import RoutingApi
+from node.api.mirrors.calls import MirrorApi
+from node.api.mqtt.calls import MqttApi
 from node.api.policies import PolicyApi
 from node.api.queues.ack_timeouts import AckTimeouts
 from node.api.queues.calls import QueueApi
@@ -46,24 +51,32 @@ from node.api.redis_streams.entries import StreamEntriesApi
 from node.api.redis_streams.groups import StreamGroupApi
 from node.api.redis_streams.renaming import StreamRenamingApi
 from node.api.schedules import ScheduleApi
+from node.api.topics.group_configs import GroupConfigApi
 from node.api.topics.groups import GroupApi
 from node.api.topics.log_reading import LogReadingApi
 from node.api.topics.log_writing import LogWritingApi
 from node.api.topics.publishing import PublishApi
+from node.api.topics.share_groups import ShareGroupApi
 from node.api.transactions.calls import TransactionApi
 from node.base.config import default_of
 from node.base.counters import NodeCounters
 from node.base.rpc import methods as own
 from node.base.rpc.call import Deadline, Handler
+from node.base.rpc.feed_methods import FORWARDED_FOLLOW
 from node.base.rpc.peer_channel import NodeChannels, SharedChannels
 from node.base.work.steps import completed
 from node.delivery.dead_letters.exchange_router import DeadLetterRouter
 from node.delivery.dead_letters.mover import DeadLetterMover
 from node.delivery.dead_letters.overflow_gate import OverflowGate
 from node.delivery.dead_letters.storing import LetterStore
+from node.delivery.kafka_groups.config_changes import GroupConfigChanges
 from node.delivery.kafka_groups.coordinator import GroupCoordinator
+from node.delivery.kafka_groups.share_offsets import ShareOffsets
+from node.delivery.kafka_groups.share_queues import ShareQueues
+from node.delivery.kafka_groups.share_topics import ShareTopics
 from node.delivery.redis_groups.service import RedisGroupService
 from node.delivery.service import ConsumeService
+from node.log.placement.tiering import TieringChecks
 from node.log.produce.fan_out_window import FanOutWindow
 from node.log.produce.links import Links
 from node.log.produce.overflow import AppendGate
@@ -80,6 +93,12 @@ from node.log.read.session import ReadContext
 from node.log.redis_streams.leader import RedisStreamLeader
 from node.log.redis_streams.renaming import StreamRenaming
 from node.log.redis_streams.service import RedisStreamService
+from node.messaging.live.census import LiveCensus
+from node.messaging.live.service import LiveFanOut
+from node.messaging.mirrors.context import MirrorContext
+from node.messaging.mirrors.service import MirrorService
+from node.messaging.mirrors.standby.link import Connect, connect_grpc
+from node.messaging.mqtt.mappings.service import MappingService
 from node.messaging.policies.impact import ImpactEstimator
 from node.messaging.policies.service import PolicyService
 from node.messaging.policies.sweeper import PolicySweeper
@@ -101,6 +120,8 @@ from node.messaging.transactions.service import TransactionService
 from node.protocols.connection.registry import ConnectionRegistry
 from node.protocols.grpc.handlers import ClientOf, grpc_handlers, unlisted_client
 from node.protocols.grpc.origins import OriginOf, direct_origin
+from node.server.mirror_sources import source_drivers
+from node.server.mqtt_services import build_mqtt, start_outbound_mappings
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.objects.access import ObjectStore
 from node.store.metadata.objects.endpoints import advertise
@@ -120,6 +141,7 @@ class ServiceOptions:
     security: SecurityOptions = field(default_factory=SecurityOptions)
     protocol_endpoints: Mapping[str, str] = field(default_factory=dict)  # `host:port` by protocol
     records_history: bool = True
+    connect_source: Connect = connect_grpc  # of a mirror of another quorumq cluster
 
 
 class Services:
@@ -136,6 +158,7 @@ class Services:
         counters: NodeCounters,
         options: ServiceOptions,
         pace: Pace = completed,
+        has_remote_store: bool = False,
     ) -> None:
         """`pace` schedules the validation of costly batches."""
         self.draining = asyncio.Event()
@@ -145,6 +168,7 @@ class Services:
         self._disk = disk
         self._counters = counters
         self._options = options
+        self._has_remote_store = has_remote_store
         self._random = cluster.platform.random
         self._wall_ms = cluster.time.now_ms
         self._tasks = TaskGroup("services", on_failure=cluster.task_failed)
@@ -159,8 +183,17 @@ class Services:
         self._build_producing(channels, pace)
         self._build_admin()
         self._build_messaging(spill_files)
+        self._build_mqtt()
         self._build_access_control()
+        self._mirror_context = MirrorContext(cluster, router, self._access, disk, self._tasks)
+        self.mirrors = MirrorService(
+            self._mirror_context,
+            self._transactions.inspector,
+            self._channels,
+            options.connect_source,
+        )
         self.api = self._new_api()
+        self.mirrors.drivers |= source_drivers(self.api)
 
     def _build_dead_letters(self) -> None:
         """A dead letter leaves one queue and is published to others, which is a real cycle. The two
@@ -241,6 +274,7 @@ class Services:
     def _build_admin(self) -> None:
         node_id, endpoints = self._cluster.node_id, self._options.protocol_endpoints
         self._tasks.start(advertise(self._objects, node_id, endpoints), name="endpoints")
+        tiering = TieringChecks(self._router, self._offsets, has_store=self._has_remote_store)
         self._admin = AdminService(
             self._cluster,
             self._router,
@@ -250,6 +284,7 @@ class Services:
             owners=self._consuming.owners,
             stream_groups=self._stream_groups,
             disk=self._disk,
+            tiering=tiering,
             limits={**LIMITS, **self._options.limits},
             counters=self._counters,
             tasks=self._tasks,
@@ -284,6 +319,7 @@ class Services:
             budget=dispatchers.budget,
             tasks=tasks,
         )
+        self._live = LiveFanOut(cluster, self._routing.work, counters, tasks)
         declarations = QueueDeclarations(self._objects, admin.topics, admin.subscriptions)
         views = QueueViews(router, dispatchers, declarations, tasks)
         tasks.start(dispatchers.run(on_abandoned=views.delete_abandoned), name="dispatchers")
@@ -306,9 +342,30 @@ class Services:
             tasks=tasks,
         )
 
+    def _build_mqtt(self) -> None:
+        self.mqtt = build_mqtt(
+            self._cluster,
+            self._router,
+            self._access,
+            routing=self._routing,
+            queues=self._queues,
+            publisher=self._publisher,
+            steps=self._transactions.steps,
+            live=self._live,
+            plan_topic=self._admin.topics.create_command,
+            counters=self._counters,
+            tasks=self._tasks,
+        )
+        order = self._consuming.dispatchers.growth_order
+        self._mqtt_outbound = start_outbound_mappings(
+            self.mqtt, self._router, self._admin.subscriptions, order, self._wall_ms
+        )
+
     def _build_access_control(self) -> None:
         cluster, access, options = self._cluster, self._access, self._options.security
-        self._audit = AuditLog(options.audit_file, cluster.me.parent_id or cluster.node_id)
+        node_id, encryption = cluster.me.parent_id or cluster.node_id, self._disk.encryption
+        keyring = (lambda: encryption.keyring) if encryption else None
+        self._audit = AuditLog(options.audit_file, node_id, keyring)
         authenticator = Authenticator(access, options, wall_ms=self._wall_ms, tasks=self._tasks)
         self._admission = admission = Admission(
             access, options, authenticator=authenticator, audit=self._audit, counters=self._counters
@@ -329,17 +386,9 @@ class Services:
         exporter = BackupExporter(cluster, router, access, self._transactions, self._tasks)
         importer = BackupImporter(cluster, router, access, self._disk)
         fetching = FetchService(router, self._offsets, self._reading)
-        coordinator = GroupCoordinator(cluster, router, access, self._objects, self._tasks)
+        groups, share_groups, group_configs = self._new_group_apis()
         queues = QueueApi(self._queues, admission)
-        unary = UnaryProduce(
-            router=router,
-            service=self._producing,
-            publisher=self._publisher,
-            random=self._random,
-            counters=counters,
-        )
         renaming = StreamRenaming(router, access, self._random)
-        producers = ProducerService(cluster, router, counters)
         admin = AdminApi(self._admin, admission, self._new_connection_api(), self._routing.barrier)
         routing = RoutingApi(self._routing, queues, admission, usage, self._disk)
         transactions = TransactionApi(
@@ -351,9 +400,7 @@ class Services:
             admin=admin,
             security=SecurityApi(SecurityAdmin(router, access, usage), admission),
             backup=BackupApi(exporter, importer, admission),
-            publisher=PublishApi(
-                self._producing, unary, self._publisher, producers, admission, usage
-            ),
+            publisher=self._new_publish_api(),
             log_writing=LogWritingApi(
                 service=self._producing,
                 producer_ids=ProducerIds(cluster),
@@ -368,17 +415,55 @@ class Services:
             consuming=ConsumingApi(admission),
             ack_timeouts=AckTimeouts(router, self._tasks),
             destinations=self._new_destination_api(),
-            groups=GroupApi(coordinator, admission),
+            groups=groups,
+            share_groups=share_groups,
+            group_configs=group_configs,
             stream_entries=StreamEntriesApi(self._entries, router, admission, usage),
             stream_renaming=StreamRenamingApi(renaming, admission, self._routing.barrier),
             stream_groups=StreamGroupApi(self._stream_groups, admission, admin, self._wall_ms),
+            channels=self._new_channel_api(),
             transactions=transactions,
             schedules=self._new_schedule_api(),
             policies=self._new_policy_api(),
+            mirrors=MirrorApi(self.mirrors, admission),
+            mqtt=MqttApi(self.mqtt, admission, usage),
+            mqtt_admin=self._new_mqtt_admin_api(),
             callers=CallerApi(admission, self._logins),
             admission=admission,
             wall_ms=self._wall_ms,
         )
+
+    def _new_publish_api(self) -> PublishApi:
+        unary = UnaryProduce(
+            router=self._router,
+            service=self._producing,
+            publisher=self._publisher,
+            random=self._random,
+            counters=self._counters,
+        )
+        producers = ProducerService(self._cluster, self._router, self._counters)
+        return PublishApi(
+            self._producing, unary, self._publisher, producers, self._admission, self._usage
+        )
+
+    def _new_group_apis(self) -> tuple[GroupApi, ShareGroupApi, GroupConfigApi]:
+        cluster, router, access = self._cluster, self._router, self._access
+        coordinator = GroupCoordinator(
+            cluster, router, access, self._objects, self._tasks, self._admin.topics.create_command
+        )
+        admission, subscriptions = self._admission, self._admin.subscriptions
+        queues = ShareQueues(access, subscriptions, self._wall_ms)
+        offsets = ShareOffsets(queues, subscriptions, coordinator.commits)
+        opener = ShareTopics(access.catalog, queues, self._tasks)
+        return (
+            GroupApi(coordinator, admission),
+            ShareGroupApi(coordinator, admission, offsets, opener),
+            GroupConfigApi(GroupConfigChanges(router, self._objects, queues), admission),
+        )
+
+    def _new_channel_api(self) -> ChannelApi:
+        live, work = self._live, self._routing.work
+        return ChannelApi(live, LiveCensus(self._cluster, live, work), self._admission, work)
 
     def _new_destination_api(self) -> DestinationApi:
         return DestinationApi(
@@ -389,6 +474,7 @@ class Services:
             TopicReaders(self._reading, self._router.catalog, self._wall_ms, self._tasks),
             self._admission,
             dead_letters=self._dead_letters,
+            live=self._live,
         )
 
     def _new_schedule_api(self) -> ScheduleApi:
@@ -399,15 +485,25 @@ class Services:
         rounds = RoundRunner(
             service, self._access, transactions, admit=admit, wall_ms=wall_ms, counters=counters
         )
+        self._mirror_context.handed_over.append(rounds.conclude_handed_over)
         self._timer = ScheduleTimer(self._cluster, router, service, rounds, counters, self._tasks)
         return ScheduleApi(service, self._admission, self._usage)
 
     def _new_policy_api(self) -> PolicyApi:
         router, queues = self._router, self._queues
         estimator = ImpactEstimator(router, queues, self._consuming.dispatchers.queue_leader)
-        service = PolicyService(router, self._objects, estimator, self._routing.barrier.spread)
+        spread, tiering = self._routing.barrier.spread, self._admin.topics.tiering
+        service = PolicyService(router, self._objects, estimator, spread, tiering)
         PolicySweeper(self._cluster, self._access, self._tasks)
         return PolicyApi(service, queues, self._admission)
+
+    def _new_mqtt_admin_api(self) -> MqttAdminApi:
+        router, admin = self._router, self._admin
+        sessions = SessionAdmin(router.catalog, self._queues, self.mqtt.sessions, self._wall_ms)
+        mappings = MappingService(
+            router, self._objects, admin.topics, admin.subscriptions, self._barrier
+        )
+        return MqttAdminApi(sessions, self.mqtt.retained, mappings, self._admission)
 
     def _new_connection_api(self) -> ConnectionApi:
         cluster, router, consumers = self._cluster, self._router, self._admin.consumers
@@ -431,7 +527,9 @@ class Services:
     def peer_handlers(self) -> dict[str, Handler]:
         """Returns the handlers of the streams that other nodes forward, by path."""
         produce = partial(self._producing.produce_stream, admit=None)
+        follow = partial(self.mirrors.feed.serve, forwards=False)
         handlers = [
+            Handler(FORWARDED_FOLLOW, lambda requests, call: follow(requests, call.write)),
             Handler(own.FORWARDED_PRODUCE, lambda requests, call: produce(requests, call.write)),
             Handler(own.FORWARDED_READ, self._reading.read_forwarded),
             Handler(own.FORWARDED_CONSUME, self._consuming.dispatchers.serve),
@@ -457,13 +555,20 @@ class Services:
         self.draining.set()
         deadline = Deadline(grace_s)
         self._timer.stop()
-        await self._transactions.steps.stop(within_s=grace_s)
-        await self._transient.stop(within_s=deadline.left_s())
-        await self._entries.stop(within_s=deadline.left_s())
-        await self._publisher.stop(within_s=deadline.left_s())
-        await self._producing.stop(within_s=deadline.left_s())
-        await self._links.close()
-        self._consuming.dispatchers.close()
-        await self._channels.close()
-        await self._tasks.cancel_and_wait()
-        self._audit.close()
+        self._mqtt_outbound.stop()
+        await self.mqtt.owners.stop(within_s=grace_s / 2)
+        try:
+            await self._transactions.steps.stop(within_s=deadline.left_s())
+            await self._transient.stop(within_s=deadline.left_s())
+            await self._entries.stop(within_s=deadline.left_s())
+            await self._publisher.stop(within_s=deadline.left_s())
+            await self._producing.stop(within_s=deadline.left_s())
+        finally:  # Refusing work reads the catalog, whose storage may have failed.
+            self._producing.halt()
+            await self._links.close()
+            self._consuming.dispatchers.close()
+            await self._channels.close()
+            self.mqtt.sessions.stop()
+            self.mqtt.retained.close()
+            await self._tasks.cancel_and_wait()
+            self._audit.close()

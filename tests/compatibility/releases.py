@@ -27,6 +27,7 @@ COMMITS = {
     "5c4ed57": "5c4ed572359e4fa4f36cfbdda630073ab90a16fb",
     "a23290fc": "a23290fc041efd7d165aee108d52966bdc026ba1",
     "df9194ee": "df9194ee0e572909466ddd12a30c4047dd747335",
+    "60ec274c": "60ec274c43e671f81c3277d1cb457a1174e0928c",
 }
 _TIMEOUT_S = 200
 _LOCATE_PACKAGES = (

@@ -12,20 +12,27 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
 
+from cluster.calls import PeerCalls
+from cluster.tasks import TaskGroup
 from node.api.access.ticket import Ticket
 from node.api.auth.options import AuthMode
+from node.api.auth.quotas import PrincipalQuotas
+from node.api.channels import ChannelApi
 from node.api.context import RequestContext
 from node.base.config import NodeConfig
 from node.base.counters import NodeCounters
 from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import WorkBudget
 from node.base.work.runners import PacedWork
+from node.messaging.live.census import LiveCensus
+from node.messaging.live.service import LiveFanOut
 from node.protocols.connection.listener import Port
 from node.protocols.connection.registry import ConnectionRegistry
 from node.protocols.connection.server import ServerParts
 from node.protocols.redis.parser import CommandParser, ProtocolError
 from node.protocols.redis.server import RedisServer
 from node.protocols.redis.table import COMMANDS
+from node.store.metadata.catalog import TopicCatalog
 from tests.fuzz.target import FuzzTarget
 from tests.simulation.loop import run_simulation
 from tests.simulation.redis.harness import WireClient, encode_command
@@ -38,6 +45,8 @@ SCRIPTS = (
     "MULTI; XADD a NOMKSTREAM MAXLEN ~ 5 LIMIT 9 1-* f v; XACK a g 1-1; XLEN a; EXEC",
     "XRANGE a (1-1 + COUNT 2; XREAD COUNT 1 BLOCK 5 STREAMS a b $ 0; XTRIM a MINID = 4 ACKED",
     "XDEL a 1 2; XDEL a 3; XDELEX a DELREF IDS 1 1-1; XACK a g 1; XACK a g 2; QUIT",
+    "HELLO 3; SUBSCRIBE a b; PSUBSCRIBE [a-c]*; PUBLISH a 1; PUBSUB NUMSUB a; UNSUBSCRIBE; RESET",
+    "SSUBSCRIBE a; SUNSUBSCRIBE a; MULTI; SPUBLISH a 1; PUBSUB CHANNELS *; SUBSCRIBE a; EXEC",
 )
 _WORDS = (
     *COMMANDS,
@@ -112,6 +121,21 @@ async def _anyone(operation: str, context: RequestContext) -> Ticket:
     return Ticket(operation, context)
 
 
+def _channels(work: PacedWork, tasks: TaskGroup) -> ChannelApi:
+    """Returns the real channels of a node that is alone, and has no authentication."""
+
+    async def authorize(*_: object) -> None:
+        pass
+
+    calls = PeerCalls(1, cast("Any", None))
+    cluster: Any = SimpleNamespace(node_id=1, peers=[], is_alive=bool, calls=calls)
+    admission: Any = SimpleNamespace(
+        quotas=PrincipalQuotas(TopicCatalog(), NodeCounters()), authorize=authorize
+    )
+    live = LiveFanOut(cluster, work, NodeCounters(), tasks)
+    return ChannelApi(live, LiveCensus(cluster, live, work), admission, work)
+
+
 def check_connection(data: bytes) -> bool:
     """Requires that no handler fails with a bug, and that nothing is left after the client."""
 
@@ -123,7 +147,8 @@ def check_connection(data: bytes) -> bool:
             stream_entries=streams,
             stream_groups=streams,
             wall_ms=int,
-            work=PacedWork(WorkBudget()),
+            work=(work := PacedWork(WorkBudget())),
+            channels=_channels(work, TaskGroup("live")),
         )
         node = ServerParts(
             config=_CONFIG,
@@ -145,6 +170,7 @@ def check_connection(data: bytes) -> bool:
         await server.tasks.join()
         assert not failures
         assert not bugs.buffer
+        assert not api.channels._live.counters.live_subscriptions_now
         assert (server.budget.receiving.total, server.budget.sending.total) == (0, 0)
         return not server.counted.errors
 

@@ -8,6 +8,7 @@ from tests.fuzz import (
     batches,
     filters,
     kafka,
+    mqtt,
     openwire,
     peer_frames,
     peer_messages,
@@ -49,6 +50,9 @@ TARGETS: dict[str, FuzzTarget] = {
     "jms-record": selector.RECORD,
     "openwire-frame": openwire.FRAME,
     "openwire-connection": openwire.CONNECTION,
+    "mqtt-packets": mqtt.PACKETS,
+    "mqtt-connection": mqtt.CONNECTION,
+    "mqtt-record": mqtt.RECORD,
     "stomp-frames": stomp.FRAMES,
     "stomp-connection": stomp.CONNECTION,
 }

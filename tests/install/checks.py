@@ -19,7 +19,12 @@ import importlib, importlib.util, pkgutil
 
 # These modules are optional. Each may lack the package named here, and nothing else.
 EXTRAS = {
-    "node.cli.backup.s3_store": "boto3",
+    "node.store.objects.s3": "boto3",
+    "node.protocols.sources.drains.sqs": "botocore",
+    **{
+        f"node.protocols.sources.redis.{name}": "redis"
+        for name in ("driver", "link", "plan", "replies", "stream", "watch")
+    },
     "node.testing": "pytest",
     "quorumq.otel": "opentelemetry",
 }

@@ -12,8 +12,8 @@ from node.cli.backup.calls import BackupCalls
 from node.cli.backup.create import BackupCreation
 from node.cli.backup.manifest import Manifest
 from node.cli.backup.restore import BackupRestore, RestoredTopic
-from node.cli.backup.store import FolderStore
 from node.cli.backup.transfer import Pace, TransferProgress
+from node.store.objects.folder import FolderStore
 from quorumq import Client
 
 Hook = Callable[[Any], Awaitable[None]]

@@ -157,6 +157,22 @@ async def test_a_cancelled_record_is_not_consumed(cluster: LocalCluster, topic: 
     assert (await quorumq(cluster, *consume)).out == "1\n3\n"
 
 
+@pytest.mark.parametrize(
+    ("count", "options"),
+    [(2, ()), (1_200, ()), (5, ("--exec", "true", "--concurrency", "3"))],
+    ids=["few", "more than a window", "commands"],
+)
+async def test_records_beyond_the_count_lose_no_attempt(cluster, topic, count, options):
+    lines = b"".join(b"%d=x\n" % number for number in range(count + 5))
+    await make_queue(cluster, topic, "--config", "count_every_delivery=true", lines=lines)
+    consume = ("-o", "json", "consume", topic, "q", "--count")
+    assert (await quorumq(cluster, *consume, str(count), *options)).code == failures.OK
+    rest = (await quorumq(cluster, *consume, "5")).json
+    assert [(row["offset"], row["delivery_count"]) for row in rest] == [
+        (offset, 1) for offset in range(count, count + 5)
+    ]
+
+
 async def test_a_command_that_is_not_there_costs_no_record(
     cluster: LocalCluster, topic: str
 ) -> None:

@@ -6,6 +6,7 @@ import asyncio
 import os
 import re
 import select
+import shlex
 import signal
 import socket
 import sys
@@ -23,6 +24,7 @@ from node.cli.nodes.dev_directory import (
     DEFAULT_PORT,
     OPTIONAL_PORT_OFFSETS,
     PORT_MAX,
+    STANDBY_PORT_OFFSET,
     DevLayout,
     resolve_layout,
     save_layout,
@@ -30,6 +32,7 @@ from node.cli.nodes.dev_directory import (
 from node.local_node import free_ports, is_free
 from quorumq import DEFAULT_SERVERS, connect
 from quorumq.errors import Unauthenticated
+from tests.integration.forks import run_python
 
 pytestmark = pytest.mark.longer
 
@@ -74,7 +77,7 @@ async def test_default_ports_match_the_client_library() -> None:
 
 async def test_one_temporary_node(port: int, tmp_path: Path) -> None:
     (tmp_path / "cluster.py").write_text("raise SystemExit('imported from the working directory')")
-    protocols = ("--kafka", "--amqp", "--activemq")
+    protocols = ("--kafka", "--amqp", "--activemq", "--mqtt")
     async with dev(f"--port={port}", *protocols, cwd=tmp_path) as (process, banner):
         directory = Path(re.findall(r"logs: (\S+)", banner)[0])
         async with await connect(f"127.0.0.1:{port}") as client:
@@ -92,7 +95,8 @@ async def test_one_temporary_node(port: int, tmp_path: Path) -> None:
         assert f"  amqp://127.0.0.1:{port + 20}/%2F\n" in banner
         assert f"  failover:(tcp://127.0.0.1:{port + 180})\n" in banner
         assert f"  stomp://127.0.0.1:{port + 140}  ws://127.0.0.1:{port + 160}\n" in banner
-        assert not any(is_free(port + offset) for offset in (20, 140, 160, 180))
+        assert f"  mqtt://127.0.0.1:{port + 220}  ws://127.0.0.1:{port + 240}\n" in banner
+        assert not any(is_free(port + offset) for offset in (20, 140, 160, 180, 220, 240))
         assert directory.exists()
         process.send_signal(signal.SIGINT)
         assert await process.wait() == 0
@@ -125,6 +129,7 @@ async def test_optional_listeners_move_if_their_port_is_taken_and_can_be_disable
         assert "SQS" not in banner
         assert "Kafka" not in banner
         assert "AMQP" not in banner
+        assert "MQTT" not in banner
         assert is_free(port + 60)
         assert is_free(port + 80)
         process.send_signal(signal.SIGINT)
@@ -192,3 +197,24 @@ async def test_a_restart_keeps_the_kafka_port(tmp_path: Path) -> None:
     saved = resolve_layout(tmp_path, None, None, secure=False, kafka=False, amqp=False)
     assert saved.kafka
     assert saved.amqp
+
+
+@pytest.mark.parametrize("options", [(), pytest.param(("--secure",), marks=pytest.mark.exhaustive)])
+async def test_a_standby_takes_over_with_the_printed_command(options: tuple[str, ...]) -> None:
+    port = next(
+        first
+        for first in free_ports(20)
+        if all(
+            is_free(p + offset)
+            for p in DevLayout(1, first).ports(1).values()
+            for offset in (0, STANDBY_PORT_OFFSET)
+        )
+    )
+    async with dev(f"--port={port}", "--standby", *options) as (process, banner):
+        (line,) = re.findall(r"^  quorumq (.* promote standby --yes)$", banner, re.MULTILINE)
+        assert f"--server 127.0.0.1:{port + STANDBY_PORT_OFFSET} " in line
+        ended = await run_python(("-m", "node", *shlex.split(line)), os.environ, b"", timeout_s=60)
+        assert "after everything had arrived" in ended.stdout, ended.stderr
+        process.send_signal(signal.SIGINT)
+        assert await process.wait() == 0
+    assert is_free(port + STANDBY_PORT_OFFSET)

@@ -123,6 +123,13 @@ async def test_the_life_of_a_user(secured: LocalCluster, tmp_path: Path) -> None
     assert "1 of the entries did not exist" in revoked.err
     (entry,) = (await run(secured, "acl list alice -o json")).json
     assert (entry["action"], entry["topic"]) == ("CONSUME", "a/b*")
+    await run(secured, "acl deny alice consume --topic 'a/b*'")
+    assert "deny consume" in (await run(secured, "acl list alice")).out
+    advice = (await run(secured, "acl revoke '*' consume --topic 'a/b*'")).err
+    assert "`quorumq acl list '*'`" in advice
+    assert "only with --deny" in advice
+    await run(secured, "acl revoke alice consume --topic 'a/b*' --deny")
+    assert (await run(secured, "acl list alice -o json")).json == [entry]
     await run(secured, "user delete alice --yes")
     assert "alice" not in (await run(secured, "user list")).out
 

@@ -6,7 +6,7 @@ import asyncio
 import time
 
 import pytest_asyncio
-from confluent_kafka import KafkaError, Producer
+from confluent_kafka import KafkaError, KafkaException, Producer
 
 from node.local_cluster import LocalCluster
 from quorumq import connect
@@ -46,7 +46,10 @@ class Sender:
     async def send(self, topic, value=b"v"):
         """Returns the error code, or None."""
         results = []
-        self.producer.produce(topic, value, on_delivery=lambda error, _: results.append(error))
+        try:
+            self.producer.produce(topic, value, on_delivery=lambda error, _: results.append(error))
+        except KafkaException as refused:  # The topic's metadata arrived first.
+            return refused.args[0].code()
         await self.until(lambda: results)
         return results[0] and results[0].code()
 

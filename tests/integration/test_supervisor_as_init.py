@@ -35,7 +35,7 @@ def is_process_1(pid: int) -> bool:
     return bool(re.search(r"^NSpid:.*\t1$", Path(f"/proc/{pid}/status").read_text(), re.MULTILINE))
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.timeout(400)
 async def test_process_1_reaps_what_it_inherits_and_stops_on_sigterm(monkeypatch) -> None:
     if not shutil.which("unshare") or subprocess.run([*UNSHARE, "true"], check=False).returncode:

@@ -187,15 +187,3 @@ def test_transactions_are_inspected_and_aborted(run, kafka, name) -> None:
     begin()
     tool(f"forceTerminateTransaction --transactionalId {name}")
     assert "Empty" in described()
-
-
-def test_share_groups_are_refused(java, cluster, name) -> None:
-    done = java.main("ClientChecks", "share", cluster.kafka_bootstrap, name)
-    assert done.status == 1
-    assert "UnsupportedVersionException: The cluster does not support the share" in done.errors
-
-
-def test_the_new_group_protocol_is_refused(java, cluster, name) -> None:
-    arguments = f"--topic {name} --command-property group.protocol=consumer"
-    done = java.attempt("console-consumer", cluster.kafka_bootstrap, arguments)
-    assert "Set group.protocol=classic" in done.errors

@@ -33,7 +33,7 @@ def test_the_table_of_versions_is_what_a_node_advertises(cluster) -> None:
 
 def test_a_new_topic_has_the_documented_defaults(kafka, name) -> None:
     rows = re.findall(r"^\| `([a-z.]+)` \| `?([\w-]+)`? \|", PAGE, re.MULTILINE)
-    assert len(rows) == 6
+    assert len(rows) == 7
     kafka.create(name)
     configs = result(kafka.admin.describe_configs([ConfigResource("topic", name)]))
     assert [(key, configs[key].value) for key, _ in rows] == rows

@@ -11,6 +11,9 @@ from confluent_kafka import TopicPartition
 from kafka import KafkaConsumer
 from kafka import TopicPartition as PythonPartition
 
+from node.store.metadata.coordinator_placement import COORDINATORS, group_among
+from node.store.metadata.topics.model import GROUPS_TOPIC
+from node.store.metadata.topics.names import escape
 from tests.kafka.confluent import numbers, receive, result, values
 from tests.kafka.waiting import PATIENCE_S, until
 from tests.kafka.wire import WireConnection
@@ -34,7 +37,8 @@ def move_coordinator(cluster, client, kafka, name):
 
     async def move() -> None:
         old = result(kafka.admin.describe_consumer_groups([name])).coordinator.id
-        await client.admin.transfer_leader("", 0, to_node_id=old % 3 + 1)
+        home = group_among(tuple(range(COORDINATORS)), escape(name))
+        await client.admin.transfer_leader(GROUPS_TOPIC, home, to_node_id=old % 3 + 1)
         with WireConnection(cluster.nodes[old].kafka_endpoint) as connection:
             until(
                 lambda: connection.call("OffsetFetch", 7, group_id=name, topics=[]).error_code,

@@ -41,7 +41,7 @@ def test_kcat_resumes_in_a_group(kcat, name) -> None:
 def test_franz_go_passes(cluster) -> None:
     arguments = ("-test.v", "-test.parallel=4")
     shown = output_of(BUILD / "franz-go", *arguments, KAFKA_BOOTSTRAP=cluster.kafka_bootstrap)
-    assert shown.count("--- PASS") == 4
+    assert shown.count("--- PASS") == 5
 
 
 def test_the_example_crosses_three_protocols(cluster) -> None:

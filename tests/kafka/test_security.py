@@ -107,8 +107,8 @@ def test_kafkas_tools_administer_users_and_acls(secure, java, name, tmp_path) ->
     listed = tool("acls", f"--list --topic {name} --resource-pattern-type match")
     operations = re.findall(rf"User:{name}, host=\*, operation=(\w+), permissionType=ALLOW", listed)
     assert sorted(operations) == ["CREATE", "DESCRIBE", "DESCRIBE", "READ", "WRITE"]
-    denial = f"--add --deny-principal User:{name} --topic {name} --command-config {root}"
-    assert "only ALLOW is supported" in str(java.attempt("acls", secure.kafka_bootstrap, denial))
+    denial = f"--deny-principal User:* --operation Create --topic {name}-closed"
+    tool("acls", f"--add {denial}")
 
     login = {**settings(secure, "SCRAM-SHA-512", "secret"), "sasl.username": name}
     with ConfluentClients(secure.kafka_bootstrap, **login) as kafka:
@@ -121,8 +121,13 @@ def test_kafkas_tools_administer_users_and_acls(secure, java, name, tmp_path) ->
             kafka.producer(transactional_id="other").init_transactions(PATIENCE_S)
         with pytest.raises(KafkaException, match="TOPIC_AUTHORIZATION_FAILED"):
             result(kafka.admin.delete_topics([name]))
+        kafka.create(f"{name}-open")
+        with pytest.raises(KafkaException, match="TOPIC_AUTHORIZATION_FAILED"):
+            kafka.create(f"{name}-closed")
 
     tool("acls", f"--remove --force {acl} --consumer --topic {name} --group {name}")
-    assert "READ" not in tool("acls", f"--list --principal User:{name}")
+    listed = tool("acls", "--list")
+    assert "READ" not in listed
+    assert "User:*, host=*, operation=CREATE, permissionType=DENY" in listed
     tool("configs", f"--alter {user} --delete-config SCRAM-SHA-512")
     assert "SCRAM" not in tool("configs", f"--describe {user}")

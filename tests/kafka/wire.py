@@ -10,6 +10,7 @@ from typing import Any, Self
 
 from kafka.protocol import admin, consumer, metadata, producer
 
+from node.protocols.kafka.messages import groups, shares
 from tests.kafka.waiting import PATIENCE_S
 
 
@@ -18,7 +19,7 @@ class ConnectionClosedByBroker(Exception):
 
 
 def _message_class(name: str) -> Any:
-    modules = (admin, consumer, metadata, producer)
+    modules = (admin, consumer, metadata, producer, groups, shares)
     return next(getattr(module, name) for module in modules if hasattr(module, name))
 
 

@@ -168,6 +168,7 @@ async def test_a_new_client_passes_over_a_paused_node(libraries, cluster, observ
     await in_parallel(libraries, scenario)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(300)  # Tracing allocations slows the Python adapter, more so on a busy CPU.
 async def test_an_outage_fills_the_buffer_and_loses_nothing(languages):
     """The records are tiny, because their bookkeeping is what a library may forget to count."""
@@ -204,6 +205,7 @@ async def test_an_outage_fills_the_buffer_and_loses_nothing(languages):
         await in_parallel(libraries, end)
 
 
+@pytest.mark.exhaustive
 async def test_a_consumer_reports_that_no_partition_has_a_leader(languages):
     """The Python client takes a minute to do so, and is tested in simulated time."""
 
@@ -254,6 +256,7 @@ async def test_a_slow_handshake_connects(libraries, cluster):
         await in_parallel(libraries, scenario)
 
 
+@pytest.mark.exhaustive
 async def test_a_client_follows_a_name_to_its_new_address(languages, tmp_path):
     program = ("-m", "tests.languages.moving_node", str(tmp_path), *languages)
     ended = await asyncio.to_thread(python_in_namespace, *program)

@@ -22,6 +22,7 @@ JOB = {"job": "quorumq"}
 NODE = {**JOB, "instance": "a"}
 WORKER = {**NODE, "worker": "1"}
 TOPIC = {**JOB, "topic": "orders"}
+MIRROR = {**JOB, "mirror": "dr"}
 SUBSCRIPTION = {**TOPIC, "subscription": "billing"}
 
 
@@ -82,6 +83,8 @@ CASES = {
     "QuorumqFragileTopics": gauge("quorumq_fragile_topics", 60, 2, 0, "2", JOB),
     "QuorumqScheduleOverdue": gauge("quorumq_schedule_overdue_seconds", 5, 90, 30, "1m 30s", JOB),
     "QuorumqScheduleBlocked": gauge("quorumq_schedules_blocked", 5, 2, 0, "2", JOB),
+    "QuorumqMirrorStopped": gauge("quorumq_mirror_stopped", 5, 1, 0, labels=MIRROR),
+    "QuorumqMirrorBehind": gauge("quorumq_mirror_lag_seconds", 5, 90, 60, "1m 30s", MIRROR),
     "QuorumqNoTargets": AlertCase(6, [("up", NODE, "1 stale", "0x200")], {}),
     "QuorumqNotReady": AlertCase(
         1,
@@ -122,6 +125,8 @@ CASES = {
     "QuorumqReplicaFailed": gauge("quorumq_failed_replicas", 0, 1, 0),
     "QuorumqDataSetAside": gauge("quorumq_set_aside_bytes", 0, 1, 0),
     "QuorumqDiskFull": gauge("quorumq_disk_full", 0, 1, 0),
+    "QuorumqRemoteStoreFailing": gauge("quorumq_remote_store_failing", 5, 1, 0),
+    "QuorumqRemoteObjectDamaged": gauge("quorumq_remote_damaged_objects", 1, 1, 0),
     "QuorumqDiskFilling": AlertCase(
         61, [("quorumq_disk_free_bytes", NODE, "1000-1x200", "2000-1x200")]
     ),
@@ -161,6 +166,16 @@ CASES = {
             ("quorumq_subscription_consumers", {**SUBSCRIPTION, **NODE}, "0x200", "0x200"),
             ("quorumq_subscription_consumers", {**SUBSCRIPTION, **SECOND_NODE}, "0x200", "1x200"),
             ("quorumq_subscription_consumers", {**SUBSCRIPTION, **OTHER_CLUSTER}, "1x200", "1x200"),
+            *[
+                (
+                    f"quorumq_subscription_{name}",
+                    {**SUBSCRIPTION, **NODE, **of_mqtt},
+                    values,
+                    values,
+                )
+                for of_mqtt in ({"topic": "a/mqtt-session-1"}, {"subscription": "mqtt-mapping"})
+                for name, values in (("backlog_records", "9x200"), ("consumers", "0x200"))
+            ],
         ],
         SUBSCRIPTION,
         "1.5k",
@@ -201,6 +216,7 @@ CASES = {
     ),
     "QuorumqCertificateExpiresSoon": expiry(29, 31, "29d 0h 0m 0s"),
     "QuorumqCertificateAboutToExpire": expiry(1, 3),
+    "QuorumqEncryptionProblem": gauge("quorumq_encryption_problems", 15, 1, 0),
     "QuorumqTlsReloadFailed": gauge("quorumq_tls_reload_failed", 5, 1, 0),
 }
 

@@ -79,9 +79,10 @@ def network(image, tmp_path):
     network.close()
 
 
-def compose_services(home, *files):
+def compose_services(home, *files, options=()):
     program = conda_program("docker-compose", "5.5.1", "docker-compose")
-    command = [program, *(f"--file=deploy/{name}" for name in files), "config", "--format=json"]
+    command = [program, *options, *(f"--file=deploy/{name}" for name in files)]
+    command += ["config", "--format=json"]
     environment = {"PATH": os.environ["PATH"], "HOME": home}
     return json.loads(subprocess.check_output(command, cwd=ROOT, env=environment))["services"]
 
@@ -145,13 +146,13 @@ def kafka_brokers(address):
     ("tls", "workers"),
     [
         pytest.param(False, 1, id="plaintext"),
-        pytest.param(True, 1, id="tls"),
+        pytest.param(True, 1, id="tls", marks=pytest.mark.exhaustive),
         pytest.param(False, 2, id="workers", marks=pytest.mark.exhaustive),
     ],
 )
 async def test_compose_runs_a_cluster_that_the_host_can_use(image, network, tls, workers):
     overlays = ["compose.sqs.yaml", "compose.kafka.yaml", "compose.amqp.yaml"]
-    overlays += ["compose.activemq.yaml"]
+    overlays += ["compose.activemq.yaml", "compose.mqtt.yaml"]
     overlays += ["compose.tls.yaml"] * tls + ["compose.workers.yaml"] * (workers > 1)
     services = compose_services(network.folder, "compose.yaml", *overlays)
     environment, mounts = {}, []
@@ -191,6 +192,8 @@ async def test_compose_runs_a_cluster_that_the_host_can_use(image, network, tls,
         assert network.call(amqp_product, ("127.0.0.1", 5673)) == "quorumq"
         login = b"CONNECT\naccept-version:1.2\nhost:localhost\n\n\0"
         assert network.call(first_reply, ("127.0.0.1", 61623), login).startswith(b"CONNECTED\n")
+        connect = b"\x10\x0c\0\x04MQTT\x04\x02\0\0\0\0"
+        assert network.call(first_reply, ("127.0.0.1", 1884), connect) == b"\x20\x02\0\0"
         wire_format = b"\0\0\0\x0e\x01ActiveMQ\0\0\0\x0c\0"  # version 12, without options
         assert b"ActiveMQ" in network.call(first_reply, ("127.0.0.1", 61626), wire_format)
     assert "Uid:\t10001\t" in Path(f"/proc/{nodes['node-1'].process.pid}/status").read_text()
@@ -220,6 +223,8 @@ async def test_the_chart_passes_lint_and_names_this_release(tmp_path):
         ("openwire", 61616),
         ("stomp", 61613),
         ("stompWebSocket", 61614),
+        ("mqtt", 1883),
+        ("mqttWebSocket", 8083),
     ],
 )
 async def test_the_chart_opens_a_protocol_port_only_on_request(tmp_path, name, port):
@@ -276,12 +281,52 @@ async def test_compose_publishes_the_kafka_port_of_each_worker(with_kafka):
             assert f"{worker.kafka_advertise}:{port}" in files[-1][name]["ports"]
 
 
+async def test_the_chart_passes_the_remote_store_and_the_keys_to_the_node(tmp_path):
+    def pod_of(values):
+        text = succeeded(helm_offline(tmp_path, "template", CHART, f"--set={values}"))
+        (found,) = [one for one in yaml.safe_load_all(text) if one["kind"] == "StatefulSet"]
+        return found["spec"]["template"]["spec"]
+
+    store = "remoteStore.location=s3://records/a,remoteStore.endpoint=https://s3.example"
+    pod = pod_of(f"{store},remoteStore.secretName=s3,encryption.secretName=k,serviceAccountName=sa")
+    (container,) = pod["containers"]
+    variables = {one["name"]: one.get("value") for one in container["env"]}
+    own = {"node_id": 1, "advertise": "a:9400", "peer_advertise": "a:9500"}
+    node = config.load(own, variables | {"QUORUMQ_ADVERTISE": ""})
+    assert (node.remote_store, node.remote_store_endpoint) == (
+        "s3://records/a",
+        "https://s3.example",
+    )
+    assert container["envFrom"] == [{"secretRef": {"name": "s3"}}]
+    assert pod["serviceAccountName"] == "sa"
+    mounts = {Path(one["mountPath"]): one["name"] for one in container["volumeMounts"]}
+    volumes = {one["name"]: one for one in pod["volumes"]}
+    assert volumes[mounts[node.encryption_key_file.parent]]["secret"]["secretName"] == "k"
+    older = str(pod_of("remoteStore=null,encryption=null")).lower()  # as after `--reuse-values`
+    assert "remote" not in older
+    assert "encryption" not in older
+
+
+async def test_compose_mounts_the_remote_store_and_the_keys_in_every_node(tmp_path):
+    (tmp_path / "env").write_text(f"KEY_FILE={tmp_path}/keys")
+    names = "compose.yaml", "compose.tiering.yaml", "compose.encryption.yaml"
+    services = compose_services(tmp_path, *names, options=[f"--env-file={tmp_path}/env"])
+    assert len(services) == 3
+    for service in services.values():
+        node = config.load({"data_dir": "/var/lib/quorumq/data"}, service["environment"])
+        volumes = {one["target"]: one["source"] for one in service["volumes"]}
+        assert volumes.keys() == {"/var/lib/quorumq", node.remote_store}
+        assert volumes[node.remote_store] == "remote"
+        assert [one["target"] for one in service["secrets"]] == [str(node.encryption_key_file)]
+
+
 async def test_the_chart_passes_delays_and_proxies_to_the_node(tmp_path):
     values = [
         "--set=shutdownDelaySeconds=null",  # as after `--reuse-values` from an older chart
         "--set=proxyProtocol.networks={10.0.1.0/24,fd00::/8},proxyProtocol.listeners={amqp}",
         "--set=trustedProxies.networks={10.0.2.7},trustedProxies.header=forwarded",
         "--set=stompWebSocket.enabled=true,stompWebSocket.origins={https://a.example,http://b:81}",
+        "--set=mqttWebSocket.enabled=true,mqttWebSocket.origins={https://c.example}",
     ]
     manifests = yaml.safe_load_all(succeeded(helm_offline(tmp_path, "template", CHART, *values)))
     (pod,) = [one["spec"]["template"]["spec"] for one in manifests if one["kind"] == "StatefulSet"]
@@ -294,6 +339,7 @@ async def test_the_chart_passes_delays_and_proxies_to_the_node(tmp_path):
     assert (node.proxy_protocol_listeners, node.proxy_protocol_optional) == (("amqp",), False)
     assert (node.trusted_proxies, node.trusted_proxy_header) == (("10.0.2.7/32",), "forwarded")
     assert node.stomp_websocket_origins == ("https://a.example", "http://b:81")
+    assert node.mqtt_websocket_origins == ("https://c.example",)
 
 
 @pytest.mark.parametrize(

@@ -18,8 +18,8 @@ from tests.operations.schemathesis_hooks import DEAD_LETTERS, TOPIC
 from tests.tidy.source import ROOT
 
 NOT_GENERATED = (
-    # No address is ever generated. AddNode would dial it, although the listings only compare it.
-    *("AddNode", "ListConnections", "ListConsumers"),
+    # No address is ever generated. The first two would dial it, and the listings compare it.
+    *("AddNode", "CreateMirror", "ListConnections", "ListConsumers"),
     # These could take the only node away.
     *("DrainNode", "RemoveNode", "MoveReplica", "RecoverPartition"),
 )

@@ -1,4 +1,4 @@
-"""Runs go-redis, ioredis, Lettuce, FastStream and redis-cli against three nodes."""
+"""Runs go-redis, ioredis, Lettuce, FastStream, Socket.IO and redis-cli against three nodes."""
 
 from __future__ import annotations
 
@@ -28,6 +28,12 @@ def test_ioredis_passes(addresses) -> None:
     assert sum(line.startswith("ok ") for line in shown.splitlines()) == 4
 
 
+def test_the_streams_adapter_of_socket_io_passes(addresses) -> None:
+    command = ("node", "--test-reporter=tap", FOLDER / "javascript/socket-io.test.js")
+    shown = output_of(*command, REDIS_NODES=",".join(addresses))
+    assert sum(line.startswith("ok ") for line in shown.splitlines()) == 2
+
+
 @pytest.mark.exhaustive
 def test_lettuce_passes(addresses) -> None:
     command = (*JAVA, "-cp", f"{BUILD}/classes:{BUILD}/jars/*", "LettuceChecks")
@@ -35,11 +41,12 @@ def test_lettuce_passes(addresses) -> None:
     assert shown.splitlines() == ["ranges", "blocking reads", "groups", "pipelines"]
 
 
-def test_faststream_subscribes_with_and_without_a_group(addresses, clients, key) -> None:
+def test_faststream_subscribes_and_answers_requests(addresses, clients, key) -> None:
     urls = [f"redis://{address}" for address in addresses[:2]]
     command = (sys.executable, FOLDER / "faststream_app.py", *urls, key)
     shown = output_of(*command, PYTHONPATH=str(CACHE / "faststream"))
-    assert shown.splitlines() == ["charged tea", "charged cups", "charged kettle"]
+    receipts = ["charged tea", "charged cups", "charged kettle"]
+    assert shown.splitlines() == [*receipts, "tea costs 3", "cups costs 4"]
     # The application may stop before it has acknowledged the last order.
     assert clients[2].xpending(key, "workers")["pending"] <= 1
 

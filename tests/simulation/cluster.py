@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
@@ -29,7 +30,7 @@ from cluster.api import (
 from cluster.controller import commands as c
 from cluster.controller.catalog import Catalog
 from cluster.identity import Identity
-from cluster.interfaces import Receiver, Transport
+from cluster.interfaces import Receiver, StorageError, Transport
 from node.base.counters import NodeCounters
 from node.base.rpc.errors import status_of
 from node.server.broker import Broker, BrokerOptions
@@ -45,6 +46,7 @@ from tests.simulation.loop import SimClock
 from tests.simulation.machines import SimMachine, voter_violation
 from tests.simulation.memory_engine import MemoryEngine
 from tests.simulation.network import NetworkFaults, SimNetwork, SimTransport
+from tests.simulation.remote_store import SimRemoteStore
 from tests.simulation.service_network import ServiceNetwork
 from tests.simulation.spill_files import SimSpillFiles
 
@@ -59,6 +61,7 @@ class SimDisk:
     total_bytes: int = 8 << 30
     full: bool = False
     set_aside = SetAsideData(None)
+    encryption = None
 
 
 class SimNode:
@@ -71,6 +74,7 @@ class SimNode:
         self.listens_elsewhere = ""  # than at the endpoint that it tells the others
         self.client_endpoint = f"node-{node_id}:9400"
         self.engine = cluster.new_engine()
+        self.remote = cluster.remote
         self.clock = SimClock()
         self.incarnation = f"i{node_id}.1"
         self.cluster_id = ""
@@ -142,7 +146,7 @@ class SimNode:
             new_cluster_id=lambda: f"c{random.getrandbits(64):016x}",
             bind_cluster=bind_cluster,
         )
-        self.broker = Broker(platform, bootstrap, self.cluster.options, NodeCounters())
+        self.broker = Broker(platform, bootstrap, self.cluster.options, NodeCounters(), self.remote)
         self._serve_clients(self.broker)
         if self.parent_id:
             self.broker.cluster.on_change(partial(self._check_voters, self.broker.catalog))
@@ -163,6 +167,7 @@ class SimNode:
             advertised=self.client_endpoint,
             machine_version_max=self.machine_version_max,
             feature_level_max=self.feature_level_max,
+            zone=f"zone-{self.parent_id or self.node_id}" if self.cluster.has_zones else "",
             parent_id=self.parent_id,
             is_retiring=self.is_retiring,
         )
@@ -185,6 +190,7 @@ class SimNode:
             spill_files=self.spill_files,
             counters=broker.counters,
             options=self.cluster.service_options,
+            has_remote_store=broker.remote is not None,
         )
         self._server = self.cluster.clients.serve(
             self.client_endpoint,
@@ -243,7 +249,8 @@ class SimNode:
 
     async def _end(self, broker: Broker) -> None:
         await self._end_start()
-        await self.services.stop(grace_s=0.0)
+        with suppress(StorageError):  # A process that has crashed would not read its catalog.
+            await self.services.stop(grace_s=0.0)
         await self._server.stop()
         await broker.stop(grace_s=0.0)
         await self._transport.close()
@@ -259,11 +266,16 @@ class SimCluster:
         *,
         nodes: int = 3,
         workers: int = 1,
+        has_zones: bool = False,
         faults: NetworkFaults | None = None,
         checkpoint_entries_max: int = 50,
         sync_delay_s: Callable[[], float] | None = None,
+        remote_store: bool | SimRemoteStore = False,
     ) -> None:
         self.random = random
+        if remote_store is True:
+            remote_store = SimRemoteStore(Random(random.random()))
+        self.remote = remote_store or None
         self.clock = SimClock()
         self.network = SimNetwork(random, faults)
         self.clients = InProcessNetwork(lambda _endpoint: random.uniform(0.0001, 0.001))
@@ -278,6 +290,7 @@ class SimCluster:
         self.failures: list[tuple[str, BaseException]] = []
         self.initial_peers = {n: f"node-{n}:9500" for n in range(1, nodes + 1)}
         self.nodes = {n: SimNode(self, n) for n in self.initial_peers}
+        self.has_zones = has_zones  # Each node is then in a zone of its own, such as zone-1.
         self.workers = workers  # of each node at the start
         self.machines: dict[int, SimMachine] = {}
 

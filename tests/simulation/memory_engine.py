@@ -175,6 +175,8 @@ class MemoryEngine:
     A crash ends this engine; what was on its disk comes back as another.
     """
 
+    is_encrypted = False
+
     def __init__(
         self,
         *,

@@ -17,7 +17,8 @@ from bench.worst_input.command import MODULES
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("scenario", SCENARIOS)
 async def test_a_scenario_measures_what_is_asked_and_nothing_fails(scenario: str) -> None:
-    scale = "0.001" if scenario in ("transaction-memory", "many-queues") else "0.02"
+    is_huge = scenario in ("transaction-memory", "many-queues", "mqtt-devices")
+    scale = "0.001" if is_huge else "0.02"
     small = ["--seconds", "2", "--warmup", "0.5", "--kills", "1", "--scale", scale]
     told = await _bench(scenario, "--json", *small)
     lines = [json.loads(line) for line in told.splitlines()]

@@ -12,7 +12,7 @@ from tests.integration.load import ClientLoad, leader_of
 from tests.integration.proxies import Proxy
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.asyncio
 async def test_a_connection_dies_without_an_end() -> None:
     """The node is up and leads. Its partitions are produced to through the others, until it can be

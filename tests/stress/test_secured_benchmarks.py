@@ -23,7 +23,7 @@ def measured(*arguments: str) -> dict[str, Any]:
     return line
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 async def test_scenarios_run_as_a_user_who_is_subject_to_acls() -> None:
     async with (
         LaunchedCluster(nodes=1, secure=True) as cluster,

@@ -38,7 +38,7 @@ _CONTROLLER_MACHINE = _each(
 _CATALOG_MACHINE = _each(
     "node.store.metadata",
     "catalog holding_queues restore routing security objects.apply objects.commands objects.model "
-    "renaming sweeps "
+    "mirrors renaming sweeps "
     "shared topics.apply topics.commands topics.growth topics.model topics.slot_map topics.tables",
 )
 
@@ -67,7 +67,8 @@ RESTRICTED = {
     "node.store.replica": (
         *_each(
             "node",
-            "store.storage base.background base.counters base.records base.work partition v1",
+            "store.storage store.tiering base.background base.counters base.records base.work "
+            "partition v1",
         ),
         *("quorumq.v1", *_CLUSTER_API),
     ),
@@ -80,11 +81,18 @@ RESTRICTED = {
 
 EXCEPTIONS = {
     # These tables store their rows as protobuf messages.
-    _each("node.partition", "coordinator redis_groups redis_streams"): (
-        *("node.v1", "quorumq.v1", "google.protobuf"),
-    ),
+    _each(
+        "node.partition", "coordinator group_rows mirrors mqtt_session redis_groups redis_streams"
+    ): ("node.v1", "quorumq.v1", "google.protobuf"),
     # The attributes of a queue are part of its stored definition.
-    ("node.store.metadata.holding_queues",): ("node.v1", "google.protobuf"),
+    _each("node.store.metadata", "holding_queues routing.filter_index"): (
+        *("node.v1", "google.protobuf"),
+    ),
+    # The catalog evaluates the selection of a mirror, which is part of its configuration.
+    ("node.store.metadata.mirrors.selection",): (
+        *_each("node.store.metadata", "policies.patterns topics.names"),
+        "quorumq.v1",
+    ),
     # The connections between nodes are set up and used here.
     ("node.server", "node.base.rpc", "node.base.tls"): (
         *_each("cluster", "identity multiplexer peer_server transport"),
@@ -106,20 +114,26 @@ EXCEPTIONS = {
 LIBRARIES = {
     "cluster": "grpc google_crc32c",
     "node.cli": "click rich uvloop",
-    "node.cli.backup": "boto3 botocore urllib3",
+    "node.store.objects": "boto3 botocore urllib3",
     "node.server": "grpc grpc_health prometheus_client structlog uvloop",
-    "node.protocols.activemq": "wsproto",
+    "node.protocols.websocket": "wsproto",
     "node.store.metadata.policies.patterns": "pcre2",
     "node.protocols.grpc": "grpc grpc_reflection",
     "node.protocols.http": "aiohttp",
     "node.protocols.kafka": "aiokafka cramjam google_crc32c kafka zstandard",
+    "node.protocols.sources": "aiohttp aiokafka boto3 botocore kafka redis",
     "node.protocols.sqs": "aiohttp orjson",
+    "node.messaging.mirrors.pull_stream": "grpc",
     "node.api.auth.oidc": "jwt",
     "node.messaging.schedules.cron": "cronsim",
     "node.store.salvage": "cramjam google_crc32c xxhash",
     **dict.fromkeys(
         _each("node.store.storage", "engine engine_compaction engine_options"), "rocksdict"
     ),
+    "node.store.storage.value_cipher": "cramjam",
+    "node.store.tiering.segment": "cryptography",
+    "node.base.encryption": "cryptography",
+    "node.cli.backup.encryption": "cryptography",
     "node.base.records": "zstandard",
     "node.base.rpc": "grpc google.rpc",
     "node.base.tls": "cryptography",
@@ -130,6 +144,7 @@ LIBRARIES = {
     "bench": "grpc aiohttp click clients.conformance rich uvloop",
     "bench.compare": "confluent_kafka pika rocksdict",
     "bench.counts": "aio_pika",
+    "bench.object_store": "boto3 botocore",
     "bench.worst_input": "cramjam google_crc32c kafka zstandard",
     "jepsen": "grpc boto3 botocore click confluent_kafka pika redis rich uvloop",
 }

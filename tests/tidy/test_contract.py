@@ -162,7 +162,7 @@ def test_the_service_config_repeats_what_is_certainly_not_done_or_does_no_harm()
     config = json.loads((PROTO / "service_config.json").read_text())
     everything, harmless = config["methodConfig"]
     names = ("Messaging", "Admin", "Security", "Routing", "Transaction", "Schedule", "Policy")
-    services = {f"quorumq.v1.{name}Service" for name in names}
+    services = {f"quorumq.v1.{name}Service" for name in (*names, "Mirror", "Mqtt")}
     assert {name["service"] for name in everything["name"]} == services
     assert all("method" not in name for name in everything["name"])
     assert everything["retryPolicy"]["retryableStatusCodes"] == ["ABORTED"]

@@ -41,7 +41,7 @@ PAGES = sorted(
 
 _LINK = re.compile(r"\]\(([^)\s]+)\)")
 _FENCE = re.compile(r"^( *)```(\w*)\n(.*?)^\1```$", re.DOTALL | re.MULTILINE)
-_CALL = re.compile(r"(?:^|[\s|/])quorumq ([^|`#\n>]*)", re.MULTILINE)
+_CALL = re.compile(r"(?:^|[\s|/])quorumq ((?:[^|`#\n>]|(?<=[/'])#)*)", re.MULTILINE)
 
 
 def pages() -> Iterator[tuple[str, str, Path]]:
@@ -258,6 +258,7 @@ def test_the_unit_knows_the_exit_codes_that_a_restart_does_not_repair() -> None:
     (listed,) = re.findall(r"^RestartPreventExitStatus=(.+)$", unit, re.MULTILINE)
     known = {kind.exit_code for kind in startup.StartupError.__subclasses__()}
     known.remove(startup.AddressUnavailable.exit_code)  # The address may appear later.
+    known.remove(startup.KeyCommandFailed.exit_code)  # The key service may come back.
     assert [int(code) for code in listed.split()] == sorted({startup.EXIT_CONFIG, *known})
     (timeout_s,) = re.findall(r"^TimeoutStopSec=(\d+)$", unit, re.MULTILINE)
     grace_ms = next(s.default for s in config.SETTINGS if s.name == "grace_ms")

@@ -11,14 +11,17 @@ from typing import Any
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from cluster.api import Transfers
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node import testing
 from node.base.counters import FLUSH_BOUNDS, Histogram, NodeCounters
 from node.base.tls.authority import CertificateAuthority
+from node.log.tiering.status import TieringStatus
 from node.server.observability.exposition import NodeCollector
 from node.server.observability.replica_metrics import replica_metrics
 from node.server.workers.monitoring import worker_metrics
 from node.store.metadata.catalog import TopicCatalog
+from node.store.storage.encryption import EncryptionStatus
 from tests.tidy.source import ROOT
 
 # What follows a metric's name where it is read; a page calls a histogram as a whole by its name.
@@ -50,6 +53,7 @@ def families() -> list[Metric]:
             clock_ahead_ms=lambda: 0,
             time=SimpleNamespace(jump_ms=0),
             groups=lambda: (group,),
+            host=SimpleNamespace(transfers=Transfers()),
         ),
         catalog=TopicCatalog(),
         counters=NodeCounters(),
@@ -66,6 +70,9 @@ def families() -> list[Metric]:
         set_aside_bytes=lambda: 0,
         inflight_bytes=lambda: 0,
         held_requests=lambda: 0,
+        mirrors=None,
+        tiering=TieringStatus,
+        encryption=SimpleNamespace(status=lambda: EncryptionStatus(True, ["key"], 100, [], [])),
         tls=SimpleNamespace(
             material=SimpleNamespace(certificate=certificate, authorities=[certificate]),
             reload_error="",

@@ -331,6 +331,55 @@ func (NodeState) EnumDescriptor() ([]byte, []int) {
 	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{5}
 }
 
+type TransferKind int32
+
+const (
+	TransferKind_TRANSFER_KIND_UNSPECIFIED TransferKind = 0
+	TransferKind_TRANSFER_KIND_CATCH_UP    TransferKind = 1
+	TransferKind_TRANSFER_KIND_UPLOAD      TransferKind = 2
+)
+
+// Enum value maps for TransferKind.
+var (
+	TransferKind_name = map[int32]string{
+		0: "TRANSFER_KIND_UNSPECIFIED",
+		1: "TRANSFER_KIND_CATCH_UP",
+		2: "TRANSFER_KIND_UPLOAD",
+	}
+	TransferKind_value = map[string]int32{
+		"TRANSFER_KIND_UNSPECIFIED": 0,
+		"TRANSFER_KIND_CATCH_UP":    1,
+		"TRANSFER_KIND_UPLOAD":      2,
+	}
+)
+
+func (x TransferKind) Enum() *TransferKind {
+	p := new(TransferKind)
+	*p = x
+	return p
+}
+
+func (x TransferKind) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (TransferKind) Descriptor() protoreflect.EnumDescriptor {
+	return file_quorumq_v1_admin_proto_enumTypes[6].Descriptor()
+}
+
+func (TransferKind) Type() protoreflect.EnumType {
+	return &file_quorumq_v1_admin_proto_enumTypes[6]
+}
+
+func (x TransferKind) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use TransferKind.Descriptor instead.
+func (TransferKind) EnumDescriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{6}
+}
+
 type OperationKind int32
 
 const (
@@ -376,11 +425,11 @@ func (x OperationKind) String() string {
 }
 
 func (OperationKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[6].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[7].Descriptor()
 }
 
 func (OperationKind) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[6]
+	return &file_quorumq_v1_admin_proto_enumTypes[7]
 }
 
 func (x OperationKind) Number() protoreflect.EnumNumber {
@@ -389,7 +438,7 @@ func (x OperationKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OperationKind.Descriptor instead.
 func (OperationKind) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{6}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{7}
 }
 
 type OperationState int32
@@ -431,11 +480,11 @@ func (x OperationState) String() string {
 }
 
 func (OperationState) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[7].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[8].Descriptor()
 }
 
 func (OperationState) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[7]
+	return &file_quorumq_v1_admin_proto_enumTypes[8]
 }
 
 func (x OperationState) Number() protoreflect.EnumNumber {
@@ -444,7 +493,7 @@ func (x OperationState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OperationState.Descriptor instead.
 func (OperationState) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{7}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{8}
 }
 
 type RecordPresence int32
@@ -486,11 +535,11 @@ func (x RecordPresence) String() string {
 }
 
 func (RecordPresence) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[8].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[9].Descriptor()
 }
 
 func (RecordPresence) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[8]
+	return &file_quorumq_v1_admin_proto_enumTypes[9]
 }
 
 func (x RecordPresence) Number() protoreflect.EnumNumber {
@@ -499,7 +548,7 @@ func (x RecordPresence) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use RecordPresence.Descriptor instead.
 func (RecordPresence) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{8}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{9}
 }
 
 type OriginKind int32
@@ -535,11 +584,11 @@ func (x OriginKind) String() string {
 }
 
 func (OriginKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[9].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[10].Descriptor()
 }
 
 func (OriginKind) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[9]
+	return &file_quorumq_v1_admin_proto_enumTypes[10]
 }
 
 func (x OriginKind) Number() protoreflect.EnumNumber {
@@ -548,7 +597,7 @@ func (x OriginKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OriginKind.Descriptor instead.
 func (OriginKind) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{9}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{10}
 }
 
 type TraceState int32
@@ -617,11 +666,11 @@ func (x TraceState) String() string {
 }
 
 func (TraceState) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[10].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[11].Descriptor()
 }
 
 func (TraceState) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[10]
+	return &file_quorumq_v1_admin_proto_enumTypes[11]
 }
 
 func (x TraceState) Number() protoreflect.EnumNumber {
@@ -630,7 +679,7 @@ func (x TraceState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use TraceState.Descriptor instead.
 func (TraceState) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{10}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{11}
 }
 
 type WaitReason int32
@@ -711,11 +760,11 @@ func (x WaitReason) String() string {
 }
 
 func (WaitReason) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[11].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[12].Descriptor()
 }
 
 func (WaitReason) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[11]
+	return &file_quorumq_v1_admin_proto_enumTypes[12]
 }
 
 func (x WaitReason) Number() protoreflect.EnumNumber {
@@ -724,7 +773,7 @@ func (x WaitReason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WaitReason.Descriptor instead.
 func (WaitReason) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{11}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{12}
 }
 
 type TopicConfig struct {
@@ -746,6 +795,8 @@ type TopicConfig struct {
 	TombstoneRetentionMs  *int64                 `protobuf:"varint,15,opt,name=tombstone_retention_ms,json=tombstoneRetentionMs,proto3,oneof" json:"tombstone_retention_ms,omitempty"`
 	RetentionKeepsBacklog *bool                  `protobuf:"varint,16,opt,name=retention_keeps_backlog,json=retentionKeepsBacklog,proto3,oneof" json:"retention_keeps_backlog,omitempty"`
 	Placement             *Placement             `protobuf:"varint,17,opt,name=placement,proto3,enum=quorumq.v1.Placement,oneof" json:"placement,omitempty"`
+	LocalRetentionBytes   *uint64                `protobuf:"varint,18,opt,name=local_retention_bytes,json=localRetentionBytes,proto3,oneof" json:"local_retention_bytes,omitempty"`
+	LocalRetentionMs      *int64                 `protobuf:"varint,19,opt,name=local_retention_ms,json=localRetentionMs,proto3,oneof" json:"local_retention_ms,omitempty"`
 	unknownFields         protoimpl.UnknownFields
 	sizeCache             protoimpl.SizeCache
 }
@@ -899,6 +950,20 @@ func (x *TopicConfig) GetPlacement() Placement {
 	return Placement_PLACEMENT_UNSPECIFIED
 }
 
+func (x *TopicConfig) GetLocalRetentionBytes() uint64 {
+	if x != nil && x.LocalRetentionBytes != nil {
+		return *x.LocalRetentionBytes
+	}
+	return 0
+}
+
+func (x *TopicConfig) GetLocalRetentionMs() int64 {
+	if x != nil && x.LocalRetentionMs != nil {
+		return *x.LocalRetentionMs
+	}
+	return 0
+}
+
 type TopicInfo struct {
 	state                    protoimpl.MessageState `protogen:"open.v1"`
 	Name                     string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -908,6 +973,8 @@ type TopicInfo struct {
 	PartitionEpoch           uint64                 `protobuf:"varint,5,opt,name=partition_epoch,json=partitionEpoch,proto3" json:"partition_epoch,omitempty"`
 	HashSlots                uint32                 `protobuf:"varint,6,opt,name=hash_slots,json=hashSlots,proto3" json:"hash_slots,omitempty"`
 	PendingReplicationFactor *uint32                `protobuf:"varint,7,opt,name=pending_replication_factor,json=pendingReplicationFactor,proto3,oneof" json:"pending_replication_factor,omitempty"`
+	ReadOnlyReason           *string                `protobuf:"bytes,8,opt,name=read_only_reason,json=readOnlyReason,proto3,oneof" json:"read_only_reason,omitempty"`
+	UsesAppendTime           *bool                  `protobuf:"varint,9,opt,name=uses_append_time,json=usesAppendTime,proto3,oneof" json:"uses_append_time,omitempty"`
 	unknownFields            protoimpl.UnknownFields
 	sizeCache                protoimpl.SizeCache
 }
@@ -989,6 +1056,20 @@ func (x *TopicInfo) GetPendingReplicationFactor() uint32 {
 		return *x.PendingReplicationFactor
 	}
 	return 0
+}
+
+func (x *TopicInfo) GetReadOnlyReason() string {
+	if x != nil && x.ReadOnlyReason != nil {
+		return *x.ReadOnlyReason
+	}
+	return ""
+}
+
+func (x *TopicInfo) GetUsesAppendTime() bool {
+	if x != nil && x.UsesAppendTime != nil {
+		return *x.UsesAppendTime
+	}
+	return false
 }
 
 type CreateTopicRequest struct {
@@ -1500,6 +1581,8 @@ type PartitionDescription struct {
 	OpenTransactionCount uint32                  `protobuf:"varint,17,opt,name=open_transaction_count,json=openTransactionCount,proto3" json:"open_transaction_count,omitempty"`
 	OpenTransactions     []*PartitionTransaction `protobuf:"bytes,18,rep,name=open_transactions,json=openTransactions,proto3" json:"open_transactions,omitempty"`
 	ExpiresAtMs          *int64                  `protobuf:"varint,19,opt,name=expires_at_ms,json=expiresAtMs,proto3,oneof" json:"expires_at_ms,omitempty"`
+	LocalOffset          *uint64                 `protobuf:"varint,20,opt,name=local_offset,json=localOffset,proto3,oneof" json:"local_offset,omitempty"`
+	RemoteBytes          uint64                  `protobuf:"varint,21,opt,name=remote_bytes,json=remoteBytes,proto3" json:"remote_bytes,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -1663,6 +1746,20 @@ func (x *PartitionDescription) GetOpenTransactions() []*PartitionTransaction {
 func (x *PartitionDescription) GetExpiresAtMs() int64 {
 	if x != nil && x.ExpiresAtMs != nil {
 		return *x.ExpiresAtMs
+	}
+	return 0
+}
+
+func (x *PartitionDescription) GetLocalOffset() uint64 {
+	if x != nil && x.LocalOffset != nil {
+		return *x.LocalOffset
+	}
+	return 0
+}
+
+func (x *PartitionDescription) GetRemoteBytes() uint64 {
+	if x != nil {
+		return x.RemoteBytes
 	}
 	return 0
 }
@@ -3002,6 +3099,7 @@ type ConsumerGroupInfo struct {
 	Topics        []string               `protobuf:"bytes,7,rep,name=topics,proto3" json:"topics,omitempty"`
 	MemberCount   *uint32                `protobuf:"varint,8,opt,name=member_count,json=memberCount,proto3,oneof" json:"member_count,omitempty"`
 	LagRecords    *uint64                `protobuf:"varint,9,opt,name=lag_records,json=lagRecords,proto3,oneof" json:"lag_records,omitempty"`
+	Type          string                 `protobuf:"bytes,10,opt,name=type,proto3" json:"type,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3097,6 +3195,13 @@ func (x *ConsumerGroupInfo) GetLagRecords() uint64 {
 		return *x.LagRecords
 	}
 	return 0
+}
+
+func (x *ConsumerGroupInfo) GetType() string {
+	if x != nil {
+		return x.Type
+	}
+	return ""
 }
 
 type ConsumerGroupMember struct {
@@ -4018,6 +4123,7 @@ type OffsetResult struct {
 	TimeMs        *int64                 `protobuf:"varint,3,opt,name=time_ms,json=timeMs,proto3,oneof" json:"time_ms,omitempty"`
 	LeaderEpoch   uint64                 `protobuf:"varint,4,opt,name=leader_epoch,json=leaderEpoch,proto3" json:"leader_epoch,omitempty"`
 	Error         *Error                 `protobuf:"bytes,5,opt,name=error,proto3,oneof" json:"error,omitempty"`
+	LocalOffset   *uint64                `protobuf:"varint,6,opt,name=local_offset,json=localOffset,proto3,oneof" json:"local_offset,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4085,6 +4191,13 @@ func (x *OffsetResult) GetError() *Error {
 		return x.Error
 	}
 	return nil
+}
+
+func (x *OffsetResult) GetLocalOffset() uint64 {
+	if x != nil && x.LocalOffset != nil {
+		return *x.LocalOffset
+	}
+	return 0
 }
 
 type ListOffsetsResponse struct {
@@ -6595,6 +6708,11 @@ type NodeInfo struct {
 	SetAside                  []*SetAsideDirectory   `protobuf:"bytes,34,rep,name=set_aside,json=setAside,proto3" json:"set_aside,omitempty"`
 	SalvagedReplicas          uint32                 `protobuf:"varint,35,opt,name=salvaged_replicas,json=salvagedReplicas,proto3" json:"salvaged_replicas,omitempty"`
 	HasCurrentCatalog         bool                   `protobuf:"varint,36,opt,name=has_current_catalog,json=hasCurrentCatalog,proto3" json:"has_current_catalog,omitempty"`
+	Encryption                *EncryptionInfo        `protobuf:"bytes,45,opt,name=encryption,proto3" json:"encryption,omitempty"`
+	Transfers                 *NodeTransfers         `protobuf:"bytes,46,opt,name=transfers,proto3,oneof" json:"transfers,omitempty"`
+	HasRemoteStore            bool                   `protobuf:"varint,50,opt,name=has_remote_store,json=hasRemoteStore,proto3" json:"has_remote_store,omitempty"`
+	RemoteStoreProblem        string                 `protobuf:"bytes,51,opt,name=remote_store_problem,json=remoteStoreProblem,proto3" json:"remote_store_problem,omitempty"`
+	DamagedRemoteObjects      []string               `protobuf:"bytes,52,rep,name=damaged_remote_objects,json=damagedRemoteObjects,proto3" json:"damaged_remote_objects,omitempty"`
 	unknownFields             protoimpl.UnknownFields
 	sizeCache                 protoimpl.SizeCache
 }
@@ -6811,6 +6929,117 @@ func (x *NodeInfo) GetHasCurrentCatalog() bool {
 	return false
 }
 
+func (x *NodeInfo) GetEncryption() *EncryptionInfo {
+	if x != nil {
+		return x.Encryption
+	}
+	return nil
+}
+
+func (x *NodeInfo) GetTransfers() *NodeTransfers {
+	if x != nil {
+		return x.Transfers
+	}
+	return nil
+}
+
+func (x *NodeInfo) GetHasRemoteStore() bool {
+	if x != nil {
+		return x.HasRemoteStore
+	}
+	return false
+}
+
+func (x *NodeInfo) GetRemoteStoreProblem() string {
+	if x != nil {
+		return x.RemoteStoreProblem
+	}
+	return ""
+}
+
+func (x *NodeInfo) GetDamagedRemoteObjects() []string {
+	if x != nil {
+		return x.DamagedRemoteObjects
+	}
+	return nil
+}
+
+type EncryptionInfo struct {
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	IsComplete       bool                   `protobuf:"varint,1,opt,name=is_complete,json=isComplete,proto3" json:"is_complete,omitempty"`
+	KeyIds           []string               `protobuf:"bytes,2,rep,name=key_ids,json=keyIds,proto3" json:"key_ids,omitempty"`
+	ConvertedPercent uint32                 `protobuf:"varint,3,opt,name=converted_percent,json=convertedPercent,proto3" json:"converted_percent,omitempty"`
+	ClearTextPaths   []string               `protobuf:"bytes,4,rep,name=clear_text_paths,json=clearTextPaths,proto3" json:"clear_text_paths,omitempty"`
+	Problems         []string               `protobuf:"bytes,5,rep,name=problems,proto3" json:"problems,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
+}
+
+func (x *EncryptionInfo) Reset() {
+	*x = EncryptionInfo{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EncryptionInfo) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EncryptionInfo) ProtoMessage() {}
+
+func (x *EncryptionInfo) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EncryptionInfo.ProtoReflect.Descriptor instead.
+func (*EncryptionInfo) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{81}
+}
+
+func (x *EncryptionInfo) GetIsComplete() bool {
+	if x != nil {
+		return x.IsComplete
+	}
+	return false
+}
+
+func (x *EncryptionInfo) GetKeyIds() []string {
+	if x != nil {
+		return x.KeyIds
+	}
+	return nil
+}
+
+func (x *EncryptionInfo) GetConvertedPercent() uint32 {
+	if x != nil {
+		return x.ConvertedPercent
+	}
+	return 0
+}
+
+func (x *EncryptionInfo) GetClearTextPaths() []string {
+	if x != nil {
+		return x.ClearTextPaths
+	}
+	return nil
+}
+
+func (x *EncryptionInfo) GetProblems() []string {
+	if x != nil {
+		return x.Problems
+	}
+	return nil
+}
+
 type SetAsideDirectory struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Path          string                 `protobuf:"bytes,1,opt,name=path,proto3" json:"path,omitempty"`
@@ -6825,7 +7054,7 @@ type SetAsideDirectory struct {
 
 func (x *SetAsideDirectory) Reset() {
 	*x = SetAsideDirectory{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6837,7 +7066,7 @@ func (x *SetAsideDirectory) String() string {
 func (*SetAsideDirectory) ProtoMessage() {}
 
 func (x *SetAsideDirectory) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6850,7 +7079,7 @@ func (x *SetAsideDirectory) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAsideDirectory.ProtoReflect.Descriptor instead.
 func (*SetAsideDirectory) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *SetAsideDirectory) GetPath() string {
@@ -6904,7 +7133,7 @@ type DeleteSetAsideRequest struct {
 
 func (x *DeleteSetAsideRequest) Reset() {
 	*x = DeleteSetAsideRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6916,7 +7145,7 @@ func (x *DeleteSetAsideRequest) String() string {
 func (*DeleteSetAsideRequest) ProtoMessage() {}
 
 func (x *DeleteSetAsideRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6929,7 +7158,7 @@ func (x *DeleteSetAsideRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteSetAsideRequest.ProtoReflect.Descriptor instead.
 func (*DeleteSetAsideRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *DeleteSetAsideRequest) GetNodeId() uint64 {
@@ -6948,7 +7177,7 @@ type DeleteSetAsideResponse struct {
 
 func (x *DeleteSetAsideResponse) Reset() {
 	*x = DeleteSetAsideResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6960,7 +7189,7 @@ func (x *DeleteSetAsideResponse) String() string {
 func (*DeleteSetAsideResponse) ProtoMessage() {}
 
 func (x *DeleteSetAsideResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6973,7 +7202,7 @@ func (x *DeleteSetAsideResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteSetAsideResponse.ProtoReflect.Descriptor instead.
 func (*DeleteSetAsideResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *DeleteSetAsideResponse) GetDeleted() []*SetAsideDirectory {
@@ -6981,6 +7210,322 @@ func (x *DeleteSetAsideResponse) GetDeleted() []*SetAsideDirectory {
 		return x.Deleted
 	}
 	return nil
+}
+
+type TransferProgress struct {
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	DoneBytes         uint64                 `protobuf:"varint,1,opt,name=done_bytes,json=doneBytes,proto3" json:"done_bytes,omitempty"`
+	TotalBytes        uint64                 `protobuf:"varint,2,opt,name=total_bytes,json=totalBytes,proto3" json:"total_bytes,omitempty"`
+	BytesPerS         uint64                 `protobuf:"varint,3,opt,name=bytes_per_s,json=bytesPerS,proto3" json:"bytes_per_s,omitempty"`
+	RemainingMs       *int64                 `protobuf:"varint,4,opt,name=remaining_ms,json=remainingMs,proto3,oneof" json:"remaining_ms,omitempty"`
+	RunningPartitions uint32                 `protobuf:"varint,5,opt,name=running_partitions,json=runningPartitions,proto3" json:"running_partitions,omitempty"`
+	WaitingPartitions uint32                 `protobuf:"varint,6,opt,name=waiting_partitions,json=waitingPartitions,proto3" json:"waiting_partitions,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *TransferProgress) Reset() {
+	*x = TransferProgress{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TransferProgress) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TransferProgress) ProtoMessage() {}
+
+func (x *TransferProgress) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TransferProgress.ProtoReflect.Descriptor instead.
+func (*TransferProgress) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{85}
+}
+
+func (x *TransferProgress) GetDoneBytes() uint64 {
+	if x != nil {
+		return x.DoneBytes
+	}
+	return 0
+}
+
+func (x *TransferProgress) GetTotalBytes() uint64 {
+	if x != nil {
+		return x.TotalBytes
+	}
+	return 0
+}
+
+func (x *TransferProgress) GetBytesPerS() uint64 {
+	if x != nil {
+		return x.BytesPerS
+	}
+	return 0
+}
+
+func (x *TransferProgress) GetRemainingMs() int64 {
+	if x != nil && x.RemainingMs != nil {
+		return *x.RemainingMs
+	}
+	return 0
+}
+
+func (x *TransferProgress) GetRunningPartitions() uint32 {
+	if x != nil {
+		return x.RunningPartitions
+	}
+	return 0
+}
+
+func (x *TransferProgress) GetWaitingPartitions() uint32 {
+	if x != nil {
+		return x.WaitingPartitions
+	}
+	return 0
+}
+
+type TransferInfo struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Kind          TransferKind           `protobuf:"varint,1,opt,name=kind,proto3,enum=quorumq.v1.TransferKind" json:"kind,omitempty"`
+	Topic         string                 `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
+	Partition     uint32                 `protobuf:"varint,3,opt,name=partition,proto3" json:"partition,omitempty"`
+	Progress      *TransferProgress      `protobuf:"bytes,4,opt,name=progress,proto3" json:"progress,omitempty"`
+	IsUrgent      bool                   `protobuf:"varint,5,opt,name=is_urgent,json=isUrgent,proto3" json:"is_urgent,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TransferInfo) Reset() {
+	*x = TransferInfo{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TransferInfo) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TransferInfo) ProtoMessage() {}
+
+func (x *TransferInfo) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TransferInfo.ProtoReflect.Descriptor instead.
+func (*TransferInfo) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{86}
+}
+
+func (x *TransferInfo) GetKind() TransferKind {
+	if x != nil {
+		return x.Kind
+	}
+	return TransferKind_TRANSFER_KIND_UNSPECIFIED
+}
+
+func (x *TransferInfo) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *TransferInfo) GetPartition() uint32 {
+	if x != nil {
+		return x.Partition
+	}
+	return 0
+}
+
+func (x *TransferInfo) GetProgress() *TransferProgress {
+	if x != nil {
+		return x.Progress
+	}
+	return nil
+}
+
+func (x *TransferInfo) GetIsUrgent() bool {
+	if x != nil {
+		return x.IsUrgent
+	}
+	return false
+}
+
+type NodeTransfers struct {
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	LimitBytesPerS uint64                 `protobuf:"varint,1,opt,name=limit_bytes_per_s,json=limitBytesPerS,proto3" json:"limit_bytes_per_s,omitempty"`
+	CatchUps       *TransferProgress      `protobuf:"bytes,2,opt,name=catch_ups,json=catchUps,proto3,oneof" json:"catch_ups,omitempty"`
+	Uploads        *TransferProgress      `protobuf:"bytes,3,opt,name=uploads,proto3,oneof" json:"uploads,omitempty"`
+	Running        []*TransferInfo        `protobuf:"bytes,4,rep,name=running,proto3" json:"running,omitempty"`
+	PendingMoves   *TransferProgress      `protobuf:"bytes,5,opt,name=pending_moves,json=pendingMoves,proto3,oneof" json:"pending_moves,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *NodeTransfers) Reset() {
+	*x = NodeTransfers{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NodeTransfers) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NodeTransfers) ProtoMessage() {}
+
+func (x *NodeTransfers) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NodeTransfers.ProtoReflect.Descriptor instead.
+func (*NodeTransfers) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{87}
+}
+
+func (x *NodeTransfers) GetLimitBytesPerS() uint64 {
+	if x != nil {
+		return x.LimitBytesPerS
+	}
+	return 0
+}
+
+func (x *NodeTransfers) GetCatchUps() *TransferProgress {
+	if x != nil {
+		return x.CatchUps
+	}
+	return nil
+}
+
+func (x *NodeTransfers) GetUploads() *TransferProgress {
+	if x != nil {
+		return x.Uploads
+	}
+	return nil
+}
+
+func (x *NodeTransfers) GetRunning() []*TransferInfo {
+	if x != nil {
+		return x.Running
+	}
+	return nil
+}
+
+func (x *NodeTransfers) GetPendingMoves() *TransferProgress {
+	if x != nil {
+		return x.PendingMoves
+	}
+	return nil
+}
+
+type SetTransferLimitRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	BytesPerS     *uint64                `protobuf:"varint,1,opt,name=bytes_per_s,json=bytesPerS,proto3,oneof" json:"bytes_per_s,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetTransferLimitRequest) Reset() {
+	*x = SetTransferLimitRequest{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetTransferLimitRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetTransferLimitRequest) ProtoMessage() {}
+
+func (x *SetTransferLimitRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetTransferLimitRequest.ProtoReflect.Descriptor instead.
+func (*SetTransferLimitRequest) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{88}
+}
+
+func (x *SetTransferLimitRequest) GetBytesPerS() uint64 {
+	if x != nil && x.BytesPerS != nil {
+		return *x.BytesPerS
+	}
+	return 0
+}
+
+type SetTransferLimitResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetTransferLimitResponse) Reset() {
+	*x = SetTransferLimitResponse{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetTransferLimitResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetTransferLimitResponse) ProtoMessage() {}
+
+func (x *SetTransferLimitResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetTransferLimitResponse.ProtoReflect.Descriptor instead.
+func (*SetTransferLimitResponse) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 type WorkerInfo struct {
@@ -6999,7 +7544,7 @@ type WorkerInfo struct {
 
 func (x *WorkerInfo) Reset() {
 	*x = WorkerInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7011,7 +7556,7 @@ func (x *WorkerInfo) String() string {
 func (*WorkerInfo) ProtoMessage() {}
 
 func (x *WorkerInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7024,7 +7569,7 @@ func (x *WorkerInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerInfo.ProtoReflect.Descriptor instead.
 func (*WorkerInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *WorkerInfo) GetWorker() uint32 {
@@ -7094,7 +7639,7 @@ type FeatureInfo struct {
 
 func (x *FeatureInfo) Reset() {
 	*x = FeatureInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7106,7 +7651,7 @@ func (x *FeatureInfo) String() string {
 func (*FeatureInfo) ProtoMessage() {}
 
 func (x *FeatureInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7119,7 +7664,7 @@ func (x *FeatureInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FeatureInfo.ProtoReflect.Descriptor instead.
 func (*FeatureInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *FeatureInfo) GetFeature() Feature {
@@ -7156,7 +7701,7 @@ type ClusterCounts struct {
 
 func (x *ClusterCounts) Reset() {
 	*x = ClusterCounts{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7168,7 +7713,7 @@ func (x *ClusterCounts) String() string {
 func (*ClusterCounts) ProtoMessage() {}
 
 func (x *ClusterCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7181,7 +7726,7 @@ func (x *ClusterCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterCounts.ProtoReflect.Descriptor instead.
 func (*ClusterCounts) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *ClusterCounts) GetTopics() uint32 {
@@ -7234,13 +7779,15 @@ type GetClusterResponse struct {
 	AnsweringNodeId        uint64                 `protobuf:"varint,9,opt,name=answering_node_id,json=answeringNodeId,proto3" json:"answering_node_id,omitempty"`
 	FragileTopicCount      uint32                 `protobuf:"varint,20,opt,name=fragile_topic_count,json=fragileTopicCount,proto3" json:"fragile_topic_count,omitempty"`
 	FragileTopics          []string               `protobuf:"bytes,21,rep,name=fragile_topics,json=fragileTopics,proto3" json:"fragile_topics,omitempty"`
+	TransferBytesPerS      *uint64                `protobuf:"varint,50,opt,name=transfer_bytes_per_s,json=transferBytesPerS,proto3,oneof" json:"transfer_bytes_per_s,omitempty"`
+	CatchUps               *TransferProgress      `protobuf:"bytes,51,opt,name=catch_ups,json=catchUps,proto3,oneof" json:"catch_ups,omitempty"`
 	unknownFields          protoimpl.UnknownFields
 	sizeCache              protoimpl.SizeCache
 }
 
 func (x *GetClusterResponse) Reset() {
 	*x = GetClusterResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7252,7 +7799,7 @@ func (x *GetClusterResponse) String() string {
 func (*GetClusterResponse) ProtoMessage() {}
 
 func (x *GetClusterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7265,7 +7812,7 @@ func (x *GetClusterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *GetClusterResponse) GetClusterId() string {
@@ -7359,6 +7906,20 @@ func (x *GetClusterResponse) GetFragileTopics() []string {
 	return nil
 }
 
+func (x *GetClusterResponse) GetTransferBytesPerS() uint64 {
+	if x != nil && x.TransferBytesPerS != nil {
+		return *x.TransferBytesPerS
+	}
+	return 0
+}
+
+func (x *GetClusterResponse) GetCatchUps() *TransferProgress {
+	if x != nil {
+		return x.CatchUps
+	}
+	return nil
+}
+
 type AddNodeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -7369,7 +7930,7 @@ type AddNodeRequest struct {
 
 func (x *AddNodeRequest) Reset() {
 	*x = AddNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7381,7 +7942,7 @@ func (x *AddNodeRequest) String() string {
 func (*AddNodeRequest) ProtoMessage() {}
 
 func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7394,7 +7955,7 @@ func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeRequest.ProtoReflect.Descriptor instead.
 func (*AddNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *AddNodeRequest) GetNodeId() uint64 {
@@ -7420,7 +7981,7 @@ type AddNodeResponse struct {
 
 func (x *AddNodeResponse) Reset() {
 	*x = AddNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7432,7 +7993,7 @@ func (x *AddNodeResponse) String() string {
 func (*AddNodeResponse) ProtoMessage() {}
 
 func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7445,7 +8006,7 @@ func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeResponse.ProtoReflect.Descriptor instead.
 func (*AddNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *AddNodeResponse) GetOperation() *Operation {
@@ -7465,7 +8026,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7477,7 +8038,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7490,7 +8051,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *DrainNodeRequest) GetNodeId() uint64 {
@@ -7516,7 +8077,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7528,7 +8089,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7541,7 +8102,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *DrainNodeResponse) GetOperation() *Operation {
@@ -7561,7 +8122,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7573,7 +8134,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7586,7 +8147,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{92}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *RemoveNodeRequest) GetNodeId() uint64 {
@@ -7612,7 +8173,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7624,7 +8185,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7637,7 +8198,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{93}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *RemoveNodeResponse) GetOperation() *Operation {
@@ -7659,7 +8220,7 @@ type MoveReplicaRequest struct {
 
 func (x *MoveReplicaRequest) Reset() {
 	*x = MoveReplicaRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7671,7 +8232,7 @@ func (x *MoveReplicaRequest) String() string {
 func (*MoveReplicaRequest) ProtoMessage() {}
 
 func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7684,7 +8245,7 @@ func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaRequest.ProtoReflect.Descriptor instead.
 func (*MoveReplicaRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{94}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *MoveReplicaRequest) GetTopic() string {
@@ -7724,7 +8285,7 @@ type MoveReplicaResponse struct {
 
 func (x *MoveReplicaResponse) Reset() {
 	*x = MoveReplicaResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7736,7 +8297,7 @@ func (x *MoveReplicaResponse) String() string {
 func (*MoveReplicaResponse) ProtoMessage() {}
 
 func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7749,7 +8310,7 @@ func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaResponse.ProtoReflect.Descriptor instead.
 func (*MoveReplicaResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{95}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *MoveReplicaResponse) GetOperation() *Operation {
@@ -7770,7 +8331,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7782,7 +8343,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7795,7 +8356,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{96}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *TransferLeaderRequest) GetTopic() string {
@@ -7828,7 +8389,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7840,7 +8401,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7853,7 +8414,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{97}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *TransferLeaderResponse) GetLeader() *Leader {
@@ -7874,7 +8435,7 @@ type RecoverPartitionRequest struct {
 
 func (x *RecoverPartitionRequest) Reset() {
 	*x = RecoverPartitionRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7886,7 +8447,7 @@ func (x *RecoverPartitionRequest) String() string {
 func (*RecoverPartitionRequest) ProtoMessage() {}
 
 func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7899,7 +8460,7 @@ func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionRequest.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{98}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *RecoverPartitionRequest) GetTopic() string {
@@ -7932,7 +8493,7 @@ type RecoverPartitionResponse struct {
 
 func (x *RecoverPartitionResponse) Reset() {
 	*x = RecoverPartitionResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7944,7 +8505,7 @@ func (x *RecoverPartitionResponse) String() string {
 func (*RecoverPartitionResponse) ProtoMessage() {}
 
 func (x *RecoverPartitionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7957,7 +8518,7 @@ func (x *RecoverPartitionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionResponse.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{99}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *RecoverPartitionResponse) GetLeader() *Leader {
@@ -7993,7 +8554,7 @@ type Operation struct {
 
 func (x *Operation) Reset() {
 	*x = Operation{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8005,7 +8566,7 @@ func (x *Operation) String() string {
 func (*Operation) ProtoMessage() {}
 
 func (x *Operation) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8018,7 +8579,7 @@ func (x *Operation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation.ProtoReflect.Descriptor instead.
 func (*Operation) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{100}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *Operation) GetOperationId() string {
@@ -8158,7 +8719,7 @@ type GetOperationRequest struct {
 
 func (x *GetOperationRequest) Reset() {
 	*x = GetOperationRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8170,7 +8731,7 @@ func (x *GetOperationRequest) String() string {
 func (*GetOperationRequest) ProtoMessage() {}
 
 func (x *GetOperationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8183,7 +8744,7 @@ func (x *GetOperationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperationRequest.ProtoReflect.Descriptor instead.
 func (*GetOperationRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{101}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *GetOperationRequest) GetOperationId() string {
@@ -8216,7 +8777,7 @@ type GetOperationResponse struct {
 
 func (x *GetOperationResponse) Reset() {
 	*x = GetOperationResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8228,7 +8789,7 @@ func (x *GetOperationResponse) String() string {
 func (*GetOperationResponse) ProtoMessage() {}
 
 func (x *GetOperationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8241,7 +8802,7 @@ func (x *GetOperationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperationResponse.ProtoReflect.Descriptor instead.
 func (*GetOperationResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{102}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *GetOperationResponse) GetOperation() *Operation {
@@ -8260,7 +8821,7 @@ type CancelOperationRequest struct {
 
 func (x *CancelOperationRequest) Reset() {
 	*x = CancelOperationRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8272,7 +8833,7 @@ func (x *CancelOperationRequest) String() string {
 func (*CancelOperationRequest) ProtoMessage() {}
 
 func (x *CancelOperationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8285,7 +8846,7 @@ func (x *CancelOperationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperationRequest.ProtoReflect.Descriptor instead.
 func (*CancelOperationRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{103}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{109}
 }
 
 func (x *CancelOperationRequest) GetOperationId() string {
@@ -8304,7 +8865,7 @@ type CancelOperationResponse struct {
 
 func (x *CancelOperationResponse) Reset() {
 	*x = CancelOperationResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8316,7 +8877,7 @@ func (x *CancelOperationResponse) String() string {
 func (*CancelOperationResponse) ProtoMessage() {}
 
 func (x *CancelOperationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8329,7 +8890,7 @@ func (x *CancelOperationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperationResponse.ProtoReflect.Descriptor instead.
 func (*CancelOperationResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{104}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{110}
 }
 
 func (x *CancelOperationResponse) GetOperation() *Operation {
@@ -8351,7 +8912,7 @@ type ListOperationsRequest struct {
 
 func (x *ListOperationsRequest) Reset() {
 	*x = ListOperationsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8363,7 +8924,7 @@ func (x *ListOperationsRequest) String() string {
 func (*ListOperationsRequest) ProtoMessage() {}
 
 func (x *ListOperationsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8376,7 +8937,7 @@ func (x *ListOperationsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOperationsRequest.ProtoReflect.Descriptor instead.
 func (*ListOperationsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{105}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *ListOperationsRequest) GetRunningOnly() bool {
@@ -8417,7 +8978,7 @@ type ListOperationsResponse struct {
 
 func (x *ListOperationsResponse) Reset() {
 	*x = ListOperationsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8429,7 +8990,7 @@ func (x *ListOperationsResponse) String() string {
 func (*ListOperationsResponse) ProtoMessage() {}
 
 func (x *ListOperationsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8442,7 +9003,7 @@ func (x *ListOperationsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOperationsResponse.ProtoReflect.Descriptor instead.
 func (*ListOperationsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{106}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *ListOperationsResponse) GetOperations() []*Operation {
@@ -8473,7 +9034,7 @@ type ScannedRange struct {
 
 func (x *ScannedRange) Reset() {
 	*x = ScannedRange{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8485,7 +9046,7 @@ func (x *ScannedRange) String() string {
 func (*ScannedRange) ProtoMessage() {}
 
 func (x *ScannedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8498,7 +9059,7 @@ func (x *ScannedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScannedRange.ProtoReflect.Descriptor instead.
 func (*ScannedRange) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{107}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{113}
 }
 
 func (x *ScannedRange) GetPartition() uint32 {
@@ -8554,7 +9115,7 @@ type SummarizeDeadLettersRequest struct {
 
 func (x *SummarizeDeadLettersRequest) Reset() {
 	*x = SummarizeDeadLettersRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8566,7 +9127,7 @@ func (x *SummarizeDeadLettersRequest) String() string {
 func (*SummarizeDeadLettersRequest) ProtoMessage() {}
 
 func (x *SummarizeDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8579,7 +9140,7 @@ func (x *SummarizeDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SummarizeDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*SummarizeDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{108}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{114}
 }
 
 func (x *SummarizeDeadLettersRequest) GetDeadLetterTopic() string {
@@ -8618,7 +9179,7 @@ type DeadLetterGroup struct {
 
 func (x *DeadLetterGroup) Reset() {
 	*x = DeadLetterGroup{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8630,7 +9191,7 @@ func (x *DeadLetterGroup) String() string {
 func (*DeadLetterGroup) ProtoMessage() {}
 
 func (x *DeadLetterGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8643,7 +9204,7 @@ func (x *DeadLetterGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetterGroup.ProtoReflect.Descriptor instead.
 func (*DeadLetterGroup) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{109}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{115}
 }
 
 func (x *DeadLetterGroup) GetSourceTopic() string {
@@ -8709,7 +9270,7 @@ type SummarizeDeadLettersResponse struct {
 
 func (x *SummarizeDeadLettersResponse) Reset() {
 	*x = SummarizeDeadLettersResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8721,7 +9282,7 @@ func (x *SummarizeDeadLettersResponse) String() string {
 func (*SummarizeDeadLettersResponse) ProtoMessage() {}
 
 func (x *SummarizeDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8734,7 +9295,7 @@ func (x *SummarizeDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SummarizeDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*SummarizeDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{110}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{116}
 }
 
 func (x *SummarizeDeadLettersResponse) GetGroups() []*DeadLetterGroup {
@@ -8791,7 +9352,7 @@ type ListedDeadLetter struct {
 
 func (x *ListedDeadLetter) Reset() {
 	*x = ListedDeadLetter{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8803,7 +9364,7 @@ func (x *ListedDeadLetter) String() string {
 func (*ListedDeadLetter) ProtoMessage() {}
 
 func (x *ListedDeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8816,7 +9377,7 @@ func (x *ListedDeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListedDeadLetter.ProtoReflect.Descriptor instead.
 func (*ListedDeadLetter) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{111}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{117}
 }
 
 func (x *ListedDeadLetter) GetPartition() uint32 {
@@ -8866,7 +9427,7 @@ type TraceRecordRequest struct {
 
 func (x *TraceRecordRequest) Reset() {
 	*x = TraceRecordRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8878,7 +9439,7 @@ func (x *TraceRecordRequest) String() string {
 func (*TraceRecordRequest) ProtoMessage() {}
 
 func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8891,7 +9452,7 @@ func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordRequest.ProtoReflect.Descriptor instead.
 func (*TraceRecordRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{112}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{118}
 }
 
 func (x *TraceRecordRequest) GetTopic() string {
@@ -8998,7 +9559,7 @@ type TraceRecordResponse struct {
 
 func (x *TraceRecordResponse) Reset() {
 	*x = TraceRecordResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9010,7 +9571,7 @@ func (x *TraceRecordResponse) String() string {
 func (*TraceRecordResponse) ProtoMessage() {}
 
 func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9023,7 +9584,7 @@ func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordResponse.ProtoReflect.Descriptor instead.
 func (*TraceRecordResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{113}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{119}
 }
 
 func (x *TraceRecordResponse) GetTraces() []*RecordTrace {
@@ -9084,7 +9645,7 @@ type RecordTrace struct {
 
 func (x *RecordTrace) Reset() {
 	*x = RecordTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9096,7 +9657,7 @@ func (x *RecordTrace) String() string {
 func (*RecordTrace) ProtoMessage() {}
 
 func (x *RecordTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9109,7 +9670,7 @@ func (x *RecordTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordTrace.ProtoReflect.Descriptor instead.
 func (*RecordTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{114}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{120}
 }
 
 func (x *RecordTrace) GetTopic() string {
@@ -9229,7 +9790,7 @@ type TracedProducer struct {
 
 func (x *TracedProducer) Reset() {
 	*x = TracedProducer{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9241,7 +9802,7 @@ func (x *TracedProducer) String() string {
 func (*TracedProducer) ProtoMessage() {}
 
 func (x *TracedProducer) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9254,7 +9815,7 @@ func (x *TracedProducer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedProducer.ProtoReflect.Descriptor instead.
 func (*TracedProducer) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{115}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{121}
 }
 
 func (x *TracedProducer) GetProducerId() uint64 {
@@ -9298,7 +9859,7 @@ type RecordOrigin struct {
 
 func (x *RecordOrigin) Reset() {
 	*x = RecordOrigin{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9310,7 +9871,7 @@ func (x *RecordOrigin) String() string {
 func (*RecordOrigin) ProtoMessage() {}
 
 func (x *RecordOrigin) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9323,7 +9884,7 @@ func (x *RecordOrigin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordOrigin.ProtoReflect.Descriptor instead.
 func (*RecordOrigin) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{116}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{122}
 }
 
 func (x *RecordOrigin) GetKind() OriginKind {
@@ -9372,7 +9933,7 @@ type SubscriptionTrace struct {
 
 func (x *SubscriptionTrace) Reset() {
 	*x = SubscriptionTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9384,7 +9945,7 @@ func (x *SubscriptionTrace) String() string {
 func (*SubscriptionTrace) ProtoMessage() {}
 
 func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9397,7 +9958,7 @@ func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionTrace.ProtoReflect.Descriptor instead.
 func (*SubscriptionTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{117}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{123}
 }
 
 func (x *SubscriptionTrace) GetName() string {
@@ -9434,7 +9995,7 @@ type TraceWait struct {
 
 func (x *TraceWait) Reset() {
 	*x = TraceWait{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9446,7 +10007,7 @@ func (x *TraceWait) String() string {
 func (*TraceWait) ProtoMessage() {}
 
 func (x *TraceWait) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9459,7 +10020,7 @@ func (x *TraceWait) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceWait.ProtoReflect.Descriptor instead.
 func (*TraceWait) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{118}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{124}
 }
 
 func (x *TraceWait) GetReason() WaitReason {
@@ -9507,7 +10068,7 @@ type TracedAttempt struct {
 
 func (x *TracedAttempt) Reset() {
 	*x = TracedAttempt{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9519,7 +10080,7 @@ func (x *TracedAttempt) String() string {
 func (*TracedAttempt) ProtoMessage() {}
 
 func (x *TracedAttempt) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9532,7 +10093,7 @@ func (x *TracedAttempt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedAttempt.ProtoReflect.Descriptor instead.
 func (*TracedAttempt) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{119}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{125}
 }
 
 func (x *TracedAttempt) GetAtMs() int64 {
@@ -9561,7 +10122,7 @@ type TracedHolder struct {
 
 func (x *TracedHolder) Reset() {
 	*x = TracedHolder{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9573,7 +10134,7 @@ func (x *TracedHolder) String() string {
 func (*TracedHolder) ProtoMessage() {}
 
 func (x *TracedHolder) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9586,7 +10147,7 @@ func (x *TracedHolder) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedHolder.ProtoReflect.Descriptor instead.
 func (*TracedHolder) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{120}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{126}
 }
 
 func (x *TracedHolder) GetSessionId() string {
@@ -9629,7 +10190,7 @@ type TracedDeadLetter struct {
 
 func (x *TracedDeadLetter) Reset() {
 	*x = TracedDeadLetter{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9641,7 +10202,7 @@ func (x *TracedDeadLetter) String() string {
 func (*TracedDeadLetter) ProtoMessage() {}
 
 func (x *TracedDeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9654,7 +10215,7 @@ func (x *TracedDeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedDeadLetter.ProtoReflect.Descriptor instead.
 func (*TracedDeadLetter) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{121}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{127}
 }
 
 func (x *TracedDeadLetter) GetTopic() string {
@@ -9705,7 +10266,7 @@ type DeliveryTrace struct {
 
 func (x *DeliveryTrace) Reset() {
 	*x = DeliveryTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9717,7 +10278,7 @@ func (x *DeliveryTrace) String() string {
 func (*DeliveryTrace) ProtoMessage() {}
 
 func (x *DeliveryTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9730,7 +10291,7 @@ func (x *DeliveryTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeliveryTrace.ProtoReflect.Descriptor instead.
 func (*DeliveryTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{122}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{128}
 }
 
 func (x *DeliveryTrace) GetOffset() uint64 {
@@ -9827,7 +10388,7 @@ type GetStatisticsRequest struct {
 
 func (x *GetStatisticsRequest) Reset() {
 	*x = GetStatisticsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9839,7 +10400,7 @@ func (x *GetStatisticsRequest) String() string {
 func (*GetStatisticsRequest) ProtoMessage() {}
 
 func (x *GetStatisticsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9852,7 +10413,7 @@ func (x *GetStatisticsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsRequest.ProtoReflect.Descriptor instead.
 func (*GetStatisticsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{123}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{129}
 }
 
 func (x *GetStatisticsRequest) GetTopics() []string {
@@ -9880,7 +10441,7 @@ type LatencyHistogram struct {
 
 func (x *LatencyHistogram) Reset() {
 	*x = LatencyHistogram{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9892,7 +10453,7 @@ func (x *LatencyHistogram) String() string {
 func (*LatencyHistogram) ProtoMessage() {}
 
 func (x *LatencyHistogram) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9905,7 +10466,7 @@ func (x *LatencyHistogram) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyHistogram.ProtoReflect.Descriptor instead.
 func (*LatencyHistogram) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{124}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{130}
 }
 
 func (x *LatencyHistogram) GetBoundsSeconds() []float64 {
@@ -9950,7 +10511,7 @@ type NodeStatistics struct {
 
 func (x *NodeStatistics) Reset() {
 	*x = NodeStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9962,7 +10523,7 @@ func (x *NodeStatistics) String() string {
 func (*NodeStatistics) ProtoMessage() {}
 
 func (x *NodeStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9975,7 +10536,7 @@ func (x *NodeStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatistics.ProtoReflect.Descriptor instead.
 func (*NodeStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{125}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{131}
 }
 
 func (x *NodeStatistics) GetNodeId() uint64 {
@@ -10081,7 +10642,7 @@ type ProtocolStatistics struct {
 
 func (x *ProtocolStatistics) Reset() {
 	*x = ProtocolStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10093,7 +10654,7 @@ func (x *ProtocolStatistics) String() string {
 func (*ProtocolStatistics) ProtoMessage() {}
 
 func (x *ProtocolStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10106,7 +10667,7 @@ func (x *ProtocolStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProtocolStatistics.ProtoReflect.Descriptor instead.
 func (*ProtocolStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{126}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{132}
 }
 
 func (x *ProtocolStatistics) GetProtocol() string {
@@ -10147,7 +10708,7 @@ type UnreachableNode struct {
 
 func (x *UnreachableNode) Reset() {
 	*x = UnreachableNode{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10159,7 +10720,7 @@ func (x *UnreachableNode) String() string {
 func (*UnreachableNode) ProtoMessage() {}
 
 func (x *UnreachableNode) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10172,7 +10733,7 @@ func (x *UnreachableNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnreachableNode.ProtoReflect.Descriptor instead.
 func (*UnreachableNode) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{127}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{133}
 }
 
 func (x *UnreachableNode) GetNodeId() uint64 {
@@ -10204,13 +10765,14 @@ type TopicStatistics struct {
 	IsDelayTarget             bool                   `protobuf:"varint,11,opt,name=is_delay_target,json=isDelayTarget,proto3" json:"is_delay_target,omitempty"`
 	WithheldRecords           uint64                 `protobuf:"varint,12,opt,name=withheld_records,json=withheldRecords,proto3" json:"withheld_records,omitempty"`
 	BlockingTransaction       *PartitionTransaction  `protobuf:"bytes,13,opt,name=blocking_transaction,json=blockingTransaction,proto3,oneof" json:"blocking_transaction,omitempty"`
+	RemoteBytes               uint64                 `protobuf:"varint,14,opt,name=remote_bytes,json=remoteBytes,proto3" json:"remote_bytes,omitempty"`
 	unknownFields             protoimpl.UnknownFields
 	sizeCache                 protoimpl.SizeCache
 }
 
 func (x *TopicStatistics) Reset() {
 	*x = TopicStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10222,7 +10784,7 @@ func (x *TopicStatistics) String() string {
 func (*TopicStatistics) ProtoMessage() {}
 
 func (x *TopicStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10235,7 +10797,7 @@ func (x *TopicStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicStatistics.ProtoReflect.Descriptor instead.
 func (*TopicStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{128}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{134}
 }
 
 func (x *TopicStatistics) GetName() string {
@@ -10329,6 +10891,13 @@ func (x *TopicStatistics) GetBlockingTransaction() *PartitionTransaction {
 	return nil
 }
 
+func (x *TopicStatistics) GetRemoteBytes() uint64 {
+	if x != nil {
+		return x.RemoteBytes
+	}
+	return 0
+}
+
 type SubscriptionStatistics struct {
 	state                   protoimpl.MessageState `protogen:"open.v1"`
 	Topic                   string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
@@ -10355,7 +10924,7 @@ type SubscriptionStatistics struct {
 
 func (x *SubscriptionStatistics) Reset() {
 	*x = SubscriptionStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[135]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10367,7 +10936,7 @@ func (x *SubscriptionStatistics) String() string {
 func (*SubscriptionStatistics) ProtoMessage() {}
 
 func (x *SubscriptionStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[135]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10380,7 +10949,7 @@ func (x *SubscriptionStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionStatistics.ProtoReflect.Descriptor instead.
 func (*SubscriptionStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{129}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{135}
 }
 
 func (x *SubscriptionStatistics) GetTopic() string {
@@ -10522,13 +11091,14 @@ type StatisticsTotals struct {
 	FailingRecords            uint64                 `protobuf:"varint,9,opt,name=failing_records,json=failingRecords,proto3" json:"failing_records,omitempty"`
 	DeadLetterRecords         uint64                 `protobuf:"varint,10,opt,name=dead_letter_records,json=deadLetterRecords,proto3" json:"dead_letter_records,omitempty"`
 	UnreportedPartitions      uint32                 `protobuf:"varint,11,opt,name=unreported_partitions,json=unreportedPartitions,proto3" json:"unreported_partitions,omitempty"`
+	RemoteBytes               uint64                 `protobuf:"varint,12,opt,name=remote_bytes,json=remoteBytes,proto3" json:"remote_bytes,omitempty"`
 	unknownFields             protoimpl.UnknownFields
 	sizeCache                 protoimpl.SizeCache
 }
 
 func (x *StatisticsTotals) Reset() {
 	*x = StatisticsTotals{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[136]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10540,7 +11110,7 @@ func (x *StatisticsTotals) String() string {
 func (*StatisticsTotals) ProtoMessage() {}
 
 func (x *StatisticsTotals) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[136]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10553,7 +11123,7 @@ func (x *StatisticsTotals) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatisticsTotals.ProtoReflect.Descriptor instead.
 func (*StatisticsTotals) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{130}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{136}
 }
 
 func (x *StatisticsTotals) GetTopics() uint32 {
@@ -10633,6 +11203,13 @@ func (x *StatisticsTotals) GetUnreportedPartitions() uint32 {
 	return 0
 }
 
+func (x *StatisticsTotals) GetRemoteBytes() uint64 {
+	if x != nil {
+		return x.RemoteBytes
+	}
+	return 0
+}
+
 type GetStatisticsResponse struct {
 	state            protoimpl.MessageState    `protogen:"open.v1"`
 	Nodes            []*NodeStatistics         `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
@@ -10648,7 +11225,7 @@ type GetStatisticsResponse struct {
 
 func (x *GetStatisticsResponse) Reset() {
 	*x = GetStatisticsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[137]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10660,7 +11237,7 @@ func (x *GetStatisticsResponse) String() string {
 func (*GetStatisticsResponse) ProtoMessage() {}
 
 func (x *GetStatisticsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[137]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10673,7 +11250,7 @@ func (x *GetStatisticsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsResponse.ProtoReflect.Descriptor instead.
 func (*GetStatisticsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{131}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{137}
 }
 
 func (x *GetStatisticsResponse) GetNodes() []*NodeStatistics {
@@ -10738,7 +11315,7 @@ type GetStatisticsHistoryRequest struct {
 
 func (x *GetStatisticsHistoryRequest) Reset() {
 	*x = GetStatisticsHistoryRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[138]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10750,7 +11327,7 @@ func (x *GetStatisticsHistoryRequest) String() string {
 func (*GetStatisticsHistoryRequest) ProtoMessage() {}
 
 func (x *GetStatisticsHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[138]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10763,7 +11340,7 @@ func (x *GetStatisticsHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsHistoryRequest.ProtoReflect.Descriptor instead.
 func (*GetStatisticsHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{132}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{138}
 }
 
 func (x *GetStatisticsHistoryRequest) GetRangeMs() int64 {
@@ -10814,7 +11391,7 @@ type GetStatisticsHistoryResponse struct {
 
 func (x *GetStatisticsHistoryResponse) Reset() {
 	*x = GetStatisticsHistoryResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[139]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10826,7 +11403,7 @@ func (x *GetStatisticsHistoryResponse) String() string {
 func (*GetStatisticsHistoryResponse) ProtoMessage() {}
 
 func (x *GetStatisticsHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[139]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10839,7 +11416,7 @@ func (x *GetStatisticsHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsHistoryResponse.ProtoReflect.Descriptor instead.
 func (*GetStatisticsHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{133}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{139}
 }
 
 func (x *GetStatisticsHistoryResponse) GetStartMs() int64 {
@@ -10887,7 +11464,7 @@ type StatisticsSeries struct {
 
 func (x *StatisticsSeries) Reset() {
 	*x = StatisticsSeries{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[140]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10899,7 +11476,7 @@ func (x *StatisticsSeries) String() string {
 func (*StatisticsSeries) ProtoMessage() {}
 
 func (x *StatisticsSeries) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[140]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10912,7 +11489,7 @@ func (x *StatisticsSeries) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatisticsSeries.ProtoReflect.Descriptor instead.
 func (*StatisticsSeries) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{134}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{140}
 }
 
 func (x *StatisticsSeries) GetName() string {
@@ -10934,7 +11511,8 @@ var File_quorumq_v1_admin_proto protoreflect.FileDescriptor
 const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16quorumq/v1/admin.proto\x12\n" +
-	"quorumq.v1\x1a google/protobuf/field_mask.proto\x1a\x1cquorumq/v1/connections.proto\x1a\x17quorumq/v1/errors.proto\x1a\x1aquorumq/v1/messaging.proto\x1a\x17quorumq/v1/queues.proto\x1a\x18quorumq/v1/records.proto\"\xbc\t\n" +
+	"quorumq.v1\x1a google/protobuf/field_mask.proto\x1a\x1cquorumq/v1/connections.proto\x1a\x17quorumq/v1/errors.proto\x1a\x1aquorumq/v1/messaging.proto\x1a\x17quorumq/v1/queues.proto\x1a\x18quorumq/v1/records.proto\"\xd9\n" +
+	"\n" +
 	"\vTopicConfig\x12#\n" +
 	"\n" +
 	"partitions\x18\x01 \x01(\rH\x00R\n" +
@@ -10958,7 +11536,9 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x11compaction_lag_ms\x18\x0e \x01(\x03H\rR\x0fcompactionLagMs\x88\x01\x01\x129\n" +
 	"\x16tombstone_retention_ms\x18\x0f \x01(\x03H\x0eR\x14tombstoneRetentionMs\x88\x01\x01\x12;\n" +
 	"\x17retention_keeps_backlog\x18\x10 \x01(\bH\x0fR\x15retentionKeepsBacklog\x88\x01\x01\x128\n" +
-	"\tplacement\x18\x11 \x01(\x0e2\x15.quorumq.v1.PlacementH\x10R\tplacement\x88\x01\x01B\r\n" +
+	"\tplacement\x18\x11 \x01(\x0e2\x15.quorumq.v1.PlacementH\x10R\tplacement\x88\x01\x01\x127\n" +
+	"\x15local_retention_bytes\x18\x12 \x01(\x04H\x11R\x13localRetentionBytes\x88\x01\x01\x121\n" +
+	"\x12local_retention_ms\x18\x13 \x01(\x03H\x12R\x10localRetentionMs\x88\x01\x01B\r\n" +
 	"\v_partitionsB\x15\n" +
 	"\x13_replication_factorB\x12\n" +
 	"\x10_retention_bytesB\x0f\n" +
@@ -10976,7 +11556,9 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x17_tombstone_retention_msB\x1a\n" +
 	"\x18_retention_keeps_backlogB\f\n" +
 	"\n" +
-	"_placementJ\x06\b\xe8\a\x10\xeb\a\"\xb9\x02\n" +
+	"_placementB\x18\n" +
+	"\x16_local_retention_bytesB\x15\n" +
+	"\x13_local_retention_msJ\x06\b\xe8\a\x10\xeb\a\"\xc1\x03\n" +
 	"\tTopicInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12/\n" +
@@ -10985,8 +11567,12 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x0fpartition_epoch\x18\x05 \x01(\x04R\x0epartitionEpoch\x12\x1d\n" +
 	"\n" +
 	"hash_slots\x18\x06 \x01(\rR\thashSlots\x12A\n" +
-	"\x1apending_replication_factor\x18\a \x01(\rH\x00R\x18pendingReplicationFactor\x88\x01\x01B\x1d\n" +
-	"\x1b_pending_replication_factor\"~\n" +
+	"\x1apending_replication_factor\x18\a \x01(\rH\x00R\x18pendingReplicationFactor\x88\x01\x01\x12-\n" +
+	"\x10read_only_reason\x18\b \x01(\tH\x01R\x0ereadOnlyReason\x88\x01\x01\x12-\n" +
+	"\x10uses_append_time\x18\t \x01(\bH\x02R\x0eusesAppendTime\x88\x01\x01B\x1d\n" +
+	"\x1b_pending_replication_factorB\x13\n" +
+	"\x11_read_only_reasonB\x13\n" +
+	"\x11_uses_append_time\"~\n" +
 	"\x12CreateTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12/\n" +
 	"\x06config\x18\x02 \x01(\v2\x17.quorumq.v1.TopicConfigR\x06config\x12#\n" +
@@ -11028,7 +11614,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"matchIndex\x12\x14\n" +
 	"\x05alive\x18\x05 \x01(\bR\x05alive\x12\x17\n" +
 	"\ain_sync\x18\x06 \x01(\bR\x06inSync\x12\x16\n" +
-	"\x06worker\x18\a \x01(\rR\x06worker\"\x91\a\n" +
+	"\x06worker\x18\a \x01(\rR\x06worker\"\xed\a\n" +
 	"\x14PartitionDescription\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12/\n" +
 	"\x06leader\x18\x02 \x01(\v2\x12.quorumq.v1.LeaderH\x00R\x06leader\x88\x01\x01\x123\n" +
@@ -11050,12 +11636,15 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\rstable_offset\x18\x10 \x01(\x04H\x03R\fstableOffset\x88\x01\x01\x124\n" +
 	"\x16open_transaction_count\x18\x11 \x01(\rR\x14openTransactionCount\x12M\n" +
 	"\x11open_transactions\x18\x12 \x03(\v2 .quorumq.v1.PartitionTransactionR\x10openTransactions\x12'\n" +
-	"\rexpires_at_ms\x18\x13 \x01(\x03H\x04R\vexpiresAtMs\x88\x01\x01B\t\n" +
+	"\rexpires_at_ms\x18\x13 \x01(\x03H\x04R\vexpiresAtMs\x88\x01\x01\x12&\n" +
+	"\flocal_offset\x18\x14 \x01(\x04H\x05R\vlocalOffset\x88\x01\x01\x12!\n" +
+	"\fremote_bytes\x18\x15 \x01(\x04R\vremoteBytesB\t\n" +
 	"\a_leaderB\b\n" +
 	"\x06_errorB\x12\n" +
 	"\x10_recovered_at_msB\x10\n" +
 	"\x0e_stable_offsetB\x10\n" +
-	"\x0e_expires_at_ms\"\xd6\x01\n" +
+	"\x0e_expires_at_msB\x0f\n" +
+	"\r_local_offset\"\xd6\x01\n" +
 	"\x14PartitionTransaction\x12%\n" +
 	"\x0etransaction_id\x18\x01 \x01(\tR\rtransactionId\x12&\n" +
 	"\ffirst_offset\x18\x02 \x01(\x04H\x00R\vfirstOffset\x88\x01\x01\x12\x15\n" +
@@ -11209,7 +11798,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\rname_contains\x18\x04 \x01(\tR\fnameContains\"\x87\x01\n" +
 	"\x19ListSubscriptionsResponse\x12B\n" +
 	"\rsubscriptions\x18\x01 \x03(\v2\x1c.quorumq.v1.SubscriptionInfoR\rsubscriptions\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xc9\x02\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xdd\x02\n" +
 	"\x11ConsumerGroupInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\"\n" +
 	"\fsubscription\x18\x02 \x01(\tR\fsubscription\x12\x14\n" +
@@ -11222,7 +11811,9 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x06topics\x18\a \x03(\tR\x06topics\x12&\n" +
 	"\fmember_count\x18\b \x01(\rH\x00R\vmemberCount\x88\x01\x01\x12$\n" +
 	"\vlag_records\x18\t \x01(\x04H\x01R\n" +
-	"lagRecords\x88\x01\x01B\x0f\n" +
+	"lagRecords\x88\x01\x01\x12\x12\n" +
+	"\x04type\x18\n" +
+	" \x01(\tR\x04typeB\x0f\n" +
 	"\r_member_countB\x0e\n" +
 	"\f_lag_records\"\xd6\x01\n" +
 	"\x13ConsumerGroupMember\x12\x1b\n" +
@@ -11311,16 +11902,18 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\btopic_id\x18\x02 \x01(\tH\x00R\atopicId\x88\x01\x01\x121\n" +
 	"\aqueries\x18\x03 \x03(\v2\x17.quorumq.v1.OffsetQueryR\aqueries\x12\"\n" +
 	"\x02by\x18\x04 \x01(\x0e2\x12.quorumq.v1.TimeByR\x02byB\v\n" +
-	"\t_topic_id\"\xc9\x01\n" +
+	"\t_topic_id\"\x82\x02\n" +
 	"\fOffsetResult\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x04R\x06offset\x12\x1c\n" +
 	"\atime_ms\x18\x03 \x01(\x03H\x00R\x06timeMs\x88\x01\x01\x12!\n" +
 	"\fleader_epoch\x18\x04 \x01(\x04R\vleaderEpoch\x12,\n" +
-	"\x05error\x18\x05 \x01(\v2\x11.quorumq.v1.ErrorH\x01R\x05error\x88\x01\x01B\n" +
+	"\x05error\x18\x05 \x01(\v2\x11.quorumq.v1.ErrorH\x01R\x05error\x88\x01\x01\x12&\n" +
+	"\flocal_offset\x18\x06 \x01(\x04H\x02R\vlocalOffset\x88\x01\x01B\n" +
 	"\n" +
 	"\b_time_msB\b\n" +
-	"\x06_error\"I\n" +
+	"\x06_errorB\x0f\n" +
+	"\r_local_offset\"I\n" +
 	"\x13ListOffsetsResponse\x122\n" +
 	"\aresults\x18\x01 \x03(\v2\x18.quorumq.v1.OffsetResultR\aresults\"\xb7\x01\n" +
 	"\x10GetRecordRequest\x12\x14\n" +
@@ -11563,7 +12156,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\a_reason\"F\n" +
 	"\x0fRedriveResponse\x123\n" +
 	"\toperation\x18\x01 \x01(\v2\x15.quorumq.v1.OperationR\toperation\"\x13\n" +
-	"\x11GetClusterRequest\"\xe0\t\n" +
+	"\x11GetClusterRequest\"\xfa\v\n" +
 	"\bNodeInfo\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\tR\vincarnation\x12+\n" +
@@ -11591,12 +12184,28 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\aworkers\x18! \x03(\v2\x16.quorumq.v1.WorkerInfoR\aworkers\x12:\n" +
 	"\tset_aside\x18\" \x03(\v2\x1d.quorumq.v1.SetAsideDirectoryR\bsetAside\x12+\n" +
 	"\x11salvaged_replicas\x18# \x01(\rR\x10salvagedReplicas\x12.\n" +
-	"\x13has_current_catalog\x18$ \x01(\bR\x11hasCurrentCatalog\x1aD\n" +
+	"\x13has_current_catalog\x18$ \x01(\bR\x11hasCurrentCatalog\x12:\n" +
+	"\n" +
+	"encryption\x18- \x01(\v2\x1a.quorumq.v1.EncryptionInfoR\n" +
+	"encryption\x12<\n" +
+	"\ttransfers\x18. \x01(\v2\x19.quorumq.v1.NodeTransfersH\x02R\ttransfers\x88\x01\x01\x12(\n" +
+	"\x10has_remote_store\x182 \x01(\bR\x0ehasRemoteStore\x120\n" +
+	"\x14remote_store_problem\x183 \x01(\tR\x12remoteStoreProblem\x124\n" +
+	"\x16damaged_remote_objects\x184 \x03(\tR\x14damagedRemoteObjects\x1aD\n" +
 	"\x16ProtocolEndpointsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x1e\n" +
 	"\x1c_under_replicated_partitionsB\x15\n" +
-	"\x13_foreign_cluster_id\"\xb8\x01\n" +
+	"\x13_foreign_cluster_idB\f\n" +
+	"\n" +
+	"_transfers\"\xbd\x01\n" +
+	"\x0eEncryptionInfo\x12\x1f\n" +
+	"\vis_complete\x18\x01 \x01(\bR\n" +
+	"isComplete\x12\x17\n" +
+	"\akey_ids\x18\x02 \x03(\tR\x06keyIds\x12+\n" +
+	"\x11converted_percent\x18\x03 \x01(\rR\x10convertedPercent\x12(\n" +
+	"\x10clear_text_paths\x18\x04 \x03(\tR\x0eclearTextPaths\x12\x1a\n" +
+	"\bproblems\x18\x05 \x03(\tR\bproblems\"\xb8\x01\n" +
 	"\x11SetAsideDirectory\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1b\n" +
 	"\tmember_id\x18\x02 \x01(\x04R\bmemberId\x12\x1d\n" +
@@ -11609,7 +12218,38 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x15DeleteSetAsideRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"Q\n" +
 	"\x16DeleteSetAsideResponse\x127\n" +
-	"\adeleted\x18\x01 \x03(\v2\x1d.quorumq.v1.SetAsideDirectoryR\adeleted\"\xa3\x02\n" +
+	"\adeleted\x18\x01 \x03(\v2\x1d.quorumq.v1.SetAsideDirectoryR\adeleted\"\x89\x02\n" +
+	"\x10TransferProgress\x12\x1d\n" +
+	"\n" +
+	"done_bytes\x18\x01 \x01(\x04R\tdoneBytes\x12\x1f\n" +
+	"\vtotal_bytes\x18\x02 \x01(\x04R\n" +
+	"totalBytes\x12\x1e\n" +
+	"\vbytes_per_s\x18\x03 \x01(\x04R\tbytesPerS\x12&\n" +
+	"\fremaining_ms\x18\x04 \x01(\x03H\x00R\vremainingMs\x88\x01\x01\x12-\n" +
+	"\x12running_partitions\x18\x05 \x01(\rR\x11runningPartitions\x12-\n" +
+	"\x12waiting_partitions\x18\x06 \x01(\rR\x11waitingPartitionsB\x0f\n" +
+	"\r_remaining_ms\"\xc7\x01\n" +
+	"\fTransferInfo\x12,\n" +
+	"\x04kind\x18\x01 \x01(\x0e2\x18.quorumq.v1.TransferKindR\x04kind\x12\x14\n" +
+	"\x05topic\x18\x02 \x01(\tR\x05topic\x12\x1c\n" +
+	"\tpartition\x18\x03 \x01(\rR\tpartition\x128\n" +
+	"\bprogress\x18\x04 \x01(\v2\x1c.quorumq.v1.TransferProgressR\bprogress\x12\x1b\n" +
+	"\tis_urgent\x18\x05 \x01(\bR\bisUrgent\"\xdf\x02\n" +
+	"\rNodeTransfers\x12)\n" +
+	"\x11limit_bytes_per_s\x18\x01 \x01(\x04R\x0elimitBytesPerS\x12>\n" +
+	"\tcatch_ups\x18\x02 \x01(\v2\x1c.quorumq.v1.TransferProgressH\x00R\bcatchUps\x88\x01\x01\x12;\n" +
+	"\auploads\x18\x03 \x01(\v2\x1c.quorumq.v1.TransferProgressH\x01R\auploads\x88\x01\x01\x122\n" +
+	"\arunning\x18\x04 \x03(\v2\x18.quorumq.v1.TransferInfoR\arunning\x12F\n" +
+	"\rpending_moves\x18\x05 \x01(\v2\x1c.quorumq.v1.TransferProgressH\x02R\fpendingMoves\x88\x01\x01B\f\n" +
+	"\n" +
+	"_catch_upsB\n" +
+	"\n" +
+	"\b_uploadsB\x10\n" +
+	"\x0e_pending_moves\"N\n" +
+	"\x17SetTransferLimitRequest\x12#\n" +
+	"\vbytes_per_s\x18\x01 \x01(\x04H\x00R\tbytesPerS\x88\x01\x01B\x0e\n" +
+	"\f_bytes_per_s\"\x1a\n" +
+	"\x18SetTransferLimitResponse\"\xa3\x02\n" +
 	"\n" +
 	"WorkerInfo\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\rR\x06worker\x12\x1b\n" +
@@ -11632,7 +12272,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"partitions\x12>\n" +
 	"\x1bunder_replicated_partitions\x18\x03 \x01(\rR\x19underReplicatedPartitions\x123\n" +
 	"\x15leaderless_partitions\x18\x04 \x01(\rR\x14leaderlessPartitions\x12-\n" +
-	"\x12running_operations\x18\x05 \x01(\rR\x11runningOperations\"\xf1\x04\n" +
+	"\x12running_operations\x18\x05 \x01(\rR\x11runningOperations\"\x8e\x06\n" +
 	"\x12GetClusterResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x127\n" +
@@ -11649,8 +12289,13 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x0fmachine_version\x18\b \x01(\rR\x0emachineVersion\x12*\n" +
 	"\x11answering_node_id\x18\t \x01(\x04R\x0fansweringNodeId\x12.\n" +
 	"\x13fragile_topic_count\x18\x14 \x01(\rR\x11fragileTopicCount\x12%\n" +
-	"\x0efragile_topics\x18\x15 \x03(\tR\rfragileTopicsB\r\n" +
-	"\v_controller\"N\n" +
+	"\x0efragile_topics\x18\x15 \x03(\tR\rfragileTopics\x124\n" +
+	"\x14transfer_bytes_per_s\x182 \x01(\x04H\x01R\x11transferBytesPerS\x88\x01\x01\x12>\n" +
+	"\tcatch_ups\x183 \x01(\v2\x1c.quorumq.v1.TransferProgressH\x02R\bcatchUps\x88\x01\x01B\r\n" +
+	"\v_controllerB\x17\n" +
+	"\x15_transfer_bytes_per_sB\f\n" +
+	"\n" +
+	"_catch_ups\"N\n" +
 	"\x0eAddNodeRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12#\n" +
 	"\rpeer_endpoint\x18\x02 \x01(\tR\fpeerEndpoint\"F\n" +
@@ -11923,7 +12568,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"D\n" +
 	"\x0fUnreachableNode\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
-	"\amessage\x18\x02 \x01(\tR\amessage\"\x83\x05\n" +
+	"\amessage\x18\x02 \x01(\tR\amessage\"\xa6\x05\n" +
 	"\x0fTopicStatistics\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
 	"\n" +
@@ -11940,7 +12585,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	" \x01(\x04R\x11deadLetterRecords\x12&\n" +
 	"\x0fis_delay_target\x18\v \x01(\bR\risDelayTarget\x12)\n" +
 	"\x10withheld_records\x18\f \x01(\x04R\x0fwithheldRecords\x12X\n" +
-	"\x14blocking_transaction\x18\r \x01(\v2 .quorumq.v1.PartitionTransactionH\x00R\x13blockingTransaction\x88\x01\x01B\x17\n" +
+	"\x14blocking_transaction\x18\r \x01(\v2 .quorumq.v1.PartitionTransactionH\x00R\x13blockingTransaction\x88\x01\x01\x12!\n" +
+	"\fremote_bytes\x18\x0e \x01(\x04R\vremoteBytesB\x17\n" +
 	"\x15_blocking_transaction\"\xf1\x05\n" +
 	"\x16SubscriptionStatistics\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x12\n" +
@@ -11963,7 +12609,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x11polled_partitions\x18\x11 \x01(\rR\x10polledPartitions\x12/\n" +
 	"\x14is_dead_letter_queue\x18\x12 \x01(\bR\x11isDeadLetterQueue\x12\x1d\n" +
 	"\n" +
-	"is_unknown\x18\x1e \x01(\bR\tisUnknown\"\xe6\x03\n" +
+	"is_unknown\x18\x1e \x01(\bR\tisUnknown\"\x89\x04\n" +
 	"\x10StatisticsTotals\x12\x16\n" +
 	"\x06topics\x18\x01 \x01(\rR\x06topics\x12$\n" +
 	"\rsubscriptions\x18\x02 \x01(\rR\rsubscriptions\x12\x1e\n" +
@@ -11978,7 +12624,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x0ffailing_records\x18\t \x01(\x04R\x0efailingRecords\x12.\n" +
 	"\x13dead_letter_records\x18\n" +
 	" \x01(\x04R\x11deadLetterRecords\x123\n" +
-	"\x15unreported_partitions\x18\v \x01(\rR\x14unreportedPartitions\"\x83\x03\n" +
+	"\x15unreported_partitions\x18\v \x01(\rR\x14unreportedPartitions\x12!\n" +
+	"\fremote_bytes\x18\f \x01(\x04R\vremoteBytes\"\x83\x03\n" +
 	"\x15GetStatisticsResponse\x120\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x1a.quorumq.v1.NodeStatisticsR\x05nodes\x12H\n" +
 	"\x11unreachable_nodes\x18\x02 \x03(\v2\x1b.quorumq.v1.UnreachableNodeR\x10unreachableNodes\x123\n" +
@@ -12031,7 +12678,11 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x0fNODE_STATE_DEAD\x10\x02\x12\x17\n" +
 	"\x13NODE_STATE_DRAINING\x10\x03\x12\x16\n" +
 	"\x12NODE_STATE_DRAINED\x10\x04\x12\x16\n" +
-	"\x12NODE_STATE_JOINING\x10\x05*\xee\x01\n" +
+	"\x12NODE_STATE_JOINING\x10\x05*c\n" +
+	"\fTransferKind\x12\x1d\n" +
+	"\x19TRANSFER_KIND_UNSPECIFIED\x10\x00\x12\x1a\n" +
+	"\x16TRANSFER_KIND_CATCH_UP\x10\x01\x12\x18\n" +
+	"\x14TRANSFER_KIND_UPLOAD\x10\x02*\xee\x01\n" +
 	"\rOperationKind\x12\x1e\n" +
 	"\x1aOPERATION_KIND_UNSPECIFIED\x10\x00\x12\x1b\n" +
 	"\x17OPERATION_KIND_ADD_NODE\x10\x01\x12\x1d\n" +
@@ -12094,7 +12745,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x1eWAIT_REASON_BEHIND_TRANSACTION\x10\x0e\x12\x18\n" +
 	"\x14WAIT_REASON_PREPARED\x10\x0f\x12\x1c\n" +
 	"\x18WAIT_REASON_NOT_SELECTED\x10\x10\x12\x1a\n" +
-	"\x16WAIT_REASON_GROUP_BUSY\x10\x112\xaf\x1e\n" +
+	"\x16WAIT_REASON_GROUP_BUSY\x10\x112\x8e\x1f\n" +
 	"\fAdminService\x12N\n" +
 	"\vCreateTopic\x12\x1e.quorumq.v1.CreateTopicRequest\x1a\x1f.quorumq.v1.CreateTopicResponse\x12K\n" +
 	"\n" +
@@ -12142,7 +12793,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\vMoveReplica\x12\x1e.quorumq.v1.MoveReplicaRequest\x1a\x1f.quorumq.v1.MoveReplicaResponse\x12W\n" +
 	"\x0eTransferLeader\x12!.quorumq.v1.TransferLeaderRequest\x1a\".quorumq.v1.TransferLeaderResponse\x12]\n" +
 	"\x10RecoverPartition\x12#.quorumq.v1.RecoverPartitionRequest\x1a$.quorumq.v1.RecoverPartitionResponse\x12W\n" +
-	"\x0eDeleteSetAside\x12!.quorumq.v1.DeleteSetAsideRequest\x1a\".quorumq.v1.DeleteSetAsideResponse\x12Q\n" +
+	"\x0eDeleteSetAside\x12!.quorumq.v1.DeleteSetAsideRequest\x1a\".quorumq.v1.DeleteSetAsideResponse\x12]\n" +
+	"\x10SetTransferLimit\x12#.quorumq.v1.SetTransferLimitRequest\x1a$.quorumq.v1.SetTransferLimitResponse\x12Q\n" +
 	"\fGetOperation\x12\x1f.quorumq.v1.GetOperationRequest\x1a .quorumq.v1.GetOperationResponse\x12Z\n" +
 	"\x0fCancelOperation\x12\".quorumq.v1.CancelOperationRequest\x1a#.quorumq.v1.CancelOperationResponse\x12W\n" +
 	"\x0eListOperations\x12!.quorumq.v1.ListOperationsRequest\x1a\".quorumq.v1.ListOperationsResponseB\x8c\x01\n" +
@@ -12163,8 +12815,8 @@ func file_quorumq_v1_admin_proto_rawDescGZIP() []byte {
 	return file_quorumq_v1_admin_proto_rawDescData
 }
 
-var file_quorumq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 12)
-var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 140)
+var file_quorumq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 13)
+var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 146)
 var file_quorumq_v1_admin_proto_goTypes = []any{
 	(DedupOverflow)(0),                    // 0: quorumq.v1.DedupOverflow
 	(Placement)(0),                        // 1: quorumq.v1.Placement
@@ -12172,410 +12824,428 @@ var file_quorumq_v1_admin_proto_goTypes = []any{
 	(SubscriptionKind)(0),                 // 3: quorumq.v1.SubscriptionKind
 	(RecordState)(0),                      // 4: quorumq.v1.RecordState
 	(NodeState)(0),                        // 5: quorumq.v1.NodeState
-	(OperationKind)(0),                    // 6: quorumq.v1.OperationKind
-	(OperationState)(0),                   // 7: quorumq.v1.OperationState
-	(RecordPresence)(0),                   // 8: quorumq.v1.RecordPresence
-	(OriginKind)(0),                       // 9: quorumq.v1.OriginKind
-	(TraceState)(0),                       // 10: quorumq.v1.TraceState
-	(WaitReason)(0),                       // 11: quorumq.v1.WaitReason
-	(*TopicConfig)(nil),                   // 12: quorumq.v1.TopicConfig
-	(*TopicInfo)(nil),                     // 13: quorumq.v1.TopicInfo
-	(*CreateTopicRequest)(nil),            // 14: quorumq.v1.CreateTopicRequest
-	(*CreateTopicResponse)(nil),           // 15: quorumq.v1.CreateTopicResponse
-	(*AlterTopicRequest)(nil),             // 16: quorumq.v1.AlterTopicRequest
-	(*AlterTopicResponse)(nil),            // 17: quorumq.v1.AlterTopicResponse
-	(*DeleteTopicRequest)(nil),            // 18: quorumq.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),           // 19: quorumq.v1.DeleteTopicResponse
-	(*DescribeTopicRequest)(nil),          // 20: quorumq.v1.DescribeTopicRequest
-	(*ReplicaInfo)(nil),                   // 21: quorumq.v1.ReplicaInfo
-	(*PartitionDescription)(nil),          // 22: quorumq.v1.PartitionDescription
-	(*PartitionTransaction)(nil),          // 23: quorumq.v1.PartitionTransaction
-	(*DescribeTopicResponse)(nil),         // 24: quorumq.v1.DescribeTopicResponse
-	(*ListTopicsRequest)(nil),             // 25: quorumq.v1.ListTopicsRequest
-	(*ListTopicsResponse)(nil),            // 26: quorumq.v1.ListTopicsResponse
-	(*SubscriptionConfig)(nil),            // 27: quorumq.v1.SubscriptionConfig
-	(*SubscriptionInfo)(nil),              // 28: quorumq.v1.SubscriptionInfo
-	(*CreateSubscriptionRequest)(nil),     // 29: quorumq.v1.CreateSubscriptionRequest
-	(*CreateSubscriptionResponse)(nil),    // 30: quorumq.v1.CreateSubscriptionResponse
-	(*AlterSubscriptionRequest)(nil),      // 31: quorumq.v1.AlterSubscriptionRequest
-	(*AlterSubscriptionResponse)(nil),     // 32: quorumq.v1.AlterSubscriptionResponse
-	(*DeleteSubscriptionRequest)(nil),     // 33: quorumq.v1.DeleteSubscriptionRequest
-	(*DeleteSubscriptionResponse)(nil),    // 34: quorumq.v1.DeleteSubscriptionResponse
-	(*DescribeSubscriptionRequest)(nil),   // 35: quorumq.v1.DescribeSubscriptionRequest
-	(*SubscriptionPartition)(nil),         // 36: quorumq.v1.SubscriptionPartition
-	(*DescribeSubscriptionResponse)(nil),  // 37: quorumq.v1.DescribeSubscriptionResponse
-	(*ListSubscriptionsRequest)(nil),      // 38: quorumq.v1.ListSubscriptionsRequest
-	(*ListSubscriptionsResponse)(nil),     // 39: quorumq.v1.ListSubscriptionsResponse
-	(*ConsumerGroupInfo)(nil),             // 40: quorumq.v1.ConsumerGroupInfo
-	(*ConsumerGroupMember)(nil),           // 41: quorumq.v1.ConsumerGroupMember
-	(*ConsumerGroupAssignment)(nil),       // 42: quorumq.v1.ConsumerGroupAssignment
-	(*ConsumerGroupTopic)(nil),            // 43: quorumq.v1.ConsumerGroupTopic
-	(*ListConsumerGroupsRequest)(nil),     // 44: quorumq.v1.ListConsumerGroupsRequest
-	(*ListConsumerGroupsResponse)(nil),    // 45: quorumq.v1.ListConsumerGroupsResponse
-	(*DescribeConsumerGroupRequest)(nil),  // 46: quorumq.v1.DescribeConsumerGroupRequest
-	(*DescribeConsumerGroupResponse)(nil), // 47: quorumq.v1.DescribeConsumerGroupResponse
-	(*GetMetadataRequest)(nil),            // 48: quorumq.v1.GetMetadataRequest
-	(*NodeEndpoint)(nil),                  // 49: quorumq.v1.NodeEndpoint
-	(*PartitionMetadata)(nil),             // 50: quorumq.v1.PartitionMetadata
-	(*TopicMetadata)(nil),                 // 51: quorumq.v1.TopicMetadata
-	(*GetMetadataResponse)(nil),           // 52: quorumq.v1.GetMetadataResponse
-	(*OffsetQuery)(nil),                   // 53: quorumq.v1.OffsetQuery
-	(*ListOffsetsRequest)(nil),            // 54: quorumq.v1.ListOffsetsRequest
-	(*OffsetResult)(nil),                  // 55: quorumq.v1.OffsetResult
-	(*ListOffsetsResponse)(nil),           // 56: quorumq.v1.ListOffsetsResponse
-	(*GetRecordRequest)(nil),              // 57: quorumq.v1.GetRecordRequest
-	(*GetRecordResponse)(nil),             // 58: quorumq.v1.GetRecordResponse
-	(*PartitionOffset)(nil),               // 59: quorumq.v1.PartitionOffset
-	(*DeleteRecordsRequest)(nil),          // 60: quorumq.v1.DeleteRecordsRequest
-	(*DeleteRecordsResponse)(nil),         // 61: quorumq.v1.DeleteRecordsResponse
-	(*ListProducersRequest)(nil),          // 62: quorumq.v1.ListProducersRequest
-	(*ProducerInfo)(nil),                  // 63: quorumq.v1.ProducerInfo
-	(*ListProducersResponse)(nil),         // 64: quorumq.v1.ListProducersResponse
-	(*ListLeasesRequest)(nil),             // 65: quorumq.v1.ListLeasesRequest
-	(*LeaseInfo)(nil),                     // 66: quorumq.v1.LeaseInfo
-	(*ListLeasesResponse)(nil),            // 67: quorumq.v1.ListLeasesResponse
-	(*LeaseToRelease)(nil),                // 68: quorumq.v1.LeaseToRelease
-	(*ReleaseLeasesRequest)(nil),          // 69: quorumq.v1.ReleaseLeasesRequest
-	(*ReleaseLeasesResponse)(nil),         // 70: quorumq.v1.ReleaseLeasesResponse
-	(*ListSessionsRequest)(nil),           // 71: quorumq.v1.ListSessionsRequest
-	(*SessionInfo)(nil),                   // 72: quorumq.v1.SessionInfo
-	(*ListSessionsResponse)(nil),          // 73: quorumq.v1.ListSessionsResponse
-	(*KickSessionRequest)(nil),            // 74: quorumq.v1.KickSessionRequest
-	(*KickSessionResponse)(nil),           // 75: quorumq.v1.KickSessionResponse
-	(*SeekPartition)(nil),                 // 76: quorumq.v1.SeekPartition
-	(*SeekRequest)(nil),                   // 77: quorumq.v1.SeekRequest
-	(*SeekResponse)(nil),                  // 78: quorumq.v1.SeekResponse
-	(*PurgeRequest)(nil),                  // 79: quorumq.v1.PurgeRequest
-	(*PurgeResponse)(nil),                 // 80: quorumq.v1.PurgeResponse
-	(*BrowseRecordsRequest)(nil),          // 81: quorumq.v1.BrowseRecordsRequest
-	(*BrowsedRecord)(nil),                 // 82: quorumq.v1.BrowsedRecord
-	(*BrowseRecordsResponse)(nil),         // 83: quorumq.v1.BrowseRecordsResponse
-	(*RecordToCancel)(nil),                // 84: quorumq.v1.RecordToCancel
-	(*CancelRecordsRequest)(nil),          // 85: quorumq.v1.CancelRecordsRequest
-	(*CancelResult)(nil),                  // 86: quorumq.v1.CancelResult
-	(*CancelRecordsResponse)(nil),         // 87: quorumq.v1.CancelRecordsResponse
-	(*RedriveRequest)(nil),                // 88: quorumq.v1.RedriveRequest
-	(*RedriveSelection)(nil),              // 89: quorumq.v1.RedriveSelection
-	(*RedriveResponse)(nil),               // 90: quorumq.v1.RedriveResponse
-	(*GetClusterRequest)(nil),             // 91: quorumq.v1.GetClusterRequest
-	(*NodeInfo)(nil),                      // 92: quorumq.v1.NodeInfo
-	(*SetAsideDirectory)(nil),             // 93: quorumq.v1.SetAsideDirectory
-	(*DeleteSetAsideRequest)(nil),         // 94: quorumq.v1.DeleteSetAsideRequest
-	(*DeleteSetAsideResponse)(nil),        // 95: quorumq.v1.DeleteSetAsideResponse
-	(*WorkerInfo)(nil),                    // 96: quorumq.v1.WorkerInfo
-	(*FeatureInfo)(nil),                   // 97: quorumq.v1.FeatureInfo
-	(*ClusterCounts)(nil),                 // 98: quorumq.v1.ClusterCounts
-	(*GetClusterResponse)(nil),            // 99: quorumq.v1.GetClusterResponse
-	(*AddNodeRequest)(nil),                // 100: quorumq.v1.AddNodeRequest
-	(*AddNodeResponse)(nil),               // 101: quorumq.v1.AddNodeResponse
-	(*DrainNodeRequest)(nil),              // 102: quorumq.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),             // 103: quorumq.v1.DrainNodeResponse
-	(*RemoveNodeRequest)(nil),             // 104: quorumq.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),            // 105: quorumq.v1.RemoveNodeResponse
-	(*MoveReplicaRequest)(nil),            // 106: quorumq.v1.MoveReplicaRequest
-	(*MoveReplicaResponse)(nil),           // 107: quorumq.v1.MoveReplicaResponse
-	(*TransferLeaderRequest)(nil),         // 108: quorumq.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),        // 109: quorumq.v1.TransferLeaderResponse
-	(*RecoverPartitionRequest)(nil),       // 110: quorumq.v1.RecoverPartitionRequest
-	(*RecoverPartitionResponse)(nil),      // 111: quorumq.v1.RecoverPartitionResponse
-	(*Operation)(nil),                     // 112: quorumq.v1.Operation
-	(*GetOperationRequest)(nil),           // 113: quorumq.v1.GetOperationRequest
-	(*GetOperationResponse)(nil),          // 114: quorumq.v1.GetOperationResponse
-	(*CancelOperationRequest)(nil),        // 115: quorumq.v1.CancelOperationRequest
-	(*CancelOperationResponse)(nil),       // 116: quorumq.v1.CancelOperationResponse
-	(*ListOperationsRequest)(nil),         // 117: quorumq.v1.ListOperationsRequest
-	(*ListOperationsResponse)(nil),        // 118: quorumq.v1.ListOperationsResponse
-	(*ScannedRange)(nil),                  // 119: quorumq.v1.ScannedRange
-	(*SummarizeDeadLettersRequest)(nil),   // 120: quorumq.v1.SummarizeDeadLettersRequest
-	(*DeadLetterGroup)(nil),               // 121: quorumq.v1.DeadLetterGroup
-	(*SummarizeDeadLettersResponse)(nil),  // 122: quorumq.v1.SummarizeDeadLettersResponse
-	(*ListedDeadLetter)(nil),              // 123: quorumq.v1.ListedDeadLetter
-	(*TraceRecordRequest)(nil),            // 124: quorumq.v1.TraceRecordRequest
-	(*TraceRecordResponse)(nil),           // 125: quorumq.v1.TraceRecordResponse
-	(*RecordTrace)(nil),                   // 126: quorumq.v1.RecordTrace
-	(*TracedProducer)(nil),                // 127: quorumq.v1.TracedProducer
-	(*RecordOrigin)(nil),                  // 128: quorumq.v1.RecordOrigin
-	(*SubscriptionTrace)(nil),             // 129: quorumq.v1.SubscriptionTrace
-	(*TraceWait)(nil),                     // 130: quorumq.v1.TraceWait
-	(*TracedAttempt)(nil),                 // 131: quorumq.v1.TracedAttempt
-	(*TracedHolder)(nil),                  // 132: quorumq.v1.TracedHolder
-	(*TracedDeadLetter)(nil),              // 133: quorumq.v1.TracedDeadLetter
-	(*DeliveryTrace)(nil),                 // 134: quorumq.v1.DeliveryTrace
-	(*GetStatisticsRequest)(nil),          // 135: quorumq.v1.GetStatisticsRequest
-	(*LatencyHistogram)(nil),              // 136: quorumq.v1.LatencyHistogram
-	(*NodeStatistics)(nil),                // 137: quorumq.v1.NodeStatistics
-	(*ProtocolStatistics)(nil),            // 138: quorumq.v1.ProtocolStatistics
-	(*UnreachableNode)(nil),               // 139: quorumq.v1.UnreachableNode
-	(*TopicStatistics)(nil),               // 140: quorumq.v1.TopicStatistics
-	(*SubscriptionStatistics)(nil),        // 141: quorumq.v1.SubscriptionStatistics
-	(*StatisticsTotals)(nil),              // 142: quorumq.v1.StatisticsTotals
-	(*GetStatisticsResponse)(nil),         // 143: quorumq.v1.GetStatisticsResponse
-	(*GetStatisticsHistoryRequest)(nil),   // 144: quorumq.v1.GetStatisticsHistoryRequest
-	(*GetStatisticsHistoryResponse)(nil),  // 145: quorumq.v1.GetStatisticsHistoryResponse
-	(*StatisticsSeries)(nil),              // 146: quorumq.v1.StatisticsSeries
-	nil,                                   // 147: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	nil,                                   // 148: quorumq.v1.NodeStatistics.CountersEntry
-	nil,                                   // 149: quorumq.v1.NodeStatistics.ErrorsEntry
-	nil,                                   // 150: quorumq.v1.ProtocolStatistics.RequestsEntry
-	nil,                                   // 151: quorumq.v1.ProtocolStatistics.ErrorsEntry
-	(*fieldmaskpb.FieldMask)(nil),         // 152: google.protobuf.FieldMask
-	(*Leader)(nil),                        // 153: quorumq.v1.Leader
-	(*Error)(nil),                         // 154: quorumq.v1.Error
-	(*QueueConfig)(nil),                   // 155: quorumq.v1.QueueConfig
-	(*StartPosition)(nil),                 // 156: quorumq.v1.StartPosition
-	(*PartitionGrowth)(nil),               // 157: quorumq.v1.PartitionGrowth
-	(TimeBy)(0),                           // 158: quorumq.v1.TimeBy
-	(*Record)(nil),                        // 159: quorumq.v1.Record
-	(*DeliveryRange)(nil),                 // 160: quorumq.v1.DeliveryRange
-	(*PartitionPosition)(nil),             // 161: quorumq.v1.PartitionPosition
-	(SettlementOutcome)(0),                // 162: quorumq.v1.SettlementOutcome
-	(Feature)(0),                          // 163: quorumq.v1.Feature
-	(Codec)(0),                            // 164: quorumq.v1.Codec
-	(*Limit)(nil),                         // 165: quorumq.v1.Limit
-	(*ListConnectionsRequest)(nil),        // 166: quorumq.v1.ListConnectionsRequest
-	(*ListConsumersRequest)(nil),          // 167: quorumq.v1.ListConsumersRequest
-	(*DescribeConnectionRequest)(nil),     // 168: quorumq.v1.DescribeConnectionRequest
-	(*CloseConnectionRequest)(nil),        // 169: quorumq.v1.CloseConnectionRequest
-	(*ListConnectionsResponse)(nil),       // 170: quorumq.v1.ListConnectionsResponse
-	(*ListConsumersResponse)(nil),         // 171: quorumq.v1.ListConsumersResponse
-	(*DescribeConnectionResponse)(nil),    // 172: quorumq.v1.DescribeConnectionResponse
-	(*CloseConnectionResponse)(nil),       // 173: quorumq.v1.CloseConnectionResponse
+	(TransferKind)(0),                     // 6: quorumq.v1.TransferKind
+	(OperationKind)(0),                    // 7: quorumq.v1.OperationKind
+	(OperationState)(0),                   // 8: quorumq.v1.OperationState
+	(RecordPresence)(0),                   // 9: quorumq.v1.RecordPresence
+	(OriginKind)(0),                       // 10: quorumq.v1.OriginKind
+	(TraceState)(0),                       // 11: quorumq.v1.TraceState
+	(WaitReason)(0),                       // 12: quorumq.v1.WaitReason
+	(*TopicConfig)(nil),                   // 13: quorumq.v1.TopicConfig
+	(*TopicInfo)(nil),                     // 14: quorumq.v1.TopicInfo
+	(*CreateTopicRequest)(nil),            // 15: quorumq.v1.CreateTopicRequest
+	(*CreateTopicResponse)(nil),           // 16: quorumq.v1.CreateTopicResponse
+	(*AlterTopicRequest)(nil),             // 17: quorumq.v1.AlterTopicRequest
+	(*AlterTopicResponse)(nil),            // 18: quorumq.v1.AlterTopicResponse
+	(*DeleteTopicRequest)(nil),            // 19: quorumq.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),           // 20: quorumq.v1.DeleteTopicResponse
+	(*DescribeTopicRequest)(nil),          // 21: quorumq.v1.DescribeTopicRequest
+	(*ReplicaInfo)(nil),                   // 22: quorumq.v1.ReplicaInfo
+	(*PartitionDescription)(nil),          // 23: quorumq.v1.PartitionDescription
+	(*PartitionTransaction)(nil),          // 24: quorumq.v1.PartitionTransaction
+	(*DescribeTopicResponse)(nil),         // 25: quorumq.v1.DescribeTopicResponse
+	(*ListTopicsRequest)(nil),             // 26: quorumq.v1.ListTopicsRequest
+	(*ListTopicsResponse)(nil),            // 27: quorumq.v1.ListTopicsResponse
+	(*SubscriptionConfig)(nil),            // 28: quorumq.v1.SubscriptionConfig
+	(*SubscriptionInfo)(nil),              // 29: quorumq.v1.SubscriptionInfo
+	(*CreateSubscriptionRequest)(nil),     // 30: quorumq.v1.CreateSubscriptionRequest
+	(*CreateSubscriptionResponse)(nil),    // 31: quorumq.v1.CreateSubscriptionResponse
+	(*AlterSubscriptionRequest)(nil),      // 32: quorumq.v1.AlterSubscriptionRequest
+	(*AlterSubscriptionResponse)(nil),     // 33: quorumq.v1.AlterSubscriptionResponse
+	(*DeleteSubscriptionRequest)(nil),     // 34: quorumq.v1.DeleteSubscriptionRequest
+	(*DeleteSubscriptionResponse)(nil),    // 35: quorumq.v1.DeleteSubscriptionResponse
+	(*DescribeSubscriptionRequest)(nil),   // 36: quorumq.v1.DescribeSubscriptionRequest
+	(*SubscriptionPartition)(nil),         // 37: quorumq.v1.SubscriptionPartition
+	(*DescribeSubscriptionResponse)(nil),  // 38: quorumq.v1.DescribeSubscriptionResponse
+	(*ListSubscriptionsRequest)(nil),      // 39: quorumq.v1.ListSubscriptionsRequest
+	(*ListSubscriptionsResponse)(nil),     // 40: quorumq.v1.ListSubscriptionsResponse
+	(*ConsumerGroupInfo)(nil),             // 41: quorumq.v1.ConsumerGroupInfo
+	(*ConsumerGroupMember)(nil),           // 42: quorumq.v1.ConsumerGroupMember
+	(*ConsumerGroupAssignment)(nil),       // 43: quorumq.v1.ConsumerGroupAssignment
+	(*ConsumerGroupTopic)(nil),            // 44: quorumq.v1.ConsumerGroupTopic
+	(*ListConsumerGroupsRequest)(nil),     // 45: quorumq.v1.ListConsumerGroupsRequest
+	(*ListConsumerGroupsResponse)(nil),    // 46: quorumq.v1.ListConsumerGroupsResponse
+	(*DescribeConsumerGroupRequest)(nil),  // 47: quorumq.v1.DescribeConsumerGroupRequest
+	(*DescribeConsumerGroupResponse)(nil), // 48: quorumq.v1.DescribeConsumerGroupResponse
+	(*GetMetadataRequest)(nil),            // 49: quorumq.v1.GetMetadataRequest
+	(*NodeEndpoint)(nil),                  // 50: quorumq.v1.NodeEndpoint
+	(*PartitionMetadata)(nil),             // 51: quorumq.v1.PartitionMetadata
+	(*TopicMetadata)(nil),                 // 52: quorumq.v1.TopicMetadata
+	(*GetMetadataResponse)(nil),           // 53: quorumq.v1.GetMetadataResponse
+	(*OffsetQuery)(nil),                   // 54: quorumq.v1.OffsetQuery
+	(*ListOffsetsRequest)(nil),            // 55: quorumq.v1.ListOffsetsRequest
+	(*OffsetResult)(nil),                  // 56: quorumq.v1.OffsetResult
+	(*ListOffsetsResponse)(nil),           // 57: quorumq.v1.ListOffsetsResponse
+	(*GetRecordRequest)(nil),              // 58: quorumq.v1.GetRecordRequest
+	(*GetRecordResponse)(nil),             // 59: quorumq.v1.GetRecordResponse
+	(*PartitionOffset)(nil),               // 60: quorumq.v1.PartitionOffset
+	(*DeleteRecordsRequest)(nil),          // 61: quorumq.v1.DeleteRecordsRequest
+	(*DeleteRecordsResponse)(nil),         // 62: quorumq.v1.DeleteRecordsResponse
+	(*ListProducersRequest)(nil),          // 63: quorumq.v1.ListProducersRequest
+	(*ProducerInfo)(nil),                  // 64: quorumq.v1.ProducerInfo
+	(*ListProducersResponse)(nil),         // 65: quorumq.v1.ListProducersResponse
+	(*ListLeasesRequest)(nil),             // 66: quorumq.v1.ListLeasesRequest
+	(*LeaseInfo)(nil),                     // 67: quorumq.v1.LeaseInfo
+	(*ListLeasesResponse)(nil),            // 68: quorumq.v1.ListLeasesResponse
+	(*LeaseToRelease)(nil),                // 69: quorumq.v1.LeaseToRelease
+	(*ReleaseLeasesRequest)(nil),          // 70: quorumq.v1.ReleaseLeasesRequest
+	(*ReleaseLeasesResponse)(nil),         // 71: quorumq.v1.ReleaseLeasesResponse
+	(*ListSessionsRequest)(nil),           // 72: quorumq.v1.ListSessionsRequest
+	(*SessionInfo)(nil),                   // 73: quorumq.v1.SessionInfo
+	(*ListSessionsResponse)(nil),          // 74: quorumq.v1.ListSessionsResponse
+	(*KickSessionRequest)(nil),            // 75: quorumq.v1.KickSessionRequest
+	(*KickSessionResponse)(nil),           // 76: quorumq.v1.KickSessionResponse
+	(*SeekPartition)(nil),                 // 77: quorumq.v1.SeekPartition
+	(*SeekRequest)(nil),                   // 78: quorumq.v1.SeekRequest
+	(*SeekResponse)(nil),                  // 79: quorumq.v1.SeekResponse
+	(*PurgeRequest)(nil),                  // 80: quorumq.v1.PurgeRequest
+	(*PurgeResponse)(nil),                 // 81: quorumq.v1.PurgeResponse
+	(*BrowseRecordsRequest)(nil),          // 82: quorumq.v1.BrowseRecordsRequest
+	(*BrowsedRecord)(nil),                 // 83: quorumq.v1.BrowsedRecord
+	(*BrowseRecordsResponse)(nil),         // 84: quorumq.v1.BrowseRecordsResponse
+	(*RecordToCancel)(nil),                // 85: quorumq.v1.RecordToCancel
+	(*CancelRecordsRequest)(nil),          // 86: quorumq.v1.CancelRecordsRequest
+	(*CancelResult)(nil),                  // 87: quorumq.v1.CancelResult
+	(*CancelRecordsResponse)(nil),         // 88: quorumq.v1.CancelRecordsResponse
+	(*RedriveRequest)(nil),                // 89: quorumq.v1.RedriveRequest
+	(*RedriveSelection)(nil),              // 90: quorumq.v1.RedriveSelection
+	(*RedriveResponse)(nil),               // 91: quorumq.v1.RedriveResponse
+	(*GetClusterRequest)(nil),             // 92: quorumq.v1.GetClusterRequest
+	(*NodeInfo)(nil),                      // 93: quorumq.v1.NodeInfo
+	(*EncryptionInfo)(nil),                // 94: quorumq.v1.EncryptionInfo
+	(*SetAsideDirectory)(nil),             // 95: quorumq.v1.SetAsideDirectory
+	(*DeleteSetAsideRequest)(nil),         // 96: quorumq.v1.DeleteSetAsideRequest
+	(*DeleteSetAsideResponse)(nil),        // 97: quorumq.v1.DeleteSetAsideResponse
+	(*TransferProgress)(nil),              // 98: quorumq.v1.TransferProgress
+	(*TransferInfo)(nil),                  // 99: quorumq.v1.TransferInfo
+	(*NodeTransfers)(nil),                 // 100: quorumq.v1.NodeTransfers
+	(*SetTransferLimitRequest)(nil),       // 101: quorumq.v1.SetTransferLimitRequest
+	(*SetTransferLimitResponse)(nil),      // 102: quorumq.v1.SetTransferLimitResponse
+	(*WorkerInfo)(nil),                    // 103: quorumq.v1.WorkerInfo
+	(*FeatureInfo)(nil),                   // 104: quorumq.v1.FeatureInfo
+	(*ClusterCounts)(nil),                 // 105: quorumq.v1.ClusterCounts
+	(*GetClusterResponse)(nil),            // 106: quorumq.v1.GetClusterResponse
+	(*AddNodeRequest)(nil),                // 107: quorumq.v1.AddNodeRequest
+	(*AddNodeResponse)(nil),               // 108: quorumq.v1.AddNodeResponse
+	(*DrainNodeRequest)(nil),              // 109: quorumq.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),             // 110: quorumq.v1.DrainNodeResponse
+	(*RemoveNodeRequest)(nil),             // 111: quorumq.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),            // 112: quorumq.v1.RemoveNodeResponse
+	(*MoveReplicaRequest)(nil),            // 113: quorumq.v1.MoveReplicaRequest
+	(*MoveReplicaResponse)(nil),           // 114: quorumq.v1.MoveReplicaResponse
+	(*TransferLeaderRequest)(nil),         // 115: quorumq.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),        // 116: quorumq.v1.TransferLeaderResponse
+	(*RecoverPartitionRequest)(nil),       // 117: quorumq.v1.RecoverPartitionRequest
+	(*RecoverPartitionResponse)(nil),      // 118: quorumq.v1.RecoverPartitionResponse
+	(*Operation)(nil),                     // 119: quorumq.v1.Operation
+	(*GetOperationRequest)(nil),           // 120: quorumq.v1.GetOperationRequest
+	(*GetOperationResponse)(nil),          // 121: quorumq.v1.GetOperationResponse
+	(*CancelOperationRequest)(nil),        // 122: quorumq.v1.CancelOperationRequest
+	(*CancelOperationResponse)(nil),       // 123: quorumq.v1.CancelOperationResponse
+	(*ListOperationsRequest)(nil),         // 124: quorumq.v1.ListOperationsRequest
+	(*ListOperationsResponse)(nil),        // 125: quorumq.v1.ListOperationsResponse
+	(*ScannedRange)(nil),                  // 126: quorumq.v1.ScannedRange
+	(*SummarizeDeadLettersRequest)(nil),   // 127: quorumq.v1.SummarizeDeadLettersRequest
+	(*DeadLetterGroup)(nil),               // 128: quorumq.v1.DeadLetterGroup
+	(*SummarizeDeadLettersResponse)(nil),  // 129: quorumq.v1.SummarizeDeadLettersResponse
+	(*ListedDeadLetter)(nil),              // 130: quorumq.v1.ListedDeadLetter
+	(*TraceRecordRequest)(nil),            // 131: quorumq.v1.TraceRecordRequest
+	(*TraceRecordResponse)(nil),           // 132: quorumq.v1.TraceRecordResponse
+	(*RecordTrace)(nil),                   // 133: quorumq.v1.RecordTrace
+	(*TracedProducer)(nil),                // 134: quorumq.v1.TracedProducer
+	(*RecordOrigin)(nil),                  // 135: quorumq.v1.RecordOrigin
+	(*SubscriptionTrace)(nil),             // 136: quorumq.v1.SubscriptionTrace
+	(*TraceWait)(nil),                     // 137: quorumq.v1.TraceWait
+	(*TracedAttempt)(nil),                 // 138: quorumq.v1.TracedAttempt
+	(*TracedHolder)(nil),                  // 139: quorumq.v1.TracedHolder
+	(*TracedDeadLetter)(nil),              // 140: quorumq.v1.TracedDeadLetter
+	(*DeliveryTrace)(nil),                 // 141: quorumq.v1.DeliveryTrace
+	(*GetStatisticsRequest)(nil),          // 142: quorumq.v1.GetStatisticsRequest
+	(*LatencyHistogram)(nil),              // 143: quorumq.v1.LatencyHistogram
+	(*NodeStatistics)(nil),                // 144: quorumq.v1.NodeStatistics
+	(*ProtocolStatistics)(nil),            // 145: quorumq.v1.ProtocolStatistics
+	(*UnreachableNode)(nil),               // 146: quorumq.v1.UnreachableNode
+	(*TopicStatistics)(nil),               // 147: quorumq.v1.TopicStatistics
+	(*SubscriptionStatistics)(nil),        // 148: quorumq.v1.SubscriptionStatistics
+	(*StatisticsTotals)(nil),              // 149: quorumq.v1.StatisticsTotals
+	(*GetStatisticsResponse)(nil),         // 150: quorumq.v1.GetStatisticsResponse
+	(*GetStatisticsHistoryRequest)(nil),   // 151: quorumq.v1.GetStatisticsHistoryRequest
+	(*GetStatisticsHistoryResponse)(nil),  // 152: quorumq.v1.GetStatisticsHistoryResponse
+	(*StatisticsSeries)(nil),              // 153: quorumq.v1.StatisticsSeries
+	nil,                                   // 154: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	nil,                                   // 155: quorumq.v1.NodeStatistics.CountersEntry
+	nil,                                   // 156: quorumq.v1.NodeStatistics.ErrorsEntry
+	nil,                                   // 157: quorumq.v1.ProtocolStatistics.RequestsEntry
+	nil,                                   // 158: quorumq.v1.ProtocolStatistics.ErrorsEntry
+	(*fieldmaskpb.FieldMask)(nil),         // 159: google.protobuf.FieldMask
+	(*Leader)(nil),                        // 160: quorumq.v1.Leader
+	(*Error)(nil),                         // 161: quorumq.v1.Error
+	(*QueueConfig)(nil),                   // 162: quorumq.v1.QueueConfig
+	(*StartPosition)(nil),                 // 163: quorumq.v1.StartPosition
+	(*PartitionGrowth)(nil),               // 164: quorumq.v1.PartitionGrowth
+	(TimeBy)(0),                           // 165: quorumq.v1.TimeBy
+	(*Record)(nil),                        // 166: quorumq.v1.Record
+	(*DeliveryRange)(nil),                 // 167: quorumq.v1.DeliveryRange
+	(*PartitionPosition)(nil),             // 168: quorumq.v1.PartitionPosition
+	(SettlementOutcome)(0),                // 169: quorumq.v1.SettlementOutcome
+	(Feature)(0),                          // 170: quorumq.v1.Feature
+	(Codec)(0),                            // 171: quorumq.v1.Codec
+	(*Limit)(nil),                         // 172: quorumq.v1.Limit
+	(*ListConnectionsRequest)(nil),        // 173: quorumq.v1.ListConnectionsRequest
+	(*ListConsumersRequest)(nil),          // 174: quorumq.v1.ListConsumersRequest
+	(*DescribeConnectionRequest)(nil),     // 175: quorumq.v1.DescribeConnectionRequest
+	(*CloseConnectionRequest)(nil),        // 176: quorumq.v1.CloseConnectionRequest
+	(*ListConnectionsResponse)(nil),       // 177: quorumq.v1.ListConnectionsResponse
+	(*ListConsumersResponse)(nil),         // 178: quorumq.v1.ListConsumersResponse
+	(*DescribeConnectionResponse)(nil),    // 179: quorumq.v1.DescribeConnectionResponse
+	(*CloseConnectionResponse)(nil),       // 180: quorumq.v1.CloseConnectionResponse
 }
 var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	0,   // 0: quorumq.v1.TopicConfig.dedup_overflow:type_name -> quorumq.v1.DedupOverflow
 	1,   // 1: quorumq.v1.TopicConfig.placement:type_name -> quorumq.v1.Placement
-	12,  // 2: quorumq.v1.TopicInfo.config:type_name -> quorumq.v1.TopicConfig
-	12,  // 3: quorumq.v1.CreateTopicRequest.config:type_name -> quorumq.v1.TopicConfig
-	13,  // 4: quorumq.v1.CreateTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
-	12,  // 5: quorumq.v1.AlterTopicRequest.config:type_name -> quorumq.v1.TopicConfig
-	152, // 6: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
-	13,  // 7: quorumq.v1.AlterTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
+	13,  // 2: quorumq.v1.TopicInfo.config:type_name -> quorumq.v1.TopicConfig
+	13,  // 3: quorumq.v1.CreateTopicRequest.config:type_name -> quorumq.v1.TopicConfig
+	14,  // 4: quorumq.v1.CreateTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
+	13,  // 5: quorumq.v1.AlterTopicRequest.config:type_name -> quorumq.v1.TopicConfig
+	159, // 6: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
+	14,  // 7: quorumq.v1.AlterTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	2,   // 8: quorumq.v1.ReplicaInfo.role:type_name -> quorumq.v1.ReplicaRole
-	153, // 9: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
-	21,  // 10: quorumq.v1.PartitionDescription.replicas:type_name -> quorumq.v1.ReplicaInfo
-	154, // 11: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
-	23,  // 12: quorumq.v1.PartitionDescription.open_transactions:type_name -> quorumq.v1.PartitionTransaction
-	13,  // 13: quorumq.v1.DescribeTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
-	22,  // 14: quorumq.v1.DescribeTopicResponse.partitions:type_name -> quorumq.v1.PartitionDescription
+	160, // 9: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
+	22,  // 10: quorumq.v1.PartitionDescription.replicas:type_name -> quorumq.v1.ReplicaInfo
+	161, // 11: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
+	24,  // 12: quorumq.v1.PartitionDescription.open_transactions:type_name -> quorumq.v1.PartitionTransaction
+	14,  // 13: quorumq.v1.DescribeTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
+	23,  // 14: quorumq.v1.DescribeTopicResponse.partitions:type_name -> quorumq.v1.PartitionDescription
 	1,   // 15: quorumq.v1.ListTopicsRequest.placement:type_name -> quorumq.v1.Placement
-	13,  // 16: quorumq.v1.ListTopicsResponse.topics:type_name -> quorumq.v1.TopicInfo
+	14,  // 16: quorumq.v1.ListTopicsResponse.topics:type_name -> quorumq.v1.TopicInfo
 	3,   // 17: quorumq.v1.SubscriptionConfig.kind:type_name -> quorumq.v1.SubscriptionKind
-	155, // 18: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
-	155, // 19: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
-	27,  // 20: quorumq.v1.SubscriptionInfo.config:type_name -> quorumq.v1.SubscriptionConfig
-	27,  // 21: quorumq.v1.CreateSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	156, // 22: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
-	28,  // 23: quorumq.v1.CreateSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	27,  // 24: quorumq.v1.AlterSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	152, // 25: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
-	28,  // 26: quorumq.v1.AlterSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	154, // 27: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
-	23,  // 28: quorumq.v1.SubscriptionPartition.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
-	28,  // 29: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	36,  // 30: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	28,  // 31: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
-	42,  // 32: quorumq.v1.ConsumerGroupMember.assignment:type_name -> quorumq.v1.ConsumerGroupAssignment
-	36,  // 33: quorumq.v1.ConsumerGroupTopic.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	154, // 34: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
-	40,  // 35: quorumq.v1.ListConsumerGroupsResponse.groups:type_name -> quorumq.v1.ConsumerGroupInfo
-	40,  // 36: quorumq.v1.DescribeConsumerGroupResponse.group:type_name -> quorumq.v1.ConsumerGroupInfo
-	41,  // 37: quorumq.v1.DescribeConsumerGroupResponse.members:type_name -> quorumq.v1.ConsumerGroupMember
-	43,  // 38: quorumq.v1.DescribeConsumerGroupResponse.topics:type_name -> quorumq.v1.ConsumerGroupTopic
-	153, // 39: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
-	50,  // 40: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
-	154, // 41: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
-	157, // 42: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
-	49,  // 43: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
-	51,  // 44: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
-	153, // 45: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
-	156, // 46: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
-	53,  // 47: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
-	158, // 48: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
-	154, // 49: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
-	55,  // 50: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
-	159, // 51: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
-	59,  // 52: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
-	59,  // 53: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
-	63,  // 54: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
-	160, // 55: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
-	66,  // 56: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
-	68,  // 57: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
-	72,  // 58: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
-	156, // 59: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
-	156, // 60: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
-	76,  // 61: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
-	161, // 62: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
+	162, // 18: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
+	162, // 19: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
+	28,  // 20: quorumq.v1.SubscriptionInfo.config:type_name -> quorumq.v1.SubscriptionConfig
+	28,  // 21: quorumq.v1.CreateSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
+	163, // 22: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
+	29,  // 23: quorumq.v1.CreateSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	28,  // 24: quorumq.v1.AlterSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
+	159, // 25: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
+	29,  // 26: quorumq.v1.AlterSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	161, // 27: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
+	24,  // 28: quorumq.v1.SubscriptionPartition.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
+	29,  // 29: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	37,  // 30: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
+	29,  // 31: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
+	43,  // 32: quorumq.v1.ConsumerGroupMember.assignment:type_name -> quorumq.v1.ConsumerGroupAssignment
+	37,  // 33: quorumq.v1.ConsumerGroupTopic.partitions:type_name -> quorumq.v1.SubscriptionPartition
+	161, // 34: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
+	41,  // 35: quorumq.v1.ListConsumerGroupsResponse.groups:type_name -> quorumq.v1.ConsumerGroupInfo
+	41,  // 36: quorumq.v1.DescribeConsumerGroupResponse.group:type_name -> quorumq.v1.ConsumerGroupInfo
+	42,  // 37: quorumq.v1.DescribeConsumerGroupResponse.members:type_name -> quorumq.v1.ConsumerGroupMember
+	44,  // 38: quorumq.v1.DescribeConsumerGroupResponse.topics:type_name -> quorumq.v1.ConsumerGroupTopic
+	160, // 39: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
+	51,  // 40: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
+	161, // 41: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
+	164, // 42: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
+	50,  // 43: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
+	52,  // 44: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
+	160, // 45: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
+	163, // 46: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
+	54,  // 47: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
+	165, // 48: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
+	161, // 49: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
+	56,  // 50: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
+	166, // 51: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
+	60,  // 52: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
+	60,  // 53: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
+	64,  // 54: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
+	167, // 55: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
+	67,  // 56: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
+	69,  // 57: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
+	73,  // 58: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
+	163, // 59: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
+	163, // 60: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
+	77,  // 61: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
+	168, // 62: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
 	4,   // 63: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
-	156, // 64: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
+	163, // 64: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
 	4,   // 65: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
-	159, // 66: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
-	82,  // 67: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
-	84,  // 68: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
-	162, // 69: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
-	86,  // 70: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
-	89,  // 71: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
-	59,  // 72: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
-	112, // 73: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
+	166, // 66: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
+	83,  // 67: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
+	85,  // 68: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
+	169, // 69: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
+	87,  // 70: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
+	90,  // 71: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
+	60,  // 72: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
+	119, // 73: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
 	5,   // 74: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
-	147, // 75: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	96,  // 76: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
-	93,  // 77: quorumq.v1.NodeInfo.set_aside:type_name -> quorumq.v1.SetAsideDirectory
-	93,  // 78: quorumq.v1.DeleteSetAsideResponse.deleted:type_name -> quorumq.v1.SetAsideDirectory
-	5,   // 79: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
-	163, // 80: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
-	153, // 81: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
-	92,  // 82: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
-	98,  // 83: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
-	97,  // 84: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
-	164, // 85: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
-	165, // 86: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
-	112, // 87: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
-	112, // 88: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
-	112, // 89: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
-	112, // 90: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
-	153, // 91: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
-	153, // 92: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
-	6,   // 93: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
-	7,   // 94: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
-	154, // 95: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
-	112, // 96: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
-	112, // 97: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
-	112, // 98: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
-	154, // 99: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
-	59,  // 100: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
-	121, // 101: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
-	119, // 102: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	123, // 103: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
-	126, // 104: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
-	126, // 105: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
-	119, // 106: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	8,   // 107: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
-	159, // 108: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
-	127, // 109: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
-	128, // 110: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
-	129, // 111: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
-	130, // 112: quorumq.v1.RecordTrace.waits:type_name -> quorumq.v1.TraceWait
-	9,   // 113: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
-	3,   // 114: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
-	134, // 115: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
-	11,  // 116: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
-	59,  // 117: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
-	10,  // 118: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
-	130, // 119: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
-	132, // 120: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
-	131, // 121: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
-	133, // 122: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
-	148, // 123: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
-	149, // 124: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
-	136, // 125: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
-	136, // 126: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
-	136, // 127: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
-	138, // 128: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
-	150, // 129: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
-	151, // 130: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
-	23,  // 131: quorumq.v1.TopicStatistics.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
-	3,   // 132: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
-	137, // 133: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
-	139, // 134: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
-	140, // 135: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
-	141, // 136: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
-	142, // 137: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
-	146, // 138: quorumq.v1.GetStatisticsHistoryResponse.series:type_name -> quorumq.v1.StatisticsSeries
-	14,  // 139: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
-	16,  // 140: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
-	18,  // 141: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
-	20,  // 142: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
-	25,  // 143: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
-	29,  // 144: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
-	31,  // 145: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
-	33,  // 146: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
-	35,  // 147: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
-	38,  // 148: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
-	44,  // 149: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
-	46,  // 150: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
-	48,  // 151: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
-	54,  // 152: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
-	57,  // 153: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
-	60,  // 154: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
-	62,  // 155: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
-	65,  // 156: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
-	69,  // 157: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
-	71,  // 158: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
-	74,  // 159: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
-	77,  // 160: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
-	79,  // 161: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
-	81,  // 162: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
-	85,  // 163: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
-	88,  // 164: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
-	120, // 165: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
-	124, // 166: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
-	135, // 167: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
-	144, // 168: quorumq.v1.AdminService.GetStatisticsHistory:input_type -> quorumq.v1.GetStatisticsHistoryRequest
-	166, // 169: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
-	167, // 170: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
-	168, // 171: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
-	169, // 172: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
-	91,  // 173: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
-	100, // 174: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
-	102, // 175: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
-	104, // 176: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
-	106, // 177: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
-	108, // 178: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
-	110, // 179: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
-	94,  // 180: quorumq.v1.AdminService.DeleteSetAside:input_type -> quorumq.v1.DeleteSetAsideRequest
-	113, // 181: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
-	115, // 182: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
-	117, // 183: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
-	15,  // 184: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
-	17,  // 185: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
-	19,  // 186: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
-	24,  // 187: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
-	26,  // 188: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
-	30,  // 189: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
-	32,  // 190: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
-	34,  // 191: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
-	37,  // 192: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
-	39,  // 193: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
-	45,  // 194: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
-	47,  // 195: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
-	52,  // 196: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
-	56,  // 197: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
-	58,  // 198: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
-	61,  // 199: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
-	64,  // 200: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
-	67,  // 201: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
-	70,  // 202: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
-	73,  // 203: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
-	75,  // 204: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
-	78,  // 205: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
-	80,  // 206: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
-	83,  // 207: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
-	87,  // 208: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
-	90,  // 209: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
-	122, // 210: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
-	125, // 211: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
-	143, // 212: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
-	145, // 213: quorumq.v1.AdminService.GetStatisticsHistory:output_type -> quorumq.v1.GetStatisticsHistoryResponse
-	170, // 214: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
-	171, // 215: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
-	172, // 216: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
-	173, // 217: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
-	99,  // 218: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
-	101, // 219: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
-	103, // 220: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
-	105, // 221: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
-	107, // 222: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
-	109, // 223: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
-	111, // 224: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
-	95,  // 225: quorumq.v1.AdminService.DeleteSetAside:output_type -> quorumq.v1.DeleteSetAsideResponse
-	114, // 226: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
-	116, // 227: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
-	118, // 228: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
-	184, // [184:229] is the sub-list for method output_type
-	139, // [139:184] is the sub-list for method input_type
-	139, // [139:139] is the sub-list for extension type_name
-	139, // [139:139] is the sub-list for extension extendee
-	0,   // [0:139] is the sub-list for field type_name
+	154, // 75: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	103, // 76: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
+	95,  // 77: quorumq.v1.NodeInfo.set_aside:type_name -> quorumq.v1.SetAsideDirectory
+	94,  // 78: quorumq.v1.NodeInfo.encryption:type_name -> quorumq.v1.EncryptionInfo
+	100, // 79: quorumq.v1.NodeInfo.transfers:type_name -> quorumq.v1.NodeTransfers
+	95,  // 80: quorumq.v1.DeleteSetAsideResponse.deleted:type_name -> quorumq.v1.SetAsideDirectory
+	6,   // 81: quorumq.v1.TransferInfo.kind:type_name -> quorumq.v1.TransferKind
+	98,  // 82: quorumq.v1.TransferInfo.progress:type_name -> quorumq.v1.TransferProgress
+	98,  // 83: quorumq.v1.NodeTransfers.catch_ups:type_name -> quorumq.v1.TransferProgress
+	98,  // 84: quorumq.v1.NodeTransfers.uploads:type_name -> quorumq.v1.TransferProgress
+	99,  // 85: quorumq.v1.NodeTransfers.running:type_name -> quorumq.v1.TransferInfo
+	98,  // 86: quorumq.v1.NodeTransfers.pending_moves:type_name -> quorumq.v1.TransferProgress
+	5,   // 87: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
+	170, // 88: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
+	160, // 89: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
+	93,  // 90: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
+	105, // 91: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
+	104, // 92: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
+	171, // 93: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
+	172, // 94: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
+	98,  // 95: quorumq.v1.GetClusterResponse.catch_ups:type_name -> quorumq.v1.TransferProgress
+	119, // 96: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
+	119, // 97: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
+	119, // 98: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
+	119, // 99: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
+	160, // 100: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
+	160, // 101: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
+	7,   // 102: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
+	8,   // 103: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
+	161, // 104: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
+	119, // 105: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
+	119, // 106: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
+	119, // 107: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
+	161, // 108: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
+	60,  // 109: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
+	128, // 110: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
+	126, // 111: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	130, // 112: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
+	133, // 113: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
+	133, // 114: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
+	126, // 115: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	9,   // 116: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
+	166, // 117: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
+	134, // 118: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
+	135, // 119: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
+	136, // 120: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
+	137, // 121: quorumq.v1.RecordTrace.waits:type_name -> quorumq.v1.TraceWait
+	10,  // 122: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
+	3,   // 123: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
+	141, // 124: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
+	12,  // 125: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
+	60,  // 126: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
+	11,  // 127: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
+	137, // 128: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
+	139, // 129: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
+	138, // 130: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
+	140, // 131: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
+	155, // 132: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
+	156, // 133: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
+	143, // 134: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
+	143, // 135: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
+	143, // 136: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
+	145, // 137: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
+	157, // 138: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
+	158, // 139: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
+	24,  // 140: quorumq.v1.TopicStatistics.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
+	3,   // 141: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
+	144, // 142: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
+	146, // 143: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
+	147, // 144: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
+	148, // 145: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
+	149, // 146: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
+	153, // 147: quorumq.v1.GetStatisticsHistoryResponse.series:type_name -> quorumq.v1.StatisticsSeries
+	15,  // 148: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
+	17,  // 149: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
+	19,  // 150: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
+	21,  // 151: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
+	26,  // 152: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
+	30,  // 153: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
+	32,  // 154: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
+	34,  // 155: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
+	36,  // 156: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
+	39,  // 157: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
+	45,  // 158: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
+	47,  // 159: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
+	49,  // 160: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
+	55,  // 161: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
+	58,  // 162: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
+	61,  // 163: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
+	63,  // 164: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
+	66,  // 165: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
+	70,  // 166: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
+	72,  // 167: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
+	75,  // 168: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
+	78,  // 169: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
+	80,  // 170: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
+	82,  // 171: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
+	86,  // 172: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
+	89,  // 173: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
+	127, // 174: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
+	131, // 175: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
+	142, // 176: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
+	151, // 177: quorumq.v1.AdminService.GetStatisticsHistory:input_type -> quorumq.v1.GetStatisticsHistoryRequest
+	173, // 178: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
+	174, // 179: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
+	175, // 180: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
+	176, // 181: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
+	92,  // 182: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
+	107, // 183: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
+	109, // 184: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
+	111, // 185: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
+	113, // 186: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
+	115, // 187: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
+	117, // 188: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
+	96,  // 189: quorumq.v1.AdminService.DeleteSetAside:input_type -> quorumq.v1.DeleteSetAsideRequest
+	101, // 190: quorumq.v1.AdminService.SetTransferLimit:input_type -> quorumq.v1.SetTransferLimitRequest
+	120, // 191: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
+	122, // 192: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
+	124, // 193: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
+	16,  // 194: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
+	18,  // 195: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
+	20,  // 196: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
+	25,  // 197: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
+	27,  // 198: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
+	31,  // 199: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
+	33,  // 200: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
+	35,  // 201: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
+	38,  // 202: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
+	40,  // 203: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
+	46,  // 204: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
+	48,  // 205: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
+	53,  // 206: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
+	57,  // 207: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
+	59,  // 208: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
+	62,  // 209: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
+	65,  // 210: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
+	68,  // 211: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
+	71,  // 212: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
+	74,  // 213: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
+	76,  // 214: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
+	79,  // 215: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
+	81,  // 216: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
+	84,  // 217: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
+	88,  // 218: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
+	91,  // 219: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
+	129, // 220: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
+	132, // 221: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
+	150, // 222: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
+	152, // 223: quorumq.v1.AdminService.GetStatisticsHistory:output_type -> quorumq.v1.GetStatisticsHistoryResponse
+	177, // 224: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
+	178, // 225: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
+	179, // 226: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
+	180, // 227: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
+	106, // 228: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
+	108, // 229: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
+	110, // 230: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
+	112, // 231: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
+	114, // 232: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
+	116, // 233: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
+	118, // 234: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
+	97,  // 235: quorumq.v1.AdminService.DeleteSetAside:output_type -> quorumq.v1.DeleteSetAsideResponse
+	102, // 236: quorumq.v1.AdminService.SetTransferLimit:output_type -> quorumq.v1.SetTransferLimitResponse
+	121, // 237: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
+	123, // 238: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
+	125, // 239: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
+	194, // [194:240] is the sub-list for method output_type
+	148, // [148:194] is the sub-list for method input_type
+	148, // [148:148] is the sub-list for extension type_name
+	148, // [148:148] is the sub-list for extension extendee
+	0,   // [0:148] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_admin_proto_init() }
@@ -12630,30 +13300,33 @@ func file_quorumq_v1_admin_proto_init() {
 	file_quorumq_v1_admin_proto_msgTypes[76].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[77].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[80].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[85].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[87].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[96].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[100].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[101].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[88].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[93].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[102].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[106].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[107].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[112].OneofWrappers = []any{
+	file_quorumq_v1_admin_proto_msgTypes[113].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[118].OneofWrappers = []any{
 		(*TraceRecordRequest_Offset)(nil),
 		(*TraceRecordRequest_Key)(nil),
 		(*TraceRecordRequest_DedupId)(nil),
 	}
-	file_quorumq_v1_admin_proto_msgTypes[114].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[116].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[118].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[120].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[121].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[122].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[124].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[126].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[127].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[128].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[134].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_admin_proto_rawDesc), len(file_quorumq_v1_admin_proto_rawDesc)),
-			NumEnums:      12,
-			NumMessages:   140,
+			NumEnums:      13,
+			NumMessages:   146,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

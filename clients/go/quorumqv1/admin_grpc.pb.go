@@ -61,6 +61,7 @@ const (
 	AdminService_TransferLeader_FullMethodName        = "/quorumq.v1.AdminService/TransferLeader"
 	AdminService_RecoverPartition_FullMethodName      = "/quorumq.v1.AdminService/RecoverPartition"
 	AdminService_DeleteSetAside_FullMethodName        = "/quorumq.v1.AdminService/DeleteSetAside"
+	AdminService_SetTransferLimit_FullMethodName      = "/quorumq.v1.AdminService/SetTransferLimit"
 	AdminService_GetOperation_FullMethodName          = "/quorumq.v1.AdminService/GetOperation"
 	AdminService_CancelOperation_FullMethodName       = "/quorumq.v1.AdminService/CancelOperation"
 	AdminService_ListOperations_FullMethodName        = "/quorumq.v1.AdminService/ListOperations"
@@ -112,6 +113,7 @@ type AdminServiceClient interface {
 	TransferLeader(ctx context.Context, in *TransferLeaderRequest, opts ...grpc.CallOption) (*TransferLeaderResponse, error)
 	RecoverPartition(ctx context.Context, in *RecoverPartitionRequest, opts ...grpc.CallOption) (*RecoverPartitionResponse, error)
 	DeleteSetAside(ctx context.Context, in *DeleteSetAsideRequest, opts ...grpc.CallOption) (*DeleteSetAsideResponse, error)
+	SetTransferLimit(ctx context.Context, in *SetTransferLimitRequest, opts ...grpc.CallOption) (*SetTransferLimitResponse, error)
 	GetOperation(ctx context.Context, in *GetOperationRequest, opts ...grpc.CallOption) (*GetOperationResponse, error)
 	CancelOperation(ctx context.Context, in *CancelOperationRequest, opts ...grpc.CallOption) (*CancelOperationResponse, error)
 	ListOperations(ctx context.Context, in *ListOperationsRequest, opts ...grpc.CallOption) (*ListOperationsResponse, error)
@@ -545,6 +547,16 @@ func (c *adminServiceClient) DeleteSetAside(ctx context.Context, in *DeleteSetAs
 	return out, nil
 }
 
+func (c *adminServiceClient) SetTransferLimit(ctx context.Context, in *SetTransferLimitRequest, opts ...grpc.CallOption) (*SetTransferLimitResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SetTransferLimitResponse)
+	err := c.cc.Invoke(ctx, AdminService_SetTransferLimit_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminServiceClient) GetOperation(ctx context.Context, in *GetOperationRequest, opts ...grpc.CallOption) (*GetOperationResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetOperationResponse)
@@ -621,6 +633,7 @@ type AdminServiceServer interface {
 	TransferLeader(context.Context, *TransferLeaderRequest) (*TransferLeaderResponse, error)
 	RecoverPartition(context.Context, *RecoverPartitionRequest) (*RecoverPartitionResponse, error)
 	DeleteSetAside(context.Context, *DeleteSetAsideRequest) (*DeleteSetAsideResponse, error)
+	SetTransferLimit(context.Context, *SetTransferLimitRequest) (*SetTransferLimitResponse, error)
 	GetOperation(context.Context, *GetOperationRequest) (*GetOperationResponse, error)
 	CancelOperation(context.Context, *CancelOperationRequest) (*CancelOperationResponse, error)
 	ListOperations(context.Context, *ListOperationsRequest) (*ListOperationsResponse, error)
@@ -759,6 +772,9 @@ func (UnimplementedAdminServiceServer) RecoverPartition(context.Context, *Recove
 }
 func (UnimplementedAdminServiceServer) DeleteSetAside(context.Context, *DeleteSetAsideRequest) (*DeleteSetAsideResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteSetAside not implemented")
+}
+func (UnimplementedAdminServiceServer) SetTransferLimit(context.Context, *SetTransferLimitRequest) (*SetTransferLimitResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetTransferLimit not implemented")
 }
 func (UnimplementedAdminServiceServer) GetOperation(context.Context, *GetOperationRequest) (*GetOperationResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetOperation not implemented")
@@ -1546,6 +1562,24 @@ func _AdminService_DeleteSetAside_Handler(srv interface{}, ctx context.Context, 
 	return interceptor(ctx, in, info, handler)
 }
 
+func _AdminService_SetTransferLimit_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetTransferLimitRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).SetTransferLimit(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_SetTransferLimit_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).SetTransferLimit(ctx, req.(*SetTransferLimitRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _AdminService_GetOperation_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(GetOperationRequest)
 	if err := dec(in); err != nil {
@@ -1774,6 +1808,10 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "DeleteSetAside",
 			Handler:    _AdminService_DeleteSetAside_Handler,
+		},
+		{
+			MethodName: "SetTransferLimit",
+			Handler:    _AdminService_SetTransferLimit_Handler,
 		},
 		{
 			MethodName: "GetOperation",

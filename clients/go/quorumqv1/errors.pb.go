@@ -30,6 +30,7 @@ const (
 	Reason_REASON_DISK_FULL              Reason = 3
 	Reason_REASON_NOT_LEADER             Reason = 4
 	Reason_REASON_WRONG_CLUSTER          Reason = 5
+	Reason_REASON_REMOTE_UNAVAILABLE     Reason = 6
 	Reason_REASON_THROTTLED              Reason = 10
 	Reason_REASON_WINDOW_EXCEEDED        Reason = 11
 	Reason_REASON_DEDUP_FULL             Reason = 12
@@ -51,6 +52,7 @@ const (
 	Reason_REASON_TRANSACTION_TIMED_OUT  Reason = 42
 	Reason_REASON_LEASE_LOST             Reason = 43
 	Reason_REASON_TRANSACTION_NOT_OPEN   Reason = 44
+	Reason_REASON_READ_ONLY              Reason = 45
 	Reason_REASON_TOPIC_NOT_FOUND        Reason = 50
 	Reason_REASON_PARTITION_NOT_FOUND    Reason = 51
 	Reason_REASON_SUBSCRIPTION_NOT_FOUND Reason = 52
@@ -61,6 +63,7 @@ const (
 	Reason_REASON_USER_NOT_FOUND         Reason = 57
 	Reason_REASON_TOKEN_NOT_FOUND        Reason = 58
 	Reason_REASON_EXCHANGE_NOT_FOUND     Reason = 59
+	Reason_REASON_MIRROR_NOT_FOUND       Reason = 49
 	Reason_REASON_TRANSACTION_NOT_FOUND  Reason = 61
 	Reason_REASON_OFFSET_OUT_OF_RANGE    Reason = 60
 	Reason_REASON_RECORD_TOO_LARGE       Reason = 70
@@ -86,6 +89,7 @@ var (
 		3:   "REASON_DISK_FULL",
 		4:   "REASON_NOT_LEADER",
 		5:   "REASON_WRONG_CLUSTER",
+		6:   "REASON_REMOTE_UNAVAILABLE",
 		10:  "REASON_THROTTLED",
 		11:  "REASON_WINDOW_EXCEEDED",
 		12:  "REASON_DEDUP_FULL",
@@ -107,6 +111,7 @@ var (
 		42:  "REASON_TRANSACTION_TIMED_OUT",
 		43:  "REASON_LEASE_LOST",
 		44:  "REASON_TRANSACTION_NOT_OPEN",
+		45:  "REASON_READ_ONLY",
 		50:  "REASON_TOPIC_NOT_FOUND",
 		51:  "REASON_PARTITION_NOT_FOUND",
 		52:  "REASON_SUBSCRIPTION_NOT_FOUND",
@@ -117,6 +122,7 @@ var (
 		57:  "REASON_USER_NOT_FOUND",
 		58:  "REASON_TOKEN_NOT_FOUND",
 		59:  "REASON_EXCHANGE_NOT_FOUND",
+		49:  "REASON_MIRROR_NOT_FOUND",
 		61:  "REASON_TRANSACTION_NOT_FOUND",
 		60:  "REASON_OFFSET_OUT_OF_RANGE",
 		70:  "REASON_RECORD_TOO_LARGE",
@@ -139,6 +145,7 @@ var (
 		"REASON_DISK_FULL":              3,
 		"REASON_NOT_LEADER":             4,
 		"REASON_WRONG_CLUSTER":          5,
+		"REASON_REMOTE_UNAVAILABLE":     6,
 		"REASON_THROTTLED":              10,
 		"REASON_WINDOW_EXCEEDED":        11,
 		"REASON_DEDUP_FULL":             12,
@@ -160,6 +167,7 @@ var (
 		"REASON_TRANSACTION_TIMED_OUT":  42,
 		"REASON_LEASE_LOST":             43,
 		"REASON_TRANSACTION_NOT_OPEN":   44,
+		"REASON_READ_ONLY":              45,
 		"REASON_TOPIC_NOT_FOUND":        50,
 		"REASON_PARTITION_NOT_FOUND":    51,
 		"REASON_SUBSCRIPTION_NOT_FOUND": 52,
@@ -170,6 +178,7 @@ var (
 		"REASON_USER_NOT_FOUND":         57,
 		"REASON_TOKEN_NOT_FOUND":        58,
 		"REASON_EXCHANGE_NOT_FOUND":     59,
+		"REASON_MIRROR_NOT_FOUND":       49,
 		"REASON_TRANSACTION_NOT_FOUND":  61,
 		"REASON_OFFSET_OUT_OF_RANGE":    60,
 		"REASON_RECORD_TOO_LARGE":       70,
@@ -583,14 +592,15 @@ const file_quorumq_v1_errors_proto_rawDesc = "" +
 	"\f_next_offsetB\x12\n" +
 	"\x10_earliest_offsetB\x10\n" +
 	"\x0e_latest_offsetB\b\n" +
-	"\x06_limit*\x82\v\n" +
+	"\x06_limit*\xd4\v\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10REASON_NO_LEADER\x10\x01\x12\x18\n" +
 	"\x14REASON_NODE_DRAINING\x10\x02\x12\x14\n" +
 	"\x10REASON_DISK_FULL\x10\x03\x12\x15\n" +
 	"\x11REASON_NOT_LEADER\x10\x04\x12\x18\n" +
-	"\x14REASON_WRONG_CLUSTER\x10\x05\x12\x14\n" +
+	"\x14REASON_WRONG_CLUSTER\x10\x05\x12\x1d\n" +
+	"\x19REASON_REMOTE_UNAVAILABLE\x10\x06\x12\x14\n" +
 	"\x10REASON_THROTTLED\x10\n" +
 	"\x12\x1a\n" +
 	"\x16REASON_WINDOW_EXCEEDED\x10\v\x12\x15\n" +
@@ -612,7 +622,8 @@ const file_quorumq_v1_errors_proto_rawDesc = "" +
 	"\x1aREASON_TRANSACTION_ABORTED\x10)\x12 \n" +
 	"\x1cREASON_TRANSACTION_TIMED_OUT\x10*\x12\x15\n" +
 	"\x11REASON_LEASE_LOST\x10+\x12\x1f\n" +
-	"\x1bREASON_TRANSACTION_NOT_OPEN\x10,\x12\x1a\n" +
+	"\x1bREASON_TRANSACTION_NOT_OPEN\x10,\x12\x14\n" +
+	"\x10REASON_READ_ONLY\x10-\x12\x1a\n" +
 	"\x16REASON_TOPIC_NOT_FOUND\x102\x12\x1e\n" +
 	"\x1aREASON_PARTITION_NOT_FOUND\x103\x12!\n" +
 	"\x1dREASON_SUBSCRIPTION_NOT_FOUND\x104\x12\x1b\n" +
@@ -622,7 +633,8 @@ const file_quorumq_v1_errors_proto_rawDesc = "" +
 	"\x18REASON_SESSION_NOT_FOUND\x108\x12\x19\n" +
 	"\x15REASON_USER_NOT_FOUND\x109\x12\x1a\n" +
 	"\x16REASON_TOKEN_NOT_FOUND\x10:\x12\x1d\n" +
-	"\x19REASON_EXCHANGE_NOT_FOUND\x10;\x12 \n" +
+	"\x19REASON_EXCHANGE_NOT_FOUND\x10;\x12\x1b\n" +
+	"\x17REASON_MIRROR_NOT_FOUND\x101\x12 \n" +
 	"\x1cREASON_TRANSACTION_NOT_FOUND\x10=\x12\x1e\n" +
 	"\x1aREASON_OFFSET_OUT_OF_RANGE\x10<\x12\x1b\n" +
 	"\x17REASON_RECORD_TOO_LARGE\x10F\x12\x1a\n" +

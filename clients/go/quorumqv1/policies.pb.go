@@ -155,6 +155,8 @@ type PolicySettings struct {
 	ReplicationFactor    *uint32                `protobuf:"varint,14,opt,name=replication_factor,json=replicationFactor,proto3,oneof" json:"replication_factor,omitempty"`
 	AlternateExchange    *string                `protobuf:"bytes,15,opt,name=alternate_exchange,json=alternateExchange,proto3,oneof" json:"alternate_exchange,omitempty"`
 	Placement            *Placement             `protobuf:"varint,16,opt,name=placement,proto3,enum=quorumq.v1.Placement,oneof" json:"placement,omitempty"`
+	LocalRetentionBytes  *uint64                `protobuf:"varint,17,opt,name=local_retention_bytes,json=localRetentionBytes,proto3,oneof" json:"local_retention_bytes,omitempty"`
+	LocalRetentionMs     *int64                 `protobuf:"varint,18,opt,name=local_retention_ms,json=localRetentionMs,proto3,oneof" json:"local_retention_ms,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -299,6 +301,20 @@ func (x *PolicySettings) GetPlacement() Placement {
 		return *x.Placement
 	}
 	return Placement_PLACEMENT_UNSPECIFIED
+}
+
+func (x *PolicySettings) GetLocalRetentionBytes() uint64 {
+	if x != nil && x.LocalRetentionBytes != nil {
+		return *x.LocalRetentionBytes
+	}
+	return 0
+}
+
+func (x *PolicySettings) GetLocalRetentionMs() int64 {
+	if x != nil && x.LocalRetentionMs != nil {
+		return *x.LocalRetentionMs
+	}
+	return 0
 }
 
 type Policy struct {
@@ -1188,7 +1204,7 @@ var File_quorumq_v1_policies_proto protoreflect.FileDescriptor
 const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\n" +
 	"\x19quorumq/v1/policies.proto\x12\n" +
-	"quorumq.v1\x1a\x16quorumq/v1/admin.proto\x1a\x17quorumq/v1/queues.proto\"\xd1\b\n" +
+	"quorumq.v1\x1a\x16quorumq/v1/admin.proto\x1a\x17quorumq/v1/queues.proto\"\xee\t\n" +
 	"\x0ePolicySettings\x12)\n" +
 	"\x0emessage_ttl_ms\x18\x01 \x01(\x03H\x00R\fmessageTtlMs\x88\x01\x01\x12\"\n" +
 	"\n" +
@@ -1208,7 +1224,9 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\x0fretention_bytes\x18\r \x01(\x04H\fR\x0eretentionBytes\x88\x01\x01\x122\n" +
 	"\x12replication_factor\x18\x0e \x01(\rH\rR\x11replicationFactor\x88\x01\x01\x122\n" +
 	"\x12alternate_exchange\x18\x0f \x01(\tH\x0eR\x11alternateExchange\x88\x01\x01\x128\n" +
-	"\tplacement\x18\x10 \x01(\x0e2\x15.quorumq.v1.PlacementH\x0fR\tplacement\x88\x01\x01B\x11\n" +
+	"\tplacement\x18\x10 \x01(\x0e2\x15.quorumq.v1.PlacementH\x0fR\tplacement\x88\x01\x01\x127\n" +
+	"\x15local_retention_bytes\x18\x11 \x01(\x04H\x10R\x13localRetentionBytes\x88\x01\x01\x121\n" +
+	"\x12local_retention_ms\x18\x12 \x01(\x03H\x11R\x10localRetentionMs\x88\x01\x01B\x11\n" +
 	"\x0f_message_ttl_msB\r\n" +
 	"\v_length_maxB\x13\n" +
 	"\x11_length_bytes_maxB\v\n" +
@@ -1225,7 +1243,9 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\x13_replication_factorB\x15\n" +
 	"\x13_alternate_exchangeB\f\n" +
 	"\n" +
-	"_placement\"\xa7\x02\n" +
+	"_placementB\x18\n" +
+	"\x16_local_retention_bytesB\x15\n" +
+	"\x13_local_retention_ms\"\xa7\x02\n" +
 	"\x06Policy\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +

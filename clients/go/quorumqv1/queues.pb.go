@@ -575,6 +575,7 @@ type QueueInfo struct {
 	PolicyName             string                 `protobuf:"bytes,19,opt,name=policy_name,json=policyName,proto3" json:"policy_name,omitempty"`
 	OperatorPolicyName     string                 `protobuf:"bytes,20,opt,name=operator_policy_name,json=operatorPolicyName,proto3" json:"operator_policy_name,omitempty"`
 	Shared                 bool                   `protobuf:"varint,21,opt,name=shared,proto3" json:"shared,omitempty"`
+	ReadOnlyReason         *string                `protobuf:"bytes,22,opt,name=read_only_reason,json=readOnlyReason,proto3,oneof" json:"read_only_reason,omitempty"`
 	unknownFields          protoimpl.UnknownFields
 	sizeCache              protoimpl.SizeCache
 }
@@ -754,6 +755,13 @@ func (x *QueueInfo) GetShared() bool {
 		return x.Shared
 	}
 	return false
+}
+
+func (x *QueueInfo) GetReadOnlyReason() string {
+	if x != nil && x.ReadOnlyReason != nil {
+		return *x.ReadOnlyReason
+	}
+	return ""
 }
 
 type QueueActivity struct {
@@ -1567,7 +1575,7 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x06reason\x18\a \x01(\tR\x06reason\x12\x1a\n" +
 	"\bexchange\x18\b \x01(\tR\bexchange\x12\x1f\n" +
 	"\vrouting_key\x18\t \x01(\tR\n" +
-	"routingKey\"\x80\t\n" +
+	"routingKey\"\xc4\t\n" +
 	"\tQueueInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12/\n" +
@@ -1592,7 +1600,8 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\vpolicy_name\x18\x13 \x01(\tR\n" +
 	"policyName\x120\n" +
 	"\x14operator_policy_name\x18\x14 \x01(\tR\x12operatorPolicyName\x12\x16\n" +
-	"\x06shared\x18\x15 \x01(\bR\x06sharedB\x11\n" +
+	"\x06shared\x18\x15 \x01(\bR\x06shared\x12-\n" +
+	"\x10read_only_reason\x18\x16 \x01(\tH\fR\x0ereadOnlyReason\x88\x01\x01B\x11\n" +
 	"\x0f_ready_messagesB\x1a\n" +
 	"\x18_unacknowledged_messagesB\f\n" +
 	"\n" +
@@ -1605,7 +1614,8 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x13_last_refused_at_msB\v\n" +
 	"\t_activityB\x14\n" +
 	"\x12_withheld_messagesB\x1a\n" +
-	"\x18_blocking_transaction_id\"\xbd\x01\n" +
+	"\x18_blocking_transaction_idB\x13\n" +
+	"\x11_read_only_reason\"\xbd\x01\n" +
 	"\rQueueActivity\x126\n" +
 	"\tpublished\x18\x01 \x01(\v2\x18.quorumq.v1.MessageMeterR\tpublished\x126\n" +
 	"\tdelivered\x18\x02 \x01(\v2\x18.quorumq.v1.MessageMeterR\tdelivered\x12<\n" +

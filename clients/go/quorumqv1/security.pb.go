@@ -36,6 +36,7 @@ const (
 	AclAction_ACL_ACTION_IDEMPOTENT_WRITE AclAction = 9
 	AclAction_ACL_ACTION_ALTER            AclAction = 10
 	AclAction_ACL_ACTION_ALTER_CONFIGS    AclAction = 11
+	AclAction_ACL_ACTION_CLUSTER_ACTION   AclAction = 12
 )
 
 // Enum value maps for AclAction.
@@ -53,6 +54,7 @@ var (
 		9:  "ACL_ACTION_IDEMPOTENT_WRITE",
 		10: "ACL_ACTION_ALTER",
 		11: "ACL_ACTION_ALTER_CONFIGS",
+		12: "ACL_ACTION_CLUSTER_ACTION",
 	}
 	AclAction_value = map[string]int32{
 		"ACL_ACTION_UNSPECIFIED":      0,
@@ -67,6 +69,7 @@ var (
 		"ACL_ACTION_IDEMPOTENT_WRITE": 9,
 		"ACL_ACTION_ALTER":            10,
 		"ACL_ACTION_ALTER_CONFIGS":    11,
+		"ACL_ACTION_CLUSTER_ACTION":   12,
 	}
 )
 
@@ -142,6 +145,7 @@ type WhoAmIResponse struct {
 	Acls          []*AclEntry            `protobuf:"bytes,5,rep,name=acls,proto3" json:"acls,omitempty"`
 	ExpiresAtMs   *int64                 `protobuf:"varint,6,opt,name=expires_at_ms,json=expiresAtMs,proto3,oneof" json:"expires_at_ms,omitempty"`
 	AuthMode      string                 `protobuf:"bytes,7,opt,name=auth_mode,json=authMode,proto3" json:"auth_mode,omitempty"`
+	Denies        []*AclEntry            `protobuf:"bytes,8,rep,name=denies,proto3" json:"denies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -223,6 +227,13 @@ func (x *WhoAmIResponse) GetAuthMode() string {
 		return x.AuthMode
 	}
 	return ""
+}
+
+func (x *WhoAmIResponse) GetDenies() []*AclEntry {
+	if x != nil {
+		return x.Denies
+	}
+	return nil
 }
 
 type UserInfo struct {
@@ -1096,6 +1107,7 @@ type AclEntry struct {
 	Topic         string                 `protobuf:"bytes,3,opt,name=topic,proto3" json:"topic,omitempty"`
 	Subscription  string                 `protobuf:"bytes,4,opt,name=subscription,proto3" json:"subscription,omitempty"`
 	Cluster       bool                   `protobuf:"varint,5,opt,name=cluster,proto3" json:"cluster,omitempty"`
+	Deny          bool                   `protobuf:"varint,6,opt,name=deny,proto3" json:"deny,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1161,6 +1173,13 @@ func (x *AclEntry) GetSubscription() string {
 func (x *AclEntry) GetCluster() bool {
 	if x != nil {
 		return x.Cluster
+	}
+	return false
+}
+
+func (x *AclEntry) GetDeny() bool {
+	if x != nil {
+		return x.Deny
 	}
 	return false
 }
@@ -1405,6 +1424,7 @@ type ListAclsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Entries       []*AclEntry            `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
 	NextPageToken string                 `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	Denies        []*AclEntry            `protobuf:"bytes,3,rep,name=denies,proto3" json:"denies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1451,6 +1471,13 @@ func (x *ListAclsResponse) GetNextPageToken() string {
 		return x.NextPageToken
 	}
 	return ""
+}
+
+func (x *ListAclsResponse) GetDenies() []*AclEntry {
+	if x != nil {
+		return x.Denies
+	}
+	return nil
 }
 
 type Quota struct {
@@ -1803,7 +1830,7 @@ const file_quorumq_v1_security_proto_rawDesc = "" +
 	"\n" +
 	"\x19quorumq/v1/security.proto\x12\n" +
 	"quorumq.v1\"\x0f\n" +
-	"\rWhoAmIRequest\"\x84\x02\n" +
+	"\rWhoAmIRequest\"\xb2\x02\n" +
 	"\x0eWhoAmIResponse\x12\x1c\n" +
 	"\tprincipal\x18\x01 \x01(\tR\tprincipal\x12\x16\n" +
 	"\x06method\x18\x02 \x01(\tR\x06method\x12\x16\n" +
@@ -1811,7 +1838,8 @@ const file_quorumq_v1_security_proto_rawDesc = "" +
 	"\funrestricted\x18\x04 \x01(\bR\funrestricted\x12(\n" +
 	"\x04acls\x18\x05 \x03(\v2\x14.quorumq.v1.AclEntryR\x04acls\x12'\n" +
 	"\rexpires_at_ms\x18\x06 \x01(\x03H\x00R\vexpiresAtMs\x88\x01\x01\x12\x1b\n" +
-	"\tauth_mode\x18\a \x01(\tR\bauthModeB\x10\n" +
+	"\tauth_mode\x18\a \x01(\tR\bauthMode\x12,\n" +
+	"\x06denies\x18\b \x03(\v2\x14.quorumq.v1.AclEntryR\x06deniesB\x10\n" +
 	"\x0e_expires_at_ms\"\xad\x01\n" +
 	"\bUserInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12!\n" +
@@ -1872,13 +1900,14 @@ const file_quorumq_v1_security_proto_rawDesc = "" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\"k\n" +
 	"\x12ListTokensResponse\x12-\n" +
 	"\x06tokens\x18\x01 \x03(\v2\x15.quorumq.v1.TokenInfoR\x06tokens\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xab\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xbf\x01\n" +
 	"\bAclEntry\x12\x1c\n" +
 	"\tprincipal\x18\x01 \x01(\tR\tprincipal\x12-\n" +
 	"\x06action\x18\x02 \x01(\x0e2\x15.quorumq.v1.AclActionR\x06action\x12\x14\n" +
 	"\x05topic\x18\x03 \x01(\tR\x05topic\x12\"\n" +
 	"\fsubscription\x18\x04 \x01(\tR\fsubscription\x12\x18\n" +
-	"\acluster\x18\x05 \x01(\bR\acluster\"D\n" +
+	"\acluster\x18\x05 \x01(\bR\acluster\x12\x12\n" +
+	"\x04deny\x18\x06 \x01(\bR\x04deny\"D\n" +
 	"\x12GrantAccessRequest\x12.\n" +
 	"\aentries\x18\x01 \x03(\v2\x14.quorumq.v1.AclEntryR\aentries\"+\n" +
 	"\x13GrantAccessResponse\x12\x14\n" +
@@ -1891,10 +1920,11 @@ const file_quorumq_v1_security_proto_rawDesc = "" +
 	"\tprincipal\x18\x01 \x01(\tR\tprincipal\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x03 \x01(\tR\tpageToken\"j\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\"\x98\x01\n" +
 	"\x10ListAclsResponse\x12.\n" +
 	"\aentries\x18\x01 \x03(\v2\x14.quorumq.v1.AclEntryR\aentries\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xa0\x03\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12,\n" +
+	"\x06denies\x18\x03 \x03(\v2\x14.quorumq.v1.AclEntryR\x06denies\"\xa0\x03\n" +
 	"\x05Quota\x12\x1c\n" +
 	"\tprincipal\x18\x01 \x01(\tR\tprincipal\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x122\n" +
@@ -1926,7 +1956,7 @@ const file_quorumq_v1_security_proto_rawDesc = "" +
 	"\r_stored_bytes\"m\n" +
 	"\x12ListQuotasResponse\x12/\n" +
 	"\x06quotas\x18\x01 \x03(\v2\x17.quorumq.v1.QuotaStatusR\x06quotas\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken*\xbf\x02\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken*\xde\x02\n" +
 	"\tAclAction\x12\x1a\n" +
 	"\x16ACL_ACTION_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12ACL_ACTION_PRODUCE\x10\x01\x12\x16\n" +
@@ -1940,7 +1970,8 @@ const file_quorumq_v1_security_proto_rawDesc = "" +
 	"\x1bACL_ACTION_IDEMPOTENT_WRITE\x10\t\x12\x14\n" +
 	"\x10ACL_ACTION_ALTER\x10\n" +
 	"\x12\x1c\n" +
-	"\x18ACL_ACTION_ALTER_CONFIGS\x10\v2\xeb\a\n" +
+	"\x18ACL_ACTION_ALTER_CONFIGS\x10\v\x12\x1d\n" +
+	"\x19ACL_ACTION_CLUSTER_ACTION\x10\f2\xeb\a\n" +
 	"\x0fSecurityService\x12?\n" +
 	"\x06WhoAmI\x12\x19.quorumq.v1.WhoAmIRequest\x1a\x1a.quorumq.v1.WhoAmIResponse\x12K\n" +
 	"\n" +
@@ -2013,50 +2044,52 @@ var file_quorumq_v1_security_proto_goTypes = []any{
 }
 var file_quorumq_v1_security_proto_depIdxs = []int32{
 	19, // 0: quorumq.v1.WhoAmIResponse.acls:type_name -> quorumq.v1.AclEntry
-	3,  // 1: quorumq.v1.CreateUserResponse.user:type_name -> quorumq.v1.UserInfo
-	3,  // 2: quorumq.v1.AlterUserResponse.user:type_name -> quorumq.v1.UserInfo
-	3,  // 3: quorumq.v1.ListUsersResponse.users:type_name -> quorumq.v1.UserInfo
-	12, // 4: quorumq.v1.CreateTokenResponse.token:type_name -> quorumq.v1.TokenInfo
-	12, // 5: quorumq.v1.ListTokensResponse.tokens:type_name -> quorumq.v1.TokenInfo
-	0,  // 6: quorumq.v1.AclEntry.action:type_name -> quorumq.v1.AclAction
-	19, // 7: quorumq.v1.GrantAccessRequest.entries:type_name -> quorumq.v1.AclEntry
-	19, // 8: quorumq.v1.RevokeAccessRequest.entries:type_name -> quorumq.v1.AclEntry
-	19, // 9: quorumq.v1.ListAclsResponse.entries:type_name -> quorumq.v1.AclEntry
-	26, // 10: quorumq.v1.SetQuotaRequest.quota:type_name -> quorumq.v1.Quota
-	26, // 11: quorumq.v1.SetQuotaResponse.quota:type_name -> quorumq.v1.Quota
-	26, // 12: quorumq.v1.QuotaStatus.quota:type_name -> quorumq.v1.Quota
-	30, // 13: quorumq.v1.ListQuotasResponse.quotas:type_name -> quorumq.v1.QuotaStatus
-	1,  // 14: quorumq.v1.SecurityService.WhoAmI:input_type -> quorumq.v1.WhoAmIRequest
-	4,  // 15: quorumq.v1.SecurityService.CreateUser:input_type -> quorumq.v1.CreateUserRequest
-	6,  // 16: quorumq.v1.SecurityService.AlterUser:input_type -> quorumq.v1.AlterUserRequest
-	8,  // 17: quorumq.v1.SecurityService.DeleteUser:input_type -> quorumq.v1.DeleteUserRequest
-	10, // 18: quorumq.v1.SecurityService.ListUsers:input_type -> quorumq.v1.ListUsersRequest
-	13, // 19: quorumq.v1.SecurityService.CreateToken:input_type -> quorumq.v1.CreateTokenRequest
-	15, // 20: quorumq.v1.SecurityService.RevokeToken:input_type -> quorumq.v1.RevokeTokenRequest
-	17, // 21: quorumq.v1.SecurityService.ListTokens:input_type -> quorumq.v1.ListTokensRequest
-	20, // 22: quorumq.v1.SecurityService.GrantAccess:input_type -> quorumq.v1.GrantAccessRequest
-	22, // 23: quorumq.v1.SecurityService.RevokeAccess:input_type -> quorumq.v1.RevokeAccessRequest
-	24, // 24: quorumq.v1.SecurityService.ListAcls:input_type -> quorumq.v1.ListAclsRequest
-	27, // 25: quorumq.v1.SecurityService.SetQuota:input_type -> quorumq.v1.SetQuotaRequest
-	29, // 26: quorumq.v1.SecurityService.ListQuotas:input_type -> quorumq.v1.ListQuotasRequest
-	2,  // 27: quorumq.v1.SecurityService.WhoAmI:output_type -> quorumq.v1.WhoAmIResponse
-	5,  // 28: quorumq.v1.SecurityService.CreateUser:output_type -> quorumq.v1.CreateUserResponse
-	7,  // 29: quorumq.v1.SecurityService.AlterUser:output_type -> quorumq.v1.AlterUserResponse
-	9,  // 30: quorumq.v1.SecurityService.DeleteUser:output_type -> quorumq.v1.DeleteUserResponse
-	11, // 31: quorumq.v1.SecurityService.ListUsers:output_type -> quorumq.v1.ListUsersResponse
-	14, // 32: quorumq.v1.SecurityService.CreateToken:output_type -> quorumq.v1.CreateTokenResponse
-	16, // 33: quorumq.v1.SecurityService.RevokeToken:output_type -> quorumq.v1.RevokeTokenResponse
-	18, // 34: quorumq.v1.SecurityService.ListTokens:output_type -> quorumq.v1.ListTokensResponse
-	21, // 35: quorumq.v1.SecurityService.GrantAccess:output_type -> quorumq.v1.GrantAccessResponse
-	23, // 36: quorumq.v1.SecurityService.RevokeAccess:output_type -> quorumq.v1.RevokeAccessResponse
-	25, // 37: quorumq.v1.SecurityService.ListAcls:output_type -> quorumq.v1.ListAclsResponse
-	28, // 38: quorumq.v1.SecurityService.SetQuota:output_type -> quorumq.v1.SetQuotaResponse
-	31, // 39: quorumq.v1.SecurityService.ListQuotas:output_type -> quorumq.v1.ListQuotasResponse
-	27, // [27:40] is the sub-list for method output_type
-	14, // [14:27] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	19, // 1: quorumq.v1.WhoAmIResponse.denies:type_name -> quorumq.v1.AclEntry
+	3,  // 2: quorumq.v1.CreateUserResponse.user:type_name -> quorumq.v1.UserInfo
+	3,  // 3: quorumq.v1.AlterUserResponse.user:type_name -> quorumq.v1.UserInfo
+	3,  // 4: quorumq.v1.ListUsersResponse.users:type_name -> quorumq.v1.UserInfo
+	12, // 5: quorumq.v1.CreateTokenResponse.token:type_name -> quorumq.v1.TokenInfo
+	12, // 6: quorumq.v1.ListTokensResponse.tokens:type_name -> quorumq.v1.TokenInfo
+	0,  // 7: quorumq.v1.AclEntry.action:type_name -> quorumq.v1.AclAction
+	19, // 8: quorumq.v1.GrantAccessRequest.entries:type_name -> quorumq.v1.AclEntry
+	19, // 9: quorumq.v1.RevokeAccessRequest.entries:type_name -> quorumq.v1.AclEntry
+	19, // 10: quorumq.v1.ListAclsResponse.entries:type_name -> quorumq.v1.AclEntry
+	19, // 11: quorumq.v1.ListAclsResponse.denies:type_name -> quorumq.v1.AclEntry
+	26, // 12: quorumq.v1.SetQuotaRequest.quota:type_name -> quorumq.v1.Quota
+	26, // 13: quorumq.v1.SetQuotaResponse.quota:type_name -> quorumq.v1.Quota
+	26, // 14: quorumq.v1.QuotaStatus.quota:type_name -> quorumq.v1.Quota
+	30, // 15: quorumq.v1.ListQuotasResponse.quotas:type_name -> quorumq.v1.QuotaStatus
+	1,  // 16: quorumq.v1.SecurityService.WhoAmI:input_type -> quorumq.v1.WhoAmIRequest
+	4,  // 17: quorumq.v1.SecurityService.CreateUser:input_type -> quorumq.v1.CreateUserRequest
+	6,  // 18: quorumq.v1.SecurityService.AlterUser:input_type -> quorumq.v1.AlterUserRequest
+	8,  // 19: quorumq.v1.SecurityService.DeleteUser:input_type -> quorumq.v1.DeleteUserRequest
+	10, // 20: quorumq.v1.SecurityService.ListUsers:input_type -> quorumq.v1.ListUsersRequest
+	13, // 21: quorumq.v1.SecurityService.CreateToken:input_type -> quorumq.v1.CreateTokenRequest
+	15, // 22: quorumq.v1.SecurityService.RevokeToken:input_type -> quorumq.v1.RevokeTokenRequest
+	17, // 23: quorumq.v1.SecurityService.ListTokens:input_type -> quorumq.v1.ListTokensRequest
+	20, // 24: quorumq.v1.SecurityService.GrantAccess:input_type -> quorumq.v1.GrantAccessRequest
+	22, // 25: quorumq.v1.SecurityService.RevokeAccess:input_type -> quorumq.v1.RevokeAccessRequest
+	24, // 26: quorumq.v1.SecurityService.ListAcls:input_type -> quorumq.v1.ListAclsRequest
+	27, // 27: quorumq.v1.SecurityService.SetQuota:input_type -> quorumq.v1.SetQuotaRequest
+	29, // 28: quorumq.v1.SecurityService.ListQuotas:input_type -> quorumq.v1.ListQuotasRequest
+	2,  // 29: quorumq.v1.SecurityService.WhoAmI:output_type -> quorumq.v1.WhoAmIResponse
+	5,  // 30: quorumq.v1.SecurityService.CreateUser:output_type -> quorumq.v1.CreateUserResponse
+	7,  // 31: quorumq.v1.SecurityService.AlterUser:output_type -> quorumq.v1.AlterUserResponse
+	9,  // 32: quorumq.v1.SecurityService.DeleteUser:output_type -> quorumq.v1.DeleteUserResponse
+	11, // 33: quorumq.v1.SecurityService.ListUsers:output_type -> quorumq.v1.ListUsersResponse
+	14, // 34: quorumq.v1.SecurityService.CreateToken:output_type -> quorumq.v1.CreateTokenResponse
+	16, // 35: quorumq.v1.SecurityService.RevokeToken:output_type -> quorumq.v1.RevokeTokenResponse
+	18, // 36: quorumq.v1.SecurityService.ListTokens:output_type -> quorumq.v1.ListTokensResponse
+	21, // 37: quorumq.v1.SecurityService.GrantAccess:output_type -> quorumq.v1.GrantAccessResponse
+	23, // 38: quorumq.v1.SecurityService.RevokeAccess:output_type -> quorumq.v1.RevokeAccessResponse
+	25, // 39: quorumq.v1.SecurityService.ListAcls:output_type -> quorumq.v1.ListAclsResponse
+	28, // 40: quorumq.v1.SecurityService.SetQuota:output_type -> quorumq.v1.SetQuotaResponse
+	31, // 41: quorumq.v1.SecurityService.ListQuotas:output_type -> quorumq.v1.ListQuotasResponse
+	29, // [29:42] is the sub-list for method output_type
+	16, // [16:29] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_security_proto_init() }

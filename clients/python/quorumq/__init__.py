@@ -31,6 +31,7 @@ from quorumq.consumed import ConsumedRecord as ConsumedRecord
 from quorumq.consumer import Consumer as Consumer
 from quorumq.enums import DedupOverflow as DedupOverflow
 from quorumq.enums import HeaderType as HeaderType
+from quorumq.enums import MirrorState as MirrorState
 from quorumq.enums import NodeState as NodeState
 from quorumq.enums import OperationKind as OperationKind
 from quorumq.enums import OperationState as OperationState
@@ -44,6 +45,8 @@ from quorumq.enums import TraceState as TraceState
 from quorumq.enums import TransactionState as TransactionState
 from quorumq.enums import WaitReason as WaitReason
 from quorumq.errors import QuorumqError as QuorumqError
+from quorumq.mirrors import Mirrors as Mirrors
+from quorumq.mqtt import Mqtt as Mqtt
 from quorumq.offsets import Start as Start
 from quorumq.offsets import Time as Time
 from quorumq.opening import OpenedPartition as OpenedPartition

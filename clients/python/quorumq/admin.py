@@ -792,6 +792,12 @@ class Admin(ServiceCalls):
         request = pb.DeleteSetAsideRequest(node_id=node_id)
         return list((await self._call(methods.DELETE_SET_ASIDE, request)).deleted)
 
+    async def set_transfer_limit(self, bytes_per_s: int | None) -> None:
+        """Limits the catch-ups and uploads of each node, including those that are running. 0 means
+        no limit. With None, each node follows its `transfer_bytes_per_s` setting again."""
+        request = pb.SetTransferLimitRequest(bytes_per_s=bytes_per_s)
+        await self._call(methods.SET_TRANSFER_LIMIT, request)
+
     async def get_operation(
         self, operation_id: str, *, known_version: int | None = None, wait_ms: Duration = 0
     ) -> pb.Operation:

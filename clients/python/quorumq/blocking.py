@@ -45,6 +45,8 @@ from quorumq.loop_thread import (
     overridable,
     waiting,
 )
+from quorumq.mirrors import Mirrors
+from quorumq.mqtt import Mqtt
 from quorumq.opening import OpenedPartition
 from quorumq.policies import Policies
 from quorumq.producer import Producer
@@ -135,6 +137,7 @@ class BlockingAdmin(_BlockingService[Admin]):
     move_replica = waiting(Admin.move_replica)
     transfer_leader = waiting(Admin.transfer_leader)
     recover_partition = waiting(Admin.recover_partition)
+    set_transfer_limit = waiting(Admin.set_transfer_limit)
     delete_set_aside = waiting(Admin.delete_set_aside)
     get_operation = waiting(Admin.get_operation)
     cancel_operation = waiting(Admin.cancel_operation)
@@ -197,6 +200,32 @@ class BlockingPolicies(_BlockingService[Policies]):
     delete_policy = waiting(Policies.delete_policy)
     list_policies = waiting(Policies.list_policies)
     get_effective_settings = waiting(Policies.get_effective_settings)
+
+
+class BlockingMqtt(_BlockingService[Mqtt]):
+    """Offers every call of `Mqtt`."""
+
+    list_sessions = waiting(Mqtt.list_sessions)
+    describe_session = waiting(Mqtt.describe_session)
+    delete_session = waiting(Mqtt.delete_session)
+    list_retained = waiting(Mqtt.list_retained)
+    delete_retained = waiting(Mqtt.delete_retained)
+    set_mapping = waiting(Mqtt.set_mapping)
+    delete_mapping = waiting(Mqtt.delete_mapping)
+    list_mappings = waiting(Mqtt.list_mappings)
+
+
+class BlockingMirrors(_BlockingService[Mirrors]):
+    """Offers every call of `Mirrors`."""
+
+    create_mirror = waiting(Mirrors.create_mirror)
+    get_mirror = waiting(Mirrors.get_mirror)
+    list_mirrors = waiting(Mirrors.list_mirrors)
+    pause_mirror = waiting(Mirrors.pause_mirror)
+    resume_mirror = waiting(Mirrors.resume_mirror)
+    alter_mirror = waiting(Mirrors.alter_mirror)
+    promote_mirror = waiting(Mirrors.promote_mirror)
+    delete_mirror = waiting(Mirrors.delete_mirror)
 
 
 class SentRecord:
@@ -468,6 +497,7 @@ class BlockingConsumer(Blocking[Consumer]):
 
     start = waiting(Consumer.start)
     flush = waiting(Consumer.flush)
+    limit_window = calling(Consumer.limit_window)
     close = closing(Consumer.close)
 
     def __init__(self, there: Consumer, thread: LoopThread) -> None:
@@ -607,6 +637,10 @@ class BlockingClient(Blocking[Client]):
         self.schedules._reopen = self._reopen_schedules
         self.policies = BlockingPolicies(there.policies, thread)
         self.policies._reopen = self._reopen_policies
+        self.mirrors = BlockingMirrors(there.mirrors, thread)
+        self.mirrors._reopen = self._reopen_mirrors
+        self.mqtt = BlockingMqtt(there.mqtt, thread)
+        self.mqtt._reopen = self._reopen_mqtt
 
     def _reopen_admin(self) -> BlockingAdmin:
         thread = self._own_thread()
@@ -632,6 +666,16 @@ class BlockingClient(Blocking[Client]):
         thread = self._own_thread()
         self._there.policies.timeout_ms = self.policies.timeout_ms
         return BlockingPolicies(self._there.policies, thread)
+
+    def _reopen_mirrors(self) -> BlockingMirrors:
+        thread = self._own_thread()
+        self._there.mirrors.timeout_ms = self.mirrors.timeout_ms
+        return BlockingMirrors(self._there.mirrors, thread)
+
+    def _reopen_mqtt(self) -> BlockingMqtt:
+        thread = self._own_thread()
+        self._there.mqtt.timeout_ms = self.mqtt.timeout_ms
+        return BlockingMqtt(self._there.mqtt, thread)
 
     def close(self) -> None:
         self.__exit__(None, None, None)

@@ -25,6 +25,8 @@ from quorumq.consumed import ConsumedRecord
 from quorumq.consumer import WINDOW_BYTES, Consumer
 from quorumq.errors import QuorumqError, TlsMismatch, Unauthenticated, Unavailable
 from quorumq.forking import inherited_error, open_channel
+from quorumq.mirrors import Mirrors
+from quorumq.mqtt import Mqtt
 from quorumq.offsets import Start
 from quorumq.policies import Policies
 from quorumq.producer import BATCH_BYTES_MAX, BUFFER_BYTES_MAX, EXIT_FLUSH_TIMEOUT_S, Producer
@@ -63,6 +65,8 @@ class Client:
         self.routing = Routing(connection)
         self.schedules = Schedules(connection)
         self.policies = Policies(connection)
+        self.mirrors = Mirrors(connection)
+        self.mqtt = Mqtt(connection)
         self._producers: list[Producer] = []
         self._readers: list[Reader] = []
         self._consumers: list[Consumer] = []
@@ -88,6 +92,7 @@ class Client:
         compression: str | None = None,
         delivery_timeout_ms: Duration = 120_000,
         open_timeout_ms: Duration = 30_000,
+        kafka_key_hash: bool = False,
     ) -> Producer:
         """A producer to one topic, to be started: `async with client.producer("t") as producer`.
 
@@ -96,7 +101,8 @@ class Client:
         OutcomeUnknown. `linger_ms`: how long a record may wait for others. `in_flight_max`: batches
         of the topic sent and not answered, 1 to 64. `buffer_bytes_max`: records sent and not
         acknowledged; then `send` raises BufferFull. `compression`: None or "zstd".
-        `open_timeout_ms`: how long starting it may take before an error is raised."""
+        `open_timeout_ms`: how long starting it may take before an error is raised.
+        `kafka_key_hash`: choose the partition of a key as Kafka's Java client does."""
         new_producer = Producer if self._spans is None else self._spans.producer
         producer = new_producer(
             self.connection,
@@ -110,6 +116,7 @@ class Client:
             compression=compression,
             delivery_timeout_ms=delivery_timeout_ms,
             open_timeout_ms=open_timeout_ms,
+            kafka_key_hash=kafka_key_hash,
         )
         self._producers = [other for other in self._producers if not other._ended]
         self._producers.append(producer)

@@ -82,6 +82,7 @@ class Consumer:
         self.closed = False
         self._connection = connection
         self._is_adaptive = window_records is None
+        self._window_limit: int | None = None
         self._is_started = self._is_stuck = self._has_handler = False
         self._suspect_timer: asyncio.TimerHandle | None = None
         self._max_processing_s = seconds("max_processing_ms", max_processing_ms)
@@ -187,6 +188,13 @@ class Consumer:
         )
         self._has_handler = True
         await handling.run(concurrency)
+
+    def limit_window(self, records: int) -> None:
+        """Keeps the window at or below `records`, from before any later settlement is sent. A
+        program that wants only so many more records thus receives none that it must give back."""
+        check_positive("records", records)
+        self._window_limit = records
+        self._send_window()
 
     def stop(self) -> None:
         """Get nothing more: iterating ends, `run` when its handlers have. What the program has not
@@ -355,7 +363,8 @@ class Consumer:
 
     def _send_window(self) -> None:
         if not self.stopped:
-            self._link.set_window(0 if self._is_stuck else self._window.records)
+            records = min(self._window.records, self._window_limit or self._window.records)
+            self._link.set_window(0 if self._is_stuck else records)
 
     async def _subscription_config(self) -> admin_pb2.SubscriptionConfig | None:
         """Who extends leases has to know how long they last. None: its node does not know of it

@@ -54,6 +54,20 @@ class NodeState(IntEnum):
     JOINING = 5
 
 
+class MirrorState(IntEnum):
+    """The stage of a mirror's life."""
+
+    UNSPECIFIED = 0
+    RUNNING = 1
+    PAUSED = 2
+    DRAINING = 3
+    PROMOTING = 4
+    PROMOTED = 5
+    DELETING = 6
+    OUTGOING = 7
+    HANDED_OVER = 8
+
+
 class OperationKind(IntEnum):
     """What an operation does."""
 

@@ -6,6 +6,8 @@ from quorumq.channel import Kind, M, Method, N, method
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import connections_pb2 as connections
 from quorumq.v1 import messaging_pb2 as messaging
+from quorumq.v1 import mirrors_pb2 as mirrors
+from quorumq.v1 import mqtt_pb2 as mqtt
 from quorumq.v1 import policies_pb2 as policies
 from quorumq.v1 import queues_pb2 as queues
 from quorumq.v1 import routing_pb2 as routing
@@ -20,7 +22,11 @@ _ROUTING = "/quorumq.v1.RoutingService/"
 _TRANSACTIONS = "/quorumq.v1.TransactionService/"
 _SCHEDULES = "/quorumq.v1.ScheduleService/"
 _POLICIES = "/quorumq.v1.PolicyService/"
+_MIRRORS = "/quorumq.v1.MirrorService/"
+_MQTT = "/quorumq.v1.MqttService/"
 _SERVICE_OF_MODULE = {
+    mqtt.ListMqttSessionsRequest.__module__: _MQTT,
+    mirrors.GetMirrorRequest.__module__: _MIRRORS,
     policies.SetPolicyRequest.__module__: _POLICIES,
     schedules.ListSchedulesRequest.__module__: _SCHEDULES,
     transactions.TransactRequest.__module__: _TRANSACTIONS,
@@ -151,6 +157,7 @@ MOVE_REPLICA = _once(admin.MoveReplicaRequest, admin.MoveReplicaResponse)
 TRANSFER_LEADER = _repeatable(admin.TransferLeaderRequest, admin.TransferLeaderResponse)
 RECOVER_PARTITION = _once(admin.RecoverPartitionRequest, admin.RecoverPartitionResponse)
 DELETE_SET_ASIDE = _repeatable(admin.DeleteSetAsideRequest, admin.DeleteSetAsideResponse)
+SET_TRANSFER_LIMIT = _repeatable(admin.SetTransferLimitRequest, admin.SetTransferLimitResponse)
 GET_OPERATION = _repeatable(admin.GetOperationRequest, admin.GetOperationResponse)
 CANCEL_OPERATION = _repeatable(admin.CancelOperationRequest, admin.CancelOperationResponse)
 LIST_OPERATIONS = _repeatable(admin.ListOperationsRequest, admin.ListOperationsResponse)
@@ -209,3 +216,26 @@ LIST_POLICIES = _repeatable(policies.ListPoliciesRequest, policies.ListPoliciesR
 GET_EFFECTIVE_SETTINGS = _repeatable(
     policies.GetEffectiveSettingsRequest, policies.GetEffectiveSettingsResponse
 )
+
+CREATE_MIRROR = _repeatable(mirrors.CreateMirrorRequest, mirrors.CreateMirrorResponse)
+GET_MIRROR = _repeatable(mirrors.GetMirrorRequest, mirrors.GetMirrorResponse)
+LIST_MIRRORS = _repeatable(mirrors.ListMirrorsRequest, mirrors.ListMirrorsResponse)
+ALTER_MIRROR = _repeatable(mirrors.AlterMirrorRequest, mirrors.AlterMirrorResponse)
+PROMOTE_MIRROR = _repeatable(mirrors.PromoteMirrorRequest, mirrors.PromoteMirrorResponse)
+DELETE_MIRROR = _once(mirrors.DeleteMirrorRequest, mirrors.DeleteMirrorResponse)
+
+LIST_MQTT_SESSIONS = _repeatable(mqtt.ListMqttSessionsRequest, mqtt.ListMqttSessionsResponse)
+DESCRIBE_MQTT_SESSION = _repeatable(
+    mqtt.DescribeMqttSessionRequest, mqtt.DescribeMqttSessionResponse
+)
+# A repeat could delete the session that the client has begun since.
+DELETE_MQTT_SESSION = _once(mqtt.DeleteMqttSessionRequest, mqtt.DeleteMqttSessionResponse)
+LIST_RETAINED_MESSAGES = _repeatable(
+    mqtt.ListRetainedMessagesRequest, mqtt.ListRetainedMessagesResponse
+)
+DELETE_RETAINED_MESSAGES = _repeatable(
+    mqtt.DeleteRetainedMessagesRequest, mqtt.DeleteRetainedMessagesResponse
+)
+SET_MQTT_MAPPING = _repeatable(mqtt.SetMqttMappingRequest, mqtt.SetMqttMappingResponse)
+DELETE_MQTT_MAPPING = _repeatable(mqtt.DeleteMqttMappingRequest, mqtt.DeleteMqttMappingResponse)
+LIST_MQTT_MAPPINGS = _repeatable(mqtt.ListMqttMappingsRequest, mqtt.ListMqttMappingsResponse)

@@ -2,14 +2,29 @@
 
 from __future__ import annotations
 
+import struct
 import zlib
 from collections.abc import Sequence
+
+_MURMUR_SEED, _MURMUR_FACTOR, _MASK = 0x9747B28C, 0x5BD1E995, 0xFFFFFFFF
 
 
 def partition_of(key: bytes, slot_map: Sequence[int]) -> int:
     """The partition of a key, by the slot that its crc32 (IEEE, as zlib) falls into. `slot_map` has
     one partition per slot, see `full_slot_map`."""
     return slot_map[zlib.crc32(key) % len(slot_map)]
+
+
+def kafka_partition_of(key: bytes, partitions: int) -> int:
+    """Returns the partition that Kafka's Java client chooses for a key, by its murmur2 hash."""
+    value, whole = _MURMUR_SEED ^ len(key), len(key) & ~3
+    for (word,) in struct.iter_unpack("<I", key[:whole]):
+        mixed = word * _MURMUR_FACTOR & _MASK
+        value = (value * _MURMUR_FACTOR ^ (mixed ^ mixed >> 24) * _MURMUR_FACTOR) & _MASK
+    if whole < len(key):
+        value = (value ^ int.from_bytes(key[whole:], "little")) * _MURMUR_FACTOR & _MASK
+    value = (value ^ value >> 13) * _MURMUR_FACTOR & _MASK
+    return ((value ^ value >> 15) & 0x7FFFFFFF) % partitions
 
 
 def full_slot_map(slot_map: Sequence[int], *, hash_slots: int, partitions: int) -> list[int]:

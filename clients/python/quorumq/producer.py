@@ -27,7 +27,7 @@ from quorumq.connection import Connection, TopicRoute
 from quorumq.delivery import Delivery
 from quorumq.errors import ACCESS_ERRORS, BufferFull, Closed, ProducerFailed, QuorumqError
 from quorumq.opening import OpenedPartition, OpenedProducer, Renewal, open_identity
-from quorumq.partitioner import partition_of
+from quorumq.partitioner import kafka_partition_of, partition_of
 from quorumq.records import (
     Headers,
     RecordMetadata,
@@ -72,6 +72,7 @@ class Producer:
         compression: str | None = None,
         delivery_timeout_ms: Duration = 120_000,
         open_timeout_ms: Duration = 30_000,
+        kafka_key_hash: bool = False,
     ) -> None:
         check_name("topic", topic)
         check_name("name", "" if name is None else name)
@@ -93,6 +94,9 @@ class Producer:
         self.opened: Mapping[int, OpenedPartition] = {}
         self._connection = connection
         self._idempotent = idempotent
+        self._has_kafka_hash = kafka_key_hash
+        # Records with other types of keys leave the fast path of `send`.
+        self._plain_keys = (type(None),) if kafka_key_hash else (type(None), bytes)
         self._linger_s = seconds("linger_ms", linger_ms)
         self._batch_bytes_max = batch_bytes_max
         self._in_flight_max = in_flight_max
@@ -280,7 +284,7 @@ class Producer:
         if to is None or to.room <= 0:
             raise self._no_room()
         is_full = headers or options or timestamp_ms is not None or dedup_id is not None
-        if is_full or type(value) is not bytes or (key is not None and type(key) is not bytes):
+        if is_full or type(value) is not bytes or type(key) not in self._plain_keys:
             return self._send_full(
                 to, value, key, headers, partition, timestamp_ms, dedup_id, options
             )
@@ -431,6 +435,8 @@ class Producer:
             raise
         if options is not None:
             to.check_options(options)
+        if self._has_kafka_hash and partition is None and key is not None:
+            partition = kafka_partition_of(key, len(to.queues))
         is_sticky = False
         if dedup_id is not None:
             queue = to.queue_by_id(partition, key, dedup_id)

@@ -22,6 +22,7 @@ AclAction = Literal[
     "idempotent_write",
     "alter",
     "alter_configs",
+    "cluster_action",
 ]
 
 ACTIONS = {
@@ -36,6 +37,7 @@ ACTIONS = {
     "idempotent_write": pb.ACL_ACTION_IDEMPOTENT_WRITE,
     "alter": pb.ACL_ACTION_ALTER,
     "alter_configs": pb.ACL_ACTION_ALTER_CONFIGS,
+    "cluster_action": pb.ACL_ACTION_CLUSTER_ACTION,
 }
 
 
@@ -115,10 +117,14 @@ class Security(ServiceCalls):
         topic: str = "",
         subscription: str = "",
         cluster: bool = False,
+        deny: bool = False,
     ) -> int:
         """Allows actions on a topic, a pattern such as "shop/*", one subscription of those topics,
-        or the cluster. Returns the number of entries that are new."""
-        entries = _entries(principal, actions, topic, subscription, cluster)
+        or the cluster. Returns the number of entries that are new.
+
+        With `deny`, the entries deny the actions, whatever others allow. The principal "*" stands
+        for every authenticated caller."""
+        entries = _entries(principal, actions, topic, subscription, cluster, deny)
         request = pb.GrantAccessRequest(entries=entries)
         return (await self._call(methods.GRANT_ACCESS, request)).added
 
@@ -130,16 +136,18 @@ class Security(ServiceCalls):
         topic: str = "",
         subscription: str = "",
         cluster: bool = False,
+        deny: bool = False,
     ) -> int:
         """Removes the entries that `grant` adds for these arguments. Returns how many existed."""
-        entries = _entries(principal, actions, topic, subscription, cluster)
+        entries = _entries(principal, actions, topic, subscription, cluster, deny)
         request = pb.RevokeAccessRequest(entries=entries)
         return (await self._call(methods.REVOKE_ACCESS, request)).removed
 
     async def list_acls(self, principal: str = "") -> list[pb.AclEntry]:
-        """Returns the entries of one principal, or of all."""
+        """Returns the entries of one principal, or of all. Those that deny have `deny` set."""
         pages = self._pages(methods.LIST_ACLS, pb.ListAclsRequest(principal=principal))
-        return [found async for page in pages for found in page.entries]
+        entries = [found async for page in pages for found in (*page.entries, *page.denies)]
+        return sorted(entries, key=lambda entry: entry.principal)
 
     async def set_quota(
         self,
@@ -181,7 +189,12 @@ class Security(ServiceCalls):
 
 
 def _entries(
-    principal: str, actions: str | Sequence[str], topic: str, subscription: str, cluster: bool
+    principal: str,
+    actions: str | Sequence[str],
+    topic: str,
+    subscription: str,
+    cluster: bool,
+    deny: bool,
 ) -> list[pb.AclEntry]:
     names = [actions] if isinstance(actions, str) else list(actions)
     for name in names:
@@ -194,6 +207,7 @@ def _entries(
             topic=topic,
             subscription=subscription,
             cluster=cluster,
+            deny=deny,
         )
         for name in names
     ]

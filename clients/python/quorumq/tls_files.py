@@ -70,6 +70,8 @@ def validity_problem(options: ConnectOptions, material: ClientTls) -> str:
     """Returns "has expired" or "is not valid yet" if that is true of the client certificate.
 
     The ssl module cannot parse a certificate, so this presents it in a handshake in memory."""
+    if options.key_file is None:
+        return ""
     server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), client_context(verify=False)
     server.verify_mode = ssl.CERT_REQUIRED
     server.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN

@@ -11,6 +11,7 @@ import { type Error as ErrorMessage, ErrorSchema, ReasonSchema } from "./gen/quo
 
 const CLASSES: [typeof QuorumqError, RegExp][] = [
   [errors.UnavailableError, /^(NO_LEADER|NODE_DRAINING|DISK_FULL|NOT_LEADER|WRONG_CLUSTER|UNREACHABLE|TLS_MISMATCH)$/],
+  [errors.UnavailableError, /^REMOTE_UNAVAILABLE$/],
   [errors.ResourceExhaustedError, /^(THROTTLED|WINDOW_EXCEEDED|DEDUP_FULL|QUOTA|BUFFER_FULL)$/],
   [errors.OutcomeUnknownError, /^(UNSPECIFIED|OUTCOME_UNKNOWN|CONNECTION_LOST|TIMEOUT)$/],
   [errors.DeliveryTimeoutError, /^DELIVERY_TIMEOUT$/],
@@ -18,7 +19,7 @@ const CLASSES: [typeof QuorumqError, RegExp][] = [
   [errors.ProducerFailedError, /^(SEQUENCE_GAP|PRODUCER_FENCED|PRODUCER_EXPIRED)$/],
   [errors.SessionLostError, /^(STALE_GENERATION|SESSION_REPLACED|SESSION_EXPIRED)$/],
   [errors.LeaseLostError, /^LEASE_LOST$/],
-  [errors.FailedPreconditionError, /^(STALE_PARTITIONS|TOPIC_REPLACED|EXPECTED_OFFSET|NOT_ENOUGH_NODES)$/],
+  [errors.FailedPreconditionError, /^(STALE_PARTITIONS|TOPIC_REPLACED|EXPECTED_OFFSET|NOT_ENOUGH_NODES|READ_ONLY)$/],
   [errors.FailedPreconditionError, /^(OPERATION_CONFLICT|FAILED_PRECONDITION|TRANSACTION_(TIMED_OUT|NOT_OPEN))$/],
   [errors.TransactionAbortedError, /^TRANSACTION_ABORTED$/],
   [errors.AlreadyExistsError, /^ALREADY_EXISTS$/],

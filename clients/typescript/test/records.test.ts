@@ -8,6 +8,7 @@ import { decodeHeader } from "../src/records/headers.js";
 import { decodeDelivery } from "../src/records/incoming.js";
 import { PreparedRecord } from "../src/records/outgoing.js";
 import { compress, decompress, loadZstd } from "../src/records/zstd.js";
+import { kafkaPartition } from "../src/transport/route.js";
 import { batchOf, deliveryOf } from "./support.js";
 
 const roundTrip = (...records: OutgoingRecord[]) =>
@@ -15,9 +16,13 @@ const roundTrip = (...records: OutgoingRecord[]) =>
 
 test("keys map to the partitions of the shared test vectors", () => {
   const file = readFileSync(new URL("../../../../proto/quorumq/v1/partitioner.json", import.meta.url), "utf8");
-  const { vectors } = JSON.parse(file) as {
+  const { vectors, kafka_vectors } = JSON.parse(file) as {
     vectors: { key_hex: string; partitions: number; hash_slots: number; partition: number }[];
+    kafka_vectors: { key_hex: string; partitions: number; partition: number }[];
   };
+  for (const { key_hex, partitions, partition } of kafka_vectors) {
+    assert.equal(kafkaPartition(Buffer.from(key_hex, "hex"), partitions), partition);
+  }
   assert.ok(vectors.length > 100);
   for (const { key_hex, partitions, hash_slots, partition } of vectors) {
     const topic = { partitionCount: partitions, hashSlots: hash_slots };

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from node.api.auth.permissions import Action, Permission
-from node.messaging.routing.router import RoutedQueue, resource_of
+from node.messaging.routing.router import Route, RoutedQueue, resource_of
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE
 from node.store.metadata.topics.tables import TopicTables
@@ -21,13 +21,15 @@ def exchange_right(action: Action, namespace: str, exchange: str) -> Permission:
 
 
 def forwarding_right(namespace: str, exchange: str) -> Permission:
-    """Returns what a caller needs to name an alternate or dead-letter exchange.
+    """Returns what a caller needs to name an alternate or dead-letter exchange, or to bind one.
 
     The default exchange leads to every queue, so only an entry for the whole namespace covers it.
     """
     if exchange == DEFAULT_EXCHANGE:
         return Permission(Action.PRODUCE, f"{namespace}/*")
-    return exchange_right(Action.PRODUCE, namespace, exchange)
+    return Permission(
+        Action.PRODUCE, resource_of(namespace, exchange), exchange=(namespace, exchange)
+    )
 
 
 def dead_letter_rights(
@@ -46,6 +48,17 @@ def dead_letter_rights(
     queue = catalog.object_by_name(QUEUE_KIND, key)
     topic = None if queue is None else catalog.topic_by_id(queue.topic_id)
     yield Permission(Action.PRODUCE, key if topic is None else topic.name, alias=key)
+
+
+def route_effects(route: Route) -> Iterator[Permission]:
+    """Yields what publishing amounts to. A publisher needs no right behind the first exchange."""
+    for name in route.exchanges:
+        if name != DEFAULT_EXCHANGE:
+            yield exchange_right(Action.PRODUCE, route.exchange.namespace, name)
+    for queue in route.destinations:
+        if queue.resource:
+            key = resource_of(route.exchange.namespace, queue.name) if queue.subscription else ""
+            yield Permission(Action.PRODUCE, queue.resource, alias=key)
 
 
 def describe_right(queue: RoutedQueue) -> Permission:

@@ -2,7 +2,7 @@
 
 A caller needs rights on the topics that the members currently read, but not on all that the group
 has read in the past. Offsets are also checked one topic at a time. An ACL entry on the group itself
-admits its principal, whichever topics the group has.
+admits its principal, whichever topics the group has. A deny entry on it excludes even its owner.
 """
 
 from __future__ import annotations
@@ -31,6 +31,8 @@ def may_use(
     """`claims` are the members that the request names, if any."""
     if is_granted(action, group, context):
         return True
+    if context.is_denied_group(action, group.key):
+        return False
     is_owner = group.owner == context.principal.name
     if active := group.machine.active_topics():
         # A member that has lost one topic must be able to continue, and to drop that topic.
@@ -56,6 +58,8 @@ def consumable(
 
 def may_join(group: HostedGroup, request: GroupJoin, context: RequestContext) -> bool:
     """The group's creator may join with new topics while members still hold the revoked ones."""
+    if context.is_denied_group(Action.CONSUME, group.key):
+        return False
     topics = request.topics
     if not (consumable(group, topics, context) if topics else _may_consume_anything(context)):
         return is_granted(Action.CONSUME, group, context)
@@ -73,7 +77,6 @@ def may_delete(group: HostedGroup, context: RequestContext) -> bool:
 
 def _may_consume_anything(context: RequestContext) -> bool:
     return context.authorizer is None or any(
-        rule.action in (Action.CONSUME, Action.ADMIN)
-        and not (rule.is_on_groups or rule.is_on_transactional_ids)
+        rule.action in (Action.CONSUME, Action.ADMIN) and rule.is_on_topics and not rule.is_deny
         for rule in context.authorizer.rules_of(context.principal)
     )

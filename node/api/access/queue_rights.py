@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from node.api.access.exchange_rights import dead_letter_rights
-from node.api.access.rules import require
+from node.api.access.rules import amounting_to, require
 from node.api.auth import server_named
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
@@ -30,7 +30,15 @@ def queue_right(
         return Permission(action, topic, subscription, alias=key)
     if context.authorizer is not None and context.authorizer.is_owner(context.principal, topic):
         return Permission(Action.CONSUME, topic, subscription)
-    return Permission(action, topic, alias=key)
+    effect = Permission(action, topic, subscription, alias=key)
+    return Permission(action, topic, alias=key, effects=(effect,))
+
+
+def declaring(right: Permission, *, exists: bool, forwards: bool) -> Permission:
+    """Narrows the right to declare a queue, unless its messages could go elsewhere."""
+    if forwards or right.action is not Action.ADMIN:
+        return right
+    return amounting_to(replace(right, effects=()), Action.DESCRIBE if exists else Action.CREATE)
 
 
 def with_chosen_name(key: str, spec: QueueSpec) -> QueueSpec:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from google.protobuf.message import Message
 
-from node.api.auth.permissions import Action, Permission
+from node.api.auth.permissions import ALL_TOPICS, Action, Permission
 from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused
 from node.messaging.queues.replicated.directory import SUBSCRIPTION
@@ -30,6 +30,8 @@ class AccessRule:
     is_optional: bool = False
     via_subscription: bool = False  # See Permission.
     is_for_sending: bool = False  # See Permission.
+    # The `effects` of the permission are these actions on the same resource, or on every topic.
+    amounts_to: tuple[Action, ...] = ()
 
     def qualify(self, request: Message, context: RequestContext) -> None:
         """Adds the caller's namespace to the names in the request."""
@@ -47,18 +49,40 @@ class AccessRule:
         if self.action is None or (self.is_optional and not value):
             return
         if not value:
-            yield Permission(self.action)
+            yield on_cluster(self.action, *self.amounts_to)
             return
         subscription = getattr(request, self.subscription_field) if self.subscription_field else ""
         for name in [value] if isinstance(value, str) else value:
             topic = context.qualify(name)
-            yield Permission(
+            right = Permission(
                 self.action, topic, subscription or None, self.via_subscription, self.is_for_sending
             )
+            yield amounting_to(right, *self.amounts_to) if self.amounts_to else right
+
+
+def amounting_to(right: Permission, *actions: Action) -> Permission:
+    """Narrows `admin` on a topic, so that deny entries of other actions do not refuse it."""
+    return replace(right, effects=tuple(replace(right, action=one) for one in actions))
+
+
+def on_cluster(action: Action, *on_every_topic: Action) -> Permission:
+    """Returns a right on the cluster, for a request that may do the other actions to any topic."""
+    return Permission(action, effects=tuple(Permission(one, ALL_TOPICS) for one in on_every_topic))
+
+
+def admin_or(*actions: Action) -> Rule:
+    """Returns a rule that requires `admin` on the cluster, or one of these actions on it."""
+    rights = [Permission(action) for action in actions]
+    return lambda _, context: [next(filter(context.has, rights), Permission(Action.ADMIN))]
 
 
 ADMIN_CLUSTER = AccessRule(Action.ADMIN, None)
 DESCRIBE_CLUSTER = AccessRule(Action.DESCRIBE, None)
+ALTER_CLUSTER = admin_or(Action.ALTER)
+# Backups and mirrors move the records of all topics.
+EXPORT_ALL = AccessRule(Action.ADMIN, None, amounts_to=(Action.DESCRIBE, Action.CONSUME))
+EXPORT_CATALOG = AccessRule(Action.ADMIN, None, amounts_to=(Action.DESCRIBE,))
+IMPORT_ALL = AccessRule(Action.ADMIN, None, amounts_to=(Action.CREATE, Action.PRODUCE))
 CREATE_TOPIC = AccessRule(Action.CREATE, "name")
 DELETE_TOPIC = AccessRule(Action.DELETE, "name")
 DESCRIBE_OFFSETS = AccessRule(Action.DESCRIBE, via_subscription=True)
@@ -79,7 +103,11 @@ def missing_right(context: RequestContext, permission: Permission) -> RequestRef
     if permission.alias and not context.may_list(permission.topic, permission.subscription):
         subscription = permission.subscription and SUBSCRIPTION
         permission = Permission(permission.action, permission.alias, subscription)
-    return denied(f"{context.principal.name} lacks the right {permission}")
+    text = f"{context.principal.name} lacks the right {permission}"
+    # What an exchange leads to is no business of a caller without a right on it.
+    if permission.exchange and not context.has(plain := replace(permission, exchange=None)):
+        permission = plain
+    return denied(f"{text}, because of a deny entry" if context.is_denied(permission) else text)
 
 
 def require(context: RequestContext, permissions: Iterable[Permission]) -> None:

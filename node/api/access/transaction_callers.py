@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from node.api.access.admission import Admission
-from node.api.access.rules import denied
+from node.api.access.rules import denied, missing_right
 from node.api.access.ticket import Ticket
 from node.api.auth.permissions import ANONYMOUS, Action, Permission
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
@@ -29,7 +29,9 @@ def id_key(namespace: str, transactional_id: str, context: RequestContext) -> st
 def named_caller(namespace: str, transactional_id: str, context: RequestContext) -> Caller:
     """An id belongs to the principal that opened it, but an ACL entry on the id overrides that."""
     key = id_key(namespace, transactional_id, context)
-    return Caller(key, _owner_name(context), context.has(id_right(Action.PRODUCE, key)))
+    if context.is_denied(right := id_right(Action.PRODUCE, key)):
+        raise missing_right(context, right)
+    return Caller(key, _owner_name(context), context.has(right))
 
 
 def session_caller(session: str, context: RequestContext) -> Caller:
@@ -49,9 +51,11 @@ def namespace_rule(request: OpenTransactionalProducerRequest, context: RequestCo
 
 
 def may_on_row(action: Action, context: RequestContext, row: CoordinatorRow) -> bool:
-    if row.owner == context.principal.name:
-        return True
-    return context.has(Permission(action) if is_session(row.key) else id_right(action, row.key))
+    is_own = row.owner == context.principal.name
+    if is_session(row.key):
+        return is_own or context.has(Permission(action))
+    right = id_right(action, row.key)
+    return not context.is_denied(right) if is_own else context.has(right)
 
 
 @contextmanager

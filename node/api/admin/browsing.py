@@ -22,6 +22,7 @@ from node.log.redis_streams.index import shown_id
 from node.partition.offset_bits import runs
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import DeadLetters, History, Lease, Prepared, Row, Waiting, within
+from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
 from node.store.replica.store import row_columns
 from node.v1 import command_pb2
@@ -58,19 +59,20 @@ async def browse(
     position, looked_at, size = int(request.page_token), 0, 0
     within = Deadline(_LOOK_S)
     selector = compile_selector(request.selector) if request.selector else None
-    pace = WorkPace()
+    pace, fetcher = WorkPace(), Fetcher()
     await pace.spend(compiling_us(request.selector))
     while looked_at < _RECORDS_LOOKED_AT_MAX and within.left_s():
         cursor = queue.cursor
         rows = await _rows_from(queue, position)
         begin = rows[0].offset if rows else max(position, cursor)
-        found = store.read(begin, bytes_max=0)
+        found = await fetcher.read(store.read, begin, bytes_max=0)
         if not found:
             return response  # that was the last one
         stored = found[0]
         begin = max(store.machine.live_offset(begin), stored.row.base_offset)  # some may be gone
         columns = command_pb2.Columns.FromString(row_columns(stored.row))
-        if columns.subscription_id not in ("", queue.subscription_id):  # it came back to another
+        addressee = store.machine.mirror.addressee(columns.subscription_id)
+        if addressee not in ("", queue.subscription_id):  # it came back to another
             position, looked_at = stored.row.next_offset, looked_at + stored.row.record_count
             continue
         end = min(begin + _RECORDS_AT_ONCE, stored.row.next_offset, store.machine.next_offset)

@@ -8,6 +8,7 @@ from functools import partial
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.rules import (
     ADMIN_CLUSTER,
+    ALTER_CLUSTER,
     AUTHENTICATED,
     CONSUME,
     CREATE_TOPIC,
@@ -18,6 +19,7 @@ from node.api.access.rules import (
     READ_TOPIC,
     AccessRule,
     denied,
+    on_cluster,
 )
 from node.api.access.trace_access import redact, trace_rule
 from node.api.admin.connections.calls import ConnectionApi
@@ -37,8 +39,10 @@ _DESCRIBE_TOPIC = AccessRule(Action.DESCRIBE)
 _DELETE_RECORDS = AccessRule(Action.DELETE)
 _ADMIN_SUBSCRIPTION = AccessRule(Action.ADMIN, "topic", "subscription")
 _DEFINE_SUBSCRIPTION = AccessRule(Action.ADMIN, "topic", "name")
+_CREATE_SUBSCRIPTION = AccessRule(Action.ADMIN, "topic", "name", amounts_to=(Action.CONSUME,))
 _DEAD_LETTER_TARGET = AccessRule(Action.PRODUCE, "config.dead_letter_topic", is_optional=True)
 _REDRIVE_SOURCE = AccessRule(Action.ADMIN, "source_topic", "source_subscription")
+_REDRIVE_ANYWHERE = on_cluster(Action.ADMIN, Action.PRODUCE)
 
 
 class AdminApi:
@@ -99,12 +103,17 @@ class AdminApi:
         query, change = admission.query, admission.change
         subscriptions, consumers = service.subscriptions, service.consumers
         records = service.records
-        define = _DEFINE_SUBSCRIPTION, _DEAD_LETTER_TARGET
         self.create_subscription = change(
-            "CreateSubscription", subscriptions.create_subscription, *define
+            "CreateSubscription",
+            subscriptions.create_subscription,
+            _CREATE_SUBSCRIPTION,
+            _DEAD_LETTER_TARGET,
         )
         self.alter_subscription = change(
-            "AlterSubscription", subscriptions.alter_subscription, *define
+            "AlterSubscription",
+            subscriptions.alter_subscription,
+            _DEFINE_SUBSCRIPTION,
+            _DEAD_LETTER_TARGET,
         )
         self.delete_subscription = change(
             "DeleteSubscription", subscriptions.delete_subscription, _DEFINE_SUBSCRIPTION
@@ -179,8 +188,11 @@ class AdminApi:
         self.delete_set_aside = change(
             "DeleteSetAside", service.cluster.set_aside.delete_set_aside, ADMIN_CLUSTER
         )
+        self.set_transfer_limit = change(
+            "SetTransferLimit", service.cluster.transfers.set_transfer_limit, ADMIN_CLUSTER
+        )
         # Placement affects the load of all topics, so a topic's administrator cannot change it.
-        place = AccessRule(None), ADMIN_CLUSTER
+        place = AccessRule(None), ALTER_CLUSTER
         self.move_replica = change("MoveReplica", operations.move_replica, *place)
         self.transfer_leader = change("TransferLeader", service.leaders.transfer_leader, *place)
         self.recover_partition = change("RecoverPartition", operations.recover_partition, *place)
@@ -201,7 +213,7 @@ class AdminApi:
         sources: list[str] = []
         if self._admission.is_enabled and _is_open(request):
             with AS_REFUSALS, await self._admission.admit("Redrive", context):
-                if not context.has(Permission(Action.ADMIN)):
+                if not context.has(_REDRIVE_ANYWHERE):
                     await self._catch_up(Deadline(FRESH_S))
                     name = request.dead_letter_topic or request.selection.dead_letter_topic
                     name = context.qualify(name)
@@ -216,7 +228,7 @@ class AdminApi:
         """A redrive writes to the source, and a request without one may write to any topic."""
         if request.discard or request.dry_run or request.destination_topic:
             return
-        if _is_open(request) and not context.has(Permission(Action.ADMIN)):
+        if _is_open(request) and not context.has(_REDRIVE_ANYWHERE):
             if not all(map(context.may_list, sources)):  # The denial must not name such a topic.
                 who = context.principal.name
                 name = request.dead_letter_topic or request.selection.dead_letter_topic
@@ -224,8 +236,10 @@ class AdminApi:
             request.allowed_topics.extend(sources)
         if request.allowed_topics:
             yield from AccessRule(Action.PRODUCE, "allowed_topics")(request, context)
-        else:
+        elif request.source_topic:
             yield from _REDRIVE_SOURCE(request, context)
+        else:
+            yield _REDRIVE_ANYWHERE
 
     def _operation_rule(
         self,
@@ -237,7 +251,7 @@ class AdminApi:
         operation = self._catalog.operation(request.operation_id)
         on_topic = Permission(action, (operation.owner_name or None) if operation else None)
         # A denial names the cluster, so that it does not reveal the topic.
-        yield on_topic if context.has(on_topic) else Permission(action)
+        yield on_topic if context.has(on_topic) else Permission(action, effects=(on_topic,))
 
 
 def _is_open(request: pb.RedriveRequest) -> bool:

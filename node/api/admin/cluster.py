@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
+from dataclasses import asdict
 from itertools import islice
 
 from google.protobuf.empty_pb2 import Empty
@@ -16,11 +17,13 @@ from cluster.api import Cluster, peer_method
 from cluster.controller.model import CONTROLLER_GROUP_ID, Member, MemberState
 from cluster.worker_names import name_workers
 from node.api.admin.set_aside import AdminSetAside, may_see
+from node.api.admin.transfers import AdminTransfers
 from node.api.admin.worker_totals import node_info
 from node.base.records import ingest
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.fan_out import ask_each
 from node.base.work.runners import PacedItems
+from node.log.tiering.service import REPORT
 from node.store.metadata.catalog_access import CatalogAccess, shown
 from node.store.metadata.objects.endpoints import endpoints_of
 from node.store.metadata.partition_router import PartitionRouter
@@ -57,6 +60,7 @@ class AdminCluster:
         self._disk = disk
         self._limits = limits
         self.set_aside = AdminSetAside(cluster, disk, seen=self.seen)
+        self.transfers = AdminTransfers(cluster, router, access)
         cluster.calls.serve(_SEEN, lambda _: self._view())
         cluster.calls.serve(_DISK, lambda _: self._own_report())
 
@@ -70,6 +74,7 @@ class AdminCluster:
         response.fragile_topics.extend(islice(filter(call.may_list, names), _FRAGILE_NAMES_MAX))
         for aside in (one for node in response.nodes for one in node.set_aside):
             aside.findings[:] = [one for one in aside.findings if may_see(call, one)]
+        self.transfers.complete(response, call)
         return response
 
     async def seen(self, deadline: Deadline) -> pb.GetClusterResponse:
@@ -162,7 +167,8 @@ class AdminCluster:
             if topic and self._cluster.replicas_at_work(group) < topic.replication_factor:
                 short += 1
                 missing.update(map(catalog.machine_of, self._cluster.out_of_sync(group)))
-        return pb.NodeInfo(
+        encryption = self._disk.encryption
+        report = pb.NodeInfo(
             disk_free_bytes=self._disk.free_bytes,
             disk_total_bytes=self._disk.total_bytes,
             disk_full=self._disk.full,
@@ -172,7 +178,12 @@ class AdminCluster:
             salvaged_replicas=salvaged,
             has_current_catalog=self._cluster.controller.has_refreshed,
             set_aside=self.set_aside.local(),
+            transfers=await self.transfers.own_report(),
+            encryption=pb.EncryptionInfo(**asdict(encryption.status())) if encryption else None,
         )
+        calls, node_id = self._cluster.calls, self._cluster.node_id
+        report.MergeFrom(await calls.ask_member(node_id, REPORT, Empty(), _NODE_TIMEOUT_S))
+        return report
 
     async def _count(self, reported: Mapping[int, int]) -> tuple[Counter[int], pb.ClusterCounts]:
         """Returns the number of leaders by node, and the totals. `reported` has each leader's own

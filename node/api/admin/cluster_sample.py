@@ -21,7 +21,10 @@ ITEMS_PER_TURN = 200
 _ITEM_US = 20
 _SHARED_COST = 4  # Its rows may have to be read from disk.
 
-_TOPIC_SUMS = ("under_replicated_partitions", "record_count", "stored_bytes", "appended_records")
+_TOPIC_SUMS = (
+    *("under_replicated_partitions", "record_count", "appended_records"),
+    *("stored_bytes", "remote_bytes"),
+)
 _MAXIMA = ("oldest_unsettled_ms", "consumers")
 
 
@@ -108,6 +111,7 @@ async def totals_of(
         totals.leaderless_partitions += topic.leaderless_partitions
         totals.under_replicated_partitions += topic.under_replicated_partitions
         totals.stored_bytes += topic.stored_bytes
+        totals.remote_bytes += topic.remote_bytes
         totals.dead_letter_records += topic.dead_letter_records * topic.is_dead_letter_topic
     async for subscription in PacedItems(subscriptions, ITEMS_PER_TURN):
         totals.backlog_records += subscription.backlog_records

@@ -1,6 +1,6 @@
 """Implements ListConsumerGroups and DescribeConsumerGroup.
 
-They read the groups' records in the catalog, so any node answers without the coordinator, and an
+They read the groups' saved records, so any node answers without the coordinator, and an
 idle group is not loaded. A caller sees the topics on which it may describe the group's
 subscription, and the members that read those topics.
 """
@@ -15,10 +15,11 @@ from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
 from node.base.work.runners import PacedItems
-from node.delivery.kafka_groups.model import GroupState
+from node.delivery.kafka_groups.locator import CoordinatorLocator
+from node.delivery.kafka_groups.model import GroupState, GroupType
 from node.delivery.subscriptions.service import AdminSubscriptions
 from node.store.metadata.catalog_access import FRESH_S, CatalogAccess
-from node.store.metadata.objects.group_records import stored_group, stored_keys
+from node.store.metadata.objects.group_records import has_members, stored_group, stored_keys
 from node.store.metadata.topics.model import SubscriptionKind
 from node.store.metadata.topics.names import escape, unescape
 from node.v1.groups_pb2 import GroupMemberRecord, GroupRecord
@@ -31,8 +32,13 @@ class AdminConsumerGroups:
     """Reports on Kafka consumer groups. A `key` is the escaped name of a group."""
 
     def __init__(
-        self, access: CatalogAccess, subscriptions: AdminSubscriptions, statistics: AdminStatistics
+        self,
+        access: CatalogAccess,
+        subscriptions: AdminSubscriptions,
+        statistics: AdminStatistics,
+        groups: CoordinatorLocator,
     ) -> None:
+        self._groups = groups
         self._access = access
         self._subscriptions = subscriptions
         self._statistics = statistics
@@ -54,6 +60,11 @@ class AdminConsumerGroups:
                 response.next_page_token = paging.token_of(response.groups[-1].subscription)
                 break
             response.groups.append(found[1])
+        listed = [group.subscription for group in response.groups]
+        records = await self._groups.records(listed, Deadline.of(call))
+        async for group in PacedItems(response.groups, _GROUPS_PER_TURN):
+            if found := self._visible(group.subscription, call, records.get(group.subscription)):
+                group.CopyFrom(found[1])
         if request.with_lag and response.groups:
             await self._add_lag(response, call)
         return response
@@ -63,7 +74,8 @@ class AdminConsumerGroups:
     ) -> pb.DescribeConsumerGroupResponse:
         key = escape(request.name)
         await self._access.fresh(Deadline(FRESH_S))
-        if (found := self._visible(key, call)) is None:
+        records = await self._groups.records([key], Deadline.of(call))
+        if (found := self._visible(key, call, records.get(key))) is None:
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"no consumer group {request.name!r}")
         record, info = found
         response = pb.DescribeConsumerGroupResponse(group=info)
@@ -80,34 +92,39 @@ class AdminConsumerGroups:
                 response.topics.add(topic=topic, partitions=answer.partitions)
         partitions = [one for topic in response.topics for one in topic.partitions]
         if not any(one.HasField("error") for one in (*response.topics, *partitions)):
-            response.group.lag_records = sum(one.backlog_records for one in partitions)
+            response.group.lag_records = sum(map(_lag, partitions))
         return response
 
-    def _visible(self, key: str, call: Call) -> tuple[GroupRecord, pb.ConsumerGroupInfo] | None:
-        if (record := stored_group(self._access.catalog, key)) is None:
+    def _visible(
+        self, key: str, call: Call, record: GroupRecord | None = None
+    ) -> tuple[GroupRecord, pb.ConsumerGroupInfo] | None:
+        if (record := record or stored_group(self._access.catalog, key)) is None:
             return None
-        topics = [t for t in record.topics if self._is_kept(key, t) and call.may_list(t, key)]
-        if not topics and not call.may_list(None):
+        topics = [
+            t for t in record.topics if self._is_kept(record, key, t) and call.may_list(t, key)
+        ]
+        if not topics and not call.may_list(None, key):
             return None
         info = pb.ConsumerGroupInfo(
             name=record.name or unescape(key) or key,
             subscription=key,
+            type=GroupType(record.type).name.lower(),
             state=_state(record).value,
             protocol_type=record.protocol_type,
             protocol=record.protocol,
             generation=max(0, record.generation),
             topics=topics,
         )
-        # The record of a very large group names its topics, but not its members.
-        if record.members or not record.active_topics:
+        if record.members or not has_members(record):
             info.member_count = len(_members(record, info))
         return record, info
 
-    def _is_kept(self, key: str, name: str) -> bool:
+    def _is_kept(self, record: GroupRecord, key: str, name: str) -> bool:
         if (topic := self._access.catalog.topic_by_name(name)) is None:
             return False
         row = self._access.catalog.subscription_by_name(topic.number, key)
-        return row is not None and row.kind is SubscriptionKind.STREAM
+        is_shared = GroupType(record.type) is GroupType.SHARE
+        return row is not None and (row.kind is SubscriptionKind.QUEUE) == is_shared
 
     async def _add_lag(self, response: pb.ListConsumerGroupsResponse, call: Call) -> None:
         """Takes the lag from the shared sample, because a page can span thousands of partitions."""
@@ -116,16 +133,25 @@ class AdminConsumerGroups:
             sampled = await self._statistics.subscriptions_named(keys, call)
         except RequestRefused:
             return  # The groups are worth listing without their lag.
-        lags = {(one.topic, one.name): one.backlog_records for one in sampled if not one.is_partial}
+        lags = {(one.topic, one.name): _lag(one) for one in sampled if not one.is_partial}
         for group in response.groups:
             places = [(topic, group.subscription) for topic in group.topics]
             if all(place in lags for place in places):
                 group.lag_records = sum(lags[place] for place in places)
 
 
+def _lag(figures: pb.SubscriptionPartition | pb.SubscriptionStatistics) -> int:
+    """Only the queue of a share group has leased records."""
+    return figures.backlog_records + figures.leased_records
+
+
 def _state(record: GroupRecord) -> GroupState:
-    if not record.members and not record.active_topics:
+    if not has_members(record):
         return GroupState.EMPTY
+    if record.has_members:  # The partition that has them did not answer.
+        return GroupState.UNKNOWN
+    if record.state:
+        return GroupState(record.state)
     return GroupState.STABLE if record.is_stable else GroupState.JOINING
 
 

@@ -16,6 +16,7 @@ from node.partition.offset_bits import offsets_of
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter, topic_deleted
+from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
@@ -121,7 +122,8 @@ async def _scan(
     pending, recognizer = PendingLetters(catalog, local), LetterRecognizer(catalog, topic, local)
     position = first = store.machine.live_offset(pending.next_candidate(request.position))
     records = size = 0
-    while found := store.read(position, bytes_max=0):
+    fetcher = Fetcher()
+    while found := await fetcher.read(store.read, position, bytes_max=0):
         row = found[0].row
         bodies = records_of(found[0].batch, uncompressed_bytes_max=BYTES_LIMIT)
         size += BATCH_COST_BYTES

@@ -8,6 +8,7 @@ from dataclasses import replace
 from google.protobuf.empty_pb2 import Empty
 
 from cluster import features
+from node.api.admin.partitions import AdminPartitions
 from node.api.admin.placement import AdminPlacement
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
@@ -15,8 +16,8 @@ from node.log.topics import AdminTopics
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.topics import commands as t
-from node.store.metadata.topics.kafka_configs import with_kafka_configs
-from node.store.metadata.topics.model import SETTINGS_BYTES_MAX
+from node.store.metadata.topics.kafka_configs import uses_append_time, with_kafka_configs
+from node.store.metadata.topics.model import SETTINGS_BYTES_MAX, Topic
 from node.v1 import definitions_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
 
@@ -30,8 +31,11 @@ class TopicDefinitions:
         router: PartitionRouter,
         access: CatalogAccess,
         topics: AdminTopics,
+        *,
         placement: AdminPlacement,
+        partitions: AdminPartitions,
     ) -> None:
+        self._partitions = partitions
         self._router = router
         self._access = access
         self._topics = topics
@@ -91,15 +95,26 @@ class TopicDefinitions:
             _, command = self._topics.alter_command(topic.name, topic.topic_id, alter)
             return replace(command, settings=_settings(command.settings, configs))
 
+        deadline = Deadline.of(call)
+        await self._topics.prepare_alteration(request.name, request.topic_id, alter, deadline)
         if request.validate_only:
             make()
-        else:
-            deadline = Deadline.of(call)
-            await self._topics.prepare_alteration(request.name, request.topic_id, alter, deadline)
-            await self._access.command(make, t.TopicAltered, deadline)
+            return Empty()
+        await self._access.command(make, t.TopicAltered, deadline)
+        if request.deletes_remote:
+            await self._delete_remote(self._access.topic_here(request.name, request.topic_id), call)
         return Empty()
 
+    async def _delete_remote(self, topic: Topic, call: Call) -> None:
+        if ends := await self._topics.tiering.ends(topic, Deadline.of(call)):
+            request = pb.DeleteRecordsRequest(
+                topic=topic.name, topic_id=topic.topic_id, before=ends
+            )
+            await self._partitions.delete_records(request, call)
+
     async def _storable(self, configs: Sequence[own.KafkaConfig]) -> Sequence[own.KafkaConfig]:
+        if uses_append_time(configs):
+            await self._router.ensure_cluster_version(features.APPEND_TIMESTAMPS)
         if configs:
             with ignoring("FEATURE_NOT_ENABLED"):
                 await self._router.ensure_cluster_version(features.KAFKA_CONFIGS)

@@ -10,6 +10,8 @@ from itertools import islice
 
 from cluster.api import Cluster
 from cluster.interfaces import CorruptRow
+from node.api.admin.group_sample import add_group_members
+from node.base.background.timing import wait_at_most
 from node.base.rpc.call import Deadline
 from node.base.work.runners import WorkPace
 from node.delivery.dead_letters.pending import PendingLetters
@@ -19,8 +21,10 @@ from node.partition.queues.rows import Row
 from node.store.metadata.objects.group_records import group_members
 from node.store.metadata.objects.group_summary import monitored_subscriptions
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.read_only import id_in
 from node.store.metadata.survey import is_surveyed, surveyed_topics
 from node.store.metadata.topics.model import Subscription, Topic
+from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
 from node.store.replica.open_transactions import blocking_transaction
 from node.store.replica.progress import consumers_of
@@ -33,6 +37,7 @@ PLACES_MAX = 50_000
 FAILING_ROWS_MAX = 500
 _STEP_US = 20
 _ROWS_PER_STEP = 50
+_FETCHING_S = 0.5  # A sample waits this long for the remote store in all.
 
 ParkedShares = ParkedReadings[tuple[int, bytes]]  # the wall time, and a TopicShare
 
@@ -46,6 +51,7 @@ class LeaderSampler:
         self._parked = parked
         self._places = 0
         self._pace = WorkPace()
+        self._fetching: Deadline | None = None
 
     async def take(self) -> own.LeaderSample:
         """Covers the surveyed topics. Among more, it covers the shared ones that are in use."""
@@ -60,6 +66,7 @@ class LeaderSampler:
     async def take_of(self, topics: Iterable[Topic]) -> own.LeaderSample:
         sample, led_here = own.LeaderSample(), partial(self._router.led_here, loads=False)
         within = Deadline(READING_S)
+        await add_group_members(self._router, sample, topics := list(topics))
         for topic in topics:
             await self._pace.spend(_STEP_US)
             if led := [local for local in map(led_here, topic.group_ids) if local]:
@@ -67,6 +74,9 @@ class LeaderSampler:
                 if self._places + len(led) * len(rows) > PLACES_MAX:
                     rows = []
                 self._places += len(led) * len(rows)
+                for local in led if rows else ():
+                    if local.store.remote is not None:
+                        await self._fetch_starts(local)
                 for cost_us in self._add_topic(sample.topics.add(), topic, led, rows):
                     await self._pace.spend(cost_us)
             elif topic.is_shared and not topic.is_hidden:
@@ -74,6 +84,15 @@ class LeaderSampler:
                 self._add_parked(sample, topic, within)
                 await self._pace.spend((self._parked.count - readings) * READ_US)
         return sample
+
+    async def _fetch_starts(self, local: LocalReplica) -> None:
+        """Fetches the offloaded rows that show where the queues began. Without them, none of the
+        partition's records counts as settled."""
+        within = self._fetching = self._fetching or Deadline(_FETCHING_S)
+        with suppress(CorruptRow):
+            reading = Fetcher().read(PendingLetters, self._router.catalog, local)
+            await wait_at_most(within.left_s(), reading)
+        await self._pace.spend(_STEP_US)
 
     def _add_parked(self, sample: own.LeaderSample, topic: Topic, within: Deadline) -> None:
         now_ms = self._cluster.time.now_ms()
@@ -113,7 +132,7 @@ class LeaderSampler:
             if self._cluster.replicas_at_work(local.raft) < topic.replication_factor:
                 sums.under_replicated_partitions += 1
             if local.store.machine.next_offset:
-                sums.appended_records += local.store.machine.next_offset
+                sums.appended_records += local.store.machine.visible_end
                 present = _present_records(local.store.machine)
                 sums.record_count += present
                 if (blocking := blocking_transaction(local)) is not None:
@@ -122,6 +141,7 @@ class LeaderSampler:
                         sums.blocking_transaction.CopyFrom(blocking)
                 with suppress(CorruptRow):  # Reads report and repair a damaged index row.
                     sums.stored_bytes += local.store.stored_bytes()
+                    sums.remote_bytes += local.store.remote_bytes()
                     if present and rows and len(local.store.machine.queues):
                         pending = PendingLetters(self._router.catalog, local).count()
                         share.settled_records += max(0, present - pending)
@@ -131,11 +151,11 @@ class LeaderSampler:
             owners: dict[str, None] = {}
             for local in reported:
                 machine, visited_rows = local.store.machine, 0
-                if (queue := machine.queues.get(row.subscription_id)) is not None:
+                if (queue := machine.queues.get(known_id := id_in(machine, row))) is not None:
                     visited_rows = self._add_queue(part.sums, local, queue)
                 else:
-                    self._add_stream(part.sums, local, row.subscription_id)
-                    if (owner := machine.positions.owners.get(row.subscription_id)) is not None:
+                    self._add_stream(part.sums, local, known_id)
+                    if (owner := machine.positions.owners.get(known_id)) is not None:
                         owners[owner.session_id] = None
                 yield _STEP_US * (1 + visited_rows // _ROWS_PER_STEP)
             if any(local.partition == 0 for local in reported):
@@ -175,8 +195,8 @@ class LeaderSampler:
 
     def _add_age(self, sums: pb.SubscriptionStatistics, local: LocalReplica, offset: int) -> None:
         with suppress(CorruptRow):
-            if (row := local.store.find(offset)) is not None:
-                age_ms = self._cluster.time.now_ms() - row.append_time_ms
+            if (appended_ms := local.store.appended_at_ms(offset)) is not None:
+                age_ms = self._cluster.time.now_ms() - appended_ms
                 sums.oldest_unsettled_ms = max(sums.oldest_unsettled_ms, age_ms)
 
 

@@ -17,6 +17,7 @@ from node.delivery.queue.session.settlements import RANGES_MAX, SETTLEMENTS_MAX
 from node.delivery.subscriptions.consumers import RELEASES_MAX
 from node.partition import commands
 from node.partition.coordinator import rows as transactions
+from node.store.metadata.mirrors.model import MIRRORS_MAX, SET_ASIDE_TOPICS_MAX
 from node.store.metadata.shared.model import SHARED_TOPICS_MAX
 from node.store.metadata.topics import model as topic_model
 from node.store.metadata.topics.subscription_settings import LEASED_RECORDS_MAX
@@ -70,6 +71,8 @@ LIMITS = {
     "steps_per_transaction_max": transactions.STEPS_MAX,
     "open_transactions_per_coordinator_max": transactions.UNFINISHED_MAX,
     "transactional_ids_per_coordinator_max": transactions.ROWS_MAX,
+    "mirrors_max": MIRRORS_MAX,
+    "set_aside_topics_per_mirror_max": SET_ASIDE_TOPICS_MAX,
     "nodes_max": model.MEMBERS_MAX,
     **QUEUE_LIMITS,
 }

@@ -57,7 +57,8 @@ class AdminListings:
         )
         await page.fill(scan, select)
         topics, token = page.result()
-        return pb.ListTopicsResponse(topics=map(topic_info, topics), next_page_token=token)
+        infos = (topic_info(topic, catalog.why_read_only(topic)) for topic in topics)
+        return pb.ListTopicsResponse(topics=infos, next_page_token=token)
 
     def _prefixes(self, namespace: str | None, prefix: str) -> list[str]:
         if namespace is not None:

@@ -33,6 +33,7 @@ from node.log.placement.dedication import dedicate
 from node.store.metadata.catalog_access import CatalogAccess, found, public_reason
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.public_rows import operation_message
+from node.store.metadata.read_only import require_writable
 from node.store.metadata.shared.moving import refuse_replica_change
 from node.store.metadata.topics.model import Topic
 from quorumq.v1 import admin_pb2 as pb
@@ -240,6 +241,7 @@ class AdminOperations:
             topic = await self._selected_topic(request, deadline)
         else:
             topic = await self._access.topic(request.dead_letter_topic, None, deadline)
+        require_writable(self._access.catalog, topic.number)
         wanted = pb.RedriveRequest()
         wanted.CopyFrom(request)
         wanted.dead_letter_topic = topic.name

@@ -57,14 +57,17 @@ class PartitionViews:
         await local.group.read_index()
         group, store, machine = local.raft, local.store, local.store.machine
         oldest_id_ms = machine.dedup.oldest_log_time_ms
+        has_remote = machine.local_offset > machine.first_offset
         return pb.PartitionDescription(
             partition=local.partition,
             leader=self._router.leader(local.group_id),
             replicas=self._replicas(group),
             earliest_offset=machine.first_offset,
-            latest_offset=machine.next_offset,
+            latest_offset=machine.visible_end,
             record_count=machine.count_records(),
             stored_bytes=store.stored_bytes(),
+            remote_bytes=store.remote_bytes(),
+            local_offset=machine.local_offset if has_remote else None,
             commit_index=group.commit_index,
             applied_index=group.applied_index,
             producer_count=machine.producers.count,
@@ -86,7 +89,7 @@ class PartitionViews:
             node_id = self._cluster.node_of(replica_id)
             if replica_id not in voters and self._router.catalog.member(node_id) is None:
                 continue  # It only holds the place of a replica until there is a node for one.
-            alive = self._cluster.is_alive(node_id)
+            alive = self._cluster.is_replica_alive(group, replica_id)
             infos.append(
                 pb.ReplicaInfo(
                     node_id=self._router.catalog.machine_of(node_id),
@@ -109,7 +112,7 @@ class PartitionViews:
         offset, machine = request.offset, local.store.machine
         if offset >= machine.stable_offset:  # what is applied may be read without asking anybody
             await local.group.read_index()
-        earliest, latest = machine.first_offset, machine.next_offset
+        earliest, latest = machine.first_offset, machine.visible_end
         if offset >= latest:
             raise out_of_range(local.partition, offset, earliest=earliest, latest=latest)
         refusal = partial(RequestRefused, earliest_offset=earliest, latest_offset=latest)
@@ -209,5 +212,5 @@ def _removal(machine: PartitionMachine, *, was_recovered: bool) -> str:
 
 def _last_append_time_ms(store: PartitionStore) -> int:
     """Returns 0 if there is no record."""
-    row = store.find(store.machine.compacted.skip_back(store.machine.next_offset - 1))
-    return row.append_time_ms if row is not None else 0
+    last = store.machine.compacted.skip_back(store.machine.visible_end - 1)
+    return store.appended_at_ms(last) or 0

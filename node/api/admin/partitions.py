@@ -67,7 +67,7 @@ class AdminPartitions:
                 answer.recovered_at_ms = group.recovered_at_ms
             partitions.append(answer)
         return pb.DescribeTopicResponse(
-            topic=topic_info(topic),
+            topic=topic_info(topic, self._access.catalog.why_read_only(topic)),
             partitions=partitions,
             subscriptions=[row.name for row in self._access.catalog.subscriptions_of(topic.number)],
         )

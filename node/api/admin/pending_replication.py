@@ -17,6 +17,7 @@ from node.base.work.runners import PacedItems
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.policies.matching import MATCHED_PER_TURN, policies_of
 from node.store.metadata.policies.topics import topic_factor
+from node.store.metadata.read_only import read_only_refusal
 from node.store.metadata.topics.apply import may_raise_replication
 from node.store.metadata.topics.commands import RaiseReplication
 from node.store.metadata.topics.model import Topic
@@ -70,6 +71,8 @@ class PendingReplication:
             return due
         has_policies = policies_of(catalog).sets("replication_factor")
         async for topic in PacedItems(catalog.topics(with_internal=True), MATCHED_PER_TURN):
+            if read_only_refusal(catalog, topic.number) is not None:
+                continue  # The pending factor in a copy's settings is that of its source.
             by_policy = topic_factor(catalog, topic) if has_policies else 0
             for factor in sorted((pending_factor(topic), by_policy), reverse=True):
                 if catalog.topic(topic.number) and may_raise_replication(catalog, topic, factor):

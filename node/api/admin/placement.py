@@ -104,12 +104,12 @@ class AdminPlacement:
         ]
 
     def local_bytes(self, topic: Topic) -> dict[int, int]:
-        """Returns the stored bytes of each partition that has a replica on this node."""
+        """Returns the bytes on disk of each partition that has a replica on this node."""
         host = self._router.instances.host(topic.group_ids[0])
         if host and isinstance(host.store, SharedStore) and topic.number not in host.store.awake:
             return {0: host.store.sizes.of(topic.number)[1]}  # A listing must not load it.
         replicas = enumerate(map(self._router.local, topic.group_ids))
-        return {number: local.store.stored_bytes() for number, local in replicas if local}
+        return {number: local.store.local_bytes() for number, local in replicas if local}
 
     def _check(self, partition: int, node_ids: tuple[int, ...], topic: Topic | None) -> None:
         catalog = self._access.catalog

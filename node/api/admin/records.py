@@ -5,11 +5,12 @@ from __future__ import annotations
 from cluster import features
 from node.api.admin.browsing import BYTES_MAX, browse
 from node.base.rpc.call import Call, Deadline
-from node.base.rpc.errors import bad_request
+from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import ask_each
 from node.base.rpc.paging import page_size
 from node.delivery.queue.coverage import PacedFilter
 from node.delivery.queue.leader.leader_link import FindQueue
+from node.delivery.queue.leader.viewing import view_queue
 from node.delivery.selectors import check_selector
 from node.delivery.subscriptions.consumers import queue_subscription
 from node.delivery.subscriptions.partition_pages import place_of, place_token
@@ -17,6 +18,7 @@ from node.log.read.offsets import Offsets, check_start
 from node.partition.commands import CancelRecords, RecordsCancelled
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter, propose
+from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.topics.model import Topic
 from node.store.replica.local import LocalReplica
 from quorumq.v1 import admin_pb2 as pb
@@ -132,8 +134,15 @@ class AdminRecords:
     ) -> pb.BrowseRecordsResponse:
         """The page tokens of the request and the response are offsets."""
         await local.group.read_index()
-        leader = self._find(local.group_id, request.subscription)[1]
-        return await browse(local, leader.queue, PacedFilter(leader.settings()), request)
+        catalog = self._router.catalog
+        queue, leader = view_queue(catalog, self._find, local, request.subscription)
+        if leader is not None:
+            settings = leader.settings()
+        elif (row := catalog.subscription_by_id(request.subscription)) is not None:
+            settings = settings_with_policies(catalog, row)
+        else:
+            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "the subscription was deleted")
+        return await browse(local, queue, PacedFilter(settings), request)
 
     async def _cancel_here(
         self, local: LocalReplica, request: pb.CancelRecordsRequest

@@ -8,10 +8,16 @@ from typing import TypeVar
 from google.protobuf.empty_pb2 import Empty
 
 from node.api.access.admission import AS_REFUSALS, Admission
-from node.api.access.rules import ADMIN_CLUSTER, AUTHENTICATED
-from node.api.auth.authorizer import ALL_TOPICS
-from node.api.auth.messages import ENTRIES_MAX, acl_entry, acl_rules, quota_change
-from node.api.auth.permissions import Action, AuthMethod, Permission
+from node.api.access.rules import (
+    ADMIN_CLUSTER,
+    ALTER_CLUSTER,
+    AUTHENTICATED,
+    Rule,
+    admin_or,
+    denied,
+)
+from node.api.auth.messages import ENTRIES_MAX, acl_entries, acl_entry, acl_rules, quota_change
+from node.api.auth.permissions import ALL_TOPICS, Action, AuthMethod, Permission
 from node.api.auth.scram import SHA_256, SHA_512, SaltedPassword
 from node.api.auth.scram_admin import scram_iterations
 from node.api.auth.service import SecurityAdmin
@@ -45,6 +51,9 @@ __all__ = [
 Q = TypeVar("Q")
 
 _ADMINISTRATOR = Permission(Action.ADMIN)
+_MANAGING = (Action.ADMIN, Action.ALTER)  # On the cluster, these allow changing ACLs.
+_QUOTAS = admin_or(Action.ALTER_CONFIGS)
+_NAMING = admin_or(Action.ALTER, Action.ALTER_CONFIGS)
 
 
 class SecurityApi:
@@ -56,18 +65,20 @@ class SecurityApi:
         self._admission = admission
         query, change = admission.query, admission.change
         self.who_am_i = query("WhoAmI", self._who_am_i, AUTHENTICATED)
-        self.create_user = change("CreateUser", service.create_user, ADMIN_CLUSTER)
+        self.create_user = change("CreateUser", service.create_user, _create_user_rule)
         self.alter_user = change("AlterUser", service.alter_user, _alter_user_rule)
         self.delete_user = change("DeleteUser", service.delete_user, ADMIN_CLUSTER)
         self.list_users = query("ListUsers", service.list_users, ADMIN_CLUSTER)
         self.create_token = change("CreateToken", service.create_token, _create_token_rule)
         self.revoke_token = change("RevokeToken", service.revoke_token, self._revoke_token_rule)
         self.list_tokens = query("ListTokens", service.list_tokens, _list_tokens_rule)
-        self.grant_access = change("GrantAccess", service.grant_access, ADMIN_CLUSTER)
-        self.revoke_access = change("RevokeAccess", service.revoke_access, ADMIN_CLUSTER)
-        self.list_acls = query("ListAcls", service.list_acls, ADMIN_CLUSTER)
-        self.set_quota = change("SetQuota", service.set_quota, ADMIN_CLUSTER)
-        self.list_quotas = query("ListQuotas", service.list_quotas, ADMIN_CLUSTER)
+        self.grant_access = change(
+            "GrantAccess", service.grant_access, ALTER_CLUSTER, _lockout_rule
+        )
+        self.revoke_access = change("RevokeAccess", service.revoke_access, ALTER_CLUSTER)
+        self.list_acls = query("ListAcls", service.list_acls, ALTER_CLUSTER)
+        self.set_quota = change("SetQuota", service.set_quota, _QUOTAS)
+        self.list_quotas = query("ListQuotas", service.list_quotas, _QUOTAS)
 
     async def held_permissions(
         self, permissions: Iterable[Permission], context: RequestContext
@@ -77,21 +88,22 @@ class SecurityApi:
             return list(filter(context.has, permissions))
 
     async def all_acls(self, operation: str, context: RequestContext) -> list[AclRule]:
-        await self._admit_reader(operation, context)
-        return list(self._admission.catalog.acls)
+        """Omits the entries on MQTT topics and Redis channels, which Kafka cannot express."""
+        await self._admit_reader(operation, context, ALTER_CLUSTER)
+        return [rule for rule in self._admission.catalog.acls if not rule.is_on_channels]
 
     async def principal_quotas(self, context: RequestContext) -> list[StoredQuota]:
-        await self._admit_reader("ListQuotas", context)
+        await self._admit_reader("ListQuotas", context, _QUOTAS)
         return [quota for quota in self._admission.catalog.quotas.values() if quota.principal]
 
     async def check_quota(self, request: pb.SetQuotaRequest, context: RequestContext) -> None:
         """Authorizes and validates the request, but changes nothing."""
-        await self._admit_reader("SetQuota", context)
+        await self._admit_reader("SetQuota", context, _QUOTAS)
         quota_change(request.quota)
 
     async def scram_iterations(self, context: RequestContext) -> dict[str, dict[str, int]]:
         """Returns the iterations by user and mechanism, for the users that have a verifier."""
-        await self._admit_reader("ListUsers", context)
+        await self._admit_reader("ListUsers", context, ALTER_CLUSTER)
         users = sorted(self._admission.catalog.users.items())
         return {name: found for name, user in users if (found := scram_iterations(user))}
 
@@ -104,7 +116,7 @@ class SecurityApi:
             "AlterScramCredentials",
             context,
             audited=AuditedObject(kind=", ".join(changes), name=user),
-            needs=lambda: [_ADMINISTRATOR],
+            needs=lambda: ALTER_CLUSTER(None, context),
             run=lambda: self._service.set_scram_credentials(user, credentials, context),
         )
 
@@ -124,20 +136,22 @@ class SecurityApi:
             await self.create_user(pb.CreateUserRequest(name=user), context)
         await change(request, context)
 
-    async def _admit_reader(self, operation: str, context: RequestContext) -> None:
+    async def _admit_reader(self, operation: str, context: RequestContext, rule: Rule) -> None:
         """Admits an administrator, and waits until this node's catalog is current."""
         with AS_REFUSALS, await self._admission.admit(operation, context) as ticket:
-            await self._admission.authorize(ticket, Empty(), ADMIN_CLUSTER)
+            await self._admission.authorize(ticket, Empty(), rule)
             await self._service.catch_up(context)
 
     async def _who_am_i(self, _: pb.WhoAmIRequest, context: RequestContext) -> pb.WhoAmIResponse:
         principal = context.principal
+        rules = self._admission.authorizer.rules_of(principal)
         return pb.WhoAmIResponse(
             principal=principal.name,
             method=principal.method,
             groups=principal.groups,
             unrestricted=context.authorizer is None,
-            acls=map(acl_entry, self._admission.authorizer.rules_of(principal)),
+            acls=acl_entries(rules, deny=False),
+            denies=acl_entries(rules, deny=True),
             expires_at_ms=principal.expires_at_ms or None,
             auth_mode=self._admission.mode,
         )
@@ -148,6 +162,24 @@ class SecurityApi:
         token = self._admission.catalog.tokens.get(request.token_id)
         if token is None or token.user != context.principal.name:
             yield _ADMINISTRATOR
+
+
+def _lockout_rule(request: pb.GrantAccessRequest, context: RequestContext) -> tuple[()]:
+    """Ensures that whoever adds a deny entry can remove it again."""
+    who = context.principal
+    for entry in request.entries:
+        is_fatal = entry.deny and entry.cluster and int(entry.action) in _MANAGING
+        if is_fatal and entry.principal in (who.name, *who.groups, DEFAULT_PRINCIPAL):
+            text = f"the deny entry would keep {who.name} from managing ACLs; only root may add it"
+            raise denied(text)
+    return ()
+
+
+def _create_user_rule(
+    request: pb.CreateUserRequest, context: RequestContext
+) -> Iterable[Permission]:
+    """Kafka's tools name users that do not exist yet. Such a user cannot log in."""
+    return (ADMIN_CLUSTER if request.HasField("password") else _NAMING)(request, context)
 
 
 def _knows_password(user: str, context: RequestContext) -> bool:

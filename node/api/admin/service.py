@@ -35,6 +35,7 @@ from node.delivery.subscriptions.views import SubscriptionViews
 from node.log.partition_growth.driver import GrowthDriver
 from node.log.partition_growth.subscriptions import AddedSubscriptions
 from node.log.placement.dedication import PolicyMoves
+from node.log.placement.tiering import TieringChecks
 from node.log.read.offsets import Offsets
 from node.log.topics import AdminTopics
 from node.store.metadata.catalog_access import CatalogAccess
@@ -59,6 +60,7 @@ class AdminService:
         owners: PartitionOwners,
         stream_groups: RedisGroupService,
         disk: DiskRoom,
+        tiering: TieringChecks,
         limits: Mapping[str, int],
         counters: NodeCounters,
         tasks: TaskGroup,
@@ -69,7 +71,7 @@ class AdminService:
         growth = GrowthDriver(cluster, router, access, added, tasks)
         replication = PendingReplication(cluster, access, tasks)
         PolicyMoves(cluster, access, tasks)
-        self.topics = AdminTopics(cluster, router, access, growth)
+        self.topics = AdminTopics(cluster, router, access, growth, tiering)
         self.listings = AdminListings(access)
         self.metadata = MetadataService(cluster, router, access)
         self.topology = Topology(cluster, router, access)
@@ -80,20 +82,17 @@ class AdminService:
         )
         self.partitions = AdminPartitions(cluster, router, access, offsets=offsets, views=views)
         self.placement = AdminPlacement(cluster, router, access, topics=self.topics, disk=disk)
-        self.definitions = TopicDefinitions(router, access, self.topics, self.placement)
+        self.definitions = TopicDefinitions(
+            router, access, self.topics, placement=self.placement, partitions=self.partitions
+        )
         self.leaders = AdminLeaders(cluster, router, access, views=views)
         self.subscriptions = AdminSubscriptions(
-            access=access,
-            router=router,
-            offsets=offsets,
-            views=subscription_views,
+            access=access, router=router, offsets=offsets, views=subscription_views
         )
         consumer_views = ConsumerViews(router, find_queue, owners, stream_groups)
+        groups = CoordinatorLocator(cluster, router)
         self.consumers = AdminConsumers(
-            access=access,
-            router=router,
-            views=consumer_views,
-            groups=CoordinatorLocator(cluster, router),
+            access=access, router=router, views=consumer_views, groups=groups
         )
         self.records = AdminRecords(router, access, offsets, find_queue)
         wall_ms = cluster.time.now_ms
@@ -106,4 +105,4 @@ class AdminService:
             cluster, router, counters=counters, disk=disk, tasks=tasks
         )
         self.history = AdminHistory(cluster, router, self.statistics)
-        self.groups = AdminConsumerGroups(access, self.subscriptions, self.statistics)
+        self.groups = AdminConsumerGroups(access, self.subscriptions, self.statistics, groups)

@@ -20,6 +20,7 @@ from cluster.tasks import TaskGroup
 from node.api.admin.cluster_sample import ITEMS_PER_TURN, ClusterSample, merge_samples, totals_of
 from node.api.admin.leader_sample import LeaderSampler, ParkedShares
 from node.api.admin.worker_totals import node_statistics
+from node.api.auth.permissions import ALL_SUBSCRIPTIONS, ALL_TOPICS
 from node.base.counters import Histogram, NodeCounters
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, check_within
@@ -109,7 +110,7 @@ class AdminStatistics:
         if names and not is_surveyed(self._router.catalog):
             more = await self._sample_omitted(names, sample, answered, call)
             topics, subscriptions = topics + more.topics, subscriptions + more.subscriptions
-        if names or not call.may_list(None):
+        if names or not (call.may_list(None) and call.may_list(ALL_TOPICS, ALL_SUBSCRIPTIONS)):
             # The empty subscription name requires a right on the topic itself.
             topics = await _kept(
                 topics, lambda one: (not names or one.name in names) and call.may_list(one.name, "")

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, MutableMapping, Sequence
 
 from cluster.controller.catalog import Catalog
+from node.api.admin.transfers import add_up_workers
 from node.store.metadata.workers import worker_of
 from quorumq.v1 import admin_pb2 as pb
 
@@ -30,9 +31,15 @@ def node_info(catalog: Catalog, workers: Sequence[pb.NodeInfo]) -> pb.NodeInfo:
         node.under_replicated_partitions = sum(one.under_replicated_partitions for one in workers)
     node.out_of_sync_node_ids[:] = sorted({n for one in workers for n in one.out_of_sync_node_ids})
     _set_disk(node, workers)
+    add_up_workers(node, workers)
+    node.has_remote_store = any(one.has_remote_store for one in workers)
+    node.remote_store_problem = max(one.remote_store_problem for one in workers)
+    damaged = sorted({name for one in workers for name in one.damaged_remote_objects})
+    node.damaged_remote_objects[:] = damaged[:16]
     node.salvaged_replicas = sum(one.salvaged_replicas for one in workers)
     node.has_current_catalog = all(one.has_current_catalog for one in workers)
     node.set_aside.extend(aside for one in workers[1:] for aside in one.set_aside)
+    _set_encryption(node, workers)
     for one in workers:
         member = catalog.member(one.node_id)
         node.workers.add(
@@ -87,6 +94,24 @@ def _set_disk(
         node.disk_free_bytes = fullest.disk_free_bytes
         node.disk_total_bytes = fullest.disk_total_bytes
     node.disk_full = any(one.disk_full for one in workers)
+
+
+def _set_encryption(node: pb.NodeInfo, workers: Sequence[pb.NodeInfo]) -> None:
+    """A worker that has not answered may hold clear text, or need another key."""
+    parts = [one.encryption for one in workers if one.HasField("encryption")]
+    if not parts:
+        return
+    problems = sorted({problem for one in parts for problem in one.problems})
+    if len(parts) < len(workers):
+        problems.append("a worker has not answered, so its state and its keys are unknown")
+    total = pb.EncryptionInfo(
+        is_complete=all(one.encryption.is_complete for one in workers),
+        key_ids=sorted({key_id for one in parts for key_id in one.key_ids}),
+        converted_percent=sum(one.converted_percent for one in parts) // len(parts),
+        clear_text_paths=[path for one in parts for path in one.clear_text_paths],
+        problems=problems,
+    )
+    node.encryption.CopyFrom(total)
 
 
 def _add_counts(total: MutableMapping[str, int], part: Mapping[str, int]) -> None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Iterable
+import re
+from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
 from itertools import islice
 from logging.handlers import WatchedFileHandler
@@ -13,10 +14,12 @@ from pathlib import Path
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
+from cluster.api import TokenBucket
 from node.api.auth.access_keys import without_access_keys
 from node.api.auth.permissions import AuthMethod, Principal
 from node.api.auth.tokens import without_tokens
-from node.base.rate_limit import TokenBucket
+from node.base.encryption.keys import Keyring
+from node.base.encryption.lines import seal_line
 from node.base.rpc.errors import RequestRefused
 
 logger = logging.getLogger("audit")
@@ -24,15 +27,21 @@ logger.setLevel(logging.INFO)  # Audit entries do not depend on `log_level`.
 
 DENIALS_PER_S, DENIALS_BURST = 100, 1_000
 _TEXT_LENGTH_MAX, _ITEMS_MAX = 1_000, 100
+# The address of a mirror's source is refused if it has a login, but only after it is audited.
+_LOGIN_IN_ADDRESS = re.compile(r"[@?]")
 
 
 class AuditLog:
     """Appends one JSON object per event to a file, or else to the node's log.
 
     Anyone can cause denials, so their rate is limited. The next entry counts the omitted ones.
+    `keyring` returns the present keys of an encrypted node, which then encrypts the file's lines.
     """
 
-    def __init__(self, path: Path | None, node_id: int) -> None:
+    def __init__(
+        self, path: Path | None, node_id: int, keyring: Callable[[], Keyring] | None = None
+    ) -> None:
+        self._keyring = keyring
         self._node_id = node_id
         # This handler reopens the file after logrotate has moved it.
         self._file = WatchedFileHandler(path, encoding="utf-8", delay=True) if path else None
@@ -81,6 +90,8 @@ class AuditLog:
         if self._file is not None:
             time = datetime.now(UTC).isoformat()
             line = json.dumps({"time": time, "node_id": self._node_id, **entry})
+            if self._keyring is not None:
+                line = seal_line(line, self._keyring())
             try:
                 self._file.handle(logging.makeLogRecord({"msg": line}))
                 return
@@ -100,6 +111,8 @@ def _shown(field: FieldDescriptor, value: object) -> object:
     if isinstance(value, Message):
         return _redacted(value)
     if isinstance(value, str):
+        if field.full_name == "quorumq.v1.MirrorConfig.source":
+            value = "***" if _LOGIN_IN_ADDRESS.search(value) else value
         return without_access_keys(without_tokens(value[:_TEXT_LENGTH_MAX]))
     if isinstance(value, Iterable):
         return [_shown(field, item) for item in islice(value, _ITEMS_MAX)]

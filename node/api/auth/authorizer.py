@@ -2,37 +2,46 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from node.api.auth import server_named
-from node.api.auth.group_rules import GroupRules
-from node.api.auth.permissions import Action, Permission, Principal
+from node.api.auth import channel_rules, server_named
+from node.api.auth.deny_rules import DenyRules
+from node.api.auth.permissions import ALL_TOPICS, Action, Channel, Permission, Principal
+from node.api.auth.rule_index import RuleIndex
+from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.holding_queues import HOLDING_SUFFIX, held_for
 from node.store.metadata.objects.model import QUEUE_KIND
-from node.store.metadata.security.model import TRANSACTIONAL_ID_PREFIX, AclRule
-from node.store.metadata.security.tables import SecurityTables
+from node.store.metadata.security.model import DEFAULT_PRINCIPAL, AclRule
 from node.store.metadata.topics.model import namespace_of
 
-ALL_TOPICS = "*/*"
-
 _OWNER_ACTIONS = (Action.PRODUCE, Action.CONSUME, Action.DESCRIBE)
-_USING_ACTIONS = (Action.PRODUCE, Action.CONSUME, Action.READ, Action.ADMIN)
-_OVERSEEING = (Action.ADMIN, Action.DESCRIBE)
-_BLIND_ACTIONS = (Action.CREATE, Action.IDEMPOTENT_WRITE)  # These do not include `describe`.
+_DESCRIBING = (Action.DESCRIBE, Action.DESCRIBE_CONFIGS)
+# These do not include `describe`.
+_BLIND_ACTIONS = (Action.CREATE, Action.IDEMPOTENT_WRITE, Action.CLUSTER_ACTION)
 
 
 class Authorizer:
-    """Checks permissions against this node's catalog. Whatever no entry allows is denied."""
+    """Checks permissions against this node's catalog. Whatever no entry allows is denied, and a
+    deny entry overrides all that allow."""
 
-    def __init__(self, catalog: SecurityTables) -> None:
+    def __init__(self, catalog: TopicCatalog) -> None:
         self._catalog = catalog
-        self._version = 0
-        self._indexes: dict[str, _RuleIndex] = {}
+        self._version = -1
+        self._has_denies = False
+        self._common_names: tuple[str, ...] = ()  # `*`, if it has entries
+        # These have the same keys. Principals without entries are left out, which keeps the caches
+        # within the catalog's limits.
+        self._indexes: dict[str, RuleIndex] = {}
+        self._denies: dict[str, DenyRules | None] = {}
 
     def allows(self, principal: Principal, permission: Permission) -> bool:
         if principal.is_unrestricted:
             return True
+        indexes = self._indexes_of(principal)
+        if self._has_denies and self.denies(principal, permission):
+            return False
+        if permission.channel is not None:
+            return self._allows_channel(principal, permission.action, permission.channel, indexes)
         topic = permission.topic
         if topic is not None and (served := held_for(self._catalog, topic)) is not None:
             return self.allows(principal, _on_served_topic(permission, served))
@@ -41,7 +50,7 @@ class Authorizer:
         if permission.is_temporary and self.is_user_of(principal, namespace_of(topic or "")):
             return True
         name = permission.transactional_id
-        for index in self._indexes_of(principal):
+        for index in indexes:
             for rule in index.matching(topic) if name is None else index.matching_id(name):
                 if self._covers(rule, permission, principal):
                     return True
@@ -49,19 +58,56 @@ class Authorizer:
 
     def allows_group(self, principal: Principal, action: Action, key: str) -> bool:
         """Returns whether an entry on consumer groups allows the action. `key` is escaped."""
-        return any(index.groups.allows(action, key) for index in self._indexes_of(principal))
+        is_granted = any(index.groups.allows(action, key) for index in self._indexes_of(principal))
+        return is_granted and not (self._has_denies and self.denies_group(principal, action, key))
+
+    def denies(self, principal: Principal, permission: Permission) -> bool:
+        """Returns whether a deny entry applies, for what needs no allowing entry."""
+        denies = self._denies_of(principal)
+        if (channel := permission.channel) is not None:
+            action, user = permission.action, principal.name
+            return any(rules.refuses_channel(action, channel, user) for rules in denies)
+        return any(rules.refuses(permission) for rules in denies)
+
+    def denies_group(self, principal: Principal, action: Action, key: str) -> bool:
+        return any(rules.refuses_group(action, key) for rules in self._denies_of(principal))
+
+    def has_denies(self, principal: Principal) -> bool:
+        return bool(self._denies_of(principal))
 
     def is_user_of(self, principal: Principal, namespace: str) -> bool:
         """Returns whether the principal may produce or consume anything in the namespace."""
-        return any(index.is_user_of(namespace) for index in self._indexes_of(principal))
+        if not any(index.is_user_of(namespace) for index in self._indexes_of(principal)):
+            return False
+        return not self._is_denied_namespace(principal, namespace)
+
+    def is_mqtt_user_of(self, principal: Principal, namespace: str) -> bool:
+        """Returns whether an entry allows something on MQTT topics of the namespace."""
+        is_granted = any(
+            index.channels.has_filters(namespace)
+            or any(
+                self._grants_channel(rule, action, principal)
+                for rule in index.channels.on_namespace(namespace)
+                for action in (Action.PRODUCE, Action.CONSUME)
+            )
+            for index in self._indexes_of(principal)
+        )
+        return is_granted and not self._is_denied_namespace(principal, namespace)
+
+    def _is_denied_namespace(self, principal: Principal, namespace: str) -> bool:
+        return self._has_denies and all(
+            any(rules.refuses_namespace(action, namespace) for rules in self._denies_of(principal))
+            for action in (Action.PRODUCE, Action.CONSUME)
+        )
 
     def is_owner(self, principal: Principal, resource: str) -> bool:
         """Returns whether the resource is a server-named queue of the principal."""
         return self._is_server_named(resource) and server_named.is_owner(principal, resource)
 
     def rules_of(self, principal: Principal) -> list[AclRule]:
-        """Returns the entries of the principal and of its groups."""
+        """Returns the entries of the principal, of its groups and of all principals."""
         names = (principal.name, *principal.groups)
+        names += () if principal.is_unrestricted else (DEFAULT_PRINCIPAL,)
         return [row.rule for name in names for row in self._catalog.acls_of(name)]
 
     def _is_server_named(self, resource: str) -> bool:
@@ -85,17 +131,33 @@ class Authorizer:
         namespace, is_owner = namespace_of(queue), server_named.is_owner(principal, queue)
         is_implied = permission.is_for_sending or (is_owner and permission.action in _OWNER_ACTIONS)
         patterns = ("", ALL_TOPICS, f"{namespace}/*", queue)
+        if is_implied and self.is_user_of(principal, namespace):
+            return True
         for index in self._indexes_of(principal):
-            if is_implied and index.is_user_of(namespace):
-                return True
             for rule in index.matching(queue):
                 is_named = is_owner or rule.topic in patterns
                 if is_named and self._covers(rule, permission, principal):
                     return True
         return False
 
+    def _allows_channel(
+        self, principal: Principal, action: Action, channel: Channel, indexes: list[RuleIndex]
+    ) -> bool:
+        for index in indexes:
+            for rule in index.channels.covering(channel, principal.name):
+                if self._grants_channel(rule, action, principal):
+                    return True
+        return False
+
+    def _grants_channel(self, rule: AclRule, action: Action, principal: Principal) -> bool:
+        return channel_rules.grants(rule, action) and not (
+            self._has_denies and self._is_overridden(rule, Permission(action), principal)
+        )
+
     def _covers(self, rule: AclRule, permission: Permission, principal: Principal) -> bool:
-        if permission.action is Action.DESCRIBE:
+        if self._has_denies and self._is_overridden(rule, permission, principal):
+            return False
+        if permission.action in _DESCRIBING:
             if rule.action in _BLIND_ACTIONS:
                 return False
         elif rule.action is Action.READ and permission.action is Action.CONSUME:
@@ -105,18 +167,46 @@ class Authorizer:
             return False
         return permission.via_subscription or rule.subscription in ("", permission.subscription)
 
-    def _indexes_of(self, principal: Principal) -> Iterator[_RuleIndex]:
+    def _is_overridden(self, rule: AclRule, permission: Permission, principal: Principal) -> bool:
+        """An entry on the cluster or on a subscription can allow something on a topic, unless the
+        action is denied on the entry's own resource."""
+        if not rule.topic:
+            return self.denies(principal, Permission(permission.action))
+        if permission.via_subscription and rule.subscription:
+            return self.denies(principal, replace(permission, subscription=rule.subscription))
+        return False
+
+    def _indexes_of(self, principal: Principal) -> list[RuleIndex]:
         if self._version != self._catalog.edits:
-            self._version = self._catalog.edits
-            self._indexes.clear()
-        for name in (principal.name, *principal.groups):
-            index = self._indexes.get(name)
-            if index is None:
-                rows = self._catalog.acls_of(name)
-                if not rows:
-                    continue  # Not caching these keeps the cache within the catalog's limits.
-                index = self._indexes[name] = _RuleIndex([row.rule for row in rows])
-            yield index
+            self._forget()
+        found = []
+        for name in (principal.name, *principal.groups, *self._common_names):
+            if index := self._indexes.get(name) or self._load(name):
+                found.append(index)
+        return found
+
+    def _denies_of(self, principal: Principal) -> list[DenyRules]:
+        if self._version != self._catalog.edits:
+            self._forget()
+        if not self._has_denies or principal.is_unrestricted:
+            return []
+        names = (principal.name, *principal.groups, *self._common_names)
+        known = (name for name in names if name in self._indexes or self._load(name))
+        return [rules for name in known if (rules := self._denies[name])]
+
+    def _forget(self) -> None:
+        self._version, self._has_denies = self._catalog.edits, self._catalog.has_denies
+        self._indexes.clear()
+        self._denies.clear()
+        self._common_names = (DEFAULT_PRINCIPAL,) if self._load(DEFAULT_PRINCIPAL) else ()
+
+    def _load(self, name: str) -> RuleIndex | None:
+        if not (rows := self._catalog.acls_of(name)):
+            return None
+        denies = [row.rule for row in rows if row.rule.is_deny]
+        self._denies[name] = DenyRules(self._catalog, denies) if denies else None
+        index = self._indexes[name] = RuleIndex([row.rule for row in rows if not row.rule.is_deny])
+        return index
 
 
 def _on_served_topic(permission: Permission, topic: str) -> Permission:
@@ -125,42 +215,3 @@ def _on_served_topic(permission: Permission, topic: str) -> Permission:
     action = Action.ADMIN if permission.action is Action.PRODUCE else permission.action
     subscription = permission.subscription and HOLDING_SUFFIX
     return replace(permission, action=action, topic=topic, subscription=subscription)
-
-
-class _RuleIndex:
-    """Finds the rules that match a topic without a scan, which listings would repeat per topic."""
-
-    def __init__(self, rules: Sequence[AclRule]) -> None:
-        self.groups = GroupRules(rule for rule in rules if rule.is_on_groups)
-        self._on_ids = [rule for rule in rules if rule.is_on_transactional_ids]
-        self._by_pattern: dict[str, list[AclRule]] = {}
-        self._used_namespaces: set[str] = set()  # `*` stands for all
-        for rule in rules:
-            if rule.is_on_groups or rule.is_on_transactional_ids:
-                continue
-            self._by_pattern.setdefault(rule.topic, []).append(rule)
-            if rule.action in _USING_ACTIONS:
-                self._used_namespaces.add(namespace_of(rule.topic or ALL_TOPICS))
-        self._prefix_lengths = sorted(
-            {len(pattern) - 1 for pattern in self._by_pattern if pattern.endswith("*")}
-        )
-
-    def is_user_of(self, namespace: str) -> bool:
-        """Returns whether a rule allows producing or consuming anything in the namespace."""
-        return namespace in self._used_namespaces or "*" in self._used_namespaces
-
-    def matching_id(self, transactional_id: str) -> Iterator[AclRule]:
-        """Of the entries on the cluster, only those for administrators and observers count."""
-        yield from (rule for rule in self._by_pattern.get("", ()) if rule.action in _OVERSEEING)
-        name = TRANSACTIONAL_ID_PREFIX + transactional_id
-        for rule in self._on_ids:
-            is_prefix = rule.topic.endswith("*")
-            if name.startswith(rule.topic[:-1]) if is_prefix else name == rule.topic:
-                yield rule
-
-    def matching(self, topic: str | None) -> Iterator[AclRule]:
-        patterns = [""]
-        if topic is not None:
-            patterns += (topic, ALL_TOPICS, *(topic[:n] + "*" for n in self._prefix_lengths))
-        for pattern in patterns:
-            yield from self._by_pattern.get(pattern, ())

@@ -16,6 +16,7 @@ class ClientCertificate:
 
     common_name: str
     expires_at_ms: int
+    mqtt_client_id: str = ""  # If set, it is the only one that the holder may use.
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,8 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 
-from node.base.rate_limit import TokenBucket, throttled
+from cluster.api import TokenBucket
+from node.base.rate_limit import throttled
 from node.base.rpc.errors import RequestRefused
 
 USER_FAILURES_BURST, USER_FAILURES_PER_S = 10, 1

@@ -5,12 +5,14 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from node.api.auth.authorizer import ALL_TOPICS
-from node.api.auth.permissions import ANONYMOUS, ROOT_NAME, Action
+from node.api.auth.channel_rules import resource_fault
+from node.api.auth.permissions import ALL_TOPICS, ANONYMOUS, ROOT_NAME, Action
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
 from node.base.rpc.field_masks import refuse_unknown_fields
 from node.store.metadata.security.commands import ChangeQuota
 from node.store.metadata.security.model import (
+    CHANNEL_PREFIXES,
+    CONFIG_ACTIONS,
     CONSUMER_GROUP_PREFIX,
     DEFAULT_PRINCIPAL,
     NAMESPACE_LIMITS,
@@ -27,7 +29,9 @@ from quorumq.v1 import security_pb2 as pb
 
 ENTRIES_MAX = 100
 _SUBSCRIPTION_ACTIONS = (Action.CONSUME, Action.DESCRIBE, Action.ADMIN)
-_TOPIC_ACTIONS = (Action.READ, Action.ALTER, Action.ALTER_CONFIGS)
+_GROUP_ACTIONS = (*_SUBSCRIPTION_ACTIONS, Action.DELETE, *CONFIG_ACTIONS)
+_CLUSTER_ACTIONS = (Action.IDEMPOTENT_WRITE, Action.CLUSTER_ACTION)
+_RECORD_ACTIONS = (Action.PRODUCE, Action.CONSUME, Action.DELETE)
 _USER_NAME = re.compile(r"[A-Za-z0-9._@-]{1,200}")
 _PREFIX = re.compile(r"[A-Za-z0-9._-]{1,200}/[A-Za-z0-9._-]{0,200}\*")
 
@@ -81,13 +85,15 @@ def acl_rules(entries: Sequence[pb.AclEntry]) -> tuple[AclRule, ...]:
 def _acl_rule(entry: pb.AclEntry, field: str) -> AclRule:
     # A field of a later version may narrow the entry, so ignoring it would grant too much.
     refuse_unknown_fields(entry, field)
-    _check_principal(f"{field}.principal", entry.principal, ("oidc", "group"))
+    if entry.principal != DEFAULT_PRINCIPAL:
+        _check_principal(f"{field}.principal", entry.principal, ("oidc", "group"))
     if int(entry.action) not in tuple(Action):
         raise bad_request(f"{field}.action", "must be an action, such as produce or consume")
     is_on_groups = entry.topic.startswith(CONSUMER_GROUP_PREFIX)
     is_on_ids = entry.topic.startswith(TRANSACTIONAL_ID_PREFIX)
-    is_complete = entry.cluster or is_on_groups or is_on_ids or "/" in entry.topic
-    topic = entry.topic if is_complete else f"default/{entry.topic}"
+    is_on_channels = entry.topic.startswith(CHANNEL_PREFIXES)
+    is_complete = entry.cluster or is_on_groups or is_on_ids or is_on_channels
+    topic = entry.topic if is_complete or "/" in entry.topic else f"default/{entry.topic}"
     _check_action(entry, field, is_on_groups=is_on_groups)
     if entry.cluster:
         if topic or entry.subscription:
@@ -99,6 +105,8 @@ def _acl_rule(entry: pb.AclEntry, field: str) -> AclRule:
             raise bad_request(f"{field}.topic", f"a group name has 1 to {NAME_BYTES_MAX} bytes")
     elif is_on_ids:
         _check_transactional_id(entry, field)
+    elif is_on_channels:
+        _check_channel(entry, field)
     elif not (topic == ALL_TOPICS or is_topic_name(topic) or _PREFIX.fullmatch(topic)):
         raise bad_request(
             f"{field}.topic",
@@ -111,6 +119,7 @@ def _acl_rule(entry: pb.AclEntry, field: str) -> AclRule:
         action=Action(entry.action),
         topic=topic,
         subscription=entry.subscription,
+        is_deny=entry.deny,
     )
 
 
@@ -124,17 +133,30 @@ def _check_transactional_id(entry: pb.AclEntry, field: str) -> None:
         raise bad_request(f"{field}.action", text)
 
 
+def _check_channel(entry: pb.AclEntry, field: str) -> None:
+    if fault := resource_fault(entry.topic):
+        raise bad_request(f"{field}.topic", fault)
+    if entry.subscription:
+        raise bad_request(f"{field}.subscription", "does not apply to MQTT topics and channels")
+    if Action(entry.action) > Action.ADMIN:
+        text = "must be produce, consume, describe or admin for MQTT topics and channels"
+        raise bad_request(f"{field}.action", text)
+
+
 def _check_action(entry: pb.AclEntry, field: str, *, is_on_groups: bool) -> None:
     action = Action(entry.action)
     name = action.name.lower()
     if entry.subscription and (is_on_groups or action not in _SUBSCRIPTION_ACTIONS):
         other = "a consumer group" if is_on_groups else name
         raise bad_request(f"{field}.subscription", f"cannot be combined with {other}")
-    if is_on_groups and action not in (*_SUBSCRIPTION_ACTIONS, Action.DELETE):
+    if is_on_groups and action not in _GROUP_ACTIONS:
         raise bad_request(f"{field}.action", f"{name} does not apply to consumer groups")
-    if action in (_TOPIC_ACTIONS if entry.cluster else (Action.IDEMPOTENT_WRITE,)):
+    if action in ((Action.READ,) if entry.cluster else _CLUSTER_ACTIONS):
         resource = "the cluster" if entry.cluster else "topics"
         raise bad_request(f"{field}.action", f"{name} does not apply to {resource}")
+    if entry.deny and entry.cluster and action in _RECORD_ACTIONS:
+        text = f"a deny entry on the cluster does not cover topics; deny {name} on {ALL_TOPICS}"
+        raise bad_request(f"{field}.action", text)
 
 
 def acl_entry(rule: AclRule) -> pb.AclEntry:
@@ -144,7 +166,13 @@ def acl_entry(rule: AclRule) -> pb.AclEntry:
         topic=rule.topic,
         subscription=rule.subscription,
         cluster=not rule.topic,
+        deny=rule.is_deny,
     )
+
+
+def acl_entries(rules: Sequence[AclRule], *, deny: bool) -> list[pb.AclEntry]:
+    """Returns the entries that deny, or the others."""
+    return [acl_entry(rule) for rule in rules if rule.is_deny == deny]
 
 
 def quota_change(quota: pb.Quota) -> ChangeQuota:

@@ -4,12 +4,25 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import NamedTuple
 
 from node.store.metadata.security.model import Action
 
-__all__ = ["ANONYMOUS", "ROOT_NAME", "Action", "AuthMethod", "Permission", "Principal"]
+__all__ = [
+    "ALL_SUBSCRIPTIONS",
+    "ALL_TOPICS",
+    "ANONYMOUS",
+    "ROOT_NAME",
+    "Action",
+    "AuthMethod",
+    "Channel",
+    "Permission",
+    "Principal",
+]
 
 ROOT_NAME = "root"
+ALL_TOPICS = "*/*"
+ALL_SUBSCRIPTIONS = "*"  # Only a permission can name this.
 
 
 class AuthMethod(StrEnum):
@@ -52,6 +65,17 @@ class Principal:
 ANONYMOUS = Principal("anonymous")
 
 
+class Channel(NamedTuple):
+    """Names an MQTT topic or topic filter, or a Redis channel or glob as Latin-1 text."""
+
+    prefix: str  # of the ACL entries on its kind
+    namespace: str
+    name: str
+    is_glob: bool
+    client_id: str  # of the caller
+    is_shared: bool = False  # What a member may not receive would be lost to the other members.
+
+
 @dataclass(frozen=True, slots=True)
 class Permission:
     """Allows an action on a subscription, on a topic or, if `topic` is None, on the cluster.
@@ -61,8 +85,13 @@ class Permission:
     topic by its name, which a responder may do to the server-named queue of another principal.
     With `is_temporary`, the caller has found the name to be a temporary destination of ActiveMQ,
     which is open to all users of its namespace. A topic or an exchange can have the same name.
-    With `transactional_id`, the resource is that id, and `topic` is None.
+    With `transactional_id` or `channel`, that is the resource, and `topic` is None.
     `alias` is the key of the queue that the caller named, if that was resolved to `topic`.
+
+    The last two fields matter only to deny entries. `effects` are what the request amounts to:
+    they need not be allowed, but must not be denied. Without them, `admin` on a topic amounts to
+    every action on it. `exchange` has the namespace and the name of an exchange to which the broker
+    will forward messages for the caller, so nothing behind it may be denied either.
     """
 
     action: Action
@@ -73,6 +102,9 @@ class Permission:
     transactional_id: str | None = None
     is_temporary: bool = False
     alias: str = field(default="", compare=False)
+    effects: tuple[Permission, ...] = ()
+    exchange: tuple[str, str] | None = None
+    channel: Channel | None = None
 
     def __str__(self) -> str:
         resource = "the cluster" if self.topic is None else f"topic {self.topic[:401]}"
@@ -80,4 +112,6 @@ class Permission:
             resource = f"subscription {self.subscription[:200]} of {resource}"
         if self.transactional_id is not None:
             resource = f"transactional id {self.transactional_id[:401]}"
+        if (channel := self.channel) is not None:
+            resource = f"{channel.prefix}{channel.namespace}/{channel.name[:401]}"
         return f"'{self.action.name.lower()}' on {resource}"

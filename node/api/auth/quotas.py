@@ -6,9 +6,10 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from enum import StrEnum
 
+from cluster.api import TokenBucket
 from node.api.auth.permissions import Principal
 from node.base.counters import NodeCounters
-from node.base.rate_limit import TokenBucket, throttled
+from node.base.rate_limit import throttled
 from node.store.metadata.security.model import DEFAULT_PRINCIPAL
 from node.store.metadata.security.tables import SecurityTables
 

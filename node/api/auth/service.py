@@ -20,7 +20,7 @@ from node.base.rpc.paging import page
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.security import commands as s
-from node.store.metadata.security.model import AclRule, Action, StoredQuota, StoredUser
+from node.store.metadata.security.model import AclRule, StoredQuota, StoredUser
 from quorumq.v1 import security_pb2 as pb
 
 PASSWORD_BYTES_MIN, PASSWORD_BYTES_MAX = 8, 1_024
@@ -165,8 +165,11 @@ class SecurityAdmin:
         rows = catalog.acls_of(request.principal) if request.principal else catalog.acls.values()
         rules = {f"{row.rule.principal}\0{row.number:016x}": row.rule for row in rows}
         keys, token = page(sorted(rules), str, size=request.page_size, token=request.page_token)
+        listed = [rules[key] for key in keys]
         return pb.ListAclsResponse(
-            entries=[messages.acl_entry(rules[key]) for key in keys], next_page_token=token
+            entries=messages.acl_entries(listed, deny=False),
+            denies=messages.acl_entries(listed, deny=True),
+            next_page_token=token,
         )
 
     async def set_quota(self, request: pb.SetQuotaRequest, call: Call) -> pb.SetQuotaResponse:
@@ -226,7 +229,4 @@ async def _imported_hash(request: pb.AlterUserRequest) -> str:
 
 
 def _version_of(rules: Collection[AclRule]) -> int:
-    if any(rule.is_on_transactional_ids for rule in rules):
-        return features.TRANSACTIONS
-    is_new = any(rule.action > Action.ADMIN or rule.is_on_groups for rule in rules)
-    return features.KAFKA_SECURITY if is_new else features.SECURITY
+    return max(rule.machine_version for rule in rules)

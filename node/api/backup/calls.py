@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from node.api.access.admission import Admission
-from node.api.access.rules import ADMIN_CLUSTER
+from node.api.access.rules import ADMIN_CLUSTER, EXPORT_ALL, EXPORT_CATALOG, IMPORT_ALL
 from node.api.backup.exporter import BackupExporter
 from node.api.backup.importer import BackupImporter
 
@@ -20,22 +20,22 @@ class BackupApi:
     ) -> None:
         reading, writing = exporter.shared, importer.shared
         query, audited, rule = admission.query, admission.change, ADMIN_CLUSTER
-        self.export_catalog = audited("ExportCatalog", exporter.export_catalog, rule)
-        self.capture_partition = audited("CapturePartition", exporter.capture_partition, rule)
-        self.export_state = query("ExportState", exporter.export_state, rule)
-        self.export_records = query("ExportRecords", exporter.export_records, rule)
-        self.inspect_partition = query("InspectPartition", exporter.inspect_partition, rule)
-        self.hold_commits = audited("HoldCommits", exporter.hold_commits, rule)
-        self.begin_restore = audited("BeginRestore", importer.begin_restore, rule)
-        self.import_catalog = audited("ImportCatalog", importer.import_catalog, rule)
-        self.import_partition = query("ImportPartition", importer.import_partition, rule)
+        self.export_catalog = audited("ExportCatalog", exporter.export_catalog, EXPORT_CATALOG)
+        self.capture_partition = audited("CapturePartition", exporter.capture_partition, EXPORT_ALL)
+        self.export_state = query("ExportState", exporter.export_state, EXPORT_ALL)
+        self.export_records = query("ExportRecords", exporter.export_records, EXPORT_ALL)
+        self.inspect_partition = query("InspectPartition", exporter.inspect_partition, EXPORT_ALL)
+        self.hold_commits = audited("HoldCommits", exporter.hold_commits, EXPORT_ALL)
+        self.begin_restore = audited("BeginRestore", importer.begin_restore, IMPORT_ALL)
+        self.import_catalog = audited("ImportCatalog", importer.import_catalog, IMPORT_ALL)
+        self.import_partition = query("ImportPartition", importer.import_partition, IMPORT_ALL)
         self.end_restore = audited("EndRestore", importer.end_restore, rule)
-        self.list_shared_topics = query("ListSharedTopics", reading.list_shared_topics, rule)
-        self.export_topics = query("ExportTopics", reading.export_topics, rule)
-        self.export_instances = audited("ExportInstances", reading.export_instances, rule)
-        self.list_transfers = query("ListTransfers", reading.list_transfers, rule)
+        self.list_shared_topics = query("ListSharedTopics", reading.list_shared_topics, EXPORT_ALL)
+        self.export_topics = query("ExportTopics", reading.export_topics, EXPORT_ALL)
+        self.export_instances = audited("ExportInstances", reading.export_instances, EXPORT_ALL)
+        self.list_transfers = query("ListTransfers", reading.list_transfers, EXPORT_ALL)
         self.begin_shared_restore = audited(
-            "BeginSharedRestore", writing.begin_shared_restore, rule
+            "BeginSharedRestore", writing.begin_shared_restore, IMPORT_ALL
         )
-        self.import_instances = query("ImportInstances", writing.import_instances, rule)
+        self.import_instances = query("ImportInstances", writing.import_instances, IMPORT_ALL)
         self.end_shared_restore = audited("EndSharedRestore", writing.end_shared_restore, rule)

@@ -18,6 +18,7 @@ from node.partition.machine import PartitionMachine
 from node.store.replica.instance import InstanceStore
 from node.store.replica.local import LocalReplica
 from node.store.replica.shared_store import SharedStore
+from node.store.replica.transfers import copied_transactions
 from node.store.storage.checkpoints import CheckpointStore
 from node.v1 import backup_pb2 as pb
 
@@ -43,14 +44,17 @@ class Capture:
     records: EngineSnapshot | None = None
     checkpoint: EngineSnapshot | None = None
     pieces: list[list[bytes]] = field(default_factory=list)  # the segment names of each
+    release_remote: Callable[[], object] | None = None  # ends the hold on offloaded records
 
     def close(self) -> None:
         if self.task is not None:
             self.task.cancel()
+        if self.release_remote is not None:
+            self.release_remote()
         for snapshot in (self.records, self.checkpoint):
             if snapshot is not None:
                 snapshot.close()
-        self.records = self.checkpoint = None
+        self.records = self.checkpoint = self.release_remote = None
         self.failure = self.failure or capture_lost()
 
 
@@ -154,6 +158,7 @@ class Captures:
         def freezing() -> None:
             if capture.failure is None:
                 capture.records = self._engine.snapshot()
+                capture.release_remote = local.store.hold_remote(capture.records)
                 _summarize(local.store.machine, capture.summary)
 
         if not await checkpoint_now(self._cluster, local, freezing):
@@ -198,7 +203,7 @@ def capture_lost() -> RequestRefused:
 
 def letters_digest(machine: PartitionMachine) -> bytes:
     """Returns a value that changes whenever a dead letter or a redriven record is stored."""
-    origins = sorted(machine.origins.items())
+    origins: list[object] = [*sorted(machine.origins.items()), *copied_transactions(machine)]
     return hashlib.sha256(repr(origins).encode()).digest() if origins else b""
 
 
@@ -213,7 +218,7 @@ def _summarize(machine: PartitionMachine, summary: pb.CapturePartitionResponse) 
     summary.compacted_records = unrestored_records(machine)
     summary.compaction_serial = machine.compaction_serial
     summary.wall_time_ms = machine.wall_time_ms
-    summary.next_offset = machine.next_offset
+    summary.next_offset, summary.index = machine.visible_end, machine.applied_index
     summary.letters_digest = letters_digest(machine)
     summary.last_transaction = last_transaction(machine)
 

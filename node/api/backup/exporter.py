@@ -7,7 +7,7 @@ import heapq
 from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import deepcopy
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Any
 
@@ -36,9 +36,11 @@ from node.store.metadata.routing.model import StoredBinding, StoredExchange
 from node.store.metadata.security.model import StoredAcl, StoredQuota, StoredToken, StoredUser
 from node.store.metadata.topics.model import TOPICS_MAX, NamedProducer, Subscription, Topic
 from node.store.replica import codec
+from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
 from node.store.replica.store import row_bytes, row_columns, stored_batch
 from node.store.storage.record_index import RecordRow
+from node.store.tiering.errors import NotCached
 from node.v1 import backup_pb2 as pb
 from node.v1.schedules_pb2 import StoredSchedule
 
@@ -58,6 +60,15 @@ _ROW_TYPES: dict[str, type[Any]] = {
     "exchanges": StoredExchange,
     "bindings": StoredBinding,
 }
+
+
+@dataclass(slots=True)
+class _Page:
+    """Holds the batches of one response, which end at `offset`."""
+
+    offset: int
+    size: int = 0
+    message: pb.BackupBatches = field(default_factory=pb.BackupBatches)
 
 
 class BackupExporter:
@@ -183,33 +194,39 @@ class BackupExporter:
     async def _records(
         self, local: LocalReplica, request: pb.ExportRecordsRequest
     ) -> pb.ExportRecordsResponse:
-        page, offset, size = pb.BackupBatches(), request.first_offset, 0
-        for _ in range(BATCHES_MAX // _SLICE_BATCHES):
-            with self._reading(local, request.capture_id) as snapshot:
-                machine = local.store.machine
-                if snapshot is None and machine.compaction_serial != request.compaction_serial:
-                    break  # records of the capture may be gone
-                end = min(request.end_offset, machine.next_offset)
-                rows = _rows(local, snapshot, offset, end)
-                for row in rows:
-                    if row.base_offset >= end:
-                        break
-                    if _is_compacted_gap(local, snapshot, offset, row.base_offset):
-                        offset = add_gap(page, offset, row.base_offset, row.append_time_ms)
-                    size += row_bytes(row) + len(row.columns)
-                    if len(page.batches) >= BATCHES_MAX or (size > PAGE_BYTES and page.batches):
-                        return pb.ExportRecordsResponse(batches=page.SerializeToString())
-                    batch = _batch(local, snapshot, row)
-                    add_batch(page, row, batch, _columns(local, snapshot, row))
-                    offset = row.next_offset
-                if len(rows) < _SLICE_BATCHES or rows[-1].base_offset >= end:
-                    # A later batch may be younger than the capture, so it cannot date this gap.
-                    if _is_compacted_gap(local, snapshot, offset, end):
-                        time_ms = page.batches[-1].append_time_ms if page.batches else 0
-                        add_gap(page, offset, end, time_ms)
-                    break
+        page, fetcher = _Page(request.first_offset), Fetcher()
+        for _ in range(BATCHES_MAX // _SLICE_BATCHES + 1):
+            if not await fetcher.read(self._add_slice, local, request, page):
+                break
             await asyncio.sleep(0)
-        return pb.ExportRecordsResponse(batches=page.SerializeToString())
+        return pb.ExportRecordsResponse(batches=page.message.SerializeToString())
+
+    def _add_slice(
+        self, local: LocalReplica, request: pb.ExportRecordsRequest, page: _Page
+    ) -> bool:
+        """Returns whether the page takes more. After a miss, the next call continues it."""
+        message = page.message
+        with self._reading(local, request.capture_id) as snapshot:
+            machine = local.store.machine
+            if snapshot is None and machine.compaction_serial != request.compaction_serial:
+                return False  # records of the capture may be gone
+            end = min(request.end_offset, machine.next_offset)
+            for number, row in enumerate(_rows(local, snapshot, page.offset, end), 1):
+                if _is_compacted_gap(local, snapshot, page.offset, row.base_offset):
+                    page.offset = add_gap(message, page.offset, row.base_offset, row.append_time_ms)
+                size = page.size + row_bytes(row) + len(row.columns)
+                if len(message.batches) >= BATCHES_MAX or (size > PAGE_BYTES and message.batches):
+                    return False
+                batch = _batch(local, snapshot, row)
+                add_batch(message, row, batch, _columns(local, snapshot, row))
+                page.offset, page.size = row.next_offset, size
+                if number == _SLICE_BATCHES:
+                    return True
+            # A later batch may be younger than the capture, so it cannot date this gap.
+            if _is_compacted_gap(local, snapshot, page.offset, end):
+                time_ms = message.batches[-1].append_time_ms if message.batches else 0
+                add_gap(message, page.offset, end, time_ms)
+        return False
 
     async def _inspect(
         self, local: LocalReplica, request: pb.InspectPartitionRequest
@@ -224,20 +241,23 @@ class BackupExporter:
         elif request.releases_capture:
             self._captures.release(local, request.capture_id)
         elif request.offsets:
-            with self._reading(local, request.capture_id) as snapshot:
-                # A chunk that ends with aborted records is recognized by the record before them.
-                offsets = (
-                    max(0, local.store.machine.compacted.skip_back(n)) for n in request.offsets
-                )
-                rows = (local.store.index.find(offset, snapshot) for offset in offsets)
-                # Chunks of other backups lack records, or keep all that compaction has removed.
-                is_reusable = not local.store.machine.compaction_serial
-                response.append_times_ms.extend(
-                    row.append_time_ms if row and is_reusable else 0 for row in rows
-                )
+            fetcher, capture_id = Fetcher(), request.capture_id
+            for offset in request.offsets:
+                time_ms = await fetcher.read(self._append_time_ms, local, capture_id, offset)
+                response.append_times_ms.append(time_ms)
         else:
             response = await self._inspect_letters(local)
         return response
+
+    def _append_time_ms(self, local: LocalReplica, capture_id: str, offset: int) -> int:
+        """Returns the time by which a chunk of another backup is recognized, or 0."""
+        with self._reading(local, capture_id) as snapshot:
+            machine = local.store.machine
+            if machine.compaction_serial:
+                return 0  # Such chunks lack records, or keep all that compaction has removed.
+            # A chunk that ends with aborted records is recognized by the record before them.
+            row = local.store.index.find(max(0, machine.compacted.skip_back(offset)), snapshot)
+            return 0 if row is None else row.append_time_ms
 
     async def _inspect_letters(self, local: LocalReplica) -> pb.InspectPartitionResponse:
         if self._access.catalog.counters.machine_version >= features.ROUTED_LETTERS:
@@ -248,7 +268,7 @@ class BackupExporter:
         version = machine.machine_version
         return pb.InspectPartitionResponse(
             letters_digest=letters_digest(machine),
-            letters_end=machine.letters_end,
+            letters_end=min(machine.letters_end, machine.visible_end),
             last_transaction=last_transaction(machine),
             numbers_letters=version >= features.ROUTED_LETTERS
             and not any(machine.origins.unnumbered(version, queue) for queue in machine.queues),
@@ -262,6 +282,8 @@ class BackupExporter:
             raise capture_lost()
         try:
             yield self._captures.get(local, capture_id).records if capture_id else None
+        except NotCached:
+            raise
         except (CorruptEntry, CorruptRow):
             self._captures.release(local, capture_id)
             raise
@@ -273,20 +295,20 @@ def _hold_letters(local: LocalReplica) -> None:
 
 def _rows(
     local: LocalReplica, snapshot: EngineSnapshot | None, offset: int, end: int
-) -> list[RecordRow]:
-    """Returns the next rows, including the first one that begins at or beyond `end`."""
-    store, found = local.store, list[RecordRow]()
+) -> Iterator[RecordRow]:
+    """Yields the rows that begin below `end`."""
+    store = local.store
     if offset >= end:
-        return found
+        return
     if snapshot is None:
         rows = store.live_rows(store.machine.live_offset(offset))
     else:
         rows = store.index.rows(offset, snapshot)
     for row in rows:
-        found.append(row)
-        if row.next_offset >= end or len(found) == _SLICE_BATCHES:
-            break
-    return found
+        if row.base_offset < end:
+            yield row
+        if row.next_offset >= end:
+            return
 
 
 def _is_compacted_gap(

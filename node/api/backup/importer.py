@@ -111,6 +111,9 @@ class BackupImporter:
         await self._require_version(deadline)
         if any(token.signing_secret for token in command.tokens):
             await self._router.ensure_cluster_version(features.ACCESS_KEYS)
+        if command.acls:
+            version = max(row.rule.machine_version for row in command.acls)
+            await self._router.ensure_cluster_version(version)
         existing_objects = await self._import_objects(rows_of(rows.objects), deadline)
         existing_objects += await self._import_topology(rows, deadline)
         await self._access.command(lambda: command, c.Done, deadline)

@@ -179,6 +179,7 @@ class SharedExporter:
         response.has_transactions |= machine.transactions.last_ended() is not None
         if (batches := await _few_batches(machine, stored.index(number, records))) is None:
             return None
+        response.instance_indexes[number] = head.applied_index if head else 0
         offsets = sum(end - first for first, end in machine.live_ranges())
         return pb.BackupInstance(
             number=number,

@@ -11,7 +11,7 @@ from typing import NamedTuple, cast
 from cluster import features
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.exchange_rights import dead_letter_rights
-from node.api.access.queue_rights import naming_subscriptions, with_chosen_name
+from node.api.access.queue_rights import declaring, naming_subscriptions, with_chosen_name
 from node.api.access.rules import CREATE_TOPIC, DELETE_TOPIC, denied, missing_right
 from node.api.admin.service import AdminService
 from node.api.auth.permissions import Action, Permission
@@ -38,6 +38,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.delivery.dead_letters.exchange_router import DeadLetterRouter, dead_letter
 from node.delivery.push.source import LeasingSource, SettlingSource
+from node.messaging.live.service import LiveFanOut
 from node.messaging.queues.following.readers import TopicReaders
 from node.messaging.queues.handle import QueueHandle
 from node.messaging.queues.replicated.directory import NamedQueue
@@ -123,12 +124,14 @@ class DestinationApi:
         admission: Admission,
         *,
         dead_letters: DeadLetterRouter,
+        live: LiveFanOut,
     ) -> None:
         self.directory = DestinationDirectory(
             router.catalog, queues.declarations.directory, queues.transient.directory
         )
         self.follow = FollowingApi(readers, admin.partitions, admission).follow
         self._queues = queues
+        self._live = live
         self._routing = routing
         self._router = router
         self._catalog = router.catalog
@@ -345,7 +348,8 @@ class DestinationApi:
             with AS_REFUSALS:
                 if settings is None or await self.handle(queue).claim(context):
                     return queue
-        needed = [Permission(Action.ADMIN, context.queue_key(name))]
+        right = Permission(Action.ADMIN, context.queue_key(name))
+        needed = [declaring(right, exists=False, forwards=settings is not None)]
         if settings is not None:
             needed += dead_letter_rights(self._catalog, context.namespace, settings)
         spec = naming_subscriptions(_queue_spec(name, context, settings), context)
@@ -477,7 +481,7 @@ class DestinationApi:
         self, queue: ExclusiveQueue, context: RequestContext
     ) -> TemporaryTopic:
         """Turns a queue from `hold` into a topic, which lasts until the queue is closed."""
-        topic = TemporaryTopic(self._queues, self._routing.work)
+        topic = TemporaryTopic(self._queues, self._live, queue.storage_id)
         topic.wake = (await ConsumingApi(self._admission).consume(queue, topic, context)).wake
         topic.wake()
         return topic

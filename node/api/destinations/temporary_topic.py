@@ -1,68 +1,84 @@
-"""Copies the messages of a temporary topic to its subscribers."""
+"""Passes the messages of a temporary topic to its subscribers, through the live fan-out."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 from node.api.queues.consuming import SourcedMessage
 from node.base.filters.jms_fields import selector_lookup
 from node.base.filters.selector import Selector
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import PacedWork
+from node.messaging.live.model import LiveMessage, LiveSubscription, Space, SpaceKind
+from node.messaging.live.service import LiveFanOut
 from node.messaging.queues.service import NamedQueues
 from node.messaging.queues.transient.owner import QueueOwner
 from node.messaging.queues.transient.queue import ExclusiveQueue
-from quorumq.v1.records_pb2 import Record
+from node.messaging.queues.transient.service import TransientQueues
 
-_STEP_US, _COPY_US, _COPIED_BYTES_PER_US = 100, 30, 500
+_COPY_US = 20
+
+
+@dataclass(slots=True, eq=False)
+class _MailboxSubscriber:
+    """Misses a message if its mailbox is full. `derived` has the values for selectors."""
+
+    transient: TransientQueues
+    mailbox: ExclusiveQueue
+    selector: Selector | None
+
+    def deliver_live(self, message: LiveMessage, _matches: Sequence[LiveSubscription], /) -> int:
+        is_selected = self.selector is None or self.selector.selects(message.derived)
+        message.spent_us += message.derived.take_spent_us() + _COPY_US * is_selected
+        if is_selected:
+            self.transient.submit(self.mailbox.target, message.data, lambda _refused: None)
+        return is_selected
 
 
 class TemporaryTopic:
-    """Implements `PushReceiver`. It copies what reaches the topic's queue to the mailbox of each
-    subscriber. They all belong to the topic's connection, and are therefore on this node."""
+    """Implements `PushReceiver` for the topic's queue, in which messages await their transaction
+    or their delay. All subscribers belong to the topic's connection, and are on this node."""
 
     priority = 0
     is_auto_ack = True
 
     wake: Callable[[], None]  # of its consumption
 
-    def __init__(self, queues: NamedQueues, work: PacedWork) -> None:
-        self._subscribers: dict[ExclusiveQueue, Selector | None] = {}
-        self._queues, self._work = queues, work
-        self._is_copying = False
+    def __init__(self, queues: NamedQueues, live: LiveFanOut, storage_id: str) -> None:
+        self._subscriptions: dict[ExclusiveQueue, LiveSubscription] = {}
+        self._queues, self._live = queues, live
+        # In a space of its own, its costly selectors delay no other topic.
+        self._space = Space(SpaceKind.TEMPORARY_TOPIC, storage_id)
+        self._is_delivering = self._is_waiting = False
 
     def subscribe(self, owner: QueueOwner, selector: Selector | None) -> ExclusiveQueue:
         """Returns the subscriber's mailbox, which ends with its consumer."""
         mailbox = self._queues.open_mailbox(owner)
-        self._subscribers[mailbox] = selector
+        subscriber = _MailboxSubscriber(self._queues.transient, mailbox, selector)
+        self._subscriptions[mailbox] = LiveSubscription(self._space, "", False, subscriber)
+        self._live.subscribe(self._subscriptions[mailbox])
         return mailbox
 
     def unsubscribe(self, mailbox: ExclusiveQueue) -> None:
-        del self._subscribers[mailbox]
+        if (subscription := self._subscriptions.pop(mailbox, None)) is not None:
+            self._live.unsubscribe(subscription)
 
     def room(self) -> int:
-        return 0 if self._is_copying else 1
+        return 0 if self._is_delivering else 1
 
     def deliver(self, message: SourcedMessage) -> None:
-        self._is_copying = True
-        self._work.start(self._copy(message.record))
-
-    def _copy(self, record: Record) -> Iterator[int]:
+        record, self._is_delivering = message.record, True
         data, values = record.SerializeToString(), selector_lookup(record)
-        has_yielded = False
-        for mailbox, selector in list(self._subscribers.items()):
-            if mailbox in self._subscribers and (selector is None or selector.selects(values)):
-                # A subscriber whose mailbox is full misses the message.
-                self._queues.transient.submit(mailbox.target, data, lambda _refused: None)
-                values.spent_us += _COPY_US + len(data) // _COPIED_BYTES_PER_US
-            if values.spent_us >= _STEP_US:
-                has_yielded = True
-                yield values.take_spent_us()
-        self._is_copying = False
-        if has_yielded:
+        self._live.deliver(LiveMessage(self._space, "", data, values), self._delivered)
+        self._is_waiting = self._is_delivering
+
+    def _delivered(self, _count: int) -> None:
+        if self._is_waiting:
             asyncio.get_running_loop().call_soon(self.wake)
+        self._is_delivering = self._is_waiting = False
 
     def cancelled(self, why: RequestRefused) -> None:
-        for mailbox in list(self._subscribers):
+        for mailbox in list(self._subscriptions):
+            self.unsubscribe(mailbox)
             mailbox.close()

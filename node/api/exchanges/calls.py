@@ -9,7 +9,7 @@ from functools import partial
 
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.exchange_rights import exchange_right, forwarding_right
-from node.api.access.rules import AUTHENTICATED, require
+from node.api.access.rules import AUTHENTICATED, amounting_to, require
 from node.api.auth.namespace_usage import NamespaceUsage
 from node.api.auth.permissions import Action, Permission
 from node.api.auth.quotas import Traffic
@@ -184,7 +184,7 @@ class RoutingApi:
                 resource = queue.resource if queue else row.queue_key
                 yield Permission(Action.PRODUCE, resource, alias=row.queue_key)
             else:
-                yield exchange_right(Action.PRODUCE, row.namespace, row.destination)
+                yield forwarding_right(row.namespace, row.destination)
             yield exchange_right(Action.CONSUME, row.namespace, row.source)
 
     def _check_bindings(
@@ -209,8 +209,10 @@ def _declare_rule(
     request: pb.DeclareExchangeRequest, context: RequestContext
 ) -> Iterator[Permission]:
     wanted = forms.stored_exchange(request, context)
-    yield exchange_right(Action.ADMIN, wanted.namespace, wanted.name)
-    for name in (*wanted.alternate, *wanted.default_alternate):
+    alternates = (*wanted.alternate, *wanted.default_alternate)
+    right = exchange_right(Action.ADMIN, wanted.namespace, wanted.name)
+    yield right if alternates else amounting_to(right, Action.CREATE)
+    for name in alternates:
         yield forwarding_right(wanted.namespace, name)
 
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 
 from node.api.access.admission import AS_REFUSALS, Admission
-from node.api.access.exchange_rights import exchange_right
+from node.api.access.exchange_rights import exchange_right, route_effects
 from node.api.access.reply_topics import may_name_reply
 from node.api.access.rules import denied, require
 from node.api.access.ticket import Ticket
@@ -92,6 +92,7 @@ class ExchangePublisher:
         self._transient_bytes = 0
         self._transient_answered = asyncio.Event()
         self._is_closed = False
+        self._undenied: tuple[Route, int] | None = None  # with the catalog's `edits`
 
     def close(self) -> None:
         """Messages that have been submitted are still stored and answered."""
@@ -189,10 +190,12 @@ class ExchangePublisher:
         failures: Failures = [None] * len(messages)
         if (refused := self._storage_refusal()) is not None:
             failures = [refused if message.route.topic_ids else None for message in messages]
-        if self._context.authorizer is not None:
-            size = 0
+        if (authorizer := self._context.authorizer) is not None:
+            size, has_denies = 0, authorizer.has_denies(self._context.principal)
             for place, (route, data, _) in enumerate(messages):
                 failures[place] = failures[place] or self._reply_denial(data)
+                if has_denies:
+                    failures[place] = failures[place] or self._route_denial(route)
                 size += len(data) * max(1, len(route.destinations))
             self._admission.quotas.charge(self._context.principal, Traffic.PRODUCE, size)
         if held := sum(
@@ -211,11 +214,14 @@ class ExchangePublisher:
         instead. Raises RequestRefused if any of them would fail."""
         if any(message.route.topic_ids for message in messages):
             self._usage.check(self._namespace)
-        if self._context.authorizer is not None:
+        if (authorizer := self._context.authorizer) is not None:
+            has_denies = authorizer.has_denies(self._context.principal)
             size = sum(len(data) * max(1, len(route.destinations)) for route, data, _ in messages)
             self._admission.quotas.charge(self._context.principal, Traffic.PRODUCE, size)
             for message in messages:
                 if (refused := self._reply_denial(message.data)) is not None:
+                    raise refused
+                if has_denies and (refused := self._route_denial(message.route)) is not None:
                     raise refused
 
     async def store(self, messages: Sequence[RoutedMessage]) -> Failures:
@@ -320,6 +326,17 @@ class ExchangePublisher:
                 elif reply_target(name) is None:
                     is_late = name.startswith(TEMPORARY_SCHEMES)  # It is dropped, not denied.
                     yield Permission(Action.PRODUCE, key, is_for_sending=True, is_temporary=is_late)
+
+    def _route_denial(self, route: Route) -> RequestRefused | None:
+        """Refuses the whole message if one of its copies is denied, without saying which."""
+        context, checked = self._context, (route, self._core.catalog.edits)
+        if checked != self._undenied and any(map(context.is_denied, route_effects(route))):
+            text = "is denied 'produce' on a queue or an exchange that the message would reach"
+            refused = denied(f"{context.principal.name} {text}")
+            self._admission.record_denial(self._ticket.operation, context, refused)
+            return refused
+        self._undenied = checked
+        return None
 
     def _reply_denial(self, data: bytes) -> RequestRefused | None:
         if not may_name_reply(data):

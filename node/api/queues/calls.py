@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial
 
 from node.api.access.admission import AS_REFUSALS, Admission
-from node.api.access.queue_rights import queue_right, require_on_queue, with_chosen_name
+from node.api.access.queue_rights import declaring, queue_right, require_on_queue, with_chosen_name
 from node.api.access.rules import require
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
@@ -91,8 +91,10 @@ class QueueApi(NamedQueueApi):
         spec = with_chosen_name(key, spec)
 
         def needs() -> Iterator[Permission]:
-            yield Permission(Action.ADMIN, key)
-            yield Permission(Action.ADMIN, spec.topic)
+            exists = self._directory.get(key) is not None
+            forwards = bool(config.dead_letter_topic) or spec.topic != key
+            for name in (key, spec.topic):
+                yield declaring(Permission(Action.ADMIN, name), exists=exists, forwards=forwards)
             yield from _dead_letter_rights(config)
 
         async def run() -> tuple[Queue, bool]:

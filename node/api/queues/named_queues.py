@@ -8,12 +8,14 @@ from functools import partial
 
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.queue_rights import (
+    declaring,
     forwarding_rights,
     naming_subscriptions,
     queue_right,
     require_on_queue,
     with_chosen_name,
 )
+from node.api.access.rules import require
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
 from node.api.queues.listing import QueueListing
@@ -147,7 +149,12 @@ class NamedQueueApi:
         context: RequestContext,
     ) -> pb.DeclareQueueResponse:
         key = context.queue_key(request.name, request.namespace)
-        check = partial(require_on_queue, Action.ADMIN, context)
+
+        def check(queue: QueueHandle) -> None:
+            if context.authorizer is not None:
+                right = queue_right(Action.ADMIN, queue.key, queue, context)
+                require(context, [declaring(right, exists=True, forwards=_may_forward(request))])
+
         spec = spec_of(request) if is_server_named else with_chosen_name(key, spec_of(request))
         return await self._service.declare(
             key,
@@ -230,11 +237,16 @@ class NamedQueueApi:
     ) -> Iterator[Permission]:
         key = context.queue_key(request.name, request.namespace)
         if (queue := self._service.known(key)) is None and not is_server_named:
-            yield Permission(Action.ADMIN, key)  # Anybody can compute a name with its own hash.
+            right = Permission(Action.ADMIN, key)  # Anybody can compute a name with its own hash.
         else:
-            yield queue_right(Action.ADMIN, key, queue, context)
+            right = queue_right(Action.ADMIN, key, queue, context)
+        yield declaring(right, exists=queue is not None, forwards=_may_forward(request))
         namespace = context.resolve_namespace(request.namespace)
         yield from forwarding_rights(self._admission.catalog, namespace, request)
+
+
+def _may_forward(request: pb.DeclareQueueRequest) -> bool:
+    return request.config.HasField("dead_letter_exchange") or request.HasField("policy")
 
 
 def _no_queue(request: _Named, context: RequestContext) -> RequestRefused:

@@ -53,5 +53,6 @@ def _rights(name: str, topic: Topic | None) -> list[Permission]:
     """Redis applications trim their own streams routinely, so they need not be able to delete
     them. A missing topic counts as such a stream, which XADD is about to create."""
     if topic is None or key_of_stream(topic) is not None:
-        return [Permission(Action.PRODUCE, name), Permission(Action.CONSUME, name)]
+        effects = (Permission(Action.DELETE, name),)
+        return [Permission(Action.PRODUCE, name, effects=effects), Permission(Action.CONSUME, name)]
     return [Permission(Action.DELETE, name)]

@@ -8,13 +8,21 @@ from typing import NamedTuple
 from google.protobuf.empty_pb2 import Empty
 
 from node.api.access.admission import AS_REFUSALS, Admission
-from node.api.access.rules import ADMIN_CLUSTER, CREATE_TOPIC, DESCRIBE_CLUSTER, AccessRule
+from node.api.access.rules import (
+    ALTER_CLUSTER,
+    CREATE_TOPIC,
+    DESCRIBE_CLUSTER,
+    AccessRule,
+    Rule,
+    admin_or,
+    missing_right,
+)
 from node.api.admin.service import AdminService
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
 from node.base.work.runners import WorkPace
 from node.store.metadata.policies.matching import policies_of
-from node.store.metadata.policies.precedence import OPERATOR, POLICY, RETENTION_FIELDS
+from node.store.metadata.policies.precedence import OPERATOR, POLICY, TOPIC_LIMITS
 from node.store.metadata.policies.subjects import topic_subject
 from node.store.metadata.policies.topics import topic_values
 from node.store.metadata.survey import surveyed_topics
@@ -42,30 +50,40 @@ class DefinitionsApi:
     def __init__(self, service: AdminService, admission: Admission) -> None:
         self._admission = admission
         self._placement = service.placement
+        self.require_remote_store = service.topics.tiering.require_store
         change, definitions = admission.change, service.definitions
         self.define_topic = change(
             "CreateTopic", definitions.define_topic, CREATE_TOPIC, _assignment_rule
         )
         self.configure_topic = change("AlterTopic", definitions.configure_topic, _CONFIGURE_TOPIC)
         self.reassign_replicas = change(
-            "ReassignReplicas", service.placement.reassign_replicas, ADMIN_CLUSTER
+            "ReassignReplicas", service.placement.reassign_replicas, ALTER_CLUSTER
         )
 
     def policy_retention(self, topic: Topic) -> dict[str, int]:
         """Returns the retention settings that policies put in place of the topic's own."""
         catalog = self._admission.catalog
-        if not (policies := policies_of(catalog)).sets(*RETENTION_FIELDS):
+        if not (policies := policies_of(catalog)).sets(*TOPIC_LIMITS):
             return {}
         subject = topic_subject(catalog, topic)
         return {
             name: one.value
             for name, one in topic_values(topic, subject, policies.matching(subject)).items()
-            if name in RETENTION_FIELDS and one.source in (POLICY, OPERATOR)
+            if name in TOPIC_LIMITS and one.source in (POLICY, OPERATOR)
         }
 
-    async def require_cluster_admin(self, operation: str, context: RequestContext) -> None:
-        """Raises RequestRefused unless the caller administers the cluster."""
-        await self._require(operation, context, ADMIN_CLUSTER)
+    async def require_cluster_admin(
+        self, operation: str, context: RequestContext, action: Action = Action.ALTER
+    ) -> None:
+        """Raises RequestRefused unless the caller has `admin` or the action on the cluster."""
+        await self._require(operation, context, admin_or(action))
+
+    def check_configs_shown(self, topic: str | None, context: RequestContext) -> None:
+        """Raises RequestRefused if a deny entry hides the configs of the topic or the cluster."""
+        if context.is_denied(right := Permission(Action.DESCRIBE_CONFIGS, topic)):
+            refused = missing_right(context, right)
+            self._admission.record_denial("DescribeConfigs", context, refused)
+            raise refused
 
     async def local_storage(self, context: RequestContext) -> LocalStorage:
         await self._require("DescribeLogDirs", context, DESCRIBE_CLUSTER)
@@ -78,7 +96,7 @@ class DefinitionsApi:
             disk = self._placement.disk
             return LocalStorage(disk.total_bytes, disk.free_bytes, found)
 
-    async def _require(self, operation: str, context: RequestContext, rule: AccessRule) -> None:
+    async def _require(self, operation: str, context: RequestContext, rule: Rule) -> None:
         with AS_REFUSALS, await self._admission.admit(operation, context) as ticket:
             await self._admission.authorize(ticket, Empty(), rule)
 

@@ -6,10 +6,12 @@ group uses. `node.api.access.group_rights` decides which of those topics count.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import (
+    Mapping,
+    Sequence,
+)
+from contextlib import suppress
 from dataclasses import replace
-from typing import TypeVar
 
 from node.api.access.admission import Admission
 from node.api.access.group_rights import (
@@ -20,14 +22,27 @@ from node.api.access.group_rights import (
     may_use,
     topic_rights,
 )
-from node.api.access.rules import denied, missing_right
 from node.api.auth.permissions import Action
 from node.api.context import RequestContext
+from node.api.topics.group_calls import GroupCalls
 from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import PacedItems
+from node.delivery.kafka_groups.assignors import ASSIGNORS, Assignment
 from node.delivery.kafka_groups.commits import Enlist, Failure, Failures
+from node.delivery.kafka_groups.configs import group_settings
+from node.delivery.kafka_groups.consumer_group import ConsumerGroupMachine
 from node.delivery.kafka_groups.coordinator import GroupCoordinator
-from node.delivery.kafka_groups.hosted import HostedGroup
+from node.delivery.kafka_groups.epoch_group import EpochGroup
+from node.delivery.kafka_groups.epoch_member import (
+    AWAY_EPOCH,
+    JOIN_EPOCH,
+    EpochGroupDescription,
+    EpochMember,
+    GroupHeartbeat,
+    HeartbeatAnswer,
+    OwnedPartitions,
+)
+from node.delivery.kafka_groups.heartbeats import GroupHeartbeats, HeartbeatRules, TopicOpener
 from node.delivery.kafka_groups.model import (
     CONSUMER_PROTOCOL_TYPE,
     GROUP_PROTOCOLS_MAX,
@@ -41,56 +56,74 @@ from node.delivery.kafka_groups.model import (
     GroupState,
     GroupSync,
     GroupSynced,
+    GroupType,
     MemberClaim,
     PartitionName,
 )
-from node.delivery.kafka_groups.term import CoordinatorTerm
-from node.store.metadata.objects.group_records import stored_keys
-from node.store.metadata.objects.model import GROUP_KIND
+from node.delivery.kafka_groups.topic_patterns import Spelling
 from node.store.metadata.topics.names import escape
 from node.v1.groups_pb2 import GroupAssignment
-from node.v1.objects_pb2 import AuditedObject
 
 __all__ = [
+    "ASSIGNORS",
+    "AWAY_EPOCH",
     "CONSUMER_PROTOCOL_TYPE",
     "GROUP_PROTOCOLS_MAX",
     "GROUP_TOPICS_MAX",
+    "JOIN_EPOCH",
+    "Assignment",
     "CommittedOffset",
+    "ConsumerGroupMachine",
     "Enlist",
+    "EpochGroup",
+    "EpochMember",
     "Failure",
     "GroupApi",
     "GroupAssignment",
     "GroupDescription",
     "GroupError",
+    "GroupHeartbeat",
     "GroupJoin",
     "GroupJoined",
     "GroupRefused",
     "GroupState",
     "GroupSync",
     "GroupSynced",
+    "GroupType",
+    "HeartbeatAnswer",
     "MemberClaim",
+    "OwnedPartitions",
     "PartitionName",
 ]
 
-T = TypeVar("T")
-
 _GROUPS_PER_TURN = 100
+# A member that waits for partitions asks this often, because nobody reads them meanwhile.
+_WAITING_INTERVAL_MS = 500
 
 
-class GroupApi:
-    """Serves groups on the node that `find_coordinator` names. Topic names are full names.
+class GroupApi(GroupCalls):
+    """Serves groups on the node that `find_coordinators` names. Topic names are full names.
 
     Calls raise GroupRefused for what the group protocol has an error for, and RequestRefused for
     the rest. Those that concern partitions return the ones that failed.
     """
 
     def __init__(self, coordinator: GroupCoordinator, admission: Admission) -> None:
-        self._coordinator = coordinator
-        self._admission = admission
+        super().__init__(coordinator, admission)
+        self._heartbeats = GroupHeartbeats(admission.catalog, coordinator.membership)
 
-    async def find_coordinator(self, context: RequestContext) -> int:
+    async def find_coordinators(
+        self, names: Sequence[str], context: RequestContext
+    ) -> list[int | GroupRefused]:
+        """Returns the node of each group's coordinator. That node refuses an invalid name."""
         with await self._admission.admit("FindCoordinator", context):
-            return await self._coordinator.locator.find()
+            keys = []
+            async for name in PacedItems(names, _GROUPS_PER_TURN):
+                try:
+                    keys.append(escape(name))
+                except RequestRefused:
+                    keys.append("")
+            return await self._coordinator.find(keys)
 
     async def join(self, name: str, request: GroupJoin, context: RequestContext) -> GroupJoined:
         """Returns when the rebalance has chosen the members of the next generation.
@@ -111,13 +144,74 @@ class GroupApi:
 
     async def heartbeat(self, name: str, claim: MemberClaim, context: RequestContext) -> None:
         async with self._open("Heartbeat", name, context, claims=[claim]) as (term, group):
-            group.machine.heartbeat(claim, term.now_ms)
+            await self._coordinator.membership.heartbeat(term, group, claim)
 
     async def leave(
         self, name: str, claims: Sequence[MemberClaim], context: RequestContext
     ) -> list[GroupError | None]:
         async with self._open("LeaveGroup", name, context, claims=claims) as (term, group):
             return await self._coordinator.membership.leave(term, group, claims)
+
+    async def beat(
+        self,
+        name: str,
+        request: GroupHeartbeat,
+        context: RequestContext,
+        *,
+        machine: type[EpochGroup],
+        spelling: Spelling,
+        opener: TopicOpener | None = None,
+    ) -> tuple[HeartbeatAnswer, int]:
+        """Serves a member of a consumer group or a share group, and also returns the milliseconds
+        until its next heartbeat. `opener` replaces the one for stream subscriptions."""
+        is_share, principal = machine.group_type is GroupType.SHARE, context.principal
+        operation = "ShareGroupHeartbeat" if is_share else "ConsumerGroupHeartbeat"
+        is_join = request.epoch == JOIN_EPOCH or (request.epoch > 0 and bool(request.names))
+        action, claims = None if is_join else Action.CONSUME, [MemberClaim(request.member_id)]
+        async with self._open(operation, name, context, action, claims) as (term, group):
+
+            def require_join(topics: tuple[str, ...]) -> None:
+                self._require(
+                    operation, context, may_join(group, _join_of(request, topics), context)
+                )
+
+            if is_join:
+                require_join(request.names or ())
+            rules = HeartbeatRules(
+                machine=machine,
+                opener=opener or self._coordinator.membership,
+                owner=principal.name,
+                spelling=spelling,
+                may_consume=lambda topic: bool(consumable(group, [topic], context)),
+                require_join=require_join,
+            )
+            given = group_settings(self._admission.catalog, group.key)
+            timeout_ms, interval_ms = (
+                (given.share_session_timeout_ms, given.share_heartbeat_interval_ms)
+                if is_share
+                else (given.consumer_session_timeout_ms, given.consumer_heartbeat_interval_ms)
+            )
+            rights = " ".join((principal.name, *principal.groups))
+            request = replace(request, principal=rights, session_timeout_ms=timeout_ms)
+            answer = await self._heartbeats.beat(term, group, request, rules)
+            return answer, min(
+                interval_ms, _WAITING_INTERVAL_MS
+            ) if answer.is_waiting else interval_ms
+
+    async def describe_epochs(
+        self, name: str, machine: type[EpochGroup], context: RequestContext
+    ) -> EpochGroupDescription:
+        """Describes a consumer group or a share group to a caller that may know all its topics."""
+        async with self._open("DescribeGroup", name, context, Action.DESCRIBE) as (_, group):
+            if not group.exists:
+                raise GroupRefused(GroupError.GROUP_ID_NOT_FOUND, f"there is no group {name}")
+            found = group.machine_of(machine, GroupError.GROUP_ID_NOT_FOUND)
+            if not all(
+                map(context.has, topic_rights(Action.DESCRIBE, group, found.active_topics()))
+            ):
+                text = "the group reads a topic that the caller may not describe"
+                raise GroupRefused(GroupError.TOPIC_AUTHORIZATION_FAILED, text)
+            return found.describe_epochs()
 
     async def commit(
         self,
@@ -129,7 +223,8 @@ class GroupApi:
     ) -> Failures:
         """With `enlist`, the offsets are staged in a transaction. It receives the partitions that
         have passed all checks, and its exceptions pass through."""
-        async with self._open("OffsetCommit", name, context, claims=[claim]) as (term, group):
+        opening = self._open("OffsetCommit", name, context, claims=[claim], commits=offsets)
+        async with opening as (term, group):
             failures = self._denied_partitions(
                 "OffsetCommit", context, Action.CONSUME, group, offsets
             )
@@ -138,12 +233,20 @@ class GroupApi:
             return failures | await commits.commit(term, group, claim, allowed, principal, enlist)
 
     async def fetch_offsets(
-        self, name: str, partitions: Sequence[PartitionName] | None, context: RequestContext
+        self,
+        name: str,
+        partitions: Sequence[PartitionName] | None,
+        context: RequestContext,
+        claim: MemberClaim | None = None,
     ) -> tuple[dict[PartitionName, CommittedOffset], Failures]:
         """Returns the offsets that exist. None stands for all that the caller may describe."""
         action = Action.DESCRIBE if partitions is None else None
         async with self._open("OffsetFetch", name, context, action) as (term, group):
+            is_denied = context.is_denied_group(Action.DESCRIBE, group.key)
+            self._require("OffsetFetch", context, not is_denied)
             commits = self._coordinator.commits
+            if claim is not None and isinstance(group.machine, ConsumerGroupMachine):
+                group.machine.check_fetch(claim)
             if partitions is None:
                 rights = topic_rights(Action.DESCRIBE, group, sorted(group.topics))
                 topics = [right.topic for right in rights if right.topic and context.has(right)]
@@ -167,22 +270,15 @@ class GroupApi:
             return [*actions, Action.ADMIN] if may_delete(group, context) else actions
 
     async def list_groups(self, context: RequestContext) -> Sequence[GroupDescription]:
-        """Returns the visible groups without their members. Only the coordinator has any."""
+        """Returns the visible groups that this node coordinates, without their members."""
         with await self._admission.admit("ListGroups", context):
-            try:
-                term = self._coordinator.term()
-            except GroupRefused as refused:
-                if refused.error is not GroupError.NOT_COORDINATOR:
-                    raise
-                # Without a coordinator, an empty list would mislead.
-                await self._coordinator.locator.find()
-                return []
-            found = []
-            async for key in PacedItems(stored_keys(self._admission.catalog), _GROUPS_PER_TURN):
+            own, found = await self._coordinator.own_groups(), []
+            async for term, key in PacedItems(own, _GROUPS_PER_TURN):
+                await term.load(key)
                 with suppress(GroupRefused), term.open(key) as group:
                     if group.exists and may_use(Action.DESCRIBE, group, context):
                         found.append(replace(group.machine.describe(group.name), members=()))
-            if not term.is_current:
+            if not all(term.is_current for term in {term for term, _ in own}):
                 raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS)
             return found
 
@@ -210,71 +306,14 @@ class GroupApi:
                 "OffsetDelete", group, context, lambda: removal.delete_offsets(term, group, allowed)
             )
 
-    @asynccontextmanager
-    async def _open(
-        self,
-        operation: str,
-        name: str,
-        context: RequestContext,
-        action: Action | None = Action.CONSUME,
-        claims: Sequence[MemberClaim] = (),
-    ) -> AsyncIterator[tuple[CoordinatorTerm, HostedGroup]]:
-        """Admits the call, and checks `action` on the group unless it is None.
 
-        Nothing is awaited between the check and the block, so the group cannot gain a topic in
-        between. The coordinator leads the controller, so its ACL entries are current."""
-        with await self._admission.admit(operation, context):
-            try:
-                key = escape(name)
-            except RequestRefused as refused:
-                raise GroupRefused(GroupError.INVALID_GROUP_ID, str(refused)) from refused
-            term = self._coordinator.term()
-            with term.open(key, name) as group:
-                if action is not None:
-                    self._require(operation, context, may_use(action, group, context, claims))
-                yield term, group
-
-    async def _audited(
-        self,
-        operation: str,
-        group: HostedGroup,
-        context: RequestContext,
-        run: Callable[[], Awaitable[T]],
-    ) -> T:
-        async def translated() -> T:
-            try:
-                return await run()
-            except GroupRefused as refused:
-                raise RequestRefused("OPERATION_CONFLICT", str(refused)) from refused
-
-        audited = AuditedObject(kind=GROUP_KIND, name=group.key)
-        try:
-            return await self._admission.run_change(operation, context, audited, tuple, translated)
-        except RequestRefused as refused:
-            if isinstance(refused.__cause__, GroupRefused):
-                raise refused.__cause__ from None
-            raise
-
-    def _require(self, operation: str, context: RequestContext, is_allowed: bool) -> None:
-        if not is_allowed:
-            # The denial does not name the topic, which the caller may not know.
-            text = f"{context.principal.name} lacks a right on the consumer group or on its topics"
-            self._admission.record_denial(operation, context, refused := denied(text))
-            raise refused
-
-    def _denied_partitions(
-        self,
-        operation: str,
-        context: RequestContext,
-        action: Action,
-        group: HostedGroup,
-        partitions: Iterable[PartitionName],
-    ) -> Failures:
-        partitions = list(partitions)
-        rights = topic_rights(action, group, dict.fromkeys(topic for topic, _ in partitions))
-        lacking = [right for right in rights if not context.has(right)]
-        if lacking:
-            self._admission.record_denial(operation, context, missing_right(context, lacking[0]))
-        topics = {right.topic for right in lacking}
-        refused = GroupRefused(GroupError.TOPIC_AUTHORIZATION_FAILED)
-        return {name: refused for name in partitions if name[0] in topics}
+def _join_of(request: GroupHeartbeat, topics: tuple[str, ...]) -> GroupJoin:
+    """Returns a classic join that needs the same rights."""
+    return GroupJoin(
+        member_id=request.member_id,
+        session_timeout_ms=0,
+        rebalance_timeout_ms=0,
+        protocol_type="",
+        protocols={},
+        topics=topics,
+    )

@@ -37,6 +37,7 @@ class LogReadingApi:
         self._service = service
         self._router = router
         self._admission = admission
+        self.replicas = service.replicas
         self.newest_created = admission.query(
             "ListOffsets", newest.newest_created, DESCRIBE_OFFSETS
         )

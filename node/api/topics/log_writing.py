@@ -21,6 +21,7 @@ from node.base.rpc.errors import RequestRefused
 from node.base.rpc.produce_request import ReceivedProduce
 from node.log.produce.service import ProduceService
 from node.partition.commands import SequenceRules, TransactionRef
+from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.producer_ids import ProducerIds
 from node.store.metadata.topics.topic_settings import settings_of
@@ -38,6 +39,7 @@ class AppendTarget(NamedTuple):
     partition: int
     limits: BatchLimits
     first_offset: int  # This is what the replica on this node knows, or -1.
+    uses_append_time: bool
 
 
 class SelfFencedSequence(NamedTuple):
@@ -84,7 +86,7 @@ class LogWritingApi:
             if producer_id >> _ID_BITS:
                 raise RequestRefused("QUOTA", "the cluster has used up its producer ids")
             self._counters.producers_opened += 1
-            return self._token(producer_id, context.principal.name)
+            return _token(self._admission.catalog.cluster_id, producer_id, context.principal.name)
 
     def count_received(self, size: int, context: RequestContext) -> None:
         """Charges the caller's quota for a batch, valid or not. Waiting is the adapter's job."""
@@ -101,8 +103,15 @@ class LogWritingApi:
             found = await self._router.with_partition(found, partition, deadline)
             local = self._router.local(self._router.group_id(found, partition))
             first_offset = -1 if local is None else local.store.machine.first_offset
-            limits = settings_of(found).limits
-            return AppendTarget(found.name, found.topic_id, partition, limits, first_offset)
+            settings = settings_of(found)
+            return AppendTarget(
+                found.name,
+                found.topic_id,
+                partition,
+                settings.limits,
+                first_offset,
+                settings.uses_append_time,
+            )
 
     async def append(
         self,
@@ -142,20 +151,30 @@ class LogWritingApi:
         return ()
 
     def _is_owned(self, token: int, context: RequestContext) -> bool:
-        producer_id = token % (1 << _ID_BITS)
-        if self._admission.catalog.producer_by_id(producer_id) is not None:
+        catalog, producer_id = self._admission.catalog, token % (1 << _ID_BITS)
+        if catalog.producer_by_id(producer_id) is not None:
             return False  # Even a guessed MAC must not fence a named producer.
-        if token == self._token(producer_id, context.principal.name):
+        issuer = _issuer(catalog, producer_id)
+        if token == _token(issuer, producer_id, context.principal.name):
             return True
         # A producer that was opened before authentication was enabled continues until required.
         accepts_unowned = self._admission.mode is not AuthMode.REQUIRED
-        return accepts_unowned and token == self._token(producer_id, ANONYMOUS.name)
+        return accepts_unowned and token == _token(issuer, producer_id, ANONYMOUS.name)
 
-    def _token(self, producer_id: int, principal: str) -> int:
-        # Clients only ever see a hash of the cluster id, so it can serve as the key.
-        key = self._admission.catalog.cluster_id.encode()
-        mac = hmac.digest(key, f"producer token {producer_id} {principal}".encode(), "sha256")
-        return int.from_bytes(mac[:4]) >> (32 - _MAC_BITS) << _ID_BITS | producer_id
+
+def _issuer(catalog: TopicCatalog, producer_id: int) -> str:
+    """Returns the id of the cluster that has issued a producer id, possibly a mirror's source."""
+    for row in catalog.mirrors.values():
+        if row.first_producer_id <= producer_id < row.end_producer_id:
+            return row.peer_cluster_id
+    return catalog.cluster_id
+
+
+def _token(cluster_id: str, producer_id: int, principal: str) -> int:
+    # Clients only ever see a hash of the cluster id, so it can serve as the key.
+    text = f"producer token {producer_id} {principal}"
+    mac = hmac.digest(cluster_id.encode(), text.encode(), "sha256")
+    return int.from_bytes(mac[:4]) >> (32 - _MAC_BITS) << _ID_BITS | producer_id
 
 
 def _identify(producer: wire.ProducerIdentity, sequence: SelfFencedSequence) -> None:

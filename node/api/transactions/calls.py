@@ -94,7 +94,8 @@ class TransactionApi:
             _check_step(request)
             if request.HasField("producer"):
                 name = request.producer
-                caller = named_caller(name.namespace, name.transactional_id, context)
+                with auditing_denial(self._admission, ticket):
+                    caller = named_caller(name.namespace, name.transactional_id, context)
             else:
                 caller = session_caller(request.session, context)
             messages: list[RoutedMessage] = []

@@ -15,9 +15,9 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import check_within
 from node.messaging.transactions.coordinators import Caller, Coordinators
 from node.messaging.transactions.participants import ref_of
-from node.messaging.transactions.placement import group_among
 from node.messaging.transactions.steps import TIMEOUT_MS_MAX
 from node.partition.commands import TransactionRef
+from node.store.metadata.coordinator_placement import group_among
 from node.store.metadata.partition_router import PartitionRouter
 from node.v1 import transactions_pb2 as own
 

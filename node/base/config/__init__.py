@@ -12,6 +12,7 @@ from cluster.worker_address import WORKER_ID_STEP, worker_endpoint
 from node.base.config.checks import check
 from node.base.config.settings import (
     ACTIVEMQ_LISTENERS,
+    MQTT_LISTENERS,
     NODE_ID_MAX,
     PROTOCOLS,
     SETTINGS,
@@ -30,6 +31,7 @@ from node.base.config.values import port_of
 
 __all__ = [
     "ACTIVEMQ_LISTENERS",
+    "MQTT_LISTENERS",
     "NODE_ID_MAX",
     "PROTOCOLS",
     "SETTINGS",

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import re
+from importlib.util import find_spec
+from pathlib import Path
 
 from node.base.config.settings import (
     AUTH_MODES,
@@ -48,6 +50,9 @@ def check(config: Settings) -> None:
     _check_sizes(config)
     _check_tls(config)
     _check_auth(config)
+    if config.encryption_key_file and config.encryption_key_command:
+        raise ConfigError("encryption_key_command", "cannot be combined with encryption_key_file")
+    _check_remote_store(config)
 
 
 def _missing(name: str) -> ConfigError:
@@ -133,7 +138,7 @@ def _check_tls(config: Settings) -> None:
 
 def _check_auth(config: Settings) -> None:
     _check_choice("auth_mode", config.auth_mode, AUTH_MODES)
-    for name in ("http_allowed_hosts", "stomp_websocket_origins"):
+    for name in ("http_allowed_hosts", "stomp_websocket_origins", "mqtt_websocket_origins"):
         if "*" in getattr(config, name) and config.auth_mode != "required":
             problem = "* needs auth_mode=required; otherwise any web page could use this node"
             raise ConfigError(name, problem)
@@ -150,6 +155,24 @@ def _check_auth(config: Settings) -> None:
             raise ConfigError("oidc_jwks_url", "is required unless oidc_issuer is an https:// URL")
     elif not (config.oidc_jwks_url.startswith("file://") or is_protected_url(config.oidc_jwks_url)):
         raise ConfigError("oidc_jwks_url", "must be https://, file://, or http:// on loopback")
+
+
+def _check_remote_store(config: Settings) -> None:
+    location, endpoint = config.remote_store, config.remote_store_endpoint
+    if re.match(r"s3://[^/]", location):
+        if endpoint and not re.match(r"https?://[^/\s]", endpoint):
+            raise ConfigError("remote_store_endpoint", f"{endpoint!r} is not an HTTP or HTTPS URL")
+        if find_spec("boto3") is None:
+            raise ConfigError("remote_store", "S3 needs quorumq-server with the extra `s3`")
+        return
+    if location and not Path(location).is_absolute():
+        problem = f"{location!r} is neither s3://bucket/prefix nor an absolute path"
+        raise ConfigError("remote_store", problem)
+    if location and Path(location).is_relative_to(config.data_dir.absolute()):
+        raise ConfigError("remote_store", "must not be inside data_dir")
+    for name in ("remote_store_endpoint", "remote_store_ca_file"):
+        if getattr(config, name):
+            raise ConfigError(name, "needs a remote_store like s3://bucket/prefix")
 
 
 def is_protected_url(url: str) -> bool:

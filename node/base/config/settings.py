@@ -33,8 +33,9 @@ ENVIRONMENT_PREFIX = "QUORUMQ_"
 AUTH_MODES = ("disabled", "permissive", "required")
 TLS_MODES = ("allowed", "preferred", "required")
 ACTIVEMQ_LISTENERS = ("openwire", "stomp", "stomp_websocket")
+MQTT_LISTENERS = ("mqtt", "mqtt_websocket")
 # The protocols of other brokers. Each has the settings NAME_listen and NAME_advertise.
-PROTOCOLS = ("sqs", "kafka", "amqp", "redis", *ACTIVEMQ_LISTENERS)
+PROTOCOLS = ("sqs", "kafka", "amqp", "redis", *ACTIVEMQ_LISTENERS, *MQTT_LISTENERS)
 CLIENT_LISTENERS = ("grpc", "http", *PROTOCOLS)
 PROXY_HEADERS = ("x-forwarded-for", "forwarded")
 LOG_FORMATS = ("json", "console")
@@ -88,6 +89,15 @@ def _listed_address(listener: str, clients: str) -> Any:
 
 def _connections(protocol: str, at_limit: str, default: int = 4_096) -> Any:
     return _number(default, f"Maximum {protocol} connections. At the limit, a new one {at_limit}.")
+
+
+def _origins(listener: str) -> Any:
+    meaning = (
+        f"Origins of the web pages that may connect to `{listener}_listen`, such as"
+        " `https://app.example.com,https://*.example.net`. `*` allows all pages and needs"
+        " `auth_mode=required`. Programs other than browsers need no entry."
+    )
+    return _setting((), parse_origin_patterns, meaning, shown="none")
 
 
 def _bytes(default: int, meaning: str, *, least: int = 0) -> Any:
@@ -297,14 +307,22 @@ class Settings:
     stomp_websocket_listen: str = _listen("Listen address for STOMP over WebSocket.")
     stomp_websocket_advertise: str = _listed_address("stomp_websocket", "WebSocket")
     stomp_websocket_connections_max: int = _connections("WebSocket", _REPLACES_ANONYMOUS)
-    stomp_websocket_origins: tuple[str, ...] = _setting(
-        (),
-        parse_origin_patterns,
-        "Origins of the web pages that may connect to `stomp_websocket_listen`, such as"
-        " `https://app.example.com,https://*.example.net`. `*` allows all pages and needs"
-        " `auth_mode=required`. Programs other than browsers need no entry.",
-        shown="none",
+    stomp_websocket_origins: tuple[str, ...] = _origins("stomp_websocket")
+
+    # --- MQTT
+    mqtt_listen: str = _listen("Listen address for MQTT over TCP.")
+    mqtt_advertise: str = _listed_address("mqtt", "MQTT")
+    mqtt_connections_max: int = _connections("MQTT", _REPLACES_ANONYMOUS, 16_384)
+    mqtt_keep_alive_ms_max: int = _duration(
+        0,
+        "Longest keep-alive interval of an MQTT 5.0 client. A client that asks for a longer one, or"
+        " for none, is told to use this one. 0 means no limit.",
+        least=0,
     )
+    mqtt_websocket_listen: str = _listen("Listen address for MQTT over WebSocket.")
+    mqtt_websocket_advertise: str = _listed_address("mqtt_websocket", "MQTT's WebSocket")
+    mqtt_websocket_connections_max: int = _connections("MQTT WebSocket", _REPLACES_ANONYMOUS)
+    mqtt_websocket_origins: tuple[str, ...] = _origins("mqtt_websocket")
 
     # --- proxies
     proxy_protocol_networks: tuple[str, ...] = _setting(
@@ -318,7 +336,7 @@ class Settings:
         CLIENT_LISTENERS,
         parse_names,
         "Ports to which `proxy_protocol_networks` applies: `grpc`, `http`, `sqs`, `kafka`, `amqp`,"
-        " `redis`, `openwire`, `stomp`, `stomp_websocket`.",
+        " `redis`, `openwire`, `stomp`, `stomp_websocket`, `mqtt`, `mqtt_websocket`.",
         shown="all",
     )
     proxy_protocol_optional: bool = _setting(
@@ -357,6 +375,19 @@ class Settings:
         "`required` accepts only TLS. `preferred` also accepts plaintext. `allowed` accepts both,"
         " and connects to other nodes in plaintext.",
         shown="`required`, if `tls_cert_file` is set",
+    )
+
+    # --- encryption at rest
+    encryption_key_file: Path | None = _file(  # noqa: RUF009
+        "File with the keys that encrypt the node's data, one per line, with the current key first."
+        " Changes apply without a restart.",
+        shown="disabled",
+    )
+    encryption_key_command: str = _text(
+        "",
+        "Shell command that prints the keys, in place of `encryption_key_file`. It runs at the"
+        " start and then every minute.",
+        shown="none",
     )
 
     # --- authentication
@@ -491,6 +522,24 @@ class Settings:
     write_buffer_bytes: int = _bytes(16 << 20, "Size of the RocksDB write buffer.", least=1 << 20)
     block_cache_bytes: int = _bytes(32 << 20, "Size of the RocksDB block cache.", least=1 << 20)
 
+    # --- tiered storage
+    remote_store: str = _text(
+        "",
+        "Store for the records that topics offload: `s3://bucket/prefix`, or the absolute path of a"
+        " folder that all nodes share. Must name the same store on all nodes.",
+        shown="disabled",
+    )
+    remote_store_endpoint: str = _text(
+        "", "URL of the S3-compatible server of `remote_store`.", shown="`AWS_ENDPOINT_URL`, or AWS"
+    )
+    remote_store_ca_file: Path | None = _file(  # noqa: RUF009
+        "PEM file with the CAs that sign the certificate of that server.",
+        shown="`AWS_CA_BUNDLE`, or the usual CAs",
+    )
+    remote_cache_bytes: int = _bytes(
+        64 << 20, "Memory for caching records that were read from `remote_store`.", least=16 << 20
+    )
+
     # --- limits. Those of topics and of the catalog are topic settings or constants instead,
     # because all nodes must apply the same values.
     inflight_bytes_max: int = _bytes(
@@ -533,6 +582,11 @@ class Settings:
     )
     catch_ups_max: int = _number(
         2, "Maximum concurrent checkpoint transfers to and from this node. Further transfers wait."
+    )
+    transfer_bytes_per_s: int = _bytes(
+        0,
+        "Default limit on the bytes per second of a node's catch-ups and uploads. 0 means no limit."
+        " `quorumq cluster throttle` overrides it.",
     )
 
     @property

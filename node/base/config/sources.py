@@ -17,7 +17,10 @@ from node.base.config.settings import SETTINGS, ConfigError, flag_of, variable_o
 from node.base.config.values import ValueRefused
 
 # In the file, `[tls]` followed by `mode = ...` is the same as `tls_mode = ...`.
-FILE_TABLES = ("tls", "auth", "oidc", "http", "sqs", "kafka", "amqp", "redis", "openwire", "stomp")
+FILE_TABLES = (
+    *("tls", "auth", "oidc", "http", "sqs", "kafka", "amqp", "redis", "openwire", "stomp"),
+    "mqtt",
+)
 
 
 def read_settings(

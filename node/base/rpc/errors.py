@@ -46,6 +46,10 @@ KIND_OF: dict[str, type[QuorumqError]] = {
 }
 
 
+class ReadOnly(RaftRefused):
+    """A command was not proposed, because a mirror has made its topic read-only."""
+
+
 class RequestRefused(Exception):
     """A request is answered with `error`. The policy is the reason's unless told otherwise."""
 
@@ -155,6 +159,8 @@ def refused_of(failure: BaseException) -> RequestRefused:
             return failure
         case BatchRefused():
             return RequestRefused(failure.reason, failure.message, feature=failure.feature)
+        case ReadOnly():
+            return RequestRefused("READ_ONLY", str(failure))
         case Throttled():
             return RequestRefused("THROTTLED", str(failure), retry_after_ms=THROTTLE_RETRY_MS)
         case RaftRefused() | ProposalLost():
@@ -168,7 +174,9 @@ def refused_of(failure: BaseException) -> RequestRefused:
             # Earlier steps of the request may have taken effect, so this is not NODE_DRAINING.
             return RequestRefused("OUTCOME_UNKNOWN", "the node stopped while serving the request")
         case StorageError():
-            return RequestRefused("CORRUPT", str(failure))
+            # A failed fetch of offloaded records knows whether the store is down or damaged.
+            cause = getattr(failure, "failure", None)
+            return RequestRefused(getattr(cause, "reason", "CORRUPT"), str(failure))
         case QuorumqError() if failure.reason in KIND_OF:
             return RequestRefused(
                 failure.reason, failure.message, retry_after_ms=failure.retry_after_ms

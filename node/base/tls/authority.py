@@ -13,13 +13,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Self
+from urllib.parse import quote
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from cluster.peer_tls import NODE_URI_PREFIX
+from cluster.peer_tls import MQTT_CLIENT_URI_PREFIX, NODE_URI_PREFIX
 
 CA_LIFETIME = timedelta(days=3_650)
 CERTIFICATE_LIFETIME = timedelta(days=365)
@@ -77,10 +78,17 @@ class CertificateAuthority(KeyPair):
         return self._issue(f"quorumq node {node_id}", lifetime, usages, names)
 
     def issue_client(self, user: str, lifetime: timedelta = CERTIFICATE_LIFETIME) -> KeyPair:
-        """Issues a certificate that authenticates as `user`. Raises ValueError."""
+        """Issues a certificate that authenticates as `user`. With `USER:CLIENT_ID`, its holder
+        may use only that MQTT client id. Raises ValueError."""
+        user, colon, client_id = user.partition(":")
+        if colon and not client_id:
+            raise ValueError("an MQTT client id must follow the colon")
+        names = [x509.UniformResourceIdentifier(MQTT_CLIENT_URI_PREFIX + quote(client_id))] * bool(
+            colon
+        )
         if not 0 < len(user.encode()) <= _COMMON_NAME_BYTES_MAX:
             raise ValueError(f"a certificate's user name has 1 to {_COMMON_NAME_BYTES_MAX} bytes")
-        return self._issue(user, lifetime, [ExtendedKeyUsageOID.CLIENT_AUTH], [])
+        return self._issue(user, lifetime, [ExtendedKeyUsageOID.CLIENT_AUTH], names)
 
     def _issue(
         self,

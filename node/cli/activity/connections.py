@@ -50,7 +50,9 @@ _with_filters = options(
     click.option("--of-user", "user", help="The user that has logged in."),
     click.option(
         "--protocol",
-        type=click.Choice(["amqp", "grpc", "http", "kafka", "openwire", "redis", "sqs", "stomp"]),
+        type=click.Choice(
+            ["amqp", "grpc", "http", "kafka", "mqtt", "openwire", "redis", "sqs", "stomp"]
+        ),
         help="The protocol.",
     ),
     click.option("--node", "node_id", type=click.IntRange(1, (1 << 63) - 1), help="A node's id."),

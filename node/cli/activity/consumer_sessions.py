@@ -36,6 +36,8 @@ def list_sessions(topic: str, subscription: str) -> None:
 
     Node 0 means that the consumer is disconnected. It can reconnect until its session times out.
     A Redis consumer never times out, and also has node 0 after five minutes without a read.
+    Each pull or Kafka share fetch that holds records is a session with timeout 0. A pull has
+    node 0, whether or not its consumer is connected.
     The AMQP consumers of a node share one session, so a second table shows each consumer with its
     connection.
     """

@@ -90,6 +90,9 @@ class BackupCalls:
             table.extend(remaining)
         return catalog
 
+    async def has_remote_store(self) -> bool:
+        return any(node.has_remote_store for node in (await self._admin.get_cluster()).nodes)
+
     async def inspect(
         self, place: PartitionId, hold: pb.LetterHold = pb.LETTER_HOLD_UNSPECIFIED
     ) -> pb.InspectPartitionResponse:

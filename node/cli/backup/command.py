@@ -16,13 +16,14 @@ import click
 from cluster.controller.model import REPLICATION_FACTOR_MAX
 from cluster.tasks import TaskGroup
 from node.base.background.timing import every
+from node.base.encryption.key_source import KeySource
 from node.cli.backup import inventory, manifest, packs, reader
 from node.cli.backup.abort import unfinished_topics
 from node.cli.backup.calls import BackupCalls
 from node.cli.backup.comparison import compare
 from node.cli.backup.create import BackupCreation
+from node.cli.backup.encryption import unlock
 from node.cli.backup.errors import BackupDamaged, BackupFailed
-from node.cli.backup.locations import open_store
 from node.cli.backup.manifest import Manifest
 from node.cli.backup.prune import plan_pruning, prune
 from node.cli.backup.restore import BackupRestore, RestoredTopic
@@ -35,6 +36,8 @@ from node.cli.framework.numbers import ByteSize
 from node.cli.framework.output import shown_bytes, shown_time
 from node.cli.framework.session import confirm, current_output, options, run, yes_option
 from node.store.metadata.topics.model import is_topic_name
+from node.store.objects.locations import open_store
+from node.store.objects.store import StoreFailed
 from node.v1.backup_pb2 import BackupCatalog
 from quorumq import Client
 
@@ -54,8 +57,41 @@ _store_options = options(
         type=click.Path(exists=True, dir_okay=False, path_type=Path),
         help="PEM file with the CAs that sign the store's certificate. [default: AWS_CA_BUNDLE]",
     ),
+    click.option(
+        "--encryption-key-file",
+        type=click.Path(dir_okay=False, path_type=Path),
+        envvar="QUORUMQ_BACKUP_KEY_FILE",
+        show_envvar=True,
+        help="File with the keys of an encrypted store, with the current one first.",
+    ),
+    click.option(
+        "--encryption-key-command",
+        metavar="COMMAND",
+        envvar="QUORUMQ_BACKUP_KEY_COMMAND",
+        show_envvar=True,
+        help="Shell command that prints these keys.",
+    ),
 )
 _backup_option = partial(click.option, "--backup", "backup_id", metavar="ID")
+
+
+def _open(
+    location: str,
+    s3_endpoint: str | None,
+    s3_ca_file: Path | None,
+    encryption_key_file: Path | None,
+    encryption_key_command: str | None,
+    *,
+    creates: bool = False,
+) -> BackupStore:
+    if encryption_key_command is not None:
+        if encryption_key_file:
+            raise click.UsageError("give either a key file or a key command")
+        if not encryption_key_command.strip():  # An unset variable must not cause a clear backup.
+            raise click.UsageError("--encryption-key-command is empty")
+    source = KeySource.of(encryption_key_file, encryption_key_command)
+    store = open_store(location, s3_endpoint, s3_ca_file, may_be_new=creates)
+    return unlock(store, source.read() if source else None, creates=creates)
 
 
 def _checked_rate(ctx: click.Context, param: click.Parameter, rate: int | None) -> int | None:
@@ -69,7 +105,17 @@ def _rate_option(default: str) -> Callable[[Callable[..., None]], Callable[..., 
     return click.option("--rate", type=ByteSize(min=0), callback=_checked_rate, help=text)
 
 
-@click.group(cls=CommandGroup)
+class _BackupGroup(CommandGroup):
+    """Reports the failures of a store like those of the commands themselves."""
+
+    def invoke(self, ctx: click.Context) -> Any:
+        try:
+            return super().invoke(ctx)
+        except StoreFailed as error:
+            raise BackupFailed(error.reason, str(error)) from error
+
+
+@click.group(cls=_BackupGroup)
 def command() -> None:
     """Back up and restore a running cluster.
 
@@ -92,7 +138,7 @@ def create_backup(rate: int | None, **store_options: Any) -> None:
             creation = BackupCreation(BackupCalls(client), store, pace, progress)
             return await creation.run(), creation
 
-    store = open_store(**store_options, may_be_new=True)
+    store = _open(**store_options, creates=True)
     backup, creation = run(work)
     result = {**_summary(backup), "written_bytes": creation.written_bytes}
     _show_with_omissions(result, creation.left_out)
@@ -105,7 +151,7 @@ def list_backups(backup_id: str | None, **store_options: Any) -> None:
     """List the complete backups, or with --backup the topics of one."""
     output = current_output()
     items: list[dict[str, Any]] = []
-    store = open_store(**store_options)
+    store = _open(**store_options)
     if backup_id:
         keys = ["name", "partitions", "records", "size_bytes"]
         backup = manifest.read_manifest(store, backup_id)
@@ -121,8 +167,6 @@ def list_backups(backup_id: str | None, **store_options: Any) -> None:
             try:
                 items.append(_summary(manifest.read_manifest(store, one)))
             except BackupFailed as error:
-                if error.reason == "STORE_FAILED":
-                    raise
                 failures.warn(error.message)
     if output.form == "table":
         items = [_for_people(item) for item in items]
@@ -143,7 +187,7 @@ def verify_backup(backup_id: str | None, offline: bool, **store_options: Any) ->
         async with _showing_progress() as progress:
             await verify(store, backup, backup.topics, progress)
 
-    store = open_store(**store_options)
+    store = _open(**store_options)
     backup = reader.find_backup(store, backup_id, [])
     asyncio.run(work())
     catalog = reader.read_catalog(store, backup)
@@ -222,7 +266,7 @@ def restore_backup(
             return await restore.run(), restore
 
     try:
-        store = open_store(**store_options)
+        store = _open(**store_options)
         backup = reader.find_backup(store, backup_id, list(names))
         if backup_id is None:
             reader.check_unambiguous(store, backup, list(names))
@@ -274,7 +318,7 @@ def prune_backups(
 
     Without --keep and --backup, only what interrupted backups have left is removed.
     """
-    store = open_store(**store_options)
+    store = _open(**store_options)
     if not manifest.backup_ids(store) and not store.files(manifest.BLOBS):
         raise BackupFailed("BACKUP_NOT_FOUND", f"{store.location} has no backups")
     if dry_run or not yes:

@@ -18,6 +18,7 @@ from cluster.tasks import TaskGroup
 from node.base.background.timing import every
 from node.cli.backup.errors import BackupFailed
 from node.cli.backup.store import BackupStore
+from node.store.objects.store import StoreFailed
 
 LOCKS = "locks/"
 STALE_AFTER_S = 600.0
@@ -66,7 +67,7 @@ class StoreLock:
         async for _ in every(_RENEW_EVERY_S):
             self.check()
             began_at_s = time.time()
-            with suppress(BackupFailed):  # The next attempt may succeed in time.
+            with suppress(StoreFailed):  # The next attempt may succeed in time.
                 await asyncio.to_thread(self._store.put, self.name, b"\n")
                 self.check()
                 self._renewed_at_s = began_at_s
@@ -83,5 +84,5 @@ async def locked(store: BackupStore, kind: LockKind) -> AsyncIterator[StoreLock]
             yield lock
             renewal.cancel()
     finally:
-        with suppress(BackupFailed):  # The lock then lapses by itself.
+        with suppress(StoreFailed):  # The lock then lapses by itself.
             await asyncio.to_thread(store.delete, lock.name)

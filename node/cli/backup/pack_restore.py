@@ -13,6 +13,7 @@ from node.base.rpc.fan_out import for_each
 from node.base.work.steps import slices
 from node.cli.backup import packs, reader
 from node.cli.backup.calls import BackupCalls
+from node.cli.backup.decisions import TransactionKey
 from node.cli.backup.errors import BackupFailed
 from node.cli.backup.manifest import Pack
 from node.cli.backup.packs import PackedTopic
@@ -42,6 +43,7 @@ class PackRestore:
     store: BackupStore
     restore_id: str
     producer_ids: Mapping[int, int]
+    committed: frozenset[TransactionKey]
     adapt: Callable[[pb.BackupCatalog], None]
     import_rows: Callable[[pb.BackupCatalog], Awaitable[None]]
     warnings: list[str]
@@ -74,7 +76,8 @@ class PackRestore:
             self.hidden.append(begun.topic.number)
             old_ids = (row.subscription_id for row in one.rows.subscriptions)
             ids = dict(zip(old_ids, begun.subscription_ids, strict=True))
-            _translate(one.instance, Translation(one.rows.subscriptions, ids, self.producer_ids))
+            rows = one.rows.subscriptions
+            _translate(one.instance, Translation(rows, ids, self.producer_ids, self.committed))
             one.instance.number = begun.topic.number
             request.instances.append(one.instance)
             for row in one.rows.objects:
@@ -132,6 +135,7 @@ def _size(one: PackedTopic) -> int:
 
 def _translate(instance: pb.BackupInstance, translation: Translation) -> None:
     machine = reader.parse_state(instance.state)
+    translation = translation.of(machine)
     translation.end_unfinished(machine)
     for batch in instance.batches.batches:
         translation.translate_batch(batch)

@@ -79,12 +79,14 @@ def read_state(store: BackupStore, files: PartitionFiles) -> PartitionMachine:
 
 def parse_state(packed: bytes) -> PartitionMachine:
     try:
-        return PartitionMachine.restored(0, unpack_segments(packed))
+        machine = PartitionMachine.restored(0, unpack_segments(packed))
     except NewerMachineVersion as error:
         text = f"the backup needs a newer version of quorumq: {error}"
         raise BackupFailed("FEATURE_NOT_ENABLED", text) from error
     except (ValueError, LookupError, AssertionError, struct.error) as error:
         raise BackupDamaged(f"the state cannot be read: {error}") from error
+    machine.next_offset = machine.visible_end  # A backup omits a mirror's unfinished copy.
+    return machine
 
 
 def read_batches(

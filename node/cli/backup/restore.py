@@ -21,6 +21,7 @@ from node.base.rpc.fan_out import for_each
 from node.base.work.steps import slices
 from node.cli.backup import inventory, packs, reader
 from node.cli.backup.calls import BackupCalls, ClusterCatalog
+from node.cli.backup.decisions import TransactionKey, whole_transactions
 from node.cli.backup.errors import BackupFailed
 from node.cli.backup.manifest import Manifest, TopicFiles
 from node.cli.backup.pack_restore import PackRestore
@@ -29,14 +30,20 @@ from node.cli.backup.topology import policies_in, restored_bindings
 from node.cli.backup.transfer import Pace, TransferProgress
 from node.cli.backup.translation import Translation, drop_compacted
 from node.cli.backup.verify import verify
-from node.store.metadata.catalog import PRODUCER_ID_MARGIN
 from node.store.metadata.holding_queues import holding_key, topic_of
-from node.store.metadata.objects.model import QUEUE_KIND, SCHEDULE_KIND
+from node.store.metadata.objects.model import (
+    MQTT_INBOUND_KIND,
+    MQTT_OUTBOUND_KIND,
+    QUEUE_KIND,
+    SCHEDULE_KIND,
+)
 from node.store.metadata.policies.matching import PolicySet, ResourceKind, stored_policy
 from node.store.metadata.policies.precedence import OWN
 from node.store.metadata.policies.subjects import named_subject
 from node.store.metadata.policies.topics import topic_values
 from node.store.metadata.restore.commands import restore_mark
+from node.store.metadata.topics.model import PRODUCER_ID_MARGIN
+from node.store.metadata.topics.topic_settings import asks_for_tiering
 from node.v1 import backup_pb2 as pb
 from node.v1.catalog_pb2 import Topic
 from node.v1.objects_pb2 import QueueDefinition
@@ -78,6 +85,7 @@ class BackupRestore:
     _catalog: pb.BackupCatalog = field(default_factory=pb.BackupCatalog)
     _policies: PolicySet = field(default_factory=lambda: PolicySet(()))  # after the restore
     _files: list[TopicFiles] = field(default_factory=list)  # of the topics in `_catalog`
+    _committed: frozenset[TransactionKey] = frozenset()
     _omitted_warnings: int = 0
     restored_packed: int = 0  # how many topics of the packs this run has restored
 
@@ -101,9 +109,13 @@ class BackupRestore:
         stored = [] if self.names else self.backup.packs or []
         if topics and not pending and not stored:
             return topics
+        await self._warn_of_missing_store([topic.row for topic in pending])
         files = [topic.files for topic in pending]
         known_producers = await verify(
             self.store, self.backup, files, self.progress, includes_packs=not self.names
+        )
+        self._committed = await asyncio.to_thread(
+            whole_transactions, self.store, self.backup, self._catalog
         )
         await for_each(pending, self._begin, _AT_ONCE)
         producer_ids = await self._import_producers(known_producers)
@@ -160,6 +172,7 @@ class BackupRestore:
             store=self.store,
             restore_id=self._restore_id,
             producer_ids=producer_ids,
+            committed=self._committed,
             adapt=adapt,
             import_rows=import_rows,
             warnings=self.warnings,
@@ -179,6 +192,14 @@ class BackupRestore:
             " drops those that it cannot route"
             for one in inventory.absent_targets(self._catalog, numbers, target.rows)
         )
+
+    async def _warn_of_missing_store(self, rows: list[Topic]) -> None:
+        is_tiered = any(asks_for_tiering(TopicConfig.FromString(row.settings)) for row in rows)
+        is_tiered |= any(asks_for_tiering(one.settings) for one in self._policies.policies)
+        if is_tiered and not await self.calls.has_remote_store():
+            self.warnings.append(
+                "the nodes have no remote_store, so tiered topics keep all their records on disk"
+            )
 
     def _choose_policies(self, target: ClusterCatalog) -> None:
         """Only a whole backup brings its policies. Single topics get those of the cluster."""
@@ -328,6 +349,8 @@ class BackupRestore:
         return dict(zip((row.producer_id for row in rows), new_ids, strict=True))
 
     async def _import_security(self) -> None:
+        # An interrupted restore must not leave rights without the entries that limit them.
+        self._catalog.acls.sort(key=lambda row: not row.rule.is_deny)
         for table in ("users", "tokens", "acls", "quotas"):
             for page in _pages(getattr(self._catalog, table), _PAGE_ROWS):
                 await self._import(**{table: page})
@@ -335,12 +358,13 @@ class BackupRestore:
     async def _import_objects(self, topics: list[RestoredTopic], *, includes_unowned: bool) -> None:
         """Binds the objects to the new ids. One that has its topic's name is renamed with it.
 
-        A renamed topic gets no schedules, whose ids belong to those of the original."""
+        A renamed topic gets no schedules or MQTT mappings, which belong to the original."""
         by_old_id = {topic.files.topic_id: topic for topic in topics}
         rows = []
         for row in self._catalog.objects:
             if (topic := by_old_id.get(row.topic_id)) is not None:
-                if row.kind == SCHEDULE_KIND and topic.row.name != topic.files.name:
+                is_active = row.kind in (SCHEDULE_KIND, MQTT_INBOUND_KIND, MQTT_OUTBOUND_KIND)
+                if is_active and topic.row.name != topic.files.name:
                     continue
                 row.name = topic.row.name if row.name == topic.files.name else row.name
                 row.topic_id = topic.topic_id
@@ -388,7 +412,7 @@ class BackupRestore:
         items = []
         for topic in topics:
             rows = [by_id[old_id] for old_id in topic.subscription_ids]
-            translation = Translation(rows, topic.subscription_ids, producer_ids)
+            translation = Translation(rows, topic.subscription_ids, producer_ids, self._committed)
             items += [(topic, translation, number) for number in range(topic.row.partitions)]
         self.progress.begin("restoring", len(items))
         await for_each(items, restore, _AT_ONCE)
@@ -402,6 +426,7 @@ class BackupRestore:
         if status.is_complete:
             return
         machine = await asyncio.to_thread(reader.read_state, self.store, files)
+        translation = translation.of(machine)
         added_by = [g for g in topic.row.growths if len(g.boundary_offsets) <= partition]
         older_below = added_by[-1].next_subscription if added_by else 0
         await asyncio.to_thread(translation.end_unfinished, machine, older_below)

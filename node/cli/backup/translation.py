@@ -1,32 +1,32 @@
 """Adapts a partition from a backup to the cluster that it is restored into.
 
-A restored topic and its subscriptions get new ids, and so may its named producers. Nothing that
-was issued to a client before, such as a lease, can then be mistaken for something of the new topic.
+A restored topic and its subscriptions get new ids, and so may its named producers. Unnamed
+producers are dropped, because their ids may belong to others in the new cluster.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass
 
 from node.base.records.sparse import shrunk
-from node.partition.commands import ADDRESSED, GroupMark, PositionCommit
+from node.cli.backup.decisions import TransactionKey
+from node.partition.commands import ADDRESSED, PositionCommit
 from node.partition.dead_letters import DeadLetterOrigins
 from node.partition.imports import RESTORED_QUEUE_NUMBER_MIN, pack_segments
 from node.partition.machine import PartitionMachine
-from node.partition.positions import Positions
-from node.partition.producers import Producers
-from node.partition.queues.rows import Waiting
-from node.partition.transaction_steps import abort_transactions
+from node.partition.mirrors.table import Role
+from node.partition.succession import abort_open_transactions, take_ids
+from node.partition.transaction_steps import end_transaction
+from node.store.metadata.topics.model import NUMBER_MAX
 from node.v1 import backup_pb2 as pb
 from node.v1 import command_pb2
 from node.v1.catalog_pb2 import SUBSCRIPTION_KIND_QUEUE, Subscription
 from quorumq.v1.messaging_pb2 import StartPosition
 
-# The old cluster may have issued this many further lease ids and generations after the backup.
-_SKIPPED_IDS = 1 << 32
 # These describe the old log, and the new partition has its own.
-_DROPPED_SEGMENTS = (b"holes", b"import/")
+_DROPPED_SEGMENTS = (b"holes", b"import/", b"mirror")
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +36,18 @@ class Translation:
     subscriptions: Sequence[Subscription]
     subscription_ids: Mapping[str, str]
     producer_ids: Mapping[int, int]
+    committed: Collection[TransactionKey] = ()  # See decisions.py.
+
+    def of(self, machine: PartitionMachine) -> Translation:
+        """Returns the translation of the ids in one partition. Those of a standby are its source's,
+        and redriven batches keep them after a promotion."""
+        rows, ids = [deepcopy(row) for row in self.subscriptions], dict(self.subscription_ids)
+        for row in rows if machine.mirror.role == Role.COPY else ():
+            if row.source_id:
+                ids[row.source_id], row.subscription_id = ids[row.subscription_id], row.source_id
+        former = machine.mirror.former_ids.items()
+        ids.update({stored: ids[known] for stored, known in former if known in ids})
+        return Translation(rows, ids, self.producer_ids, self.committed)
 
     def translate_batch(self, batch: pb.BackupBatch) -> None:
         """Addresses a redriven batch to the new id of its subscription."""
@@ -50,29 +62,22 @@ class Translation:
 
         Subscriptions with numbers below `older_below` existed before the partition was added.
         """
+        if machine.mirror.role == Role.COPY:
+            # That number is the source's, so all count as older, as they do in a promotion.
+            older_below = older_below and NUMBER_MAX
+            for key, unfinished in list(machine.transactions.open.items()):
+                if key in self.committed:
+                    end_transaction(machine, unfinished.ref, True)
         self._begin_new_subscriptions(machine, older_below)
-        for queue in machine.queues:
-            # Unlike an abort, this counts no failed attempt.
-            for row_id, row in list(queue.prepared.items()):
-                queue.prepared.remove(row_id, row, row.bits)
-                queue.waiting.add(Waiting(row.base_offset, row.bits, row.history, 0))
-        abort_transactions(machine)
+        abort_open_transactions(machine)
 
     def translate_state(self, machine: PartitionMachine) -> bytes:
         """Returns the state for FinishImport. The machine cannot be used afterwards."""
-        self._translate_queues(machine)
-        self._translate_positions(machine)
-        self._translate_producers(machine)
+        take_ids(machine, self.subscription_ids, self.producer_ids)
         # Senders may have been captured earlier, and would reuse numbers that count as repeats.
         machine.origins = DeadLetterOrigins()
-        machine.redrives.forget_operation()
-        machine.settings.version = 0  # The new topic's settings start again at version 1.
-        machine.mark_all_changed()
-        return pack_segments(
-            (name, data)
-            for name, data in machine.freeze().changed_segments()
-            if data is not None and not name.startswith(_DROPPED_SEGMENTS)
-        )
+        segments = machine.whole_state()
+        return pack_segments(one for one in segments if not one[0].startswith(_DROPPED_SEGMENTS))
 
     def _begin_new_subscriptions(self, machine: PartitionMachine, older_below: int) -> None:
         """Starts the subscriptions that the partition had not opened when it was captured."""
@@ -89,38 +94,6 @@ class Translation:
                 machine.positions.commit(
                     commit, next_offset=machine.next_offset, log_time_ms=machine.log_time_ms
                 )
-
-    def _translate_queues(self, machine: PartitionMachine) -> None:
-        for queue in list(machine.queues):
-            if queue.subscription_id not in self.subscription_ids:
-                machine.queues.drop(queue.subscription_id)
-        # This also ends all sessions, and their records wait again without a failed attempt.
-        machine.queues.skip_ids(_SKIPPED_IDS)
-        for number, queue in enumerate(machine.queues, RESTORED_QUEUE_NUMBER_MIN):
-            queue.number = number
-            queue.subscription_id = self.subscription_ids[queue.subscription_id]
-
-    def _translate_positions(self, machine: PartitionMachine) -> None:
-        old, machine.positions = machine.positions.items(), Positions()
-        for old_id, known in old:
-            if old_id in self.subscription_ids:
-                # The epochs of the old cluster's group coordinators mean nothing in the new one.
-                mark = GroupMark(0, 0, known.mark.offset) if known.mark else None
-                commit = PositionCommit(
-                    self.subscription_ids[old_id], known.position, None, known.metadata, mark
-                )
-                machine.positions.commit(
-                    commit, next_offset=machine.next_offset, log_time_ms=known.log_time_ms
-                )
-        newest = max((known.generation for _, known in old), default=0)
-        machine.positions.skip_generations(newest + _SKIPPED_IDS)
-
-    def _translate_producers(self, machine: PartitionMachine) -> None:
-        """Drops unnamed producers, whose ids may belong to others in the new cluster."""
-        old, machine.producers = machine.producers.items(), Producers()
-        for old_id, known in old:
-            if old_id in self.producer_ids:
-                machine.producers.put(self.producer_ids[old_id], known)
 
 
 def drop_compacted(machine: PartitionMachine, batches: Iterable[pb.BackupBatch]) -> None:

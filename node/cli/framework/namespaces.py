@@ -7,7 +7,7 @@ import click
 from node.store.metadata.topics.model import is_short_name
 
 
-def _namespace(_ctx: click.Context, _: click.Parameter, value: str | None) -> str | None:
+def given_namespace(_ctx: click.Context, _: click.Parameter, value: str | None) -> str | None:
     # An unset shell variable must not select the default namespace by accident.
     if value == "":
         raise click.BadParameter("the name is empty")
@@ -26,9 +26,9 @@ def _namespace(_ctx: click.Context, _: click.Parameter, value: str | None) -> st
 namespace_option = click.option(
     "--namespace",
     default="default",
-    callback=_namespace,
+    callback=given_namespace,
     help="The namespace, or the name of an AMQP virtual host. Default: default.",
 )
 listed_namespace_option = click.option(
-    "--namespace", callback=_namespace, help="List only this namespace."
+    "--namespace", callback=given_namespace, help="List only this namespace."
 )

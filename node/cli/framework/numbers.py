@@ -64,6 +64,13 @@ class ByteSize(_IntegerWithUnit):
     _parse = staticmethod(parse_bytes(0))
 
 
+class ByteRate(ByteSize):
+    """A size per second. It may end in `/s`, as it does in tables."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return super().convert(str(value).removesuffix("/s"), param, ctx)
+
+
 def limit_option(
     flag: str, *, default: int, help: str, most: int | None = None
 ) -> Callable[[F], F]:

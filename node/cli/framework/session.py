@@ -73,7 +73,8 @@ def run(
             message = error.message if has_hint else f"{error.message}. {where}"
             raise failures.CommandFailed(error.reason, message) from error
         async with client:
-            for service in (client.admin, client.security, client.routing, client.policies):
+            services = client.admin, client.security, client.routing, client.policies
+            for service in (*services, client.mirrors):
                 service.timeout_ms = int(settings.timeout_s * 1000)
             with _ended_by_sigterm():
                 return await work(client)

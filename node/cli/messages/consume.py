@@ -96,18 +96,20 @@ def command(
     subscription it stops the consumer. A stream subscription skips a record, with a warning, if
     the retry after 126 fails with "Argument list too long".
 
-    Unsettled records are released on exit, which does not count as a failed attempt.
+    Unsettled records are released on exit, which does not count as a failed attempt. The exception
+    is a subscription with count_every_delivery, such as a named queue. There it counts, also for
+    the up to 1,000 records that were fetched ahead. Nothing is fetched beyond --count.
     """
     _check_exec(executed, ack)
     settings = current_settings()
 
     async def work(client: Client) -> None:
         # Nobody else waits for what this one would hold in advance.
-        window = concurrency if executed is not None else min(count or 1_000, 1_000)
+        window = concurrency if executed is not None else 1_000
         consumer = client.consumer(
             topic,
             subscription,
-            window_records=window,
+            window_records=min(window, count or window),
             max_processing_ms=_PROCESSING_MS_MAX,
             max_message_bytes=MESSAGE_BYTES_MAX,
             timeout_ms=int(settings.timeout_s * 1000),
@@ -226,9 +228,19 @@ async def _print(
         printer.print(records)
         left = None if left is None else left - len(records)
         if acks:
+            _expect_only(consumer, left)
             for record in records:
                 record.ack()
     await ending.settle()
+
+
+def _expect_only(consumer: Consumer, unsettled: int | None) -> None:
+    """Precedes a settlement, which would make room for a record beyond --count. On a named queue,
+    that record would lose an attempt."""
+    if unsettled == 0:
+        consumer.stop()
+    elif unsettled is not None:
+        consumer.limit_window(unsettled)
 
 
 def _report(consumer: Consumer, error: QuorumqError) -> None:
@@ -282,6 +294,8 @@ class Commands:
         finally:
             self._running -= 1
             self._changed.set()
+            if self.count is not None:
+                _expect_only(self.consumer, self.count - self._begun + self._running)
         if may_be_too_large and record.held.lease_id:
             # Stopping would let this record stop every consumer that receives it.
             failures.warn(

@@ -25,7 +25,8 @@ from node.cli.framework.session import (
     yes_option,
 )
 from node.cli.framework.target import ClusterTarget
-from node.cli.nodes import recovery, set_aside
+from node.cli.mirrors.health import mirror_warnings
+from node.cli.nodes import encryption, recovery, remote_store, set_aside, transfers
 from node.cli.nodes.operations import operate, show_operation, wait_option
 from node.store.metadata.topics.model import SHARED_TOPIC
 from quorumq import Client, QuorumqError
@@ -71,7 +72,11 @@ def _parse_endpoint(ctx: click.Context, param: click.Parameter, value: str) -> s
 _node_id = click.argument("node_id", type=click.IntRange(1, (1 << 31) - 1))
 
 
-@click.group("cluster", cls=CommandGroup, commands=[set_aside.delete_command])
+@click.group(
+    "cluster",
+    cls=CommandGroup,
+    commands=[encryption.command, set_aside.delete_command, transfers.throttle_command],
+)
 def command() -> None:
     """Inspect and administer the cluster."""
 
@@ -82,7 +87,7 @@ def command() -> None:
 @command.command("status")
 @click.option("--workers", is_flag=True, help="Also list the worker processes of each node.")
 def status(workers: bool) -> None:
-    """Show nodes, replica counts and disk space, as reported by the controller leader."""
+    """Show nodes, replica counts, disk space and transfers, as the controller leader sees them."""
     cluster = run(lambda client: _seen(client, current_target()))
     output = current_output()
     if output.form != "table":
@@ -106,9 +111,14 @@ def status(workers: bool) -> None:
         columns.insert(2, "workers")
         for row, node in zip(rows, cluster.nodes, strict=True):
             row.insert(2, _worker_count(node))
+    if encryption.is_used(cluster):
+        columns.append("encryption")
+        for row, node in zip(rows, cluster.nodes, strict=True):
+            row.append(encryption.state_of(node))
     table(rows, columns)
     if workers:
         table([row for node in cluster.nodes for row in _worker_rows(node)], _WORKER_COLUMNS)
+    transfers.show_transfers(cluster)
 
 
 @command.command("health")
@@ -121,12 +131,17 @@ def health(strict: bool) -> int:
     replicas in sync.
 
     Warnings name risks that waiting does not resolve, such as topics with too few replicas to
-    survive the failure of a node. They go to standard error.
+    survive the failure of a node, or a mirror that has stopped. They go to standard error.
     """
-    cluster = run(lambda client: _seen(client, current_target()))
+
+    async def look(client: Client) -> tuple[pb.GetClusterResponse, list[str]]:
+        seen = await _seen(client, current_target())
+        return seen, await mirror_warnings(client) if seen.HasField("controller") else []
+
+    cluster, of_mirrors = run(look)
     problems = problems_of(cluster)
     seen_by = cluster.controller.node_id or cluster.answering_node_id
-    warnings = warnings_of(cluster)
+    warnings = warnings_of(cluster) + of_mirrors
     output = current_output()
     if output.form != "table":
         verdict = {"healthy": not problems, "problems": problems, "warnings": warnings}
@@ -225,8 +240,9 @@ def problems_of(cluster: pb.GetClusterResponse) -> list[str]:
         count = cluster.counts.under_replicated_partitions
         missing = sorted({n for node in cluster.nodes for n in node.out_of_sync_node_ids})
         where = f", on {', '.join(f'node {n}' for n in missing)}" if missing else ""
-        problems.append(f"{count} partitions lack a replica that is in sync{where}")
-    return problems
+        lack = "1 partition lacks" if count == 1 else f"{count} partitions lack"
+        problems.append(f"{lack} a replica that is in sync{where}")
+    return problems + remote_store.problems_of(cluster)
 
 
 def _is_down(worker: pb.WorkerInfo) -> bool:
@@ -294,6 +310,7 @@ def warnings_of(cluster: pb.GetClusterResponse) -> list[str]:
         warnings += [
             set_aside.describe(cluster, node, one) for one in node.set_aside if not node.disk_full
         ]
+    warnings += remote_store.warnings_of(cluster)
     peers = ",".join(f"{node.node_id}={node.peer_endpoint}" for node in cluster.nodes)
     warnings += [
         f"node {node.node_id} has no other node in `peers`. If it loses its disk while the others"
@@ -301,7 +318,7 @@ def warnings_of(cluster: pb.GetClusterResponse) -> list[str]:
         for node in cluster.nodes
         if node.lists_no_peers
     ]
-    return warnings
+    return warnings + encryption.warnings_of(cluster)
 
 
 def _node_row(node: pb.NodeInfo) -> list[str]:

@@ -19,6 +19,7 @@ import uvloop
 
 from cluster.tasks import TaskGroup
 from node.base import config, startup
+from node.base.encryption.key_file import create_key_file
 from node.cli.framework import failures
 from node.cli.framework.session import pairs_option, parse_pairs
 from node.cli.framework.standard_streams import OutputClosed
@@ -29,8 +30,10 @@ from node.cli.nodes.dev_directory import (
     OPTIONAL_PORT_OFFSETS,
     PORT_MAX,
     STANDARD_PORTS,
+    STANDBY_PORT_OFFSET,
     DevLayout,
 )
+from node.cli.nodes.dev_standby import DevStandby
 from node.local_cluster import STOP_TIMEOUT_S
 from node.local_node import LocalNode, NodeEnded, failover_url, free_ports, is_free
 
@@ -67,6 +70,11 @@ _NODE_ENVIRONMENT = {
     help="Require TLS and authentication, with a new CA and root token. Saved in --data-dir.",
 )
 @click.option(
+    "--encrypted",
+    is_flag=True,
+    help="Encrypt the nodes' data, with a new key in encryption.key. Saved in --data-dir.",
+)
+@click.option(
     "--kafka",
     is_flag=True,
     help=f"Serve Kafka clients, from port {STANDARD_PORTS['kafka_listen']} on, or from 40 above"
@@ -92,6 +100,19 @@ _NODE_ENVIRONMENT = {
     f" {STANDARD_PORTS['stomp_websocket_listen']}, and 10 higher on each further node; or from 180,"
     " 140 and 160 above another --port. Saved in --data-dir.",
 )
+@click.option(
+    "--mqtt",
+    is_flag=True,
+    help=f"Serve MQTT on ports from {STANDARD_PORTS['mqtt_listen']}, and over WebSocket from"
+    f" {STANDARD_PORTS['mqtt_websocket_listen']}; or from 220 and 240 above another --port. Saved"
+    " in --data-dir.",
+)
+@click.option(
+    "--standby",
+    is_flag=True,
+    help=f"Also run a second cluster that mirrors the first, on ports {STANDBY_PORT_OFFSET} higher,"
+    " to rehearse a failover. Saved in --data-dir.",
+)
 @pairs_option("--set", "settings", help="Override a setting on all nodes. Can be repeated.")
 def command(
     nodes: int | None,
@@ -116,17 +137,34 @@ def command(
                 port,
                 **features,
             )
-            for name in ("kafka", "amqp", "redis", *config.ACTIVEMQ_LISTENERS):
-                if not getattr(layout, "activemq" if name in config.ACTIVEMQ_LISTENERS else name):
-                    overrides.setdefault(f"{name}_listen", "")
-            members = [_define_node(directory, layout, i, overrides) for i in layout.node_ids]
-            with _reserved_ports(layout, members):
+            for name in layout.disabled_listeners():
+                overrides.setdefault(f"{name}_listen", "")
+            with contextlib.ExitStack() as stack:
+                members = stack.enter_context(_prepared_nodes(directory, layout, overrides))
+                standby = None
+                if layout.standby:
+                    place = directory / "standby", layout.of_standby()
+                    others = stack.enter_context(_prepared_nodes(*place, overrides))
+                    standby = DevStandby(*place, others, members)
                 dev_directory.save_layout(directory, layout)
-                if layout.secure:
-                    dev_directory.prepare_certificates(directory, layout)
-                uvloop.run(DevSupervisor(members, is_temporary=data_dir is None).run())
+                uvloop.run(DevSupervisor(members, standby, is_temporary=data_dir is None).run())
     except OSError as error:
         raise _cluster_failure(f"cannot run the cluster: {error}", []) from error
+
+
+@contextlib.contextmanager
+def _prepared_nodes(
+    directory: Path, layout: DevLayout, overrides: dict[str, str]
+) -> Iterator[list[LocalNode]]:
+    """Yields the nodes of one cluster, with their ports reserved and their certificates issued."""
+    nodes = [_define_node(directory, layout, i, overrides) for i in layout.node_ids]
+    with _reserved_ports(layout, nodes):
+        directory.mkdir(exist_ok=True)
+        if layout.secure:
+            dev_directory.prepare_certificates(directory, layout)
+        if layout.encrypted and not dev_directory.key_file(directory).exists():
+            create_key_file(dev_directory.key_file(directory))
+        yield nodes
 
 
 def _define_node(
@@ -148,10 +186,11 @@ def _define_node(
         if all(setting.name != name for setting in config.SETTINGS):
             raise click.UsageError(f"there is no setting {name!r}")
     for name in OPTIONAL_PORT_OFFSETS:
-        if overrides.get(name) and layout.nodes > 1:
+        if overrides.get(name) and (layout.nodes > 1 or layout.standby):
             raise click.UsageError(f"--set {name}=ADDRESS needs a single node; use --port instead")
     secured = dev_directory.tls_directory(directory).node_settings(node_id) if layout.secure else {}
-    settings = {**secured, **overrides, **managed}
+    keys = {"encryption_key_file": dev_directory.key_file(directory)} if layout.encrypted else {}
+    settings = {**secured, **keys, **overrides, **managed}
     try:
         config.load(settings)
     except config.ConfigError as error:
@@ -208,8 +247,12 @@ class DevSupervisor:
     If this process is killed, the kernel kills the nodes (see node/server/workers/parent.py).
     """
 
-    def __init__(self, nodes: list[LocalNode], *, is_temporary: bool) -> None:
+    def __init__(
+        self, nodes: list[LocalNode], standby: DevStandby | None, *, is_temporary: bool
+    ) -> None:
         self._nodes = nodes
+        self._standby = standby
+        self._all = nodes + (standby.nodes if standby else [])
         self._is_temporary = is_temporary
         self._exited: list[LocalNode] = []
         self._stopping = asyncio.Event()
@@ -223,17 +266,17 @@ class DevSupervisor:
             loop.add_signal_handler(signal.SIGHUP, self._request_stop)
         loop.add_signal_handler(signal.SIGUSR1, self._restart_exited)
         try:
-            for node in self._nodes:
+            for node in self._all:
                 node.start()
             async with TaskGroup("dev") as tasks:
                 tasks.start(self._monitor(), name="monitor")
                 await self._stopping.wait()
                 tasks.cancel()
             _report("Stopping.")
-            for node in self._nodes:
+            for node in self._all:
                 node.terminate()
             with contextlib.suppress(TimeoutError):
-                for node in self._nodes:
+                for node in self._all:
                     await node.wait_ended(timeout_s=STOP_TIMEOUT_S)
         finally:
             self._kill_all()
@@ -244,42 +287,47 @@ class DevSupervisor:
         self._stopping.set()
 
     def _kill_all(self) -> None:
-        for node in self._nodes:
+        for node in self._all:
             node.kill()
 
     def _restart_exited(self) -> None:
-        for node in self._nodes:
+        for node in self._all:
             if not node.is_running and not self._stopping.is_set():
                 node.start()
-                _report(f"Node {node.node_id} restarted with pid {node.pid}.")
+                _report(f"{self._label(node)} restarted with pid {node.pid}.")
         self._exited.clear()
 
     async def _monitor(self) -> None:
         await self._wait_ready()
+        if self._standby is not None:
+            await self._standby.create_mirror()
         _report(self._banner())
-        while any(node.is_running for node in self._nodes):
-            for node in self._nodes:
+        while any(node.is_running for node in self._all):
+            for node in self._all:
                 if not node.is_running and node not in self._exited:
                     self._exited.append(node)
                     _report(
-                        f"Node {node.node_id} exited; see {node.log_path}."
+                        f"{self._label(node)} exited; see {node.log_path}."
                         f" To restart it: kill -USR1 {os.getpid()}"
                     )
             await asyncio.sleep(_POLL_INTERVAL_S)
-        raise _cluster_failure("all nodes have exited", self._nodes)
+        raise _cluster_failure("all nodes have exited", self._all)
 
     async def _wait_ready(self) -> None:
         try:
             # Waiting concurrently detects a failed node while the others still wait for a quorum.
             async with asyncio.timeout(_READY_TIMEOUT_S), TaskGroup("startup") as tasks:
-                for node in self._nodes:
+                for node in self._all:
                     tasks.start(node.wait_ready(), name=str(node.node_id))
         except NodeEnded as error:
-            exited = [node for node in self._nodes if not node.is_running]
+            exited = [node for node in self._all if not node.is_running]
             raise _cluster_failure(str(error), exited) from error
         except TimeoutError as error:
             message = f"the cluster was not ready after {_READY_TIMEOUT_S:.0f} s"
-            raise _cluster_failure(message, self._nodes) from error
+            raise _cluster_failure(message, self._all) from error
+
+    def _label(self, node: LocalNode) -> str:
+        return f"{'Node' if node in self._nodes else 'Standby node'} {node.node_id}"
 
     def _banner(self) -> str:
         first = self._nodes[0]
@@ -302,6 +350,10 @@ class DevSupervisor:
                 "STOMP",
                 [f"{node.stomp_url}  {node.stomp_websocket_url}".strip() for node in self._nodes],
             ),
+            *self._url_lines(
+                "MQTT",
+                [f"{node.mqtt_url}  {node.mqtt_websocket_url}".strip() for node in self._nodes],
+            ),
             "\nIn another terminal:\n",
         ]
         if first.client_endpoint != f"127.0.0.1:{DEFAULT_PORT}" or os.getenv("QUORUMQ_SERVERS"):
@@ -314,6 +366,7 @@ class DevSupervisor:
             "  quorumq topic create hello",
             "  echo world | quorumq produce hello",
             "  quorumq read hello",
+            *(self._standby.banner_lines() if self._standby else ()),
             "\nPress Ctrl-C to stop.",
         ]
         return "\n".join(lines)

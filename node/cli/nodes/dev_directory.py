@@ -7,11 +7,11 @@ import json
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from node.base.config import ACTIVEMQ_LISTENERS
+from node.base.config import ACTIVEMQ_LISTENERS, MQTT_LISTENERS
 from node.base.tls.certificates import TlsFileError
 from node.base.tls.directory import LOOPBACK_HOSTS, TlsDirectory
 from node.cli.framework import failures
@@ -29,6 +29,8 @@ OPTIONAL_PORT_OFFSETS = {
     "stomp_listen": 140,
     "stomp_websocket_listen": 160,
     "openwire_listen": 180,
+    "mqtt_listen": 220,
+    "mqtt_websocket_listen": 240,
 }
 STANDARD_PORTS = {
     "kafka_listen": 9092,
@@ -37,11 +39,14 @@ STANDARD_PORTS = {
     "stomp_listen": 61613,
     "stomp_websocket_listen": 61614,
     "openwire_listen": 61616,
+    "mqtt_listen": 1883,
+    "mqtt_websocket_listen": 8083,
 }
 # ActiveMQ's standard ports are adjacent, so those of the next node cannot be one higher.
 _STANDARD_PORT_STEPS = {f"{name}_listen": 10 for name in ACTIVEMQ_LISTENERS}
 PORT_MAX = 65_535 - max(_PORT_OFFSETS.values()) - NODES_MAX
-_FEATURES = ("secure", "kafka", "amqp", "redis", "activemq")
+STANDBY_PORT_OFFSET = 1000
+_FEATURES = ("secure", "kafka", "amqp", "redis", "activemq", "mqtt", "standby", "encrypted")
 _LAYOUT_FILE = "dev.json"
 
 
@@ -56,6 +61,21 @@ class DevLayout:
     amqp: bool = False
     redis: bool = False
     activemq: bool = False
+    mqtt: bool = False
+    standby: bool = False
+    encrypted: bool = False
+
+    def of_standby(self) -> DevLayout:
+        """Raises CommandFailed if the ports of the standby would be too high."""
+        if (port := self.port + STANDBY_PORT_OFFSET) > PORT_MAX:
+            raise _rejected(f"--standby needs a --port of at most {PORT_MAX - STANDBY_PORT_OFFSET}")
+        return replace(self, port=port, standby=False)
+
+    def disabled_listeners(self) -> list[str]:
+        wanted = {"kafka": self.kafka, "amqp": self.amqp, "redis": self.redis}
+        wanted |= dict.fromkeys(ACTIVEMQ_LISTENERS, self.activemq)
+        wanted |= dict.fromkeys(MQTT_LISTENERS, self.mqtt)
+        return [name for name, is_wanted in wanted.items() if not is_wanted]
 
     @property
     def node_ids(self) -> range:
@@ -69,7 +89,9 @@ class DevLayout:
         """Returns the preferred port of an optional listener. Nothing stored depends on it."""
         if setting in STANDARD_PORTS and self.port == DEFAULT_PORT:
             return STANDARD_PORTS[setting] + (node_id - 1) * _STANDARD_PORT_STEPS.get(setting, 1)
-        return self.port + OPTIONAL_PORT_OFFSETS[setting] + node_id - 1
+        port = self.port + OPTIONAL_PORT_OFFSETS[setting] + node_id - 1
+        # PORT_MAX leaves no room for the highest offsets.
+        return port if port <= 65_535 else self.port - OPTIONAL_PORT_OFFSETS[setting] + node_id - 1
 
 
 @contextmanager
@@ -117,6 +139,10 @@ def resolve_layout(
     return saved
 
 
+def has_layout(directory: Path) -> bool:
+    return (directory / _LAYOUT_FILE).exists()
+
+
 def save_layout(directory: Path, layout: DevLayout) -> None:
     """Writes the layout atomically."""
     temporary = directory / f"{_LAYOUT_FILE}.tmp"
@@ -128,6 +154,10 @@ def save_layout(directory: Path, layout: DevLayout) -> None:
 
 def tls_directory(directory: Path) -> TlsDirectory:
     return TlsDirectory(directory / "tls")
+
+
+def key_file(directory: Path) -> Path:
+    return directory / "encryption.key"
 
 
 def prepare_certificates(directory: Path, layout: DevLayout) -> None:

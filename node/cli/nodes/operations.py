@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 import click
 
+from cluster.tasks import TaskGroup
 from node.cli.framework import failures
 from node.cli.framework.output import as_dict, enum_name, shown, shown_name, shown_time
 from node.cli.framework.session import current_output, run
-from quorumq import Client
+from node.cli.nodes.transfers import describe_catch_ups
+from quorumq import Client, QuorumqError
 from quorumq.errors import ConnectionLost, RequestTimeout, Unavailable
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import errors_pb2
 
 _SILENCE_MS_MAX = 10_000  # then a command that waits says why it has no news
+_PROGRESS_S = 5.0  # between two lines on the bytes copied
 
 wait_option = click.option(
     "--wait/--no-wait",
@@ -35,11 +39,14 @@ def operate(start: Callable[[Client], Awaitable[pb.Operation]], *, wait: bool) -
             return last
         print(f"operation {last.operation_id}", file=sys.stderr)
         said = ""
-        async for operation in _news(client, last.operation_id):
-            last, told = operation, _told(operation)
-            if told != said:
-                print(shown_name(told), file=sys.stderr)
-            said = told
+        async with TaskGroup("operation") as tasks:
+            tasks.start(_print_progress(client, last), name="progress")
+            async for operation in _news(client, last.operation_id):
+                last, told = operation, _told(operation)
+                if told != said:
+                    print(shown_name(told), file=sys.stderr)
+                said = told
+            tasks.cancel()
         return last
 
     operation = run(work, changes=True)
@@ -49,6 +56,19 @@ def operate(start: Callable[[Client], Awaitable[pb.Operation]], *, wait: bool) -
         raise failures.CommandFailed(reason, operation.error.message)
     if operation.state == pb.OPERATION_STATE_CANCELLED:
         raise failures.CommandFailed("CANCELLED", "another request ended the operation")
+
+
+async def _print_progress(client: Client, operation: pb.Operation) -> None:
+    """Prints the progress of the catch-ups while an operation that moves replicas runs."""
+    while operation.kind != pb.OPERATION_KIND_REDRIVE:
+        await asyncio.sleep(_PROGRESS_S)
+        try:
+            if line := describe_catch_ups(await client.admin.get_cluster()):
+                print(line, file=sys.stderr)
+        except (Unavailable, ConnectionLost, RequestTimeout):
+            continue  # `_news` reports the outage.
+        except QuorumqError:
+            return  # The caller may lack the right to describe the cluster.
 
 
 async def _news(client: Client, operation_id: str) -> AsyncIterator[pb.Operation]:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from node.base.encryption.key_source import KeySource
 from node.cli.framework.global_options import GlobalOptions
 from node.cli.framework.output import Output
 from node.store.salvage.directory import Salvage, salvage_in_place, salvage_into
@@ -24,9 +25,30 @@ from node.store.salvage.directory import Salvage, salvage_in_place, salvage_into
     type=click.IntRange(1),
     help="The node's id, if both identity.json and the catalog are lost.",
 )
+@click.option(
+    "--encryption-key-file",
+    "key_file",
+    type=click.Path(path_type=Path),
+    envvar="QUORUMQ_ENCRYPTION_KEY_FILE",
+    show_envvar=True,
+    help="File with the key of an encrypted directory.",
+)
+@click.option(
+    "--encryption-key-command",
+    "key_command",
+    envvar="QUORUMQ_ENCRYPTION_KEY_COMMAND",
+    show_envvar=True,
+    help="Shell command that prints that key.",
+)
 @click.pass_obj
 def command(
-    options: GlobalOptions, directory: Path, into: Path | None, dry_run: bool, node_id: int | None
+    options: GlobalOptions,
+    directory: Path,
+    into: Path | None,
+    dry_run: bool,
+    node_id: int | None,
+    key_file: Path | None,
+    key_command: str | None,
 ) -> None:
     """Rebuild a damaged data directory from what is readable, and report what is lost.
 
@@ -34,14 +56,21 @@ def command(
     damaged files are kept in set-aside-N, so the disk needs room for a second copy. An intact
     directory is not changed. Run the command as the user that owns the directory.
 
-    Exit codes: 0 done, 13 not enough space, 14 directory in use, 15 directory unusable.
+    Exit codes: 0 done, 2 wrong key, 13 not enough space, 14 directory in use, 15 directory
+    unusable, 19 key command failed.
     """
     if into is not None and dry_run:
         raise click.UsageError("give --into or --dry-run, not both")
+    if key_file and key_command:
+        raise click.UsageError("give --encryption-key-file or --encryption-key-command, not both")
+    source = KeySource.of(key_file, key_command)
+    keyring = source.read() if source else None
     if into is None:
-        results = salvage_in_place(directory, node_id=node_id or 0, dry_run=dry_run)
+        results = salvage_in_place(
+            directory, node_id=node_id or 0, dry_run=dry_run, keyring=keyring
+        )
     else:
-        results = salvage_into(directory, into, node_id=node_id or 0)
+        results = salvage_into(directory, into, node_id=node_id or 0, keyring=keyring)
 
     def status(result: Salvage) -> str:
         if into is None and not result.findings:

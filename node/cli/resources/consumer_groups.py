@@ -22,6 +22,7 @@ _LIST_COLUMNS = (
     ("members", "member_count"),
     ("lag", "lag_records"),
     ("topics", "topics"),
+    ("type", "type"),
 )
 _MEMBER_COLUMNS = (
     ("member", "member_id"),
@@ -40,18 +41,28 @@ _PARTITION_COLUMNS = (
     ("member", "session_id"),
     ("error", "error"),
 )
+_SHARE_COLUMNS = (
+    ("topic", "topic"),
+    ("partition", "partition"),
+    ("start", "ack_floor"),
+    ("end", "next_offset"),
+    ("waiting", "backlog_records"),
+    ("leased", "leased_records"),
+    ("oldest", "oldest_unsettled_ms"),
+    ("error", "error"),
+)
 _MOVED_COLUMNS = (("topic", "topic"), ("partition", "partition"), ("position", "position"))
 
 
 @click.group("group", cls=CommandGroup)
 def command() -> None:
-    """List, describe and seek Kafka consumer groups."""
+    """List, describe and seek Kafka consumer groups and share groups."""
 
 
 @command.command("list")
 @click.option("--contains", default="", help="List only names that contain this text.")
 def list_groups(contains: str) -> None:
-    """List consumer groups with their members and lag.
+    """List groups with their type, members and lag.
 
     The lag comes from a sample that is up to 30 seconds old, and is - if it is not known.
     """
@@ -75,7 +86,8 @@ def describe(group: str) -> None:
     output.one(summary | {key: summary.get(key) for key in ("member_count", "lag_records")})
     if described.members:
         output.items([_member_row(member) for member in described.members], _MEMBER_COLUMNS)
-    output.items([row for one in described.topics for row in _rows(one)], _PARTITION_COLUMNS)
+    columns = _SHARE_COLUMNS if described.group.type == "share" else _PARTITION_COLUMNS
+    output.items([row for one in described.topics for row in _rows(one)], columns)
 
 
 @command.command("seek", cls=SeekCommand)

@@ -20,7 +20,7 @@ from node.cli.framework.numbers import ByteSize, Milliseconds
 from node.cli.framework.output import as_dict
 from node.cli.framework.session import confirm, current_output, options, run, yes_option
 from node.cli.resources.effective_settings import EffectiveSettings, describe_with_settings
-from node.cli.resources.topics import placement_option, warn_if_placed_otherwise
+from node.cli.resources.topics import READ_ONLY_COLUMNS, placement_option, warn_if_placed_otherwise
 from quorumq.v1 import queues_pb2 as pb
 
 _force_option = click.option(
@@ -217,8 +217,9 @@ def list_queues(namespace: str | None, prefix: str, contains: str, limit: int) -
                 settings["exclusive_node_id"] = row["exclusive_node_id"]
             row["settings"] = settings or None
     is_withheld = any(queue.withheld_messages for queue in found)
-    policies = tuple(one for one in _POLICY_COLUMNS if any(row[one[1]] for row in rows))
-    output.items(rows, _COLUMNS + policies + _TRANSACTION_COLUMNS * is_withheld)
+    optional = _POLICY_COLUMNS + READ_ONLY_COLUMNS
+    used = tuple(one for one in optional if any(row.get(one[1]) for row in rows))
+    output.items(rows, _COLUMNS + used + _TRANSACTION_COLUMNS * is_withheld)
 
 
 @command.command("describe")

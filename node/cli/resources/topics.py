@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import click
@@ -30,6 +31,7 @@ _LIST_COLUMNS = (
     ("created", "created"),
     ("id", "topic_id"),
 )
+READ_ONLY_COLUMNS = (("read-only", "read_only_reason"),)
 _PARTITION_HEADINGS = (
     *("partition", "leader", "replicas (* in sync, ~ learner)"),
     *("earliest", "latest", "records", "size", "producers", "error"),
@@ -56,6 +58,17 @@ retention_options = options(
         "--retention",
         type=Milliseconds(0),
         help="Maximum age of records, in milliseconds or with a unit (7d). 0 means unlimited.",
+    ),
+    click.option(
+        "--local-retention-bytes",
+        metavar="SIZE",
+        help="Move older records to the remote store above this size per partition. 0 means never.",
+    ),
+    click.option(
+        "--local-retention-ms",
+        "--local-retention",
+        type=Milliseconds(0),
+        help="Move records to the remote store at this age, such as 6h. 0 means never.",
     ),
 )
 _with_settings = options(
@@ -128,7 +141,8 @@ def list_topics(prefix: str, namespace: str | None, contains: str, limit: int) -
         )
     )
     topics = [_topic_dict(topic) for topic in limited(found, limit)]
-    current_output().items(topics, _LIST_COLUMNS)
+    has_read_only = any("read_only_reason" in topic for topic in topics)
+    current_output().items(topics, _LIST_COLUMNS + READ_ONLY_COLUMNS * has_read_only)
 
 
 @command.command("describe")
@@ -146,14 +160,7 @@ def describe(name: str) -> None:
         return
     output.one(_topic_dict(described.topic))
     effective.print_table()
-    rows = [partition_row(partition) for partition in described.partitions]
-    headings = list(_PARTITION_HEADINGS)
-    if any(partition.open_transaction_count for partition in described.partitions):
-        at = headings.index("latest")
-        headings.insert(at, "stable")
-        for row, one in zip(rows, described.partitions, strict=True):
-            row.insert(at, f"{one.stable_offset:,}" if one.HasField("stable_offset") else "-")
-    table(rows, headings)
+    _print_partitions(described.partitions)
     listed = [one for partition in described.partitions for one in partition.open_transactions]
     show_open(output, listed, "Open transactions")
     if more := sum(one.open_transaction_count for one in described.partitions) - len(listed):
@@ -168,6 +175,27 @@ def describe(name: str) -> None:
             print("  after a damaged disk, `quorumq cluster health` lists the known losses")
     if described.subscriptions:
         print(f"subscriptions: {shown_name(', '.join(described.subscriptions))}")
+
+
+def _print_partitions(partitions: Sequence[pb.PartitionDescription]) -> None:
+    rows, headings = [partition_row(one) for one in partitions], list(_PARTITION_HEADINGS)
+
+    def add(heading: str, before: str, cell: Callable[[pb.PartitionDescription], str]) -> None:
+        headings.insert(at := headings.index(before), heading)
+        for row, one in zip(rows, partitions, strict=True):
+            row.insert(at, "-" if one.HasField("error") else cell(one))
+
+    if any(one.local_offset for one in partitions):
+        add("local from", "latest", lambda one: f"{one.local_offset or one.earliest_offset:,}")
+        add("local", "producers", lambda one: shown_bytes(one.stored_bytes - one.remote_bytes))
+        add("remote", "producers", lambda one: shown_bytes(one.remote_bytes))
+    if any(one.open_transaction_count for one in partitions):
+        add(
+            "stable",
+            "latest",
+            lambda one: f"{one.stable_offset:,}" if one.HasField("stable_offset") else "-",
+        )
+    table(rows, headings)
 
 
 @command.command("alter")
@@ -263,9 +291,11 @@ def _topic_dict(topic: pb.TopicInfo) -> dict[str, Any]:
     return {
         "name": topic.name,
         "topic_id": topic.topic_id,
+        **({"read_only_reason": topic.read_only_reason} if topic.read_only_reason else {}),
         **as_dict(topic.config),
         "placement": "SHARED" if topic.config.placement == pb.PLACEMENT_SHARED else "DEDICATED",
         **({"pending_replication_factor": pending} if pending else {}),
+        **({"timestamp_type": "LogAppendTime"} if topic.uses_append_time else {}),
         "hash_slots": topic.hash_slots,
         "partition_epoch": topic.partition_epoch,
         "created_at_ms": topic.created_at_ms,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable
 from typing import Any
 
@@ -49,15 +50,26 @@ _entry_parameters = options(
         metavar="PATTERN",
         help="A transactional id, or a prefix such as 'billing-*'.",
     ),
+    click.option(
+        "--mqtt-topic",
+        metavar="FILTER",
+        help="MQTT topics of --namespace or of default, such as 'devices/${client_id}/#'.",
+    ),
+    click.option(
+        "--redis-channel",
+        metavar="PATTERN",
+        help="A Redis channel of --namespace or of default, or a prefix such as 'chat:${user}:*'.",
+    ),
     click.option("--cluster", is_flag=True, help="Nodes, users and quotas as well as all topics."),
 )
 
 
 @click.group("acl", cls=CommandGroup)
 def command() -> None:
-    """Grant, revoke and list access rights.
+    """Grant, deny, revoke and list access rights.
 
-    A principal is a user, oidc:SUBJECT or group:NAME. Whatever is not granted is denied.
+    A principal is a user, oidc:SUBJECT, group:NAME, or '*' for every authenticated caller. Whatever
+    is not granted is denied.
     """
 
 
@@ -68,26 +80,41 @@ def grant(principal: str, actions: tuple[AclAction, ...], **given: Any) -> None:
 
     The main actions are produce, consume, describe and admin. produce and consume include describe,
     and admin includes all other actions. read, create, delete, alter, alter_configs,
-    describe_configs and idempotent_write are the narrower operations of Kafka's ACLs.
+    describe_configs, idempotent_write and cluster_action are Kafka's narrower operations.
     """
     on = _resource(**given)
     added = run(lambda client: client.security.grant(principal, actions, **on), changes=True)
     current_output().one({"added": added})
 
 
+@command.command("deny")
+@_entry_parameters
+def deny(principal: str, actions: tuple[AclAction, ...], **given: Any) -> None:
+    """Deny a principal some actions on a resource, whatever it has been granted.
+
+    Denying admin denies every action. An entry on the cluster overrides only grants on the cluster,
+    so use --topic '*/*' for all topics. Streams that are denied end. root is never denied anything.
+    """
+    on = _resource(**given) | {"deny": True}
+    added = run(lambda client: client.security.grant(principal, actions, **on), changes=True)
+    current_output().one({"added": added})
+
+
 @command.command("revoke")
 @_entry_parameters
-def revoke(principal: str, actions: tuple[AclAction, ...], **given: Any) -> None:
+@click.option("--deny", is_flag=True, help="Remove the entries that `deny` added instead.")
+def revoke(principal: str, actions: tuple[AclAction, ...], deny: bool, **given: Any) -> None:
     """Remove the entries that `grant` added with the same arguments.
 
     Streams that depended on them end. Broader entries, such as one for the namespace, still apply.
     """
-    on = _resource(**given)
+    on = _resource(**given) | {"deny": deny}
     removed = run(lambda client: client.security.revoke(principal, actions, **on), changes=True)
     if removed < len(set(actions)):
+        advice = "" if deny else ". Deny entries are removed only with --deny"
         failures.warn(
             f"{len(set(actions)) - removed} of the entries did not exist; see"
-            f" `quorumq acl list {principal}` for the rights that remain"
+            f" `quorumq acl list {shlex.quote(principal)}` for the rights that remain{advice}"
         )
     current_output().one({"removed": removed})
 
@@ -104,7 +131,7 @@ def show_entries(output: Output, entries: Iterable[pb.AclEntry]) -> None:
     rows = [as_dict(entry) for entry in entries]
     if output.form == "table":
         for row in rows:
-            row["action"] = row["action"].lower()
+            row["action"] = "deny " * row["deny"] + row["action"].lower()
             row["resource"] = "cluster" if row["cluster"] else row["topic"]
     output.items(rows, _COLUMNS)
 
@@ -115,8 +142,18 @@ def _resource(
     subscription: str | None,
     consumer_group: str | None,
     transactional_id: str | None,
+    mqtt_topic: str | None,
+    redis_channel: str | None,
     cluster: bool,
 ) -> dict[str, Any]:
+    for kind, name in (("mqtt-topic", mqtt_topic), ("redis-channel", redis_channel)):
+        if name is not None:
+            if not name or namespace == "" or cluster or {topic, subscription} != {None}:
+                text = f"--{kind} takes a pattern, and excludes other resources than --namespace"
+                raise click.UsageError(text)
+            if "/" in (namespace or ""):
+                raise click.UsageError("--namespace takes a plain name")
+            topic, namespace = f"{kind}:{namespace or 'default'}/{name}", None
     for kind, name in (("consumer-group", consumer_group), ("transactional-id", transactional_id)):
         if name is not None:
             if not name or cluster or {topic, namespace, subscription} != {None}:

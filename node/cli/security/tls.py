@@ -63,7 +63,11 @@ def _node_option(default: str) -> Callable[[_Command], _Command]:
 
 
 _client_option = click.option(
-    "--client", "users", multiple=True, metavar="USER", help="User name. Can be repeated."
+    "--client",
+    "users",
+    multiple=True,
+    metavar="USER",
+    help="User name, or USER:CLIENT_ID for one MQTT device. Can be repeated.",
 )
 _days_option = click.option(
     "--days",

@@ -23,8 +23,8 @@ def command() -> None:
     if output.form != "table":
         output.one(row)
         return
-    del row["acls"]
+    del row["acls"], row["denies"]
     row["expires"] = shown_time(row.pop("expires_at_ms", 0))
     output.one(row)
-    if caller.acls:
-        show_entries(output, caller.acls)
+    if entries := [*caller.acls, *caller.denies]:
+        show_entries(output, entries)

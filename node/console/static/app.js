@@ -16,6 +16,8 @@ import { DeadLetters } from "./views/dead-letters.js";
 import { Group } from "./views/group.js";
 import { Groups } from "./views/groups.js";
 import { Login } from "./views/login.js";
+import { Mirror, Mirrors } from "./views/mirrors.js";
+import { Mqtt } from "./views/mqtt.js";
 import { NodeView } from "./views/node.js";
 import { Nodes } from "./views/nodes.js";
 import { Operations } from "./views/operations.js";
@@ -70,6 +72,7 @@ const SECTIONS = [
     // Links of earlier releases lead to the queues through a tab of this view.
     view: ([tab]) => (tab === "queues" ? html`<${Queues} />` : html`<${Routing} tab=${tab} />`),
   },
+  { id: "mqtt", label: "MQTT", view: ([tab]) => html`<${Mqtt} tab=${tab} />` },
   { id: "policies", label: "Policies", view: () => html`<${Policies} />` },
   { id: "schedules", label: "Schedules", view: () => html`<${Schedules} />` },
   {
@@ -93,6 +96,11 @@ const SECTIONS = [
     id: "nodes",
     label: "Nodes",
     view: ([id]) => (id ? html`<${NodeView} id=${Number(id)} />` : html`<${Nodes} />`),
+  },
+  {
+    id: "mirrors",
+    label: "Mirrors",
+    view: ([name]) => (name ? html`<${Mirror} name=${name} />` : html`<${Mirrors} />`),
   },
   { id: "protocols", label: "Protocols", view: ([name]) => html`<${Protocols} name=${name} />` },
   { id: "operations", label: "Operations", view: () => html`<${Operations} />` },

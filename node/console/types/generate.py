@@ -12,6 +12,8 @@ from quorumq.v1 import (
     connections_pb2,
     errors_pb2,
     messaging_pb2,
+    mirrors_pb2,
+    mqtt_pb2,
     policies_pb2,
     queues_pb2,
     records_pb2,
@@ -26,6 +28,8 @@ _MODULES = (
     connections_pb2,
     errors_pb2,
     messaging_pb2,
+    mirrors_pb2,
+    mqtt_pb2,
     policies_pb2,
     queues_pb2,
     records_pb2,
@@ -43,8 +47,9 @@ _SCALARS = {
 
 def _field(field: Any) -> str:
     if field.message_type and field.message_type.GetOptions().map_entry:
-        enum = field.message_type.fields_by_name["value"].enum_type
-        return f"{field.name}: {{ [name: string]: {enum.name if enum else 'number'} }};"
+        value = field.message_type.fields_by_name["value"]
+        kind = value.enum_type.name if value.enum_type else _SCALARS.get(value.type, "number")
+        return f"{field.name}: {{ [name: string]: {kind} }};"
     named = field.message_type or field.enum_type
     kind = named.name if named else _SCALARS.get(field.type, "number")
     if kind == "FieldMask":

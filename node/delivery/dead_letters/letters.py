@@ -11,11 +11,13 @@ from node.base.records.deaths import DEATHS_HEADER, LETTER_PREFIX, deaths_of
 from node.base.records.headers import remove_headers
 from node.base.records.ingest import BYTES_LIMIT, BatchLimits
 from node.base.records.origin import exchange_field, remove_exchange
+from node.base.records.timestamps import APPEND_TIMED, mark_batch
 from node.base.rpc.errors import RequestRefused
 from node.log.produce.overflow import AppendGate
 from node.partition.commands import Append, Appended
 from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica.local import LocalReplica
 from node.store.storage.disk_watch import DiskRoom
 from node.v1 import consume_pb2 as pb
@@ -140,6 +142,8 @@ async def store_once(
 ) -> pb.DeadLettersResponse:
     """Proposes the Append on the leader, deduplicated by its `origin`. Raises RequestRefused."""
     assert append.origin is not None, "a repeat could not be detected"
+    if (topic := router.catalog.topic(local.topic)) and settings_of(topic).uses_append_time:
+        mark_batch(append, APPEND_TIMED)
     while True:
         router.refuse_if_full(local, disk_full=disk.full)
         host = router.instances.host(local.group_id) or local
@@ -154,11 +158,15 @@ async def store_once(
         reply = await propose(local, append)
     except RequestRefused as refused:
         if refused.error.already_stored:
-            return pb.DeadLettersResponse(next_number=refused.error.expected_sequence)
+            return _stored_below(local, refused.error.expected_sequence)
         # A fence refuses a repeat too, and the sender would then store it in another partition.
         is_stale = refused.reason == "STALE_PARTITIONS"
         if is_stale and (repeat := local.store.machine.origins.check(append.origin)):
-            return pb.DeadLettersResponse(next_number=repeat.expected_sequence)
+            return _stored_below(local, repeat.expected_sequence)
         raise
     assert isinstance(reply, Appended), f"{reply}"
-    return pb.DeadLettersResponse(next_number=append.origin.number + reply.record_count)
+    return _stored_below(local, append.origin.number + reply.record_count)
+
+
+def _stored_below(local: LocalReplica, number: int | None) -> pb.DeadLettersResponse:
+    return pb.DeadLettersResponse(next_number=number, index=local.group.applied_index)

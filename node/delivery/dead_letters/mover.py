@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import NamedTuple
 
@@ -46,8 +47,10 @@ from node.store.metadata.restore.apply import hidden_shared_count
 from node.store.metadata.restore.commands import restore_of
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.subscription_settings import QueueSettings
+from node.store.replica.fetching import Fetcher, until_miss
 from node.store.replica.local import LocalReplica
 from node.store.replica.store import StoredBatch
+from node.store.tiering.errors import NotCached
 from quorumq.v1 import queues_pb2
 from quorumq.v1.records_pb2 import Record
 
@@ -90,12 +93,17 @@ class DeadLetterMover:
         self._moving.start(leader, self._move_all, local, leader)
 
     async def _move_all(self, local: LocalReplica, leader: QueueLeader) -> None:
-        failures = 0
+        failures, fetcher = 0, Fetcher()
         while leader.queue.dead_letters and not leader.has_ended:
             try:
                 if below := await self._move_batch(local, leader):
                     await leader.dead_letters.record_moved(below)
                 failures = 0
+            except NotCached as miss:
+                failures += 1
+                with suppress(NotCached):
+                    await fetcher.fetch(miss)
+                    failures = 0
             except (CorruptRow, CorruptEntry) as error:
                 await self._router.repair(local, error)
                 failures += 1
@@ -267,7 +275,7 @@ def _next_batch(local: LocalReplica, queue: Queue) -> list[_GivenUp]:
     """Returns the dead letters with the next numbers. Raises CorruptRow, CorruptEntry."""
     found: list[_GivenUp] = []
     size = 0
-    for given_up in _stored_records(local, queue):
+    for given_up in until_miss(_stored_records(local, queue)):
         size += len(given_up.data)
         if found and (size > BATCH_BYTES or len(found) == BATCH_RECORDS):
             break

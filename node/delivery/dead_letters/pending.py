@@ -8,6 +8,7 @@ from node.partition.offset_bits import bits_at, run_bits
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import within
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.read_only import id_in
 from node.store.metadata.topics.model import Subscription, Topic
 from node.store.metadata.topics.subscription_settings import queue_settings
 from node.store.replica.local import LocalReplica
@@ -39,14 +40,14 @@ class PendingLetters:
         self._first_offset = 0  # No queue was responsible for the records below it.
         if subscription:
             row = catalog.subscription_by_name(local.topic, subscription)
-            queue = None if row is None else machine.queues.get(row.subscription_id)
+            queue = None if row is None else machine.queues.get(id_in(machine, row))
             self._queues = [] if queue is None else [queue]
         elif with_settled:
             self._first_offset = machine.stable_offset
         elif (topic := catalog.topic(local.topic)) is not None:
             starts = []
             for row in _deciding_subscriptions(catalog, topic):
-                if (queue := machine.queues.get(row.subscription_id)) is not None:
+                if (queue := machine.queues.get(id_in(machine, row))) is not None:
                     self._queues.append(queue)
                     starts.append(_start_of(local, topic, row, queue))
             self._first_offset = min(starts, default=machine.stable_offset)

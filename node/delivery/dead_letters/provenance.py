@@ -12,6 +12,7 @@ from datetime import datetime
 from node.base.records.deaths import LETTER_PREFIX, deaths_of, reason_of
 from node.delivery.dead_letters.letters import RETURN_PREFIX
 from node.partition.commands import ADDRESSED, Append
+from node.partition.machine import PartitionMachine
 from node.store.metadata.topics.model import Topic
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica
@@ -123,8 +124,8 @@ class NotesBuilder:
 
 
 def former_id(topic: Topic) -> str:
-    """Returns the id that a restored topic had in its backup, which its older notes still name."""
-    return topic.restored_by.rpartition(" ")[2]
+    """Returns a topic's id in its backup or at its mirror's source, which older notes name."""
+    return topic.source_id or topic.restored_by.rpartition(" ")[2]
 
 
 def is_from(details: pb.LetterDetails, topic: Topic) -> bool:
@@ -132,7 +133,7 @@ def is_from(details: pb.LetterDetails, topic: Topic) -> bool:
     return details.topic_id in ("", topic.topic_id, former_id(topic))
 
 
-def redrive_of(row: RecordRow) -> tuple[str, pb.RedriveNotes] | None:
+def redrive_of(machine: PartitionMachine, row: RecordRow) -> tuple[str, pb.RedriveNotes] | None:
     """Returns the subscription id and the notes of a redriven batch, or None for other batches.
 
     The notes are empty if an earlier release took part in the redrive.
@@ -140,4 +141,6 @@ def redrive_of(row: RecordRow) -> tuple[str, pb.RedriveNotes] | None:
     if not row_features(row) & ADDRESSED:
         return None
     columns = command_pb2.Columns.FromString(row_columns(row))
-    return columns.subscription_id, pb.RedriveNotes.FromString(columns.redrive_notes)
+    return machine.mirror.addressee(columns.subscription_id), pb.RedriveNotes.FromString(
+        columns.redrive_notes
+    )

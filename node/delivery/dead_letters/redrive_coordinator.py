@@ -96,7 +96,8 @@ class RedriveCoordinator:
         """Returns whether the operation is still running, and this node coordinates it."""
         known = self._access.catalog.operation(row.operation_id)
         is_running = known is not None and known.state == OperationState.RUNNING
-        return is_running and self._router.led_here(topic.group_ids[0]) is not None
+        is_active = is_running and not self._access.catalog.is_passive(topic.number)
+        return is_active and self._router.led_here(topic.group_ids[0]) is not None
 
     async def _run(self, row: Operation, topic: Topic) -> None:
         wanted = decode_arguments(row.arguments)

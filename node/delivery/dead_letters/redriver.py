@@ -41,6 +41,7 @@ from node.delivery.dead_letters.provenance import NotesBuilder, append_of
 from node.delivery.dead_letters.recognition import LetterRecognizer
 from node.delivery.dead_letters.selection import decode_arguments, is_move, selected_offsets
 from node.delivery.dead_letters.targets import has_owned, partition_of_key
+from node.log.dependencies import depend_on
 from node.partition.commands import (
     ADDRESSED,
     UNSTAMPED,
@@ -55,7 +56,9 @@ from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
+from node.store.replica.store import StoredBatch
 from node.store.storage.disk_watch import DiskRoom
 from node.store.storage.record_index import RecordRow
 from node.v1 import command_pb2
@@ -67,6 +70,7 @@ logger = logging.getLogger(__name__)
 
 # These bound what one step moves, which is at least one record, and what it scans.
 _STEP_BYTES, _STEP_RECORDS, _SCANNED_MAX = 256 << 10, 1_000, 10_000
+_FETCHING_S = 1.0  # A step ends its search of offloaded letters before its caller gives up.
 _ASK_S = 2.0  # A step should answer before the coordinator repeats it.
 _POLL_S = 1.0
 
@@ -250,7 +254,8 @@ class Redriver:
         )
         try:
             group_id = target.group_ids[letters.partition]
-            await self._router.ask(group_id, self._return, request, deadline)
+            stored = await self._router.ask(group_id, self._return, request, deadline)
+            await depend_on(catalog, local, group_id, stored.index)
         except RequestRefused as refused:
             if refused.reason == "SUBSCRIPTION_NOT_FOUND":
                 return _GONE
@@ -279,9 +284,14 @@ class Redriver:
         found = _Selection(_next_candidate(local, selected, pending.next_candidate(position), end))
         scan_end = found.next_offset + _SCANNED_MAX
         queues: dict[tuple[str, str], tuple[Topic, Subscription] | RequestRefused] = {}
-        while found.next_offset < min(end, scan_end):
+        fetcher, within = Fetcher(), Deadline(_FETCHING_S)
+        while found.next_offset < min(end, scan_end) and (
+            within.left_s() or not fetcher.has_fetched
+        ):
             await asyncio.sleep(0)
-            for row, offset, body in _pending_records(local, pending, found.next_offset, end):
+            first = found.next_offset
+            stored = await fetcher.read(local.store.read, first, bytes_max=0, end_offset=end)
+            for row, offset, body in _pending_records(stored, pending, first, end):
                 if found.count >= min(count_max, _STEP_RECORDS) or found.size >= _STEP_BYTES:
                     return found
                 found.next_offset = offset + 1
@@ -377,7 +387,10 @@ async def _read_departing(
     originals, recognizer = list[_Original](), LetterRecognizer(catalog, topic, local)
     records, notes = list[bytes](), NotesBuilder(topic, local.partition)
     offsets, done = offsets_of(letters.base_offset, letters.bits), 0
-    while done < len(offsets) and (found := local.store.read(offsets[done], bytes_max=0)):
+    fetcher = Fetcher()
+    while done < len(offsets):
+        if not (found := await fetcher.read(local.store.read, offsets[done], bytes_max=0)):
+            break
         row, append = found[0].row, append_of(local, found[0].row)
         bodies = records_of(found[0].batch)
         done = bisect_left(offsets, row.next_offset)
@@ -408,11 +421,11 @@ def _next_candidate(
 
 
 def _pending_records(
-    local: LocalReplica, pending: PendingLetters, first: int, end: int
+    batches: Sequence[StoredBatch], pending: PendingLetters, first: int, end: int
 ) -> Iterator[tuple[RecordRow, int, bytes | None]]:
     """Yields the pending records of the next batch with their offsets, and then its last offset
-    with None. Raises CorruptRow, CorruptEntry."""
-    for stored in local.store.read(first, bytes_max=0, end_offset=end):
+    with None."""
+    for stored in batches:
         row = stored.row
         begin, end = max(first, row.base_offset), min(end, row.next_offset)
         if bits := pending.among(begin, end - begin):

@@ -13,6 +13,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.steps import in_turns
 from node.delivery.dead_letters.letters import LIMITS, store_once
+from node.log.dependencies import depend_on
 from node.log.produce.overflow import AppendGate, overflow_of
 from node.partition.commands import ADDRESSED, Append, DeadLetterOrigin
 from node.partition.offset_bits import bytes_of, lowest, offsets_of
@@ -62,7 +63,14 @@ class LetterStore:
             partition_epoch=target.partition_epoch,
             addressee=target.addressee,
         )
-        return await self._router.ask(target.group_id, self._operation, request, Deadline(_ASK_S))
+        router, catalog = self._router, self._router.catalog
+        response = await router.ask(target.group_id, self._operation, request, Deadline(_ASK_S))
+        row = catalog.subscription_by_id(origin.subscription_id) if catalog.is_mirrored else None
+        if row is not None and (topic := catalog.topic(row.topic)) is not None:
+            if (sender := router.led_here(router.group_id(topic, origin.partition))) is None:
+                raise RequestRefused("NO_LEADER", "leadership was lost meanwhile")
+            await depend_on(catalog, sender, target.group_id, response.index)
+        return response
 
     async def stored(self, target: TargetPartition, origin: DeadLetterOrigin) -> int:
         """Returns those of `origin.bits` that the partition has. Raises RequestRefused."""
@@ -92,7 +100,9 @@ class LetterStore:
         else:
             await local.group.read_index()
         stored = bytes_of(local.store.machine.origins.stored(origin))
-        return pb.DeadLettersResponse(stored_bits=stored, refused_records=refused)
+        return pb.DeadLettersResponse(
+            stored_bits=stored, refused_records=refused, index=local.group.applied_index
+        )
 
     async def _enqueue(
         self, local: LocalReplica, origin: DeadLetterOrigin, request: pb.DeadLettersRequest

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
+from cluster import features
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
+from node.delivery.kafka_groups.consumer_group import ConsumerGroupMachine
 from node.delivery.kafka_groups.hosted import HostedGroup
 from node.delivery.kafka_groups.model import (
     CommittedOffset,
@@ -16,10 +18,12 @@ from node.delivery.kafka_groups.model import (
     MemberClaim,
     PartitionName,
 )
-from node.delivery.kafka_groups.offsets import GroupOffsets, used_by_others
+from node.delivery.kafka_groups.offsets import GroupOffsets, leader_epoch_of, used_by_others
 from node.delivery.kafka_groups.term import STEP_S, CoordinatorTerm
 from node.partition.commands import POSITION_METADATA_BYTES_MAX, TransactionRef
+from node.partition.commands.positions import NO_LEADER_EPOCH
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.read_only import read_only_refusal
 from node.store.replica.codec import encode_transaction
 from node.v1.groups_pb2 import GroupOffset, GroupOffsetRequest
 
@@ -47,7 +51,7 @@ class GroupCommits:
     ) -> Failures:
         """Returns the partitions that failed. The others have replicated their offsets, which
         with `enlist` take effect when its transaction commits."""
-        failures = self.unknown_partitions(offsets)
+        failures = self.unwritable_partitions(offsets)
         if len(failures) == len(offsets):
             return failures
         try:
@@ -55,6 +59,8 @@ class GroupCommits:
                 raise GroupRefused(GroupError.ILLEGAL_GENERATION)
             check = group.machine.check_staging if enlist else group.machine.check_commit
             check(claim, term.now_ms)
+            if isinstance(group.machine, ConsumerGroupMachine):
+                group.machine.check_partitions(claim, (n for n in offsets if n not in failures))
         except GroupRefused as refused:
             return dict.fromkeys(offsets, refused) | failures
         for name, committed in offsets.items():
@@ -111,6 +117,7 @@ class GroupCommits:
         transaction: bytes = b"",
     ) -> Failures:
         ids = await self._subscription_ids(group, offsets, deadline)
+        keeps_epochs = self._router.catalog.counters.machine_version >= features.COMMITTED_EPOCHS
 
         async def write_one(name: PartitionName) -> GroupOffset | Failure:
             if not isinstance(subscription_id := ids[name[0]], str):
@@ -122,6 +129,8 @@ class GroupCommits:
                 metadata=offsets[name].metadata,
                 transaction=transaction,
             )
+            if keeps_epochs and offsets[name].leader_epoch != NO_LEADER_EPOCH:
+                request.leader_epoch = offsets[name].leader_epoch
             try:
                 return await self._write(term, self._group_id(name), request, deadline)
             except GroupRefused as refused:
@@ -155,7 +164,8 @@ class GroupCommits:
             if stored.has_owner and group.machine.members:
                 conflicts[name] = used_by_others(group.key, name[0])
                 return CommittedOffset()
-            return CommittedOffset(stored.offset, stored.metadata, is_stable=not stored.is_staged)
+            is_stable, epoch = not stored.is_staged, leader_epoch_of(stored)
+            return CommittedOffset(stored.offset, stored.metadata, is_stable, epoch)
 
         offsets = {}
         answers = await ask_all(names, read, comes_last=self._lacks_leader)
@@ -174,14 +184,16 @@ class GroupCommits:
         topics = map(self._router.catalog.topic_by_name, names)
         return [(topic.name, n) for topic in topics if topic for n in range(topic.partitions)]
 
-    def unknown_partitions(self, names: Iterable[PartitionName]) -> Failures:
+    def unwritable_partitions(self, names: Iterable[PartitionName]) -> Failures:
         unknown, catalog = GroupRefused(GroupError.UNKNOWN_TOPIC_OR_PARTITION), self._router.catalog
-        return {
-            (name, partition): unknown
-            for name, partition in names
-            if (topic := catalog.topic_by_name(name)) is None
-            or not 0 <= partition < topic.partitions
-        }
+        failures: Failures = {}
+        for name, partition in names:
+            topic = catalog.topic_by_name(name)
+            if topic is None or not 0 <= partition < topic.partitions:
+                failures[name, partition] = unknown
+            elif (refusal := read_only_refusal(catalog, topic.number)) is not None:
+                failures[name, partition] = refusal
+        return failures
 
     async def _subscription_ids(
         self, group: HostedGroup, names: Iterable[PartitionName], deadline: Deadline

@@ -1,34 +1,51 @@
-"""Makes the controller's leader the coordinator of all consumer groups."""
+"""Coordinates the groups whose home this node leads, and cleans up those that are abandoned."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 from google.protobuf.empty_pb2 import Empty
 
+from cluster import features
 from cluster.api import Cluster, PeerError
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.tasks import TaskGroup
+from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.leading import while_leading
 from node.base.background.timing import every
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import PacedItems
 from node.delivery.kafka_groups.commits import GroupCommits
-from node.delivery.kafka_groups.locator import REMOVE_MEMBER, CoordinatorLocator
+from node.delivery.kafka_groups.locator import FIND_S, REMOVE_MEMBER, CoordinatorLocator
 from node.delivery.kafka_groups.membership import GroupMembership
-from node.delivery.kafka_groups.model import GroupError, GroupRefused, MemberClaim
+from node.delivery.kafka_groups.model import (
+    GroupError,
+    GroupRefused,
+    GroupType,
+    MemberClaim,
+    PartitionName,
+)
 from node.delivery.kafka_groups.offsets import GroupOffsets
+from node.delivery.kafka_groups.records import READ_RECORDS, records_here
 from node.delivery.kafka_groups.removal import GroupRemoval
-from node.delivery.kafka_groups.term import CoordinatorTerm
+from node.delivery.kafka_groups.term import STEP_S, CoordinatorTerm, is_kept
+from node.delivery.kafka_groups.terms import CoordinatorTerms
 from node.delivery.unused import expires_in_ms, reap
 from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.coordinator_placement import CoordinatorPlacement, TopicPlanner
 from node.store.metadata.objects.access import ObjectStore
-from node.store.metadata.objects.endpoints import endpoints_of
+from node.store.metadata.objects.group_records import stored_keys
 from node.store.metadata.objects.group_summary import GroupSummary, group_summaries
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import GROUPS_TOPIC
 from node.v1.groups_pb2 import RemoveGroupMember
+
+logger = logging.getLogger(__name__)
 
 EMPTY_GROUP_MS = 600_000  # An empty group without offsets is deleted after this time.
 _WATCH_S = 1.0
@@ -36,12 +53,12 @@ _SWEEP_S = 60.0
 _GROUPS_PER_TURN = 500
 # A node that has just started needs a moment to advertise its own port.
 _HAND_OVER_TICKS = 3
-_PROTOCOL = "kafka"
+_CREATE_AGAIN_S = 10.0
 
 
 class GroupCoordinator:
-    """Exists on every node. `membership`, `commits` and `removal` work on a group that the current
-    `term` has opened."""
+    """Exists on every node. `membership`, `commits` and `removal` work on a group that a
+    current term has opened."""
 
     def __init__(
         self,
@@ -50,112 +67,224 @@ class GroupCoordinator:
         access: CatalogAccess,
         objects: ObjectStore,
         tasks: TaskGroup,
+        plan_topic: TopicPlanner,
     ) -> None:
         self._cluster = cluster
         self._objects = objects
-        self._tasks = tasks
         self._offsets = GroupOffsets(router, access)
-        self._term: CoordinatorTerm | None = None
+        self._placement = CoordinatorPlacement(router, access, plan_topic, GROUPS_TOPIC)
+        self._creating = asyncio.Lock()
+        self._creation_pause = Deadline(0)
+        self._is_placed = asyncio.Event()
+        self._duties = KeyedTasks(tasks, "consumer groups")
+        self._checked_changes = 0
+        self._next_sweep = Deadline(_SWEEP_S)
         self._cleaned: dict[str, GroupSummary] = {}  # the groups that a cleanup has spared
-        # Until the catalog changes or this wall time comes, no group needs a cleanup.
-        self._clean_version, self._clean_until_ms = 0, math.inf
+        # Until the catalog or the homes change or this wall time comes, no group needs a cleanup.
+        self._clean_state: object = None
+        self._clean_until_ms = math.inf
         self.locator = CoordinatorLocator(cluster, router)
+        self._terms = CoordinatorTerms(
+            cluster, router, access, objects, self._offsets, self.locator, tasks
+        )
         self.membership = GroupMembership(access.catalog, self._offsets, cluster.platform.random)
         self.commits = GroupCommits(router, self._offsets)
         self.removal = GroupRemoval(self._offsets, self.commits)
         cluster.calls.serve(REMOVE_MEMBER, self._remove_here)
-        tasks.start(while_leading(cluster.machine, self._coordinate), name="consumer groups")
+        router.offer(READ_RECORDS.method.path, records_here)
+        router.watch_edits(self._catalog_changed)
+        self._catalog_changed()
+        tasks.start(self._watch_partitions(), name="consumer groups")
+        tasks.start(while_leading(cluster.machine, self._lead_controller), name="group placement")
 
-    def term(self) -> CoordinatorTerm:
-        """Raises GroupRefused unless this node is the coordinator."""
-        if self._term is None or not self._term.is_current:
-            self._term = None
-            controller = self._cluster.host.groups.get(CONTROLLER_GROUP_ID)
-            if controller is None or not controller.elected_term or not self.locator.is_enabled:
-                raise GroupRefused(GroupError.NOT_COORDINATOR)
-            if not controller.is_leader:  # It has not applied the log of earlier terms yet.
-                raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS)
-            wall_ms = self._cluster.platform.clock.wall_ms()
-            self._term = CoordinatorTerm(
-                controller, self._objects, self._offsets, self._tasks, wall_ms
-            )
-        return self._term
+    async def find(self, keys: Sequence[str]) -> list[int | GroupRefused]:
+        """Returns the node of each group's coordinator. The first call creates the partitions."""
+        await self._place()
+        deadline, found = Deadline(FIND_S), dict[int, int | GroupRefused]()
+        nodes = []
+        async for key in PacedItems(keys, _GROUPS_PER_TURN):
+            if (home := self.locator.home_of(key)) not in found:
+                try:
+                    found[home] = await self.locator.find(key, deadline)
+                except GroupRefused as refused:
+                    found[home] = refused
+            nodes.append(found[home])
+        return nodes
+
+    async def term_of(self, key: str) -> CoordinatorTerm:
+        """Raises GroupRefused unless this node is the group's coordinator."""
+        return await self._terms.at(self.locator.home_of(key))
+
+    async def catch_up(self) -> None:
+        """Waits until the catalog has the topics, subscriptions and rights that exist now."""
+        if self._placement.known is not None:  # Otherwise only the controller's leader gets here.
+            await self._terms.catch_up()
+
+    def has_subscriptions(self, key: str, partitions: Iterable[PartitionName]) -> bool:
+        """Returns whether the catalog has the partitions, and the group's subscription on each."""
+        last = dict(sorted(partitions))
+        found = ((self._offsets.find(key, topic), number) for topic, number in last.items())
+        return all(one is not None and number < one[0].partitions for one, number in found)
+
+    def terms(self) -> list[CoordinatorTerm]:
+        """Returns the terms that this node has begun and that have not ended."""
+        return list(self._terms.current().values())
+
+    async def own_groups(self) -> list[tuple[CoordinatorTerm, str]]:
+        """Returns the keys of the stored groups that this node coordinates, each with its term.
+        Raises GroupRefused while any group lacks a coordinator, since a listing would mislead."""
+        await self.locator.await_all()
+        try:
+            terms = {home: await self._terms.at(home) for home in self._own_homes()}
+        except GroupRefused as refused:
+            raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS) from refused
+        if terms:
+            await self.catch_up()
+        keys = PacedItems(stored_keys(self._objects.catalog) if terms else [], _GROUPS_PER_TURN)
+        return [(term, key) async for key in keys if (term := terms.get(self.locator.home_of(key)))]
 
     async def _remove_here(self, request: RemoveGroupMember) -> Empty:
         try:
-            term = self.term()
+            term = await self.term_of(request.key)
+            await term.load(request.key)
             with term.open(request.key) as group:
                 await self.membership.leave(term, group, [MemberClaim(request.member_id)])
         except (GroupRefused, RequestRefused) as refused:
             raise PeerError("RETRY", str(refused)) from refused
         return Empty()
 
-    async def _coordinate(self) -> None:
-        sweep: Deadline | None = None
-        ticks = 0
-        try:
-            async for _ in every(_WATCH_S):
-                with suppress(GroupRefused):  # The cluster may have nodes of an older version.
-                    term = self.term()
-                    if (ticks := ticks + 1) % _HAND_OVER_TICKS == 0:
-                        await self._move_to_a_listener()
-                    if sweep is None or not sweep.left_s():
-                        await (self._load(term) if sweep is None else self._sweep(term))
-                        sweep = Deadline(_SWEEP_S)
-        finally:
-            self._clean_version = 0  # A sweep may have been interrupted.
-            if self._term is not None and not self._term.is_current:
-                self._term = None
+    def _own_homes(self) -> list[int]:
+        locator, node_id = self.locator, self._cluster.node_id
+        return [home for home in locator.homes if locator.node_at(home) == node_id]
+
+    @property
+    def _is_old(self) -> bool:
+        return self._objects.catalog.counters.machine_version < features.GROUP_COORDINATORS
+
+    async def _place(self) -> None:
+        """Creates the partitions. If that fails, the controller goes on coordinating."""
+        if self._placement.known is not None or self._is_old:
+            return
+        async with self._creating:
+            if self._placement.known is None and not self._creation_pause.left_s():
+                try:
+                    await self._placement.create(Deadline(STEP_S))
+                except RequestRefused as refused:
+                    self._creation_pause = Deadline(_CREATE_AGAIN_S)
+                    logger.info("%s cannot be created yet: %s", GROUPS_TOPIC, refused)
+
+    def _catalog_changed(self) -> None:
+        if self._placement.known is not None:
+            self._is_placed.set()
+
+    async def _watch_partitions(self) -> None:
+        await self._is_placed.wait()
+        async for _ in every(_WATCH_S):
+            if self._placement.known is not None:
+                self._watch()
+
+    async def _lead_controller(self) -> None:
+        """Coordinates all groups until the partitions exist. It creates those for the groups that
+        have members, which have no reason to look for a coordinator."""
+        catalog, next_look, ticks = self._objects.catalog, Deadline(0), 0
+        async for _ in every(_WATCH_S):
+            if self._placement.known is not None or not self.locator.is_enabled:
+                continue
+            self._watch()
+            if not self._is_old and not next_look.left_s():
+                next_look = Deadline(_SWEEP_S)
+                if any(one.has_members for one in group_summaries(catalog).values()):
+                    await self._place()
+            is_needed = self._is_old or self._creation_pause.left_s()
+            if (ticks := ticks + 1) % _HAND_OVER_TICKS == 0 and is_needed:
+                await self._move_to_a_listener()
 
     async def _move_to_a_listener(self) -> None:
         """Hands the controller over if only other nodes can be reached by the groups' clients."""
-        cluster, catalog = self._cluster, self._objects.catalog
-        row = catalog.group(CONTROLLER_GROUP_ID)
-        if row is None or _PROTOCOL in endpoints_of(catalog, cluster.node_id):
+        cluster, has_port = self._cluster, self.locator.has_port
+        row = self._objects.catalog.group(CONTROLLER_GROUP_ID)
+        if row is None or has_port(cluster.node_id):
             return
         for node_id in map(row.node_of, row.observed.voters or row.founding):
-            is_fit = cluster.is_alive(node_id) and cluster.may_lead(node_id)
-            if is_fit and _PROTOCOL in endpoints_of(catalog, node_id):
+            if cluster.is_alive(node_id) and cluster.may_lead(node_id) and has_port(node_id):
                 with suppress(PeerError):
                     await cluster.transfer_leadership(
                         CONTROLLER_GROUP_ID, from_node=cluster.node_id, to_node=node_id
                     )
                 return
 
-    async def _load(self, term: CoordinatorTerm) -> None:
-        """Loads the groups with members, so that those time out even if none of them returns."""
-        groups = group_summaries(self._objects.catalog)
-        for key in sorted(key for key, summary in groups.items() if summary.has_members):
-            await asyncio.sleep(0)
-            with suppress(GroupRefused), term.open(key):
-                pass
+    def _watch(self) -> None:
+        """Follows the homes that this node should coordinate, whether or not clients ask."""
+        homes, terms = self._own_homes(), self._terms.current()
+        for home in terms.keys() - set(homes):
+            self._terms.end(home)
+        for home in homes:
+            if (term := terms.get(home)) is None or not term.is_loaded or term.store.is_remote:
+                self._duties.start(home, self._keep, home)
+        if self._checked_changes != (changes := self._objects.catalog.object_changes):
+            self._checked_changes = changes
+            for term in self.terms():
+                for group in term.hosted():
+                    group.check_row()
+        if not self._next_sweep.left_s():
+            self._next_sweep = Deadline(_SWEEP_S)
+            self._duties.start("cleanup", self._sweep)
 
-    async def _sweep(self, term: CoordinatorTerm) -> None:
+    async def _keep(self, home: int) -> None:
+        """Loads the groups with members, so that those time out even if none of them returns."""
+        with suppress(GroupRefused):
+            term = await self._terms.at(home)
+            if term.is_loaded:
+                if term.used_bytes:  # A remote store must find out that it was replaced.
+                    await term.confirm(Deadline(STEP_S))
+                return
+            groups = group_summaries(self._objects.catalog)
+            active = (key for key, summary in groups.items() if summary.has_members)
+            keys = {key for key in active if self.locator.home_of(key) == home}
+            for key in sorted(keys.union(term.store.keys)):
+                await asyncio.sleep(0)
+                await term.load(key)
+                with suppress(GroupRefused), term.open(key):
+                    pass
+            term.is_loaded = True
+
+    def _has_subscription(self, key: str, summary: GroupSummary) -> bool:
+        catalog, group_type = self._objects.catalog, GroupType(summary.stored_type)
+        return any(is_kept(catalog, self._offsets, key, group_type, t) for t in summary.topics)
+
+    async def _sweep(self) -> None:
         """Cleans up the groups that have been empty for EMPTY_GROUP_MS."""
         catalog, now_ms = self._objects.catalog, self._cluster.time.confirmed_ms()
-        if catalog.version == self._clean_version and now_ms < self._clean_until_ms:
+        terms = self._terms.current()
+        state = catalog.version, [(home, term.epoch) for home, term in terms.items()]
+        if not terms or (state == self._clean_state and now_ms < self._clean_until_ms):
             return
-        self._clean_version, self._clean_until_ms = catalog.version, math.inf
+        self._clean_state, self._clean_until_ms = state, math.inf
         cleaned, self._cleaned = self._cleaned, {}
         expired = {}
         for number, (key, summary) in enumerate(group_summaries(catalog).items(), 1):
             if number % _GROUPS_PER_TURN == 0:
                 await asyncio.sleep(0)
-            if summary.has_members:
+            if (term := terms.get(self.locator.home_of(key))) is None:
+                continue
+            if summary.has_members and not term.has_members(key):
+                term.is_loaded = False  # A restore or an earlier term has written the object.
+            if summary.has_members or self.membership.read_only(summary.topics):
                 continue
             is_checked = summary.has_all_offsets or cleaned.get(key) is summary
-            if is_checked and any(self._offsets.is_kept(key, name) for name in summary.topics):
+            if is_checked and self._has_subscription(key, summary):
                 if not summary.has_all_offsets:
                     self._cleaned[key] = summary
                 continue
             left_ms = expires_in_ms(EMPTY_GROUP_MS, now_ms - summary.row.modified_at_ms)
             self._clean_until_ms = min(self._clean_until_ms, now_ms + left_ms)
             if not left_ms:
-                expired[key] = key, summary
-        await reap("consumer group", expired, lambda one: self._clean_up(term, *one), at_once=1)
+                expired[key] = term, key, summary
+        await reap("consumer group", expired, lambda one: self._clean_up(*one), at_once=1)
 
     async def _clean_up(self, term: CoordinatorTerm, key: str, summary: GroupSummary) -> None:
         await asyncio.sleep(0)
+        await term.load(key)
         with suppress(GroupRefused), term.open(key) as group:
             if group.machine.is_idle and group.row is summary.row:
                 await self.removal.clean_up(term, group)

@@ -9,8 +9,11 @@ left. The rules are those of Kafka's classic group protocol.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import replace
 
+from node.base.work.steps import Steps, weighed
+from node.delivery.kafka_groups.machine import Machine
 from node.delivery.kafka_groups.member import GroupMember, JoinReply, SyncReply
 from node.delivery.kafka_groups.model import (
     GROUP_BYTES_MAX,
@@ -34,21 +37,25 @@ _GENERATION_MAX = 2**31 - 1
 _CHECK_EVERY_MS = 5_000
 
 
-class GroupMachine:
+class GroupMachine(Machine):
     """Raises GroupRefused for a request that it rejects at once, and answers the others through
     their `reply`, possibly much later.
 
-    `changes` rises whenever `to_record` must be saved before a client learns the result. The
-    owner calls `expire` when `due_ms` has passed. `room` is how many bytes the group may add.
+    `room` is how many bytes the group may add. `edits` rises with every change of a member's
+    request or assignment, whether or not that has to be saved.
     """
 
-    def __init__(self, record: GroupRecord, now_ms: int) -> None:
+    members: dict[str, GroupMember]
+
+    def __init__(
+        self, record: GroupRecord, now_ms: int, members: Iterable[GroupMember] | None = None
+    ) -> None:
+        """Given `members` take the place of those in the record."""
         self.generation = record.generation
         self.protocol_type = record.protocol_type
-        self.members = {
-            row.member_id: GroupMember.from_record(row, record.protocol_type, now_ms)
-            for row in record.members
-        }
+        loaded = _members_of(record, now_ms) if members is None else members
+        self.members = {member.member_id: member for member in loaded}
+        self.edits = 0
         # All members join at once, so a join must not compute these totals from all the others.
         self._member_bytes = 0
         self._supporters: Counter[str] = Counter()  # by protocol
@@ -66,16 +73,28 @@ class GroupMachine:
         if self.members and not record.is_stable:
             self._start_rebalance(now_ms)
 
+    @classmethod
+    def loading_steps(cls, record: GroupRecord, now_ms: int) -> Steps[Machine]:
+        members = _members_of(record, now_ms)
+        loaded = yield from weighed(lambda one: one, members, GroupMember.coding_us)
+        return cls(record, now_ms, loaded)
+
+    def encoding_steps(self) -> Steps[None]:
+        changed = [member for member in self.members.values() if member.record is None]
+        yield from weighed(GroupMember.to_record, changed, GroupMember.coding_us)
+
     def to_record(self) -> GroupRecord:
-        return GroupRecord(
+        record = GroupRecord(
             generation=self.generation,
             protocol_type=self.protocol_type,
             protocol=self._protocol,
             leader_id=self._leader_id,
             is_stable=self.state is GroupState.STABLE,
-            members=[member.to_record() for member in self.members.values()],
             active_topics=sorted(self.active_topics()),
         )
+        for member in self.members.values():
+            record.members.add().CopyFrom(member.to_record())
+        return record
 
     def describe(self, name: str) -> GroupDescription:
         protocol = self._protocol if self.state is GroupState.STABLE else None
@@ -148,7 +167,8 @@ class GroupMachine:
         member = self._current_member(request.claim, now_ms)
         if request.protocol_type not in (None, self.protocol_type):
             raise GroupRefused(GroupError.INCONSISTENT_GROUP_PROTOCOL)
-        if request.protocol not in (None, self._protocol):
+        # A group that has just become classic has no protocol until its members have rejoined.
+        if self._protocol and request.protocol not in (None, self._protocol):
             raise GroupRefused(GroupError.INCONSISTENT_GROUP_PROTOCOL)
         if self.state is GroupState.JOINING:
             raise GroupRefused(GroupError.REBALANCE_IN_PROGRESS)
@@ -238,16 +258,18 @@ class GroupMachine:
     def _current_member(self, claim: MemberClaim, now_ms: int) -> GroupMember:
         """Counts the request as a heartbeat."""
         member = self._member(claim.member_id, claim.instance_id)
-        if claim.generation != self.generation:
+        if claim.generation not in (self.generation, member.carried_epoch):
             raise GroupRefused(GroupError.ILLEGAL_GENERATION)
         member.heard_at_ms = now_ms
         return member
 
     def _count(self, member: GroupMember) -> None:
+        self.edits += 1
         self._member_bytes += member.size
         self._supporters.update(member.request.protocols.keys())
 
     def _discount(self, member: GroupMember) -> None:
+        self.edits += 1
         self._member_bytes -= member.size
         for name in member.request.protocols:
             self._supporters[name] -= 1
@@ -256,7 +278,7 @@ class GroupMachine:
 
     def _update(self, member: GroupMember, request: GroupJoin) -> None:
         self._discount(member)
-        member.request = request
+        member.request, member.record = request, None
         self._count(member)
 
     def _is_shared(self, protocol: str) -> bool:
@@ -345,7 +367,7 @@ class GroupMachine:
             self._leader_id = present[0]
         self._protocol = self._elect_protocol()
         for member in self.members.values():
-            member.has_synced = member.join_reply is None
+            member.has_synced, member.carried_epoch = member.join_reply is None, None
             member.answer_join(self._joined(member), now_ms)
 
     def _elect_protocol(self) -> str:
@@ -374,6 +396,11 @@ class GroupMachine:
         self._check_growth(added, room)
         self._member_bytes += added
         for member, assignment in given:
-            member.assignment = assignment
+            member.assignment, member.record = assignment, None
+        self.edits += 1
         self.state = GroupState.STABLE
         self.changes += 1
+
+
+def _members_of(record: GroupRecord, now_ms: int) -> Iterable[GroupMember]:
+    return (GroupMember.from_record(row, record.protocol_type, now_ms) for row in record.members)

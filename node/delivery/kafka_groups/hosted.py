@@ -1,4 +1,4 @@
-"""Connects the state machine of a group with its record in the catalog."""
+"""Connects the state machine of a group with its stored record."""
 
 from __future__ import annotations
 
@@ -6,69 +6,122 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
+from functools import partial
+from typing import TypeVar
 
 from cluster import features
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.delivery.kafka_groups.group import GroupMachine
-from node.delivery.kafka_groups.model import GROUP_TOPICS_MAX, GROUPS_MAX
+from node.base.work.steps import in_turns
+from node.delivery.kafka_groups.machine import Machine
+from node.delivery.kafka_groups.machine_types import type_of
+from node.delivery.kafka_groups.model import (
+    GROUP_TOPICS_MAX,
+    GROUPS_MAX,
+    GroupError,
+    GroupRefused,
+    GroupType,
+)
+from node.delivery.kafka_groups.stores import GroupStore
 from node.store.metadata.objects.access import ObjectStore
 from node.store.metadata.objects.commands import PutObject
-from node.store.metadata.objects.group_records import encode_group, object_name, stored_group
+from node.store.metadata.objects.group_records import (
+    directory_entry,
+    encode_group,
+    object_name,
+    stored_group,
+)
 from node.store.metadata.objects.model import GROUP_KIND, StoredObject
 from node.v1.groups_pb2 import GroupRecord
+
+M = TypeVar("M", bound=Machine)
 
 
 class HostedGroup:
     """Exists on the coordinator while the group has members, requests or unsaved changes.
 
-    `check_term` raises GroupRefused once the coordinator has been deposed, and `is_kept` returns
-    whether the group has a subscription on a topic.
+    A group with members is saved in the `store` first, and then in its catalog object if that
+    would differ. An empty one is only in the catalog. Whatever the store has is therefore the
+    latest record. `is_kept` returns whether a group of a type has a subscription on a topic.
     """
 
     def __init__(
         self,
         key: str,
-        name: str,
+        record: GroupRecord,
+        machine: Machine,
         objects: ObjectStore,
+        store: GroupStore,
         *,
-        now_ms: int,
-        check_term: Callable[[], None],
-        is_kept: Callable[[str], bool],
+        is_kept: Callable[[GroupType, str], bool],
     ) -> None:
-        record = stored_group(objects.catalog, key) or GroupRecord(name=name)
         self.key = key
         self.name = record.name
         self.owner = record.owner
-        self.machine = GroupMachine(record, now_ms)
-        self.topics = set(filter(is_kept, record.topics)) | self.machine.active_topics()
+        self.machine = machine
+        self._has_subscription = is_kept
+        self.topics = set(filter(self.is_kept, record.topics)) | self.machine.active_topics()
         # The cleanup need not look at these topics. An error only leaves one to its idle expiry.
         self.committed_topics = self.topics.intersection(record.committed_topics)
         # These are the subscriptions, by topic, of which native consumers are known to be out.
         self.opened: dict[str, str] = {}
         self.opening = asyncio.Lock()
+        self.converting = asyncio.Lock()
         self.commits: dict[asyncio.Future[None], None] = {}
         self.is_deleting = False
         self.users = 0
         self.counted_bytes = 0
         self._objects = objects
-        self._check_term = check_term
-        self._is_kept = is_kept
+        self._store = store
         self._claims: Counter[str] = Counter()
         self._saved_changes = 0
         self._saving = asyncio.Lock()
+        self._revision = self._row_revision()
+        # The save completes an interrupted one, or carries the group over from the controller.
+        if key in store.keys or record.has_members or (store.has_rows and record.members):
+            self.machine.changes += 1
 
     @property
     def row(self) -> StoredObject | None:
         return self._objects.catalog.object_by_name(GROUP_KIND, object_name(self.key))
 
     @property
+    def group_type(self) -> GroupType:
+        return type_of(type(self.machine))
+
+    @property
     def exists(self) -> bool:
-        return not self.machine.is_idle or self.row is not None
+        return not self.machine.is_idle or self.row is not None or self.key in self._store.keys
 
     @property
     def is_saved(self) -> bool:
         return self._saved_changes == self.machine.changes
+
+    def is_kept(self, topic: str) -> bool:
+        """Returns whether the group has a subscription on the topic."""
+        return self._has_subscription(self.group_type, topic)
+
+    def machine_of(self, wanted: type[M], otherwise: GroupError) -> M:
+        """Returns the machine, or raises GroupRefused if the group has another type."""
+        if not isinstance(self.machine, wanted):
+            text = f"{self.name} is a {self.group_type.name.lower()} group"
+            raise GroupRefused(otherwise, text)
+        return self.machine
+
+    def machine_to_join(self, wanted: type[M], now_ms: int, otherwise: GroupError) -> M:
+        """Like `machine_of`, but first changes the type of a group that is new, or that is empty
+        and keeps offsets under both types. The result is valid only until the next await."""
+        has_offsets = GroupType.SHARE not in (type_of(wanted), self.group_type)
+        may_change = not self.machine.members and (has_offsets or not self.exists)
+        if may_change and not isinstance(self.machine, wanted):
+            record = GroupRecord(generation=self.machine.to_record().generation)
+            self.convert(wanted(record, now_ms))
+        return self.machine_of(wanted, otherwise)
+
+    def convert(self, machine: Machine) -> None:
+        """Replaces the machine by one of another type. A new group is not saved for that alone."""
+        machine.changes = self.machine.changes + self.exists
+        self.machine = machine
 
     def guarded_topics(self) -> set[str]:
         """Returns the topics whose rights decide who may use the group."""
@@ -117,43 +170,86 @@ class HostedGroup:
                     await self._write(deadline)
 
     async def delete(self, deadline: Deadline) -> None:
-        def find() -> StoredObject | None:
-            self._check_term()
-            return self.row
-
         async with self._saving:
-            await self._objects.delete(find, deadline)
+            await self._drop_rows()
+            while self.row is not None:
+                revision = await self._fenced_revision(deadline)
+                await self._objects.delete(partial(self._row_at, revision), deadline)
             self._saved_changes = self.machine.changes
             self.topics.clear()
 
+    def check_row(self) -> None:
+        """Saves the group again if its object was replaced, as by a late write of an old term."""
+        if self.machine.members and self.is_saved and self._revision != self._row_revision():
+            self.machine.changes += 1
+
     async def _write(self, deadline: Deadline) -> None:
+        await in_turns(self.machine.encoding_steps())
         changes, record = self.machine.changes, self.machine.to_record()
         active = set(record.active_topics)
         self.topics = {
-            t for t in self.topics if t in active or t in self._claims or self._is_kept(t)
+            t for t in self.topics if t in active or t in self._claims or self.is_kept(t)
         }
         self.opened = {topic: known for topic, known in self.opened.items() if topic in active}
         record.name, record.owner = self.name, self.owner
+        record.type = self.group_type.value
         record.cluster_id = self._objects.catalog.cluster_id
         record.topics.extend(sorted(self.topics))
         self.committed_topics &= self.topics
         if self._objects.catalog.counters.machine_version >= features.MANY_GROUPS:
             record.committed_topics.extend(sorted(self.committed_topics))
-        value = encode_group(record)
+        if record.members or self.key in self._store.keys:
+            await self._store.put(self.key, record)
+        if (entry := self._entry_to_write(record)) is not None:
+            await self._put_row(encode_group(entry), deadline)
+        self._revision = self._row_revision()
+        if not record.members:
+            await self._drop_rows()
+        self._saved_changes = changes
 
-        def make(request_id: int) -> PutObject:
-            # The revision makes this void once a later coordinator has saved the group.
-            self._check_term()
-            row = self.row
+    def _entry_to_write(self, record: GroupRecord) -> GroupRecord | None:
+        """Returns the new content of the catalog object, or None if it is up to date."""
+        stored = stored_group(self._objects.catalog, self.key)
+        if not (record.members and self._store.has_rows):
+            return None if stored == record else record
+        entry = directory_entry(record)
+        if stored is not None and stored.has_members and directory_entry(stored) == entry:
+            return None
+        entry.generation = record.generation
+        entry.committed_topics.extend(record.committed_topics)
+        return entry
+
+    async def _put_row(self, value: bytes, deadline: Deadline) -> None:
+        def make(revision: int, request_id: int) -> PutObject | None:
+            self._store.check()
+            if revision != self._row_revision():
+                return None
+            name = object_name(self.key)
             return PutObject(
-                kind=GROUP_KIND,
-                name=object_name(self.key),
-                value=value,
-                revision=0 if row is None else row.revision,
-                request_id=request_id,
+                kind=GROUP_KIND, name=name, value=value, revision=revision, request_id=request_id
             )
 
-        await self._objects.write(make, deadline)
-        # A command that was forwarded to the next coordinator may have come after it loaded.
-        self._check_term()
-        self._saved_changes = changes
+        stored = None
+        while stored is None:
+            revision = await self._fenced_revision(deadline)
+            stored = await self._objects.write(partial(make, revision), deadline)
+        # The command may have come after the next coordinator loaded the group.
+        self._store.check()
+
+    async def _fenced_revision(self, deadline: Deadline) -> int:
+        """Returns a revision that no later term has written. A command that names it is void
+        once such a term has changed the object."""
+        revision = self._row_revision()
+        await self._store.confirm(deadline)
+        return revision
+
+    async def _drop_rows(self) -> None:
+        if self.key in self._store.keys:
+            await self._store.put(self.key, None)
+
+    def _row_revision(self) -> int:
+        return 0 if (row := self.row) is None else row.revision
+
+    def _row_at(self, revision: int) -> StoredObject | None:
+        self._store.check()
+        return self.row if self._row_revision() == revision else None

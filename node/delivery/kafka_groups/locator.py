@@ -1,6 +1,8 @@
-"""Finds the group coordinator from any node."""
+"""Finds the coordinator of a group from any node."""
 
 from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
 
 from google.protobuf.empty_pb2 import Empty
 
@@ -11,17 +13,26 @@ from node.base.background.timing import QUICK_RETRY_S, poll_until
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.delivery.kafka_groups.model import GroupError, GroupRefused
-from node.delivery.kafka_groups.term import STEP_S
+from node.delivery.kafka_groups.records import saved_records
+from node.store.metadata.coordinator_placement import group_among
+from node.store.metadata.objects.endpoints import endpoints_of
 from node.store.metadata.partition_router import PartitionRouter
-from node.v1.groups_pb2 import RemoveGroupMember
+from node.store.metadata.topics.model import GROUPS_TOPIC
+from node.v1.groups_pb2 import GroupRecord, RemoveGroupMember
 
 REMOVE_MEMBER = peer_method("group.remove_member", RemoveGroupMember, Empty)
 
-_FIND_S = 1.0
+FIND_S = 1.0
+_REMOVE_S = 5.0
+_PROTOCOL = "kafka"
 
 
 class CoordinatorLocator:
-    """Names the controller's leader, which coordinates all groups."""
+    """Hashes a group's key to its home, which is the Raft group that stores its members.
+
+    The homes are the partitions of the internal topic. Until that exists, the controller is the
+    home of all groups.
+    """
 
     def __init__(self, cluster: Cluster, router: PartitionRouter) -> None:
         self._calls = cluster.calls
@@ -32,31 +43,62 @@ class CoordinatorLocator:
         return self._router.catalog.counters.machine_version >= features.GROUPS
 
     @property
-    def known_node(self) -> int:
-        """Returns the coordinator's node id, or 0 during an election."""
-        leadership = self._router.leadership(CONTROLLER_GROUP_ID)
-        return 0 if leadership is None else leadership[0]
+    def homes(self) -> tuple[int, ...]:
+        topic = self._router.catalog.internal_topic(GROUPS_TOPIC)
+        return (CONTROLLER_GROUP_ID,) if topic is None else topic.group_ids
 
-    async def find(self) -> int:
+    def home_of(self, key: str) -> int:
+        return group_among(self.homes, key)
+
+    def has_port(self, node_id: int) -> bool:
+        return _PROTOCOL in endpoints_of(self._router.catalog, node_id)
+
+    def node_at(self, home: int) -> int:
+        """Returns the coordinator's node id, or 0 during an election. It is the home's leader,
+        unless clients can only reach other nodes."""
+        router = self._router
+        if (leadership := router.leadership(home)) is None:
+            return 0
+        if home == CONTROLLER_GROUP_ID or self.has_port(leadership[0]):
+            return leadership[0]
+        nodes = sorted(member.node_id for member in router.catalog.members())
+        others = [
+            node_id for node_id in nodes if self.has_port(node_id) and router.reaches(node_id)
+        ]
+        return others[home % len(others)] if others else leadership[0]
+
+    async def find(self, key: str, deadline: Deadline) -> int:
         """Returns the coordinator's node id. It waits for an election, which is usually shorter
         than a client's pause before it asks again."""
+        await self._reach(lambda: [self.home_of(key)], deadline)
+        return self.node_at(self.home_of(key))
 
-        def is_reachable() -> bool:
-            return self.is_enabled and self._router.reaches_leader(CONTROLLER_GROUP_ID)
+    async def await_all(self) -> None:
+        """Raises GroupRefused unless every group has a coordinator."""
+        await self._reach(lambda: self.homes, Deadline(FIND_S))
 
-        if not await poll_until(is_reachable, QUICK_RETRY_S, Deadline(_FIND_S)):
-            why = "has no leader" if self.is_enabled else "has nodes of an older version"
-            raise GroupRefused(GroupError.COORDINATOR_NOT_AVAILABLE, f"the cluster {why}")
-        return self.known_node
+    async def records(self, keys: Iterable[str], deadline: Deadline) -> dict[str, GroupRecord]:
+        """Returns the saved records of the groups that exist; see `saved_records`."""
+        return await saved_records(self._router, keys, deadline)
 
     async def remove_member(self, key: str, member_id: str) -> None:
         """Removes a member, which may join again. Raises RequestRefused OUTCOME_UNKNOWN."""
         request = RemoveGroupMember(key=key, member_id=member_id)
         try:
-            if (node_id := await self.find()) == self._router.node_id:
+            if (node_id := await self.find(key, Deadline(FIND_S))) == self._router.node_id:
                 await self._calls.answer(REMOVE_MEMBER.name, request.SerializeToString())
             else:
-                await self._calls.ask(node_id, REMOVE_MEMBER, request, timeout_s=STEP_S)
+                await self._calls.ask(node_id, REMOVE_MEMBER, request, timeout_s=_REMOVE_S)
         except (GroupRefused, PeerError) as error:
             text = f"the group's coordinator did not answer: {error}"
             raise RequestRefused("OUTCOME_UNKNOWN", text, retriable=True) from error
+
+    async def _reach(self, homes: Callable[[], Sequence[int]], deadline: Deadline) -> None:
+        def is_reachable() -> bool:
+            return self.is_enabled and all(map(self._router.reaches_leader, homes()))
+
+        if not await poll_until(is_reachable, QUICK_RETRY_S, deadline):
+            text = "a coordinator is being elected"
+            if not self.is_enabled:
+                text = "the cluster has nodes of an older version"
+            raise GroupRefused(GroupError.COORDINATOR_NOT_AVAILABLE, text)

@@ -15,6 +15,8 @@ from node.delivery.kafka_groups.model import (
 )
 from node.v1.groups_pb2 import GroupAssignment, GroupMemberRecord, GroupProtocol
 
+_MEMBER_US, _BYTES_PER_US = 30, 100
+
 JoinReply = Callable[[GroupJoined | GroupRefused], None]
 SyncReply = Callable[[GroupSynced | GroupRefused], None]
 
@@ -30,6 +32,9 @@ class GroupMember:
     join_reply: JoinReply | None = None
     sync_reply: SyncReply | None = None
     has_synced: bool = True
+    # The epoch that it had in a consumer group, which counts until the next generation.
+    carried_epoch: int | None = None
+    record: GroupMemberRecord | None = None  # caches `to_record` until the member changes
 
     @classmethod
     def from_record(cls, record: GroupMemberRecord, protocol_type: str, now_ms: int) -> GroupMember:
@@ -48,8 +53,10 @@ class GroupMember:
         return member
 
     def to_record(self) -> GroupMemberRecord:
+        if self.record is not None:
+            return self.record
         request = self.request
-        return GroupMemberRecord(
+        self.record = GroupMemberRecord(
             member_id=self.member_id,
             instance_id=request.instance_id,
             client_id=request.client_id,
@@ -60,6 +67,11 @@ class GroupMember:
             topics=request.topics,
             assignment=self.assignment,
         )
+        return self.record
+
+    def coding_us(self) -> int:
+        """Estimates the cost of `from_record` or `to_record`."""
+        return _MEMBER_US + self.size // _BYTES_PER_US
 
     def describe(self, protocol: str | None) -> MemberDescription:
         """Leaves out the metadata and the assignment if there is no protocol."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, suppress
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack, closing, suppress
 from dataclasses import replace
 from typing import TypeVar
 
@@ -13,7 +13,13 @@ from cluster.api import RandomSource
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each
+from node.base.work.steps import in_turns
+from node.delivery.kafka_groups.assignors import TopicRef, TopicShape
+from node.delivery.kafka_groups.classic_members import ClassicMembers, downgrade_steps
 from node.delivery.kafka_groups.commits import Failure
+from node.delivery.kafka_groups.consumer_group import ConsumerGroupMachine
+from node.delivery.kafka_groups.epoch_group import EpochGroup
+from node.delivery.kafka_groups.group import GroupMachine
 from node.delivery.kafka_groups.hosted import HostedGroup
 from node.delivery.kafka_groups.model import (
     GROUP_MEMBERS_MAX,
@@ -31,7 +37,8 @@ from node.delivery.kafka_groups.model import (
 )
 from node.delivery.kafka_groups.offsets import GroupOffsets, has_owner, used_by_others
 from node.delivery.kafka_groups.term import STEP_S, CoordinatorTerm
-from node.store.metadata.topics.tables import TopicTables
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.read_only import read_only_refusal
 
 T = TypeVar("T")
 
@@ -42,7 +49,7 @@ _PROBE_S = 1.0
 class GroupMembership:
     """Answers a member only when what it learns has been saved."""
 
-    def __init__(self, catalog: TopicTables, offsets: GroupOffsets, random: RandomSource) -> None:
+    def __init__(self, catalog: TopicCatalog, offsets: GroupOffsets, random: RandomSource) -> None:
         self._catalog = catalog
         self._offsets = offsets
         self._random = random
@@ -51,36 +58,58 @@ class GroupMembership:
         self, term: CoordinatorTerm, group: HostedGroup, request: GroupJoin, principal: str
     ) -> GroupJoined:
         _check_join(request)
-        suffix = uuid.UUID(int=self._random.randrange(0, 1 << 128), version=4)
-        new_id = f"{request.instance_id or request.client_id}-{suffix}"
+        await self.settle_protocol(term, group)
+        request = _without(request, self.read_only(request.topics))
+        new_id = f"{request.instance_id or request.client_id}-{self.new_id()}"
         future: asyncio.Future[GroupJoined | GroupRefused] = asyncio.Future()
         async with AsyncExitStack() as stack:
             stack.enter_context(group.claim(request.topics, principal))
             stack.callback(term.count, group)
-            group.machine.admit(request, new_id, term.now_ms, term.room)
-            if self._unopened(group, request.topics):
+            self._to_join(term, group).admit(request, new_id, term.now_ms, term.room)
+            if self.unopened(group, request.topics):
                 await stack.enter_async_context(group.opening)
             try:
-                opened, refusals = await self._open(group, self._unopened(group, request.topics))
+                opened, refusals = await self.open(group, self.unopened(group, request.topics))
                 request = _without(request, refusals)
             except BaseException:
                 # The client may give up, and the next rebalance must not wait for it.
                 group.machine.forget_promises(request.member_id)
                 raise
             term.check()
-            group.machine.join(request, new_id, _resolve(future), term.now_ms, term.room)
+            machine = self._to_join(term, group)
+            machine.join(request, new_id, _resolve(future), term.now_ms, term.room)
             group.use(request.topics)
             term.count(group)
             term.wake()
+            if isinstance(group.machine, EpochGroup):
+                await self.reassign(group.machine)
             if opened:
                 await self._exclude_others(term, group, opened, request.member_id or new_id)
         return await _saved(group, future)
+
+    async def heartbeat(
+        self, term: CoordinatorTerm, group: HostedGroup, claim: MemberClaim
+    ) -> None:
+        """Ends the members of a group whose topics have all become read-only."""
+        await self.settle_protocol(term, group)
+        self._joined(term, group).heartbeat(claim, term.now_ms)
+        if self._catalog.mirrors:
+            topics = group.machine.active_topics()
+            if (refusals := self.read_only(sorted(topics))) and len(refusals) == len(topics):
+                raise next(iter(refusals.values()))
+
+    def read_only(self, names: Iterable[str]) -> dict[str, Failure]:
+        """Returns the error for each of the topics that is read-only."""
+        catalog = self._catalog
+        topics = filter(None, map(catalog.topic_by_name, names if catalog.mirrors else ()))
+        return {one.name: why for one in topics if (why := read_only_refusal(catalog, one.number))}
 
     async def sync(
         self, term: CoordinatorTerm, group: HostedGroup, request: GroupSync
     ) -> GroupSynced:
         future: asyncio.Future[GroupSynced | GroupRefused] = asyncio.Future()
-        group.machine.sync(request, _resolve(future), term.now_ms, term.room)
+        await self.settle_protocol(term, group)
+        self._joined(term, group).sync(request, _resolve(future), term.now_ms, term.room)
         if request.assignments:
             term.count(group)
         term.wake()
@@ -99,11 +128,55 @@ class GroupMembership:
                 errors.append(None)
             except GroupRefused as refused:
                 errors.append(refused.error)
+        await self.settle_protocol(term, group)
         term.count(group)
         await group.save(Deadline(STEP_S))
         return errors
 
-    def _unopened(self, group: HostedGroup, topics: Sequence[str]) -> list[str]:
+    def new_id(self) -> str:
+        return str(uuid.UUID(int=self._random.randrange(0, 1 << 128), version=4))
+
+    def shape_of(self, name: str) -> TopicShape | None:
+        if (topic := self._catalog.topic_by_name(name)) is None:
+            return None
+        return TopicShape(TopicRef(name, topic.topic_id), topic.partitions)
+
+    async def reassign(self, machine: EpochGroup) -> None:
+        """Brings the targets up to date, unless another request is doing so. A small group takes
+        no pause."""
+        machine.observe(self._catalog.version, self.shape_of)
+        with closing(machine.assignment_steps()) as steps:
+            await in_turns(steps)
+
+    async def settle_protocol(self, term: CoordinatorTerm, group: HostedGroup) -> None:
+        """Makes a consumer group classic if all its members are. If they change meanwhile, the
+        coordinator goes on assigning, and the next request tries again."""
+        machine = group.machine
+        if not isinstance(machine, ConsumerGroupMachine):
+            return
+        if not machine.has_only_classic_members or group.converting.locked():
+            return
+        async with group.converting:
+            classic = await in_turns(downgrade_steps(machine, term.now_ms))
+        term.check()
+        if classic is not None:
+            group.convert(classic)
+            term.count(group)
+
+    def _to_join(self, term: CoordinatorTerm, group: HostedGroup) -> GroupMachine | ClassicMembers:
+        if isinstance(group.machine, ConsumerGroupMachine) and group.machine.members:
+            return self._joined(term, group)
+        error = GroupError.INCONSISTENT_GROUP_PROTOCOL
+        return group.machine_to_join(GroupMachine, term.now_ms, error)
+
+    def _joined(self, term: CoordinatorTerm, group: HostedGroup) -> GroupMachine | ClassicMembers:
+        """Returns what serves the group's classic members until the next await."""
+        if isinstance(machine := group.machine, ConsumerGroupMachine):
+            machine.observe(self._catalog.version, self.shape_of)
+            return ClassicMembers(machine)
+        return group.machine_of(GroupMachine, GroupError.UNKNOWN_MEMBER_ID)
+
+    def unopened(self, group: HostedGroup, topics: Sequence[str]) -> list[str]:
         """Returns the existing topics whose subscription the members do not have to themselves."""
 
         def is_open(name: str) -> bool:
@@ -112,7 +185,7 @@ class GroupMembership:
 
         return [name for name in topics if self._catalog.topic_by_name(name) and not is_open(name)]
 
-    async def _open(
+    async def open(
         self, group: HostedGroup, topics: Sequence[str]
     ) -> tuple[dict[str, str], dict[str, Failure]]:
         """Returns the ids of the subscriptions that no native consumer is using, and the reason why
@@ -141,7 +214,7 @@ class GroupMembership:
         group.machine.changes += 1
         try:
             await group.save(Deadline(STEP_S))
-            opened, refusals = await self._open(group, list(opened))
+            opened, refusals = await self.open(group, list(opened))
             if refusals:  # The member's next attempt leaves that topic out.
                 raise GroupRefused(GroupError.REBALANCE_IN_PROGRESS)
             group.opened.update(opened)

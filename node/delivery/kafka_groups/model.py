@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import cached_property
 
+from node.partition.commands.positions import NO_LEADER_EPOCH
+from node.v1 import groups_pb2 as pb
 from node.v1.groups_pb2 import GroupAssignment
 
 GROUPS_MAX = 20_000
@@ -32,6 +34,7 @@ class GroupError(Enum):
     COORDINATOR_LOAD_IN_PROGRESS = auto()
     COORDINATOR_NOT_AVAILABLE = auto()
     FENCED_INSTANCE_ID = auto()
+    FENCED_MEMBER_EPOCH = auto()
     GROUP_AUTHORIZATION_FAILED = auto()
     GROUP_ID_NOT_FOUND = auto()
     GROUP_MAX_SIZE_REACHED = auto()
@@ -39,6 +42,7 @@ class GroupError(Enum):
     ILLEGAL_GENERATION = auto()
     INCONSISTENT_GROUP_PROTOCOL = auto()
     INVALID_GROUP_ID = auto()
+    INVALID_REGULAR_EXPRESSION = auto()
     INVALID_REQUEST = auto()
     INVALID_SESSION_TIMEOUT = auto()
     MEMBER_ID_REQUIRED = auto()
@@ -46,9 +50,13 @@ class GroupError(Enum):
     NOT_COORDINATOR = auto()
     OFFSET_METADATA_TOO_LARGE = auto()
     REBALANCE_IN_PROGRESS = auto()
+    STALE_MEMBER_EPOCH = auto()
     TOPIC_AUTHORIZATION_FAILED = auto()
     UNKNOWN_MEMBER_ID = auto()
     UNKNOWN_TOPIC_OR_PARTITION = auto()
+    UNRELEASED_INSTANCE_ID = auto()
+    UNSUPPORTED_ASSIGNOR = auto()
+    UNSUPPORTED_VERSION = auto()
 
 
 class GroupRefused(Exception):
@@ -60,13 +68,24 @@ class GroupRefused(Exception):
         self.member_id = member_id
 
 
+class GroupType(Enum):
+    """Has the values of a group's record. Kafka's tools show the names in lower case."""
+
+    CLASSIC = pb.STORED_GROUP_TYPE_UNSPECIFIED
+    CONSUMER = pb.STORED_GROUP_TYPE_CONSUMER
+    SHARE = pb.STORED_GROUP_TYPE_SHARE
+
+
 class GroupState(Enum):
     """Has the names that Kafka's tools show as its values."""
 
     EMPTY = "Empty"
     JOINING = "PreparingRebalance"
     SYNCING = "CompletingRebalance"
+    ASSIGNING = "Assigning"
+    RECONCILING = "Reconciling"
     STABLE = "Stable"
+    UNKNOWN = "Unknown"
     DEAD = "Dead"  # The group does not exist.
 
 
@@ -93,6 +112,8 @@ class GroupJoin:
     # The metadata of each assignment protocol, in order of preference.
     protocols: Mapping[str, bytes]
     topics: tuple[str, ...] = ()
+    # The partitions that a cooperative member keeps reading during the rebalance, by topic.
+    owned: Mapping[str, frozenset[int]] = field(default_factory=dict)
     # A new dynamic member first receives its id, so that a retry does not join twice.
     requires_member_id: bool = True
 
@@ -142,12 +163,15 @@ class GroupSynced:
     protocol_type: str
     protocol: str
     assignment: bytes
+    # If the coordinator has made the assignment, these partitions by topic take its place.
+    partitions: Mapping[str, frozenset[int]] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupDescription:
     name: str
     state: GroupState
+    type: GroupType = GroupType.CLASSIC
     protocol_type: str = ""
     protocol: str = ""
     members: Sequence[MemberDescription] = ()
@@ -158,6 +182,7 @@ class CommittedOffset:
     offset: int = NO_OFFSET
     metadata: str = ""
     is_stable: bool = True  # Otherwise an open transaction may yet replace it.
+    leader_epoch: int = NO_LEADER_EPOCH
 
 
 # The full name of a topic, and a partition of it.

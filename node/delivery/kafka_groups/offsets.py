@@ -20,8 +20,10 @@ from node.partition.commands import (
     Reason,
     StageInputs,
 )
+from node.partition.commands.positions import NO_LEADER_EPOCH
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter, propose
+from node.store.metadata.read_only import stored_id
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import subscription_settings
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
@@ -34,7 +36,7 @@ from quorumq.v1.messaging_pb2 import StartPosition
 logger = logging.getLogger(__name__)
 
 OFFSET_RETENTION_MS = 7 * DAY_MS
-_SETTINGS = subscription_settings.stored(
+GROUP_SETTINGS = subscription_settings.stored(
     admin.SubscriptionConfig(
         kind=admin.SUBSCRIPTION_KIND_STREAM, idle_expiry_ms=OFFSET_RETENTION_MS
     )
@@ -51,7 +53,7 @@ class GroupOffsets:
         self._router = router
         self._access = access
         self._catalog = access.catalog
-        self._read = router.offer("group.read_offset", _read_here, relays=True)
+        self._read = router.offer("group.read_offset", self._read_here, relays=True)
         self._write = router.offer(
             "group.write_offset",
             self._write_here,
@@ -59,10 +61,12 @@ class GroupOffsets:
             relays=True,
         )
 
-    def find(self, key: str, name: str) -> tuple[Topic, Subscription] | None:
+    def find(
+        self, key: str, name: str, kind: SubscriptionKind = SubscriptionKind.STREAM
+    ) -> tuple[Topic, Subscription] | None:
         topic = self._catalog.topic_by_name(name)
         row = topic and self._catalog.subscription_by_name(topic.number, key)
-        return (topic, row) if topic and row and row.kind is SubscriptionKind.STREAM else None
+        return (topic, row) if topic and row and row.kind is kind else None
 
     def is_queue(self, key: str, name: str) -> bool:
         topic = self._catalog.topic_by_name(name)
@@ -111,7 +115,7 @@ class GroupOffsets:
             topic_id=topic.topic_id,
             name=key,
             kind=SubscriptionKind.STREAM,
-            settings=_SETTINGS,
+            settings=GROUP_SETTINGS,
             start=StartPosition(earliest={}).SerializeToString(),
         )
         with ignoring("ALREADY_EXISTS"):
@@ -119,17 +123,23 @@ class GroupOffsets:
             if not reply.already_existed:
                 logger.info("created subscription %s of %s for a consumer group", key, topic.name)
 
+    async def _read_here(self, local: LocalReplica, request: GroupOffsetRequest) -> GroupOffset:
+        await local.group.read_index()
+        return _offset_of(local, stored_id(self._catalog, local, request.subscription_id))
+
     async def _write_here(self, local: LocalReplica, request: GroupOffsetRequest) -> GroupOffset:
         """May be repeated, because the mark makes a repeat void."""
         machine, subscription_id = local.store.machine, request.subscription_id
         if not request.sequence and machine.positions.get(subscription_id) is not None:
-            return await _read_here(local, request)
+            return await self._read_here(local, request)
         version = features.TRANSACTIONS if request.transaction else features.GROUPS
+        if request.HasField("leader_epoch"):
+            version = features.COMMITTED_EPOCHS
         await self._router.ensure_machine_version(local, version)
         position = machine.first_offset if request.offset < 0 else request.offset
         if position < machine.done_below(subscription_id):
             local.moves_back()
-        mark = GroupMark(request.epoch, request.sequence, request.offset)
+        mark = GroupMark(request.epoch, request.sequence, request.offset, leader_epoch_of(request))
         commit = PositionCommit(subscription_id, position, None, request.metadata, mark)
         result = await _propose_commit(local, commit, request.transaction)
         if not isinstance(result, CommandRefused):
@@ -157,6 +167,10 @@ async def _propose_commit(
     return reply.results[0]
 
 
+def leader_epoch_of(message: GroupOffset | GroupOffsetRequest) -> int:
+    return message.leader_epoch if message.HasField("leader_epoch") else NO_LEADER_EPOCH
+
+
 def used_by_others(key: str, name: str) -> GroupRefused:
     text = f"subscription {key} of {name} is a queue, or native consumers are using it"
     return GroupRefused(GroupError.INCONSISTENT_GROUP_PROTOCOL, text)
@@ -164,7 +178,7 @@ def used_by_others(key: str, name: str) -> GroupRefused:
 
 def is_automatic(row: Subscription) -> bool:
     """Returns whether a subscription has the settings with which a group creates it."""
-    return row.settings == _SETTINGS
+    return row.settings == GROUP_SETTINGS
 
 
 def has_owner(offsets: Offsets) -> bool:
@@ -187,15 +201,18 @@ def is_unused(offsets: Offsets) -> bool:
     )
 
 
-async def _read_here(local: LocalReplica, request: GroupOffsetRequest) -> GroupOffset:
-    await local.group.read_index()
+def _offset_of(local: LocalReplica, subscription_id: str) -> GroupOffset:
+    if (queue := local.store.machine.queues.get(subscription_id)) is not None:  # of a share group
+        is_used, is_staged = bool(queue.sessions), queue.prepared.records > 0
+        return GroupOffset(offset=queue.settled.floor, has_owner=is_used, is_staged=is_staged)
     positions = local.store.machine.positions
-    is_staged = positions.is_staged(request.subscription_id)
-    if (known := positions.get(request.subscription_id)) is None:
+    is_staged = positions.is_staged(subscription_id)
+    if (known := positions.get(subscription_id)) is None:
         return GroupOffset(offset=NO_OFFSET, is_staged=is_staged)
     return GroupOffset(
         offset=known.group_offset,
         metadata=known.metadata,
-        has_owner=request.subscription_id in positions.owners,
+        leader_epoch=known.leader_epoch,
+        has_owner=subscription_id in positions.owners,
         is_staged=is_staged,
     )

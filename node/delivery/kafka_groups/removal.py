@@ -14,6 +14,7 @@ from node.delivery.kafka_groups.model import (
     CommittedOffset,
     GroupError,
     GroupRefused,
+    GroupType,
     PartitionName,
 )
 from node.delivery.kafka_groups.offsets import (
@@ -24,7 +25,7 @@ from node.delivery.kafka_groups.offsets import (
     is_unused,
 )
 from node.delivery.kafka_groups.term import STEP_S, CoordinatorTerm
-from node.store.metadata.topics.model import Subscription, Topic
+from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 
 _PROBE_S = 1.0
 
@@ -37,34 +38,48 @@ class GroupRemoval:
         self._commits = commits
 
     async def delete_group(self, term: CoordinatorTerm, group: HostedGroup) -> None:
-        if not group.exists:
-            raise GroupRefused(GroupError.GROUP_ID_NOT_FOUND)
-        if group.machine.members:
-            raise GroupRefused(GroupError.NON_EMPTY_GROUP)
+        _require_empty(group)
         deadline = Deadline(STEP_S)
-        with _exclusively(group):
-            found = self._subscriptions(group, group.topics)
-            offsets = await ask_each(
-                found, lambda one: self._offsets.read_all(*one, Deadline(_PROBE_S))
-            )
-            if any(map(has_owner, offsets)):
-                raise GroupRefused(GroupError.NON_EMPTY_GROUP, "it has native consumers")
-            if any(map(is_staged, offsets)):
-                raise GroupRefused(GroupError.NON_EMPTY_GROUP, "it has an open transaction")
-            await term.confirm(deadline)
-            await ask_each(found, lambda one: self._offsets.delete(one[1], deadline))
+        with exclusively(group):
+            await self._delete_subscriptions(term, group, group.topics, deadline)
             await group.delete(deadline)
             group.machine.forget_promises()
+
+    async def delete_queues(
+        self, term: CoordinatorTerm, group: HostedGroup, topics: Sequence[str]
+    ) -> list[str]:
+        """Deletes queues of a share group with their backlogs, and returns the topics of those."""
+        if group.group_type is not GroupType.SHARE:
+            raise GroupRefused(GroupError.GROUP_ID_NOT_FOUND, "there is no such share group")
+        _require_empty(group)
+        with exclusively(group):
+            own = group.topics.intersection(topics)
+            return await self._delete_subscriptions(term, group, own, Deadline(STEP_S))
+
+    async def _delete_subscriptions(
+        self, term: CoordinatorTerm, group: HostedGroup, topics: set[str], deadline: Deadline
+    ) -> list[str]:
+        found = self._subscriptions(group, topics)
+        offsets = await ask_each(
+            found, lambda one: self._offsets.read_all(*one, Deadline(_PROBE_S))
+        )
+        if any(map(has_owner, offsets)):
+            raise GroupRefused(GroupError.NON_EMPTY_GROUP, "its subscriptions have consumers")
+        if any(map(is_staged, offsets)):
+            raise GroupRefused(GroupError.NON_EMPTY_GROUP, "it has an open transaction")
+        await term.confirm(deadline)
+        await ask_each(found, lambda one: self._offsets.delete(one[1], deadline))
+        return [topic.name for topic, _ in found]
 
     async def delete_offsets(
         self, term: CoordinatorTerm, group: HostedGroup, names: Sequence[PartitionName]
     ) -> Failures:
         """Also deletes a subscription that has no offset left, since it would hold records back."""
-        if not group.exists:
+        if not group.exists or group.group_type is GroupType.SHARE:
             raise GroupRefused(GroupError.GROUP_ID_NOT_FOUND)
         if group.machine.members and group.machine.protocol_type != CONSUMER_PROTOCOL_TYPE:
             raise GroupRefused(GroupError.NON_EMPTY_GROUP)
-        failures, active = self._commits.unknown_partitions(names), group.machine.active_topics()
+        failures, active = self._commits.unwritable_partitions(names), group.machine.active_topics()
         for name in names:
             if name[0] in active:
                 failures.setdefault(name, GroupRefused(GroupError.GROUP_SUBSCRIBED_TO_TOPIC))
@@ -82,11 +97,15 @@ class GroupRemoval:
         return failures
 
     async def clean_up(self, term: CoordinatorTerm, group: HostedGroup) -> None:
-        """Deletes an empty group's subscriptions without offsets, and the group if that is all."""
-        await self._delete_unused(term, group, group.topics)
-        is_needed = any(self._offsets.is_kept(group.key, name) for name in group.topics)
+        """Deletes an empty group's subscriptions without offsets, and the group if that is all.
+
+        A share group keeps even an empty queue, because a new one would skip the records that
+        arrived in between, or deliver settled ones again."""
+        if group.group_type is not GroupType.SHARE:
+            await self._delete_unused(term, group, group.topics)
+        is_needed = any(map(group.is_kept, group.topics))
         if not is_needed and group.machine.is_idle and group.users == 1:
-            with _exclusively(group):
+            with exclusively(group):
                 await group.delete(Deadline(STEP_S))
 
     async def _delete_unused(
@@ -101,7 +120,7 @@ class GroupRemoval:
                 continue
             if group.users > 1 or topic.name in group.machine.active_topics():
                 continue
-            with _exclusively(group):
+            with exclusively(group):
                 deadline = Deadline(STEP_S)
                 # A commit may have come and gone during the first look.
                 if is_unused(await self._offsets.read_all(topic, row, deadline)):
@@ -111,11 +130,20 @@ class GroupRemoval:
     def _subscriptions(
         self, group: HostedGroup, topics: set[str]
     ) -> list[tuple[Topic, Subscription]]:
-        return [found for name in sorted(topics) if (found := self._offsets.find(group.key, name))]
+        is_shared = group.group_type is GroupType.SHARE
+        kind = SubscriptionKind.QUEUE if is_shared else SubscriptionKind.STREAM
+        return list(filter(None, (self._offsets.find(group.key, n, kind) for n in sorted(topics))))
+
+
+def _require_empty(group: HostedGroup) -> None:
+    if not group.exists:
+        raise GroupRefused(GroupError.GROUP_ID_NOT_FOUND)
+    if group.machine.members:
+        raise GroupRefused(GroupError.NON_EMPTY_GROUP)
 
 
 @contextmanager
-def _exclusively(group: HostedGroup) -> Iterator[None]:
+def exclusively(group: HostedGroup) -> Iterator[None]:
     """Makes other requests to the group retry meanwhile."""
     if group.users > 1:
         raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS)

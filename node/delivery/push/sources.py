@@ -213,6 +213,8 @@ class ReplicatedSources:
             if shared is None:
                 return None if refused.error.retriable else refused
             logger.info("the shared session of %s has ended: %s", request.topic, refused)
+            if refused.reason == "READ_ONLY":
+                return refused
             if self._settings_of(request.subscription_id) is not None:
                 # Other partitions would keep its records and its consumers until the timeout.
                 with suppress(RequestRefused):

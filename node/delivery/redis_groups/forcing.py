@@ -11,6 +11,7 @@ from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.log.redis_streams import index
 from node.partition.redis_groups.ids import columns_of, ids_of
 from node.store.metadata.topics.model import Subscription
+from node.store.replica.fetching import Fetcher
 from node.v1 import pending_pb2 as pb
 
 _IDS_PER_TURN = 50
@@ -27,10 +28,10 @@ async def drop_uncovered(leader: QueueLeader, row: Subscription, request: pb.Ste
     asked = list(ids_of(request.step.entries))
     covered, batch = set[int](), -1
     bodies: Sequence[bytes] = ()
-    ids = sorted(set(asked))
+    ids, fetcher = sorted(set(asked)), Fetcher()
     for entry_id, offset in zip(ids, await index.offsets_of_ids(store, ids), strict=True):
         if queue.group is None or queue.group.pending.get(entry_id) is None:
-            if (stored := store.find(offset)) is None:
+            if (stored := await fetcher.read(store.find, offset)) is None:
                 continue
             # A seek can make older records due again.
             is_passed = request.is_confined and queue.settled.holds_all(offset, 1)
@@ -39,7 +40,7 @@ async def drop_uncovered(leader: QueueLeader, row: Subscription, request: pb.Ste
             if not filters.is_empty:
                 if batch != stored.base_offset:
                     batch = stored.base_offset
-                    bodies = records_of(store.batch(stored))
+                    bodies = records_of(await fetcher.read(store.batch, stored))
                     await asyncio.sleep(0)
                 if await filters.excludes(bodies[offset - batch]):
                     continue

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from math import inf
 from weakref import WeakKeyDictionary
@@ -15,6 +16,7 @@ from node.base.work.runners import WorkPace
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.delivery.queue.leader.lifetime import abandoned
 from node.delivery.queue.leader.queue_leader import QueueLeader
+from node.delivery.queue.leader.viewing import view_queue
 from node.delivery.redis_groups.ahead import count_expected
 from node.delivery.redis_groups.early_read import EarlyRead
 from node.delivery.redis_groups.forcing import drop_uncovered
@@ -24,16 +26,21 @@ from node.delivery.redis_groups.window import (
     WAIT_S,
     WINDOW_BATCHES,
     count_readable,
+    fetch_window,
     is_stopped_by_group,
     needs_scheduler,
 )
 from node.log.redis_streams import index
 from node.log.redis_streams.pages import fill_at
 from node.partition.commands import QUEUE_ROWS_MAX, SESSIONS_MAX
+from node.partition.queues.queue import Queue
 from node.partition.redis_groups.group import PENDING_MAX
 from node.partition.redis_groups.ids import id_message, id_of
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter
+from node.store.metadata.read_only import stored_id
+from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
+from node.store.tiering.errors import NotCached
 from node.v1 import pending_pb2 as pb
 
 _Step = pb.GroupStep
@@ -72,11 +79,14 @@ class RedisGroupLeader:
         await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
         if local.store.machine.queues.get(subscription_id) is None:
             await local.group.read_index()  # A deposed leader may have missed its creation.
-        return self._known_leader(local, subscription_id)
+        return self._find_known(local.group_id, subscription_id)[1]
 
-    def _known_leader(self, local: LocalReplica, subscription_id: str) -> QueueLeader:
+    def _view(self, local: LocalReplica, subscription_id: str) -> tuple[Queue, QueueLeader | None]:
+        return view_queue(self._router.catalog, self._find_known, local, subscription_id)
+
+    def _find_known(self, group_id: int, subscription_id: str) -> tuple[LocalReplica, QueueLeader]:
         try:
-            return self._find(local.group_id, subscription_id)[1]
+            return self._find(group_id, subscription_id)
         except RequestRefused as refused:
             if refused.reason != "NO_LEADER":
                 raise
@@ -91,12 +101,15 @@ class RedisGroupLeader:
                 raise LeaderNotReady("this node does not know the subscription")
             await drop_uncovered(leader, row, request)
         early = self.early_reads.get((step.caller, step.sequence))
+        fetcher = Fetcher()
         for _ in range(_PLANS_MAX):
+            if step.kind == _Step.KIND_READ_NEW:
+                await fetch_window(leader, step.count, self._router.catalog, fetcher)
             if not (result := await self._submit(local, leader, step, early)).is_postponed:
                 break
             if step.kind != _Step.KIND_READ_NEW:
                 raise LeaderNotReady("a transaction is acknowledging one of the entries")
-            if is_stopped_by_group(leader, self._router.catalog):
+            if await fetcher.read(is_stopped_by_group, leader, self._router.catalog):
                 text = "a Redis consumer group cannot read the next message, which belongs to a"
                 raise RequestRefused("BAD_REQUEST", f"{text} message group")
         else:
@@ -116,7 +129,9 @@ class RedisGroupLeader:
             )
             response.has_more = is_cut and count_readable(leader)[0] > 0
             if early is None or not early.take(offsets, response.bodies):
-                response.bodies.done = await fill_at(response.bodies.page, local.store, offsets)
+                response.bodies.SetInParent()
+                with suppress(NotCached):  # The caller asks for the rest.
+                    response.bodies.done = await fill_at(response.bodies.page, local.store, offsets)
         return response
 
     async def _submit(
@@ -177,9 +192,10 @@ class RedisGroupLeader:
         return Empty()
 
     async def _query(self, local: LocalReplica, request: pb.PendingQuery) -> pb.PendingPage:
+        await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
         await local.group.read_index()
-        leader = await self._leader(local, request.subscription_id)
-        return pending_page(leader.queue, request, local.store.stamp().wall_time_ms)
+        queue, _ = self._view(local, request.subscription_id)
+        return pending_page(queue, request, local.store.stamp().wall_time_ms)
 
     async def _info(
         self, local: LocalReplica, request: pb.GroupInfoRequest
@@ -188,12 +204,17 @@ class RedisGroupLeader:
         await local.group.read_index()
         store, pace = local.store, WorkPace()
         response = pb.GroupInfoResponse(now_ms=store.stamp().wall_time_ms)
-        for queue in filter(None, map(store.machine.queues.get, request.subscription_ids)):
+        for subscription_id in request.subscription_ids:
+            known_id = stored_id(self._router.catalog, local, subscription_id)
+            if (queue := store.machine.queues.get(known_id)) is None:
+                continue
             seen = None
             if request.with_consumers:
-                seen = self._seen_at_ms.get(self._known_leader(local, queue.subscription_id), {})
+                _, leader = self._view(local, subscription_id)
+                seen = {} if leader is None else self._seen_at_ms.get(leader, {})
             for cost_us in describe_group(store, queue, seen, response):
                 await pace.spend(cost_us)
+            response.groups[-1].subscription_id = subscription_id
         return response
 
     async def _locate(self, local: LocalReplica, step: pb.GroupStep) -> pb.GroupStep:

@@ -26,6 +26,7 @@ from node.partition.commands import SESSIONS_MAX, ChangeGroup, GroupChanged
 from node.partition.redis_groups.ids import id_message, id_of, ids_of
 from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.replica.local import LocalReplica
+from node.store.tiering.errors import NotCached
 from node.v1 import pending_pb2 as pb
 
 # These limit the stream entries of one command. New entries cost less, because they are delivered
@@ -107,9 +108,9 @@ class StepProposer:
             change.steps.add().CopyFrom(step)
         if reads:
             change.window.SetInParent()
-            plan_window(
-                leader, sum(step.count for step in reads), change.window, self._router.catalog
-            )
+            count = sum(step.count for step in reads)
+            with suppress(NotCached):  # A read that gets nothing is postponed, and fetches.
+                plan_window(leader, count, change.window, self._router.catalog)
             add_entries_ahead(local, leader, change.window)
             add_stream_facts(leader, change.stream)
         if any(step.mode == _Step.MODE_ACKED for step in steps):

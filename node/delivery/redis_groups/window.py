@@ -22,8 +22,10 @@ from node.partition.redis_groups.ids import add_entry, add_ids
 from node.partition.redis_groups.reads import idle_entries
 from node.partition.redis_groups.table import ANY_STAMP
 from node.store.metadata.catalog import TopicCatalog
+from node.store.replica.fetching import Fetcher
 from node.store.replica.store import row_bytes, row_features
 from node.store.storage.record_index import RecordRow
+from node.store.tiering.errors import NotCached
 from node.v1 import pending_pb2 as pb
 
 READ_BYTES = 8 << 20
@@ -34,7 +36,7 @@ _COMPRESSION_RATIO = 8  # an estimate
 
 
 def add_stream_facts(leader: QueueLeader, message: pb.StreamFacts) -> None:
-    facts = index.facts(leader.reader.store, leader.reader.lookup)
+    facts = index.facts(leader.reader.store, leader.reader.lookup, needs_first_id=False)
     message.length, message.entries_added = facts.length, facts.entries_added
     for field, entry_id in (
         (message.first_id, facts.first_id),
@@ -55,7 +57,10 @@ def needs_scheduler(leader: QueueLeader) -> bool:
     queue = leader.queue
     if queue.waiting:
         return True
-    row = next(leader.reader.scan(queue.cursor), None)
+    try:
+        row = next(leader.reader.scan(queue.cursor), None)
+    except NotCached:
+        return False  # The window ends before that row too.
     return row is not None and needs_classification(row_features(row), leader.settings())
 
 
@@ -112,7 +117,8 @@ def plan_window(
 ) -> None:
     """Fills the window with up to `count` entries: ready waiting ones, and then new ones.
 
-    Without a `catalog`, it disregards message groups.
+    Without a `catalog`, it disregards message groups. If it raises NotCached, the window is valid
+    and ends before the miss, so that no entry is delivered that the store cannot supply.
     """
     window.seeks = leader.queue.seeks
     room_bytes = _add_waiting(leader, min(count, _WAITING_MAX), window, catalog)
@@ -138,6 +144,7 @@ def _add_waiting(
     ready = merge(in_order(backlog.ready), in_order(backlog.suspects))
     for _, _, row_id, base_offset, bits in islice(ready, count):
         for stored, share in reader.split(base_offset, bits):
+            _check_cached(leader, stored)
             ids = index.row_ids(reader.store, stored)
             offsets = offsets_of(base_offset, share)[: count - len(window.rows)]
             for offset in (allowed := _before_groups(leader, catalog, stored, offsets)):
@@ -161,8 +168,9 @@ def _add_fresh(
     """Returns whether the window reaches the end of the stream."""
     queue, store, settings = leader.queue, leader.reader.store, leader.settings()
     machine, first, is_complete = store.machine, queue.cursor, False
+    window.fresh.SetInParent()
     last_id = None if queue.group is None else queue.group.last_id
-    offsets: list[int] = []
+    offsets = window.fresh.offsets
     rows, batches = leader.reader.scan(first), 0
     while (row := next(rows, None)) is not None:
         batches += bool(offsets)
@@ -177,14 +185,29 @@ def _add_fresh(
             continue
         if needs_classification(row_features(row), settings):
             break
+        _check_cached(leader, row)
         taken = live[: min(count - len(offsets), 1 + room_bytes // entry_bytes(row))]
         taken = _before_groups(leader, catalog, row, taken)
-        offsets += taken
+        offsets.extend(taken)
         add_ids(window.fresh, index.ids_at(known, base, taken))
         room_bytes -= len(taken) * entry_bytes(row)
         if len(taken) < len(live):
             break
     else:
         is_complete = True
-    window.fresh.offsets.extend(offsets)
     return is_complete
+
+
+def _check_cached(leader: QueueLeader, row: RecordRow) -> None:
+    store = leader.reader.store
+    if row.base_offset < store.machine.local_offset:
+        store.batch(row)
+
+
+async def fetch_window(
+    leader: QueueLeader, count: int, catalog: TopicCatalog, fetcher: Fetcher
+) -> None:
+    """Fetches the offloaded entries of a read, while the other steps of its group go on."""
+    queue = leader.queue
+    if queue.done_below < leader.reader.store.machine.local_offset:
+        await fetcher.read(lambda: plan_window(leader, count, pb.ReadWindow(), catalog))

@@ -22,6 +22,7 @@ from node.log.partition_growth.order import GrowthOrder
 from node.partition.commands import AssignPartition, PartitionAssigned
 from node.store.metadata.objects.group_records import active_group
 from node.store.metadata.partition_router import PartitionRouter, propose
+from node.store.metadata.read_only import require_writable
 from node.store.replica.local import LocalReplica
 from node.v1 import consume_pb2 as consume
 from node.v1 import share_pb2 as own
@@ -70,6 +71,7 @@ class PartitionOwners:
         topic = self._router.catalog.topic(local.topic)
         if topic is None:
             raise RequestRefused("TOPIC_NOT_FOUND", "the topic was deleted")
+        require_writable(self._router.catalog, local.topic)
         term = local.store.leader_term
         if request.leader_term != term:
             return own.ShareResponse(leader_term=term)

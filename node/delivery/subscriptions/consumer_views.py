@@ -10,6 +10,8 @@ from itertools import chain
 from node.base.rpc.errors import RequestRefused
 from node.base.work.steps import in_turns
 from node.delivery.queue.leader.leader_link import FindQueue
+from node.delivery.queue.leader.viewing import view_queue
+from node.delivery.queue.session.fetcher import fetching_node
 from node.delivery.queue.session.pull import sessions_of
 from node.delivery.redis_groups import views as named
 from node.delivery.redis_groups.service import Group, RedisGroupService
@@ -19,6 +21,7 @@ from node.partition.queues.queue import Queue
 from node.partition.queues.turn import SettlementOutcome
 from node.partition.redis_groups.consumers import Consumer
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.read_only import read_only_refusal, require_writable
 from node.store.replica.local import LocalReplica
 from node.v1 import consume_pb2 as own
 from node.v1.pending_pb2 import GroupStep
@@ -39,6 +42,8 @@ class ConsumerViews:
         owners: PartitionOwners,
         groups: RedisGroupService,
     ) -> None:
+        self._catalog = router.catalog
+        self._reaches = router.reaches
         self._groups = groups
         self._find = find
         self._owners = owners
@@ -57,7 +62,7 @@ class ConsumerViews:
         """`page_size` of those with an id above `page_token`; `next_page_token` if there are
         more."""
         await local.group.read_index()
-        queue = self._find(local.group_id, request.subscription)[1].queue
+        queue, _ = view_queue(self._catalog, self._find, local, request.subscription)
         range_count, response = 0, pb.ListLeasesResponse()
         for lease in _leases(local, queue, request.session_id, int(request.page_token)):
             range_count += len(lease.ranges)
@@ -95,6 +100,8 @@ class ConsumerViews:
     ) -> pb.ListSessionsResponse:
         """`page_size` of those with an id above `page_token`, in order."""
         await local.group.read_index()
+        if read_only_refusal(self._catalog, local.topic) is not None:
+            return pb.ListSessionsResponse()  # No consumer is connected to this cluster.
         if (known := local.store.machine.queues.get(request.subscription)) is None:
             return self._stream_sessions(local, request)
         if known.group is not None:
@@ -105,6 +112,8 @@ class ConsumerViews:
         for session_id in nsmallest(request.page_size, session_ids):
             number = queue.session_numbers[session_id]
             session, (node_id, silent_ms) = queue.sessions[number], leader.sessions.activity(number)
+            if (fetcher := fetching_node(session_id)) and self._reaches(fetcher):
+                node_id = fetcher
             consumer, groups = leader.consumers.get(session_id), leader.scheduler.backlog.groups
             response.sessions.add(
                 selector="" if consumer is None else consumer.selector,
@@ -134,6 +143,7 @@ class ConsumerViews:
 
     async def _kick(self, local: LocalReplica, request: own.KickRequest) -> pb.KickSessionResponse:
         """Without a message it only looks. Raises RequestRefused SESSION_NOT_FOUND."""
+        require_writable(self._catalog, local.topic)
         if not request.message:
             await local.group.read_index()
         if local.store.machine.queues.get(request.subscription_id) is None:

@@ -7,10 +7,10 @@ from node.base.rpc.errors import RequestRefused, bad_request, ignoring
 from node.base.rpc.fan_out import ask_all, ask_each
 from node.base.rpc.paging import after_of, page_size, token_of
 from node.delivery.kafka_groups.locator import CoordinatorLocator
+from node.delivery.kafka_groups.records import subscription_members
 from node.delivery.subscriptions.consumer_views import RANGES_MAX, ConsumerViews, merge_session
 from node.delivery.subscriptions.partition_pages import partition_page, place_token
 from node.store.metadata.catalog_access import CatalogAccess
-from node.store.metadata.objects.group_records import group_members
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.v1 import consume_pb2 as own
@@ -116,11 +116,11 @@ class AdminConsumers:
             member.member_id: pb.SessionInfo(
                 session_id=member.member_id,
                 consumer_name=member.instance_id or member.client_id,
-                node_id=self.groups.known_node,
+                node_id=self.groups.node_at(self.groups.home_of(row.name)),
                 partitions=partitions,
                 session_timeout_ms=member.session_timeout_ms,
             )
-            for member, partitions in group_members(self._access.catalog, topic, row)
+            for member, partitions in await subscription_members(self._router, topic, row)
             if member.member_id > after
         }
         for answer in await ask_each(topic.group_ids, ask):
@@ -141,7 +141,7 @@ class AdminConsumers:
         and not in others."""
         deadline = Deadline.of(call)
         topic, row = await subscription_of(self._access, request, deadline)
-        members = group_members(self._access.catalog, topic, row)
+        members = await subscription_members(self._router, topic, row)
         if any(member.member_id == request.session_id for member, _ in members):
             await self.groups.remove_member(row.name, request.session_id)
             return pb.KickSessionResponse()

@@ -10,14 +10,16 @@ from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, ignoring
 from node.base.rpc.fan_out import ask_all
 from node.base.rpc.field_masks import merged, refuse_others, refuse_unknown_fields
+from node.delivery.kafka_groups.records import subscription_members
 from node.delivery.subscriptions.consumers import subscription_of
 from node.delivery.subscriptions.partition_pages import chosen_partitions
 from node.delivery.subscriptions.views import SubscriptionViews
 from node.log.read.offsets import Offsets, check_start
 from node.store.metadata.catalog_access import CatalogAccess, check_subscription_name
-from node.store.metadata.objects.group_records import group_members, refuse_active_group
+from node.store.metadata.objects.group_records import refuse_active_group
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.public_rows import subscription_info
+from node.store.metadata.read_only import id_in
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import subscription_settings as settings
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
@@ -278,10 +280,11 @@ class AdminSubscriptions:
         for at, local in enumerate(
             map(self._router.local, group_ids) if request.accept_stale else ()
         ):
-            is_known = local is not None and local.store.machine.queues.get(row.subscription_id)
-            if local is not None and is_known and isinstance(answers[at], RequestRefused):
-                answers[at] = progress_of(local, row.subscription_id)
-        members = group_members(self._access.catalog, topic, row)
+            if local is not None and isinstance(answers[at], RequestRefused):
+                known_id = id_in(local.store.machine, row)
+                if local.store.machine.queues.get(known_id):
+                    answers[at] = progress_of(local, known_id)
+        members = await subscription_members(self._router, topic, row)
         owners = {n: member.member_id for member, partitions in members for n in partitions}
         for answer in answers:
             if not isinstance(answer, RequestRefused) and answer.partition in owners:

@@ -19,6 +19,7 @@ from node.log.read.held_back import await_purge_end
 from node.partition import commands
 from node.store.metadata.objects.group_records import using_group
 from node.store.metadata.partition_router import PartitionRouter, propose
+from node.store.metadata.read_only import require_writable, stored_id
 from node.store.metadata.topics.model import Topic
 from node.store.replica.local import LocalReplica
 from node.store.replica.open_transactions import blocking_transaction
@@ -53,7 +54,8 @@ class SubscriptionViews:
     ) -> pb.SubscriptionPartition:
         """Sets the first position, unless the partition already has one."""
         await local.group.read_index()
-        machine, subscription_id = local.store.machine, request.name
+        machine = local.store.machine
+        subscription_id = stored_id(self._router.catalog, local, request.name)
         if machine.positions.get(subscription_id) or machine.queues.get(subscription_id):
             return progress_of(local, subscription_id)
         position = _start_offset(local, request.start)
@@ -131,7 +133,7 @@ class SubscriptionViews:
                 _, leader = self._find(local.group_id, request.name)
                 async with asyncio.timeout(_REFRESH_S):
                     await leader.refresh()
-        progress = progress_of(local, request.name)
+        progress = progress_of(local, stored_id(self._router.catalog, local, request.name))
         if (blocking := blocking_transaction(local)) is not None:
             progress.blocking_transaction.CopyFrom(blocking)
         if leader is not None and not leader.has_ended:
@@ -167,6 +169,7 @@ class SubscriptionViews:
         self, local: LocalReplica, subscription_id: str, offset: int
     ) -> tuple[int, int]:
         """The position that holds then, and how many records it passes that were not settled."""
+        require_writable(self._router.catalog, local.topic)
         machine = local.store.machine
         if machine.queues.get(subscription_id) is not None:
             _, leader = self._find(local.group_id, subscription_id)

@@ -112,7 +112,8 @@ class GrowthDriver:
             while True:
                 self._woken.clear()
                 for topic in self._access.catalog.growing_topics():
-                    growths.start(topic.number, self._finish, topic)
+                    if not self._access.catalog.is_passive(topic.number):
+                        growths.start(topic.number, self._finish, topic)
                 await self._woken.wait()
 
     async def _finish(self, topic: Topic) -> None:

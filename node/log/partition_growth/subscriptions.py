@@ -35,7 +35,7 @@ class AddedSubscriptions:
         self._router = router
         self._begin = begin
         self._elected: dict[int, None] = {}  # the groups to look at
-        self._hidden: dict[int, int] = {}  # the topics of groups that are being restored
+        self._passive: dict[int, int] = {}  # the topics of groups that are being restored
         self._woken = asyncio.Event()
         self._open = router.offer("partition.open_added", self._open_here)
         router.watch_leaders(self._leader_changed)
@@ -56,16 +56,16 @@ class AddedSubscriptions:
         topic = self._router.catalog.topic(local.topic)
         if topic is None or topic.growth_of(local.partition) is None:
             return
-        if topic.is_hidden:  # Only the restore may write to it.
-            self._hidden[group_id] = topic.number
+        if self._router.catalog.is_passive(topic.number):  # A restore or a mirror has it.
+            self._passive[group_id] = topic.number
         else:
             self._elected[group_id] = None
             self._woken.set()
 
     def _catalog_changed(self) -> None:
-        for group_id, number in list(self._hidden.items()):
-            if not self._router.catalog.is_hidden(number):
-                del self._hidden[group_id]
+        for group_id, number in list(self._passive.items()):
+            if not self._router.catalog.is_passive(number):
+                del self._passive[group_id]
                 self._leader_changed(group_id)
 
     async def _watch(self) -> None:

@@ -14,6 +14,7 @@ from node.store.metadata.topics.commands import CreateTopic
 from node.store.metadata.topics.model import REPLICATION_FACTOR
 from node.store.metadata.topics.replication import pending_factor
 from node.store.metadata.topics.subscription_settings import bad_config
+from node.store.metadata.topics.topic_settings import asks_for_tiering
 from quorumq.v1 import admin_pb2 as pb
 
 
@@ -75,6 +76,8 @@ def _obstacle(
         why = "a shared topic has one partition"
     elif config.compaction:
         why = "a shared topic cannot be compacted"
+    elif asks_for_tiering(config):
+        why = "a shared topic cannot be tiered"
     elif not (wanted := max(config.replication_factor, by_policy)):
         return None
     elif wanted != (factors := shared_factors(catalog))[0]:

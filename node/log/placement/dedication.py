@@ -19,6 +19,7 @@ from node.store.metadata.catalog_access import CatalogAccess, public_reason
 from node.store.metadata.partition_router import topic_deleted
 from node.store.metadata.policies.matching import MATCHED_PER_TURN, policies_of
 from node.store.metadata.policies.topics import topic_factor
+from node.store.metadata.read_only import read_only_state
 from node.store.metadata.shared.commands import BeginMove
 from node.store.metadata.shared.moving import exceeded_limit, refuse_move, staying_voters
 from node.store.metadata.topics.commands import AlterTopic, TopicAltered
@@ -98,17 +99,24 @@ class PolicyMoves:
         tasks.start(while_leading(cluster.machine, self._run), name="policy moves")
 
     def _catalog_changed(self, changes: Changes) -> None:
-        inputs = self._catalog.policy_changes, self._catalog.shared.factor
+        catalog = self._catalog
+        inputs = catalog.policy_changes, catalog.shared.factor, *self._read_only_mirrors()
         if changes.nodes or inputs != self._inputs:
             self._inputs = inputs
             self._woken.set()
+
+    def _read_only_mirrors(self) -> list[int]:
+        """Leaves out the steps of a promotion, each of which would restart the search."""
+        return list(read_only_state(self._catalog)[::2])
 
     async def _run(self) -> None:
         catalog, covered = self._catalog, None
         while True:
             self._woken.clear()
             factor, nodes = shared_factors(catalog)[1], catalog.active_machine_count()
-            if covered != (state := (catalog.policy_changes, factor, nodes)):
+            if covered != (
+                state := (catalog.policy_changes, factor, nodes, self._read_only_mirrors())
+            ):
                 try:
                     await self._move_due(factor, nodes)
                 except RequestRefused as refused:
@@ -126,7 +134,7 @@ class PolicyMoves:
             return
         while numbers := list(islice(catalog.shared.numbers(after), MATCHED_PER_TURN)):
             for topic in filter(None, map(catalog.topic, numbers)):
-                if not topic.is_hidden and topic_factor(catalog, topic) > factor:
+                if not catalog.is_passive(topic.number) and topic_factor(catalog, topic) > factor:
                     with ignoring("TOPIC_NOT_FOUND", "TOPIC_REPLACED"):
                         await dedicate(self._access, topic, Deadline(_POLICY_MOVE_S))
             after = numbers[-1]

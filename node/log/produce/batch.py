@@ -17,6 +17,7 @@ from enum import IntEnum, auto
 from cluster import features
 from node.base.records.compression import COMPRESSED, decompressed
 from node.base.records.ingest import BatchRefused, Ingested, ingest, ingest_steps
+from node.base.records.timestamps import APPEND_TIMED, mark_batch
 from node.base.work.steps import Steps
 from node.partition import commands
 from node.partition.append_runs import run_places
@@ -127,6 +128,8 @@ class ProducedBatch:
                 whole.features &= ~COMPRESSED
         elif ids:
             whole.dedup_id = ids[0]
+        if settings_of(self.topic).uses_append_time:
+            mark_batch(whole, APPEND_TIMED)
         whole.producer, whole.expected_next_offset = self.producer, self.expected_next_offset
         self.append = whole
         return []

@@ -65,6 +65,10 @@ class _Shipment:
     identities: int = 0  # the number of producer ids that it has been sent with
     response: wire.ProduceResponse | None = None
 
+    @property
+    def is_withdrawn(self) -> bool:
+        return all(record.publication.is_withdrawn for record in self.records)
+
     def answered(self, response: wire.ProduceResponse) -> None:
         self.response = response
 
@@ -116,6 +120,7 @@ class PartitionBatcher:
         self._sequence = 0
         self._records_max = RECORDS_MAX  # of the next batch
         self._checked: _Shipment | None = None  # see _check_slowly
+        self._offered: tuple[_Shipment, ProducedBatch] | None = None  # in the send queue
         self._is_waiting_for_disk = False
         self._gathering: asyncio.Handle | None = None  # see `_gather`
         self._expected = 0
@@ -148,6 +153,11 @@ class PartitionBatcher:
     def refuse_waiting(self, why: RequestRefused) -> None:
         while self._waiting:
             self._finish(self._waiting.popleft(), why)
+
+    def end_withdrawn(self) -> None:
+        """Stops repeating the current batch if all its records have been withdrawn."""
+        if self._offered is not None and self._offered[0].is_withdrawn:
+            self._produce.expire(self._offered[1])
 
     def flush(self) -> None:
         """Sends the waiting records now, unless they have to wait for an earlier batch."""
@@ -284,7 +294,7 @@ class PartitionBatcher:
             begun_at=self._loop.time(),
             answer_by=shipment.answer_by,
         )
-        self._is_sending = True
+        self._is_sending, self._offered = True, (shipment, batch)
         is_taken = self._produce.offer(batch)
         self._is_sending = False
         if is_taken:
@@ -292,6 +302,7 @@ class PartitionBatcher:
             shipment.identities += producer is not None
             shipment.sent_at = self._loop.time()
         else:
+            self._offered = None
             # The publisher has accepted these records, and some of its callers cannot retry.
             self._send_after(partial(self._produce.room_for, batch), shipment)
 
@@ -301,6 +312,8 @@ class PartitionBatcher:
                 self._refused(shipment, draining())
             elif (refused := task.result()) is not None:
                 self._refused(shipment, refused)
+            elif shipment.is_withdrawn:
+                self._refused(shipment, RequestRefused("NO_LEADER", "the records were withdrawn"))
             else:
                 self._send(shipment)
 
@@ -318,7 +331,7 @@ class PartitionBatcher:
         self._sequence = 0
 
     def _attempt_ended(self, shipment: _Shipment) -> None:
-        response = shipment.response
+        response, self._offered = shipment.response, None
         assert response is not None, "the publisher never drops a batch"
         if self._is_sending or response.results or response.HasField("error"):
             # The send queue may be in the middle of its work, and must not be entered again.

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass
 from math import inf
-from typing import NamedTuple, cast
+from typing import NamedTuple, Protocol, cast
 
 from node.base.rpc.errors import RequestRefused
 
@@ -27,6 +27,12 @@ class PublishedRecord(NamedTuple):
 Outcome = PublishedRecord | RequestRefused
 
 
+class Submitter(Protocol):
+    """Once it `is_withdrawn`, it no longer wants its unanswered records to be stored."""
+
+    is_withdrawn: bool
+
+
 class Publication:
     """Collects the outcomes of one call, until `answer_by` in the event loop's time.
 
@@ -43,6 +49,7 @@ class Publication:
         "in_flight",
         "is_over",
         "partition_epoch",
+        "submitter",
         "waits_for_disk",
     )
 
@@ -55,7 +62,9 @@ class Publication:
         *,
         waits_for_disk: bool = False,
         fan_out: Hashable = None,
+        submitter: Submitter | None = None,
     ) -> None:
+        self.submitter = submitter
         self.fan_out = fan_out  # names the wide fan-out of which these records are copies
         self.waits_for_disk = waits_for_disk
         self.partition_epoch = partition_epoch  # of the slot map that routed the records
@@ -67,6 +76,10 @@ class Publication:
         self._done: Callable[[list[Outcome]], None] | None = None
         self._timeouts = timeouts
         timeouts.add(self)
+
+    @property
+    def is_withdrawn(self) -> bool:
+        return self.submitter is not None and self.submitter.is_withdrawn
 
     def set_outcome(self, place: int, outcome: Outcome) -> None:
         if not self.is_over:
@@ -137,6 +150,10 @@ class PublicationTimeouts:
             del self._recent[publication]
         else:
             self._timers.pop(publication).cancel()
+
+    def __iter__(self) -> Iterator[Publication]:
+        """Yields the open publications, which may end meanwhile."""
+        return iter((*self._recent, *self._timers))
 
     def _start_timers(self) -> None:
         loop = asyncio.get_running_loop()

@@ -6,10 +6,12 @@ import asyncio
 import zlib
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Sequence
+from contextlib import suppress
 from functools import partial
 
 from cluster import features
 from cluster.api import RandomSource
+from cluster.interfaces import StorageError
 from cluster.tasks import TaskGroup
 from node.base.background.timing import wait_at_most
 from node.base.records.groups import ordering_key
@@ -24,6 +26,7 @@ from node.log.produce.publications import (
     PendingRecord,
     Publication,
     PublicationTimeouts,
+    Submitter,
 )
 from node.log.produce.service import ProduceService, draining, no_room
 from node.store.metadata.partition_router import PartitionRouter
@@ -35,6 +38,7 @@ from quorumq.v1.records_pb2 import Record
 _BATCHERS_PRUNED_MIN = 64
 IDLE_BATCHERS_MAX = 512  # of shared topics, after a pruning
 IDENTITIES_MAX = 30_000  # of the batchers that were dropped
+_WITHDRAWAL_S = 0.02  # Thousands of connections can end together, and then share one search.
 
 
 class Publisher:
@@ -80,6 +84,7 @@ class Publisher:
         self._identities: OrderedDict[int, tuple[int, int]] = OrderedDict()  # by group
         self._prune_at = _BATCHERS_PRUNED_MIN
         self._is_stopping = False
+        self._withdrawal: asyncio.TimerHandle | None = None
 
     @property
     def held_bytes(self) -> int:
@@ -121,6 +126,7 @@ class Publisher:
         waits_for_disk: bool = False,
         fan_out: Hashable = None,
         user: str = "",
+        submitter: Submitter | None = None,
     ) -> None:
         """Queues serialized records behind those of earlier calls, and passes their outcomes to
         `done` in a later turn of the event loop, by `answer_by` in the loop's time.
@@ -131,7 +137,7 @@ class Publisher:
         The copies of a wide `fan_out` wait for the `FanOutWindow`. The records count toward the
         share of `user`.
         """
-        if self._is_stopping or not encoded:
+        if self._is_stopping or not encoded or (submitter and submitter.is_withdrawn):
             refusals: list[Outcome] = [draining()] * len(encoded)
             asyncio.get_running_loop().call_soon(done, refusals)
             return
@@ -146,6 +152,7 @@ class Publisher:
             self._timeouts,
             waits_for_disk=waits_for_disk,
             fan_out=fan_out,
+            submitter=submitter,
         )
         for place, data in enumerate(encoded):
             batchers[place].add(PendingRecord(publication, place, data, has_dedup_id=has_dedup_ids))
@@ -155,6 +162,23 @@ class Publisher:
             self.shares.add(user, size := _held_bytes(encoded))
             done = partial(self._release, user, size, done)
         publication.report_to(partial(self._submitted, topic, encoded, answer_by, done))
+
+    def withdraw(self, submitter: Submitter) -> None:
+        """Treats its unanswered records as if their deadline had passed. Those that have been sent,
+        or share a batch with the records of others, may still be stored."""
+        submitter.is_withdrawn = True
+        if self._withdrawal is None and not self._is_stopping:
+            loop = asyncio.get_running_loop()
+            self._withdrawal = loop.call_later(_WITHDRAWAL_S, self._end_withdrawn)
+
+    def _end_withdrawn(self) -> None:
+        self._withdrawal = None
+        with suppress(StorageError):  # A node whose storage has failed closes its connections too.
+            for publication in self._timeouts:
+                if publication.is_withdrawn:
+                    publication.time_out()
+            for batcher in self._batchers.values():
+                batcher.end_withdrawn()
 
     def _release(
         self, user: str, size: int, done: Callable[[list[Outcome]], None], outcomes: list[Outcome]
@@ -263,6 +287,8 @@ class Publisher:
     async def stop(self, *, within_s: float) -> None:
         """Accepts no more records, and refuses those that are still unsent after `within_s`."""
         self._is_stopping = True
+        if self._withdrawal is not None:
+            self._withdrawal.cancel()
         await wait_at_most(within_s, self._budget.empty())
         for batcher in list(self._batchers.values()):
             batcher.refuse_waiting(draining())

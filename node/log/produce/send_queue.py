@@ -19,7 +19,7 @@ from cluster.api import Leadership, ProposalLost, ProposalOutcomeUnknown, RaftRe
 from cluster.interfaces import Engine
 from node.base.counters import NodeCounters
 from node.base.records.batches import divide
-from node.base.rpc.errors import RequestRefused, of_reply, reason_of, refused_of
+from node.base.rpc.errors import ReadOnly, RequestRefused, of_reply, reason_of, refused_of
 from node.base.work.steps import Steps, completed
 from node.log.produce.batch import Budget, Checked, ProducedBatch, State
 from node.log.produce.links import Links
@@ -115,6 +115,11 @@ class SendQueue:
             self._finish(batch, None)
             self._release_if_empty()
 
+    def expire(self, batch: ProducedBatch) -> None:
+        """Moves the deadline of a batch to now."""
+        batch.answer_by = self._loop.time()
+        self._expire_at(batch.answer_by)
+
     def leadership_changed(self) -> None:
         """Resumes sending after a possible change of the leader."""
         if self._awaits_former_leader():
@@ -148,6 +153,13 @@ class SendQueue:
             self._expiry.cancel()
             self._expiry = None
         self._release_if_empty()
+
+    def halt(self) -> None:
+        """Cancels the timers, and answers no batch."""
+        self._retry_soon()  # Its cancelled timer pauses the sending for good.
+        for timer in (self._retry, self._former_leader_timer, self._expiry):
+            if timer is not None:
+                timer.cancel()
 
     # --- sending ---------------------------------------------------------------------------------
 
@@ -304,6 +316,9 @@ class SendQueue:
         append.grants = local.store.grants(append) if local.store.granters else ()
         try:
             future = local.group.propose(codec.encode_append(append), append, expected_term=term)
+        except ReadOnly as error:
+            self._fail(batch, refused_of(error).error)
+            return True
         except RaftRefused:
             # The leadership has moved, or too much is uncommitted. The end of an attempt in flight
             # triggers the retry, or else a timer does.

@@ -204,6 +204,11 @@ class ProduceService:
         self._send(batch)
         return True
 
+    def expire(self, batch: ProducedBatch) -> None:
+        """Moves the deadline of an offered batch to now."""
+        if (queue := self._queues.get(batch.group_id)) is not None:
+            queue.expire(batch)
+
     async def room_for(self, batch: ProducedBatch) -> None:
         """Waits until `offer` would take the batch. Raises RequestRefused at its deadline."""
         await self._room([batch], batch.size, batch.answer_by)
@@ -285,6 +290,11 @@ class ProduceService:
         self._keyed.stop(draining())
         for queue in list(self._queues.values()):
             queue.refuse_all(draining())
+
+    def halt(self) -> None:
+        """Sends nothing more, even if the storage has failed and `stop` could not finish."""
+        for queue in self._queues.values():
+            queue.halt()
 
     # --- one request -----------------------------------------------------------------------------
 

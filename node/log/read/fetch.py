@@ -3,6 +3,8 @@
 A partition is read from the replica on this node, or through a Read if there is none. Only its
 leader knows where it ends, so any other node asks the leader before it reports an end. Whatever
 stable offset is reported, a replica returns committed records only below its own.
+
+Offloaded records count only once they are cached, so the store never delays other partitions.
 """
 
 from __future__ import annotations
@@ -21,14 +23,16 @@ from cluster.tasks import TaskGroup
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.base.rpc.fan_out import ask_all
-from node.log.read.local import TURN_BYTES, Cursor, LocalSource, local_voter
+from node.log.read.local import TURN_BYTES, Cursor, LocalSource, check_cached, local_voter
 from node.log.read.offsets import Offsets
 from node.log.read.request import MESSAGE_BYTES_MAX
 from node.log.read.service import ReadService
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Topic
+from node.store.replica.fetching import Fetcher, until_miss
 from node.store.replica.local import LocalReplica
 from node.store.replica.store import row_bytes
+from node.store.tiering.errors import NotCached
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
@@ -37,9 +41,13 @@ from quorumq.v1 import messaging_pb2 as pb
 ASK_S = 1.0
 # A follower that keeps up serves for this long after the leader has confirmed the end.
 CONFIRMED_S = 5.0
+# A follower stops serving its zone if it lacks records that were confirmed this long ago.
+LAG_S = 2.0
 REMOTE_PARTITIONS_MAX = 64
 _CONFIRMATIONS_MAX = 20_000
 _ROWS_MAX = 1_000
+# A fetch reads offloaded records of so many partitions. More would evict each other's blocks.
+_OFFLOADED_MAX = 4
 
 
 @dataclass(slots=True, eq=False)
@@ -60,6 +68,8 @@ class FetchedPartition:
     local: LocalReplica | None = None
     committed_only: bool = True
     stable_offset: int = 0
+    fetcher: Fetcher | None = None  # exists if its next batch had to be fetched from the store
+    prefers_replica: bool = False  # The client chose a follower, and accepts a brief lag.
 
     @property
     def readable_end(self) -> int:
@@ -68,7 +78,28 @@ class FetchedPartition:
     def readable_in(self, local: LocalReplica) -> int:
         """Returns the offset up to which this replica can serve the fetch."""
         machine = local.store.machine
-        return machine.stable_offset if self.committed_only else machine.next_offset
+        return machine.stable_offset if self.committed_only else machine.visible_end
+
+
+class PartitionReplicas(NamedTuple):
+    """Lists nodes. `leader` is 0 if it is unknown, and only the leader knows `in_sync`."""
+
+    leader: int
+    voters: list[int]
+    in_sync: list[int]
+
+
+class _Target(NamedTuple):
+    """Holds ends that a follower must reach by a loop time."""
+
+    stable_offset: int
+    end_offset: int
+    due_at: float
+
+    def is_reached(self, local: LocalReplica) -> bool:
+        machine = local.store.machine
+        is_stable = machine.stable_offset >= self.stable_offset
+        return is_stable and machine.visible_end >= self.end_offset
 
 
 class _Confirmation(NamedTuple):
@@ -76,6 +107,7 @@ class _Confirmation(NamedTuple):
     stable_offset: int
     end_offset: int
     expires_at: float
+    target: _Target  # from the oldest confirmation that the local replica has not caught up with
 
 
 class FetchService:
@@ -112,8 +144,10 @@ class FetchService:
             return
         for one in partitions:
             self._reload(one)
-        if deadline.left_s() > 0 and (missing := self._missing_bytes(partitions, min_bytes)) > 0:
-            await self._await_bytes(partitions, call, missing, deadline, woken)
+        cached = _start_fetching(partitions)
+        missing = self._missing_bytes(cached, min_bytes)
+        if deadline.left_s() > 0 and missing > 0:
+            await self._await_bytes(cached, partitions, call, missing, deadline, woken)
         for one in partitions:
             self._reload(one)
             if one.local is not None:
@@ -133,6 +167,19 @@ class FetchService:
 
     def count_sent(self, delivery: wire.Delivery) -> int:
         return self._reading.count_sent(delivery)
+
+    def replicas(self, one: FetchedPartition) -> PartitionReplicas:
+        leader, _ = self._router.leadership(one.group_id) or (0, 0)
+        if (row := self._router.catalog.host_group(one.group_id)) is None:
+            return PartitionReplicas(leader, [], [])
+        voters = {row.node_of(voter): voter for voter in row.observed.voters or row.founding}
+        if (local := self._router.led_here(one.group_id, loads=False)) is None:
+            return PartitionReplicas(leader, list(voters), [])
+        is_voter = local.raft.configuration.is_voter
+        in_sync = [
+            n for n, voter in voters.items() if is_voter(voter) and local.raft.is_in_sync(voter)
+        ]
+        return PartitionReplicas(leader, list(voters), in_sync)
 
     def _reload(self, one: FetchedPartition) -> None:
         """Replaces a replica that was unloaded or removed during a wait."""
@@ -159,7 +206,7 @@ class FetchService:
 
     def _knows_end(self, one: FetchedPartition, local: LocalReplica) -> bool:
         """Even a leader asks about an offset beyond its end, because it may have been deposed."""
-        if one.offset > local.store.machine.next_offset:
+        if one.offset > local.store.machine.visible_end:
             return False
         if self._router.led_here(one.group_id) is not None:
             return True
@@ -188,9 +235,12 @@ class FetchService:
         one.stable_offset, one.end_offset = stable.offset, end.offset
         if len(self._confirmed) >= _CONFIRMATIONS_MAX:
             self._confirmed.clear()
-        expires_at = asyncio.get_running_loop().time() + CONFIRMED_S
+        now, known = asyncio.get_running_loop().time(), self._confirmed.get(one.group_id)
+        target = _Target(one.stable_offset, one.end_offset, now + LAG_S)
+        if known is not None and one.local is not None and not known.target.is_reached(one.local):
+            target = known.target
         self._confirmed[one.group_id] = _Confirmation(
-            leadership, one.stable_offset, one.end_offset, expires_at
+            leadership, one.stable_offset, one.end_offset, now + CONFIRMED_S, target
         )
         self._update(one, one.local)
 
@@ -199,17 +249,25 @@ class FetchService:
         if local is not None:
             machine = local.store.machine
             one.first_offset = max(one.first_offset, machine.first_offset)
-            one.end_offset = max(one.end_offset, machine.next_offset)
+            one.end_offset = max(one.end_offset, machine.visible_end)
             one.stable_offset = max(one.stable_offset, machine.stable_offset)
         if not one.first_offset <= one.offset <= one.end_offset:
             text = f"offset {one.offset} is not within {one.first_offset} to {one.end_offset}"
             one.refused = RequestRefused("OFFSET_OUT_OF_RANGE", text)
 
     def _is_behind(self, one: FetchedPartition, local: LocalReplica) -> bool:
-        """Returns whether an empty result would hide records that other replicas may have."""
+        """Returns whether an empty result would hide records that other replicas may have.
+
+        A replica that the client prefers may always be a moment behind, but not for long.
+        """
+        if one.prefers_replica and (known := self._confirmed.get(one.group_id)) is not None:
+            is_due = known.target.due_at <= asyncio.get_running_loop().time()
+            if is_due and not known.target.is_reached(local):
+                return True
         if one.offset < one.readable_in(local):
             return False
-        return one.offset < one.readable_end or not self._router.keeps_up(local)
+        hides_records = one.offset < one.readable_end and not one.prefers_replica
+        return hides_records or not self._router.keeps_up(local)
 
     def _missing_bytes(self, partitions: Sequence[FetchedPartition], min_bytes: int) -> int:
         for one in partitions:
@@ -223,6 +281,7 @@ class FetchService:
 
     async def _await_bytes(
         self,
+        cached: Sequence[FetchedPartition],
         partitions: Sequence[FetchedPartition],
         call: Call,
         missing: int,
@@ -235,9 +294,9 @@ class FetchService:
         def moved(one: FetchedPartition, local: LocalReplica) -> None:
             nonlocal missing
             machine = local.store.machine
-            end = machine.stable_offset if one.committed_only else machine.next_offset
+            end = machine.stable_offset if one.committed_only else machine.visible_end
             stored_bytes, counted_end, was_whole = counted[one]
-            is_whole = end == machine.next_offset
+            is_whole = end == machine.visible_end
             if end > max(one.offset, counted_end):
                 if was_whole and is_whole:
                     missing -= machine.stored_bytes_ever - stored_bytes
@@ -251,12 +310,15 @@ class FetchService:
         try:
             with ExitStack() as listening, suppress(TimeoutError):
                 for one in partitions:
+                    if one.fetcher is not None:
+                        tasks.start(_await_store(one, woken.set), name="store")
+                for one in cached:
                     if one.local is None:
                         tasks.start(self._watch_remote(one, call, woken.set), name="watch")
                         continue
                     store, listener = one.local.store, partial(moved, one, one.local)
                     machine, end = store.machine, one.readable_in(one.local)
-                    counted[one] = machine.stored_bytes_ever, end, end == machine.next_offset
+                    counted[one] = machine.stored_bytes_ever, end, end == machine.visible_end
                     store.listeners.append(listener)
                     listening.callback(store.listeners.remove, listener)
                 async with asyncio.timeout_at(deadline.at):
@@ -277,6 +339,8 @@ class FetchService:
             if bytes_max < TURN_BYTES:
                 cursor.until = _end_within(local, one.offset, bytes_max)
             responses = LocalSource(cursor, local, one.topic.topic_id).take()
+        except NotCached:
+            return []  # The next fetch waits for it.
         except (CorruptEntry, CorruptRow) as error:
             if await self._router.repair(local, error):
                 return []
@@ -341,6 +405,37 @@ class FetchService:
         return self._reading.read(request, call, drop=lambda: None)
 
 
+def _start_fetching(partitions: Sequence[FetchedPartition]) -> list[FetchedPartition]:
+    """Begins to fetch the first few missing batches. Returns the partitions that miss none."""
+    cached, offloaded = [], 0
+    for one in partitions:
+        try:
+            if one.local is not None and one.offset < one.local.store.machine.local_offset:
+                offloaded += 1
+                check_cached(one.local, one.offset)
+        except NotCached as miss:
+            if offloaded <= _OFFLOADED_MAX:
+                one.fetcher = Fetcher()
+                miss.start()
+            continue
+        except (CorruptEntry, CorruptRow):
+            pass  # Reading will repair it.
+        cached.append(one)
+    return cached
+
+
+async def _await_store(one: FetchedPartition, wake: Callable[[], None]) -> None:
+    """A failure does not end the wait, or the client would repeat its fetch without a pause."""
+    assert one.local is not None
+    assert one.fetcher is not None
+    try:
+        await one.fetcher.read(check_cached, one.local, one.offset)
+    except (CorruptEntry, CorruptRow) as failure:
+        one.refused = refused_of(failure)
+    else:
+        wake()
+
+
 def _stored_bytes(local: LocalReplica, offset: int, end: int, enough: int) -> int:
     """Counts the bytes from `offset` to `end`. If that is not cheap, it assumes enough."""
     if enough == 1:
@@ -359,7 +454,7 @@ def _stored_bytes(local: LocalReplica, offset: int, end: int, enough: int) -> in
 
 def _end_within(local: LocalReplica, offset: int, bytes_max: int) -> int | None:
     """Returns the end of the batch with which `bytes_max` is reached."""
-    for count, row in enumerate(local.store.live_rows(offset)):
+    for count, row in enumerate(until_miss(local.store.live_rows(offset))):
         bytes_max -= row_bytes(row)
         if bytes_max <= 0 or count == _ROWS_MAX:
             return row.next_offset

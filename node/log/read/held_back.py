@@ -18,7 +18,7 @@ TRANSACTION_WAIT_S = 1.0
 def held_back_records(machine: PartitionMachine) -> int:
     """Counts the plain and committed records that wait behind an open transaction."""
     uncommitted = sum(one.records for one in machine.transactions.writing.values())
-    return machine.count_records(machine.stable_offset, machine.next_offset) - uncommitted
+    return machine.count_records(machine.stable_offset, machine.visible_end) - uncommitted
 
 
 async def await_transactions(store: PartitionStore, is_blocked: Callable[[], bool]) -> bool:
@@ -37,7 +37,7 @@ async def await_purge_end(store: PartitionStore) -> int:
     Raises RequestRefused if there is none. Records of open transactions count as sent later.
     """
     machine = store.machine
-    end = machine.next_offset
+    end = machine.visible_end
     if not await await_transactions(
         store, lambda: machine.stable_offset < end and held_back_records(machine) > 0
     ):

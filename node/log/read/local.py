@@ -67,6 +67,11 @@ class LocalSource:
         self._limits = limits
         self._ready: Callable[[LocalSource], None] = lambda _source: None
 
+    @property
+    def is_offloaded(self) -> bool:
+        """Whether the next record is only in the remote store."""
+        return self.cursor.next_offset < self.local.store.machine.local_offset
+
     def listen(self, ready: Callable[[LocalSource], None]) -> None:
         """Calls `ready` whenever there may be more records, until `close` is called."""
         self._ready = ready
@@ -80,10 +85,10 @@ class LocalSource:
 
     def take(self) -> list[wire.ReadResponse]:
         """Returns up to about TURN_BYTES of responses, and advances the cursor. Raises CorruptEntry
-        or CorruptRow only when all records before the damage have been returned."""
+        or CorruptRow only when all records before the damage or the miss have been returned."""
         cursor, machine = self.cursor, self.local.store.machine
         # This replica filters the aborted records, so only its own stable offset is safe.
-        readable = machine.next_offset if cursor.includes_uncommitted else machine.stable_offset
+        readable = machine.visible_end if cursor.includes_uncommitted else machine.stable_offset
         begin, until = machine.live_offset(cursor.next_offset), cursor.until
         end = readable if until is None else min(readable, until)
         responses: list[wire.ReadResponse] = []
@@ -159,6 +164,13 @@ class LocalSource:
         if is_whole and len(batch) + _ENVELOPE_BYTES <= self._limits.message_bytes_max:
             return [response]
         return list(cut_delivery(delivery, first=first, end=end, limits=self._limits))
+
+
+def check_cached(local: LocalReplica, offset: int) -> None:
+    """Raises NotCached if the next batch from the offset on has yet to be fetched."""
+    store = local.store
+    if (offset := store.machine.live_offset(offset)) < (end := store.machine.local_offset):
+        store.read(offset, bytes_max=0, end_offset=end)
 
 
 def local_voter(router: PartitionRouter, group_id: int) -> LocalReplica | None:

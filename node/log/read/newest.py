@@ -5,17 +5,24 @@ from __future__ import annotations
 import asyncio
 import heapq
 from itertools import islice
+from operator import attrgetter
 
+from node.base.records.timestamps import APPEND_TIMED
 from node.base.rpc.call import Call, Deadline
 from node.log.read.local import Cursor, LocalSource
+from node.partition.commands import RemoteBlock
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.replica.fetching import Fetcher, remote_blocks
 from node.store.replica.local import LocalReplica
+from node.store.replica.store import row_features
 from node.store.storage.record_index import RecordRow
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.records_pb2 import RecordBatch
 
 _STEP_ROWS = 1_000
 _CANDIDATES_MAX = 256
+
+_created_max_ms = attrgetter("created_max_ms")
 
 
 class NewestRecords:
@@ -36,27 +43,43 @@ class NewestRecords:
 
 
 async def _find_here(local: LocalReplica, _request: admin.OffsetQuery) -> admin.OffsetResult:
-    """A row's time may be that of a removed record, so the best rows are opened."""
+    """Fetches only the offloaded blocks that may have a newer record than the local part."""
     await local.group.read_index()
-    store, newest_ms = local.store, -1
-    candidates: list[RecordRow] = []
-    offset, end = store.machine.first_offset, store.machine.stable_offset
-    while offset < end and (rows := list(islice(store.live_rows(offset), _STEP_ROWS))):
+    store, machine = local.store, local.store.machine
+    offset, boundary = machine.first_offset, machine.local_offset
+    newest_ms = await _newest_between(local, boundary, machine.stable_offset, -1)
+    blocks: list[RemoteBlock] = []
+    while offset < boundary and (some := list(islice(remote_blocks(store, offset), _STEP_ROWS))):
+        blocks = heapq.nlargest(_CANDIDATES_MAX, [*blocks, *some], key=_created_max_ms)
+        offset = some[-1].next_offset
+        await asyncio.sleep(0)
+    for block in blocks:
+        if block.created_max_ms > newest_ms:
+            first = max(block.base_offset, machine.first_offset)
+            newest_ms = await _newest_between(local, first, block.next_offset, newest_ms)
+    return admin.OffsetResult(time_ms=newest_ms if newest_ms >= 0 else None)
+
+
+async def _newest_between(local: LocalReplica, offset: int, end: int, newest_ms: int) -> int:
+    """A row's time may be that of a removed record, so the best rows are opened."""
+    candidates, fetcher = list[RecordRow](), Fetcher()
+    while offset < end and (rows := await fetcher.rows(local.store, offset, _STEP_ROWS)):
         rows, offset = [*candidates, *rows], rows[-1].next_offset
         stable = (row for row in rows if row.base_offset < end)
-        candidates = heapq.nlargest(_CANDIDATES_MAX, stable, key=lambda row: row.created_max_ms)
+        candidates = heapq.nlargest(_CANDIDATES_MAX, stable, key=_created_max_ms)
         await asyncio.sleep(0)
     for row in candidates:
         if row.created_max_ms > newest_ms:
-            newest_ms = max(newest_ms, _newest_in(local, row))
+            newest_ms = max(newest_ms, await fetcher.read(_newest_in, local, row))
             await asyncio.sleep(0)
-    return admin.OffsetResult(time_ms=newest_ms if newest_ms >= 0 else None)
+    return newest_ms
 
 
 def _newest_in(local: LocalReplica, row: RecordRow) -> int:
     cursor = Cursor(local.partition, local.group_id, row.base_offset, until=row.next_offset)
+    has_own = not row_features(row) & APPEND_TIMED
     times_ms = (
-        record.timestamp_ms if record.HasField("timestamp_ms") else row.append_time_ms
+        record.timestamp_ms if has_own and record.HasField("timestamp_ms") else row.append_time_ms
         for response in LocalSource(cursor, local, topic_id="").take()
         for record in RecordBatch.FromString(response.delivery.batch).records.records
     )

@@ -13,6 +13,7 @@ from functools import partial
 from node.base.records.batches import first_created, records_of
 from node.base.records.ingest import BYTES_LIMIT, NUMBER_MAX
 from node.base.records.sparse import surviving
+from node.base.records.timestamps import APPEND_TIMED
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, not_enabled
 from node.base.rpc.fan_out import ask_all
@@ -20,8 +21,10 @@ from node.base.rpc.field_masks import refuse_unknown_fields
 from node.partition.offset_bits import run_bits
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Topic
+from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
-from node.store.replica.store import PartitionStore, StoredBatch
+from node.store.replica.store import PartitionStore, StoredBatch, row_features
+from node.store.tiering.errors import NotCached
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1.records_pb2 import Record
@@ -109,8 +112,9 @@ class Offsets:
         by_created = request.by == pb.TIME_BY_CREATED
         # The bounds are read before the next await, so that all results describe one moment.
         machine, times = local.store.machine, _RecordTimes(local.store, by_created=by_created)
-        first_offset, next_offset = machine.first_offset, machine.next_offset
-        stable_offset = machine.stable_offset
+        first_offset, next_offset = machine.first_offset, machine.visible_end
+        stable_offset, fetcher = machine.stable_offset, Fetcher()
+        local_offset = machine.local_offset if machine.local_offset > first_offset else None
         for number, query in enumerate(request.queries, 1):
             if not number % _QUERIES_PER_TURN:
                 await asyncio.sleep(0)
@@ -129,26 +133,33 @@ class Offsets:
                 case "time_ms" if by_created:
                     offset = await self._created_at(local, start.time_ms, end)
                 case "time_ms":
-                    offset = min(local.store.offset_appended_at(start.time_ms), end)
+                    offset = await fetcher.read(local.store.offset_appended_at, start.time_ms)
+                    offset = min(offset, end)
                 case _:
                     offset = end
-            time_ms = await times.at(machine.live_offset(offset)) if offset < end else None
+            live, may_fetch = machine.live_offset(offset), not start.HasField("earliest")
+            time_ms = await times.at(live, may_fetch=may_fetch) if offset < end else None
             response.results.add(
-                partition=local.partition, offset=offset, time_ms=time_ms, leader_epoch=term
+                partition=local.partition,
+                offset=offset,
+                time_ms=time_ms,
+                leader_epoch=term,
+                local_offset=local_offset,
             )
         return response
 
     async def _created_at(self, local: LocalReplica, time_ms: int, end: int) -> int:
         """Returns the first offset of a record created at or after the time, or at most `end`."""
         store, key = local.store, (local.group_id, time_ms)
-        offset = self._searched.pop(key, 0)
+        offset, fetcher = self._searched.get(key, 0), Fetcher()
         while offset < end:
-            search = store.search_created(time_ms, from_offset=offset)
+            search = await fetcher.read(store.search_created, time_ms, from_offset=offset)
             if search.row is not None:
                 # The first records of the row may have been trimmed.
                 first = max(store.machine.first_offset, search.row.base_offset)
-                found = _first_created(store, first, time_ms)
+                found = await fetcher.read(_first_created, store, first, time_ms)
                 if found is not None:
+                    self._searched.pop(key, None)
                     return min(found, end)
             offset = end if search.resume_offset is None else search.resume_offset
             self._searched.pop(key, None)  # The oldest entry is evicted first.
@@ -204,12 +215,23 @@ class _RecordTimes:
     def __init__(self, store: PartitionStore, *, by_created: bool) -> None:
         self._store = store
         self._by_created = by_created
+        self._fetcher = Fetcher()
         self._opened: tuple[int, Sequence[bytes]] = 0, ()  # a base offset and the records
 
-    async def at(self, offset: int) -> int | None:
-        """Returns None if the record has been trimmed."""
+    async def at(self, offset: int, *, may_fetch: bool) -> int | None:
+        """Returns None if the record has been trimmed. The bounds of a partition must be known
+        without the remote store, so unless it `may_fetch`, the time may be estimated or missing."""
+        while True:
+            try:
+                return await self._at(offset)
+            except NotCached as miss:
+                if not may_fetch:
+                    return None if self._by_created else self._store.appended_at_ms(offset)
+                await self._fetcher.fetch(miss)
+
+    async def _at(self, offset: int) -> int | None:
         row = self._store.find(offset)
-        if row is None or not self._by_created:
+        if row is None or not self._by_created or row_features(row) & APPEND_TIMED:
             return None if row is None else row.append_time_ms
         base_offset, records = self._opened
         if not records or row.base_offset != base_offset:
@@ -236,6 +258,10 @@ def _first_created(store: PartitionStore, first_offset: int, time_ms: int) -> in
         skipped, batch = surviving(batch, omitted)
     if skipped is None:
         return None
+    if row_features(row) & APPEND_TIMED:
+        if row.append_time_ms < time_ms:
+            return None
+        time_ms = 0  # Every record matches, whatever its own timestamp is.
     place = first_created(
         batch, time_ms, append_time_ms=row.append_time_ms, uncompressed_bytes_max=BYTES_LIMIT
     )

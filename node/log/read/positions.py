@@ -16,9 +16,11 @@ from node.partition.commands import (
     PositionCommitted,
     PositionsCommitted,
 )
+from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.objects.group_records import refuse_active_group
 from node.store.metadata.partition_router import PartitionRouter, propose
+from node.store.metadata.read_only import stored_id
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.replica.local import LocalReplica
 from quorumq.v1 import messaging_pb2 as pb
@@ -42,7 +44,7 @@ class PositionService:
         )
         self._get = router.offer(
             "partition.get_position",
-            _get_here,
+            partial(_get_here, router.catalog),
             relays=True,
         )
 
@@ -159,11 +161,13 @@ async def _commit_here(local: LocalReplica, request: pb.CommitRequest) -> pb.Com
     )
 
 
-async def _get_here(local: LocalReplica, request: pb.GetPositionsRequest) -> pb.PartitionPosition:
+async def _get_here(
+    catalog: TopicCatalog, local: LocalReplica, request: pb.GetPositionsRequest
+) -> pb.PartitionPosition:
     await local.group.read_index()
     machine = local.store.machine
     answer = pb.PartitionPosition(partition=local.partition, end_offset=machine.stable_offset)
-    known = machine.positions.get(request.subscription_id)
+    known = machine.positions.get(stored_id(catalog, local, request.subscription_id))
     if known is not None:
         answer.position, answer.generation = known.position, known.generation
         answer.metadata = known.metadata

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from cluster import features
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from cluster.tasks import TaskGroup
+from node.base.background.timing import wait_at_most
 from node.base.counters import NodeCounters
 from node.base.records.sparse import delivered_offsets
 from node.base.rpc.call import HOLD_S, Deadline
@@ -27,14 +28,16 @@ from node.base.rpc.errors import RequestRefused, refused_of
 from node.base.rpc.peer_channel import NodeChannels
 from node.log.read.budget import BudgetShare, ReadBudget
 from node.log.read.growth import HeldCursors
-from node.log.read.local import Cursor, LocalSource, cut_delivery, local_voter
+from node.log.read.local import Cursor, LocalSource, check_cached, cut_delivery, local_voter
 from node.log.read.offsets import Offsets
 from node.log.read.relay import RelaySource, relay_request
 from node.log.read.request import ReceiveLimits
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.service import growth_messages
 from node.store.metadata.topics.model import Topic
+from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
+from node.store.tiering.errors import NotCached
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
@@ -46,6 +49,9 @@ _REFUSE_S = 1.0
 # known to exist, or has a full disk.
 _BEHIND_S_MAX = 5.0
 _OFFSET_QUERIES_MAX = 64  # concurrent ones
+# So many partitions read offloaded records at a time, each for at most this long. If all took
+# turns, they would evict each other's blocks from the cache.
+_FETCHING_MAX, _FETCHING_S = 4, 1.0
 
 Source = LocalSource | RelaySource
 
@@ -105,6 +111,8 @@ class ReadSession:
         self._has_begun = False
         self._failure: BaseException | None = None
         self._query_slots = asyncio.Semaphore(_OFFSET_QUERIES_MAX)
+        self._fetch_slots = asyncio.Semaphore(_FETCHING_MAX)
+        self._fetching: dict[Cursor, asyncio.Event] = {}  # Setting one frees the cursor's slot.
         self._tasks = TaskGroup("read", on_failure=self._failed)
 
     async def responses(
@@ -203,7 +211,7 @@ class ReadSession:
         if not cursor.next_offset:
             return True
         local = self._router.local(cursor.group_id)
-        return local is not None and local.store.machine.next_offset >= cursor.next_offset
+        return local is not None and local.store.machine.visible_end >= cursor.next_offset
 
     async def _resolve(self, cursor: Cursor, wanted: pb.ReadPartition) -> None:
         queries = [
@@ -253,7 +261,7 @@ class ReadSession:
                         cursor.group_id, queries, self._request.by, Deadline(HOLD_S)
                     )
             except RequestRefused as refused:
-                if not refused.error.retriable:
+                if not refused.error.retriable or refused.reason == "REMOTE_UNAVAILABLE":
                     self._end(cursor, refused)
                     return None
                 self._note_failure(cursor)
@@ -295,9 +303,9 @@ class ReadSession:
         if (local := local_voter(self._router, cursor.group_id)) is None:
             return None
         machine = local.store.machine
-        readable = machine.next_offset if cursor.includes_uncommitted else machine.stable_offset
+        readable = machine.visible_end if cursor.includes_uncommitted else machine.stable_offset
         if readable > cursor.next_offset or (
-            machine.next_offset >= cursor.known_end and self._router.keeps_up(local)
+            machine.visible_end >= cursor.known_end and self._router.keeps_up(local)
         ):
             cursor.behind_since = None
             return local
@@ -334,8 +342,7 @@ class ReadSession:
 
     async def _place_again(self, cursor: Cursor) -> None:
         await asyncio.sleep(cursor.pause_s)
-        self._unplaced.append(cursor)
-        self._woken.set()
+        self._resume(cursor)
 
     def _review(self) -> None:
         """Checks that the topic still exists, and that the local replicas can still serve."""
@@ -357,6 +364,7 @@ class ReadSession:
                 self._unplaced.append(source.cursor)
 
     def _close(self, source: LocalSource) -> None:
+        self._free_fetch_slot(source.cursor)
         del self._local[source.cursor.partition]
         self._ready.pop(source, None)
         source.close()
@@ -399,6 +407,8 @@ class ReadSession:
             self._close(source)
             self._tasks.start(self._repair(source, error), name=f"repair {source.cursor.partition}")
             return []
+        if self._fetching and isinstance(source, LocalSource) and not source.is_offloaded:
+            self._free_fetch_slot(source.cursor)
         if source.has_more:
             self._ready[source] = None  # It moves behind the others.
         return [sent for response in responses for sent in self._send(response)]
@@ -483,11 +493,35 @@ class ReadSession:
 
     async def _repair(self, source: LocalSource, error: StorageError) -> None:
         cursor, group = source.cursor, source.local.group
-        if await self._router.repair(source.local, error) or group.failure is not None:
-            self._unplaced.append(cursor)
-            self._woken.set()
+        if isinstance(error, NotCached):
+            try:
+                return await self._fetch(source)
+            except (CorruptEntry, CorruptRow) as failure:
+                error = failure
+        is_readable = not isinstance(error, NotCached) and await self._router.repair(
+            source.local, error
+        )
+        if is_readable or group.failure is not None:
+            self._resume(cursor)
         else:
             self._end(cursor, refused_of(error))
+
+    async def _fetch(self, source: LocalSource) -> None:
+        """Keeps the next batch readable until the cursor misses again, or its time is up."""
+        cursor, fetcher = source.cursor, Fetcher()
+        async with self._fetch_slots:
+            await fetcher.read(check_cached, source.local, cursor.next_offset)
+            freed = self._fetching[cursor] = asyncio.Event()
+            self._resume(cursor)
+            await wait_at_most(_FETCHING_S, freed.wait())
+
+    def _free_fetch_slot(self, cursor: Cursor) -> None:
+        if (freed := self._fetching.pop(cursor, None)) is not None:
+            freed.set()
+
+    def _resume(self, cursor: Cursor) -> None:
+        self._unplaced.append(cursor)
+        self._woken.set()
 
     def _note_failure(self, cursor: Cursor) -> None:
         """Counts a failure to reach any replica. The client is notified only if it persists."""

@@ -33,6 +33,7 @@ from node.partition.commands import ChangeEntries, EntriesChanged
 from node.partition.redis_streams.expiry import EXPIRED, NEVER
 from node.store.metadata.catalog_access import FRESH_S, CatalogAccess
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter, propose
+from node.store.metadata.read_only import read_only_refusal
 from node.store.metadata.topics.commands import DeleteTopic
 from node.store.replica.local import LocalReplica
 from node.v1 import entries_pb2 as pb
@@ -71,7 +72,11 @@ class StreamExpiry:
         router.guard(("entries.", "pending."), self._refuse_if_due)
         router.watch_led(self._review)
         router.instances.rests.append(_time_to_deadline_ms)
-        for local in router.led():
+        router.watch_read_only(self._review_all)
+        self._review_all()
+
+    def _review_all(self) -> None:
+        for local in self._router.led():
             self._review(local.group_id)
 
     async def change(self, local: LocalReplica, request: pb.ChangeEntriesRequest) -> pb.EntryResult:
@@ -123,9 +128,13 @@ class StreamExpiry:
 
     def _refuse_if_due(self, local: LocalReplica) -> None:
         """The request is retried until the topic is deleted, or its deadline has moved."""
-        if _is_due(local):
+        if _is_due(local) and not self._is_read_only(local):
             self._review(local.group_id)
             raise LeaderNotReady("the key has expired, and is being deleted")
+
+    def _is_read_only(self, local: LocalReplica) -> bool:
+        """Such a key stays readable, until its source deletes it or it becomes writable."""
+        return read_only_refusal(self._router.catalog, local.topic) is not None
 
     async def _review_when_applied(self, local: LocalReplica, index: int) -> None:
         store = local.store
@@ -139,7 +148,7 @@ class StreamExpiry:
         if (timer := self._timers.pop(group_id, None)) is not None:
             timer.cancel()
         local = self._router.led_here(group_id, loads=False)
-        if local is None or group_id in self._removing:
+        if local is None or group_id in self._removing or self._is_read_only(local):
             return
         store = local.store
         if self._router.catalog.is_hidden(local.topic):  # A restore may bring a deadline.
@@ -166,6 +175,8 @@ class StreamExpiry:
         failures = 0
         try:
             while (topic := self._router.catalog.topic(local.topic)) and _is_due(local):
+                if self._is_read_only(local):
+                    break
                 try:
                     await self._try_removal(local, DeleteTopic(topic_id=topic.topic_id))
                 except (

@@ -16,8 +16,10 @@ from node.partition.offset_bits import offsets_of, run_bits
 from node.partition.redis_groups.counters import StreamCounts
 from node.partition.redis_streams.aborts import entries_added
 from node.partition.redis_streams.ids import RUN_BYTES, PackedRuns, id_text, unpack_runs
+from node.store.replica.fetching import Fetcher
 from node.store.replica.store import PartitionStore, row_columns
 from node.store.storage.record_index import RecordRow
+from node.store.tiering.errors import NotCached
 from node.v1.command_pb2 import Columns
 
 RowIds = Sequence[int] | PackedRuns
@@ -77,7 +79,7 @@ def offset_after(store: PartitionStore, entry_id: int, near: int = 0) -> int:
     """Returns the offset of the first record with a higher id, or else the next offset. If that
     is known not to lie below `near`, the search proceeds from there."""
     machine = store.machine
-    found = high = machine.next_offset
+    found = high = machine.visible_end
     if entry_id >= machine.entries.last_id:
         return found
     low, step = machine.live_offset(near), 1
@@ -100,6 +102,8 @@ def offset_after(store: PartitionStore, entry_id: int, near: int = 0) -> int:
             step *= 4 if near else _GALLOP
         half = (low + high) // 2
         middle = min(half, low + step // 4) if near else max(half, high - step)
+        if not near and middle < machine.local_offset < high:
+            middle = machine.local_offset  # A search for a local entry must not need the store.
     return found
 
 
@@ -108,6 +112,7 @@ async def offsets_of_ids(store: PartitionStore, ids: Sequence[int]) -> list[int]
     found: dict[int, int] = {}
     known: RowIds = range(0)
     base_offset = searches = 0
+    fetcher = Fetcher()
     last_id = -1  # of the last record that the known batch still has
     for entry_id in sorted(set(ids)):
         if searches == _SEARCHES_PER_TURN or len(found) % _IDS_PER_TURN == _IDS_PER_TURN - 1:
@@ -115,13 +120,19 @@ async def offsets_of_ids(store: PartitionStore, ids: Sequence[int]) -> list[int]
             searches = 0
         if entry_id > last_id:
             searches += 1
-            following = offset_after(store, entry_id - 1, base_offset + len(known))
-            if (row := store.find(following)) is not None:
+            following, row = await fetcher.read(row_from, store, entry_id, base_offset + len(known))
+            if row is not None:
                 known, base_offset = row_ids(store, row), row.base_offset
                 last = last_live_offset(store.machine, row.next_offset) or following
                 last_id = known[last - base_offset]
         found[entry_id] = _offset_in(store, known, base_offset, entry_id)
     return [found[entry_id] for entry_id in ids]
+
+
+def row_from(store: PartitionStore, entry_id: int, near: int = 0) -> tuple[int, RecordRow | None]:
+    """Returns the offset and the row of the first record whose id is not lower."""
+    offset = offset_after(store, entry_id - 1, near)
+    return offset, store.find(offset)
 
 
 def _offset_in(store: PartitionStore, ids: RowIds, base: int, entry_id: int) -> int:
@@ -135,22 +146,27 @@ def _offset_in(store: PartitionStore, ids: RowIds, base: int, entry_id: int) -> 
 def visible_last_id(store: PartitionStore) -> int:
     """Returns an id that separates the visible entries from all that will become visible."""
     machine = store.machine
-    if machine.stable_offset < machine.next_offset:
+    if machine.stable_offset < machine.visible_end:
         return min((id_at(store, machine.stable_offset) or 1) - 1, machine.entries.decided_id)
     return machine.entries.last_id
 
 
 def facts(
-    store: PartitionStore, find: Callable[[int], RecordRow | None] | None = None
+    store: PartitionStore,
+    find: Callable[[int], RecordRow | None] | None = None,
+    *,
+    needs_first_id: bool = True,
 ) -> StreamCounts:
-    """`find` can replace `store.find` by a lookup in a cache."""
+    """`find` can replace `store.find` by a lookup in a cache. A caller that only compares the first
+    id with later ones does without the remote store, and may get the lowest possible id."""
     machine, table = store.machine, store.machine.entries
     length, first = machine.count_records(), machine.live_offset(0)
-    row = (find or store.find)(first) if length else None
-    return StreamCounts(
-        length,
-        entries_added(machine),
-        0 if row is None else row_ids(store, row)[first - row.base_offset],
-        visible_last_id(store),
-        table.max_deleted_id,
-    )
+    try:
+        row = (find or store.find)(first) if length else None
+        first_id = 0 if row is None else row_ids(store, row)[first - row.base_offset]
+    except NotCached:
+        if needs_first_id:
+            raise
+        first_id = 1
+    last_id = visible_last_id(store)
+    return StreamCounts(length, entries_added(machine), first_id, last_id, table.max_deleted_id)

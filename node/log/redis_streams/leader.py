@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from cluster import features
 from cluster.api import Throttled
 from node.base.records.ingest import Ingested, ingest_steps
+from node.base.records.timestamps import APPEND_TIMED, mark_batch
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import of_reply
 from node.base.work.steps import reporting
@@ -56,6 +57,7 @@ from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica, ProposedEntries
 from node.store.replica.store import PartitionStore
+from node.store.tiering.errors import NotCached
 from node.v1 import entries_pb2 as pb
 
 _RETRY_S = 0.25
@@ -114,7 +116,8 @@ class RedisStreamLeader:
     ) -> pb.EntriesDescription:
         await self._begin_read(local)
         store, machine = local.store, local.store.machine
-        facts, window = index.facts(store), machine.idempotence
+        facts = index.facts(store, needs_first_id=request.count_max > 0)
+        window = machine.idempotence
         description = pb.EntriesDescription(
             length=facts.length,
             entries_added=facts.entries_added,
@@ -175,9 +178,16 @@ class RedisStreamLeader:
         steps = ingest_steps(batch, settings_of(topic).limits, has_producer=False)
         self._node.pace(reporting(steps, ingested))
         append, _ = await ingested
+        if settings_of(topic).uses_append_time:
+            mark_batch(append, APPEND_TIMED)
         await pause_if_large(size)
         for trim in request.change.add.trims:
-            _find_trim_offset(store, trim)
+            try:
+                _find_trim_offset(store, trim)
+            except NotCached as miss:
+                if not trim.is_approximate:
+                    raise
+                miss.start()  # A later XADD trims, so that this one need not wait for the store.
         if any(trim.policy == RefPolicy.ACKED for trim in request.change.add.trims):
             add_needed_offset(self._router, local, request.change)
         if has_other_name(self._router, local, request.topic):

@@ -26,6 +26,7 @@ from node.partition.machine import PartitionMachine
 from node.partition.redis_streams.ids import ID_MAX, pack_runs, unpack_runs
 from node.store.replica.store import PartitionStore, row_features
 from node.store.storage.record_index import RecordRow
+from node.store.tiering.errors import NotCached
 from node.v1.entries_pb2 import EntryPage
 from node.v1.wire_pb2 import OpaqueRecordBatch
 
@@ -68,9 +69,14 @@ async def fill_at(page: EntryPage, store: PartitionStore, offsets: Sequence[int]
         if not is_open:
             at = bisect_right(opened, offset, key=itemgetter(1))
             if at == len(opened) or offset < opened[at][0]:
-                if (row := store.find(offset)) is None:
-                    continue
-                (batch, cost), first = _open(store, row), row.base_offset
+                try:
+                    if (row := store.find(offset)) is None:
+                        continue
+                    (batch, cost), first = _open(store, row), row.base_offset
+                except NotCached:
+                    if not (done := done - 1):
+                        raise
+                    break
                 gone = machine.compacted.bits(first, row.record_count)
                 opened.insert(at, (first, row.next_offset, batch, row_ids(store, row), gone))
                 opened_bytes += cost
@@ -131,23 +137,28 @@ async def fill_between(
     rows = _rows_backwards(store, first, end) if is_reverse else store.live_rows(first)
     wanted, room, opened_bytes = min(count_max or _PAGE_ENTRIES, _PAGE_ENTRIES), _PAGE_BYTES, 0
     id_runs = []
-    for number, row in enumerate(rows, 1):
-        if row.base_offset >= end:
-            break
-        if not (offsets := _shared_offsets(machine, row, first, end)):
-            continue
-        base = row.base_offset
-        offsets = (offsets[::-1] if is_reverse else offsets)[:wanted]
-        (stored, cost), ids = _open(store, row), row_ids(store, row)
-        records, size = _fitting([stored[offset - base] for offset in offsets], room)
-        page.records.extend(records)
-        id_runs.append(pack_runs(ids_at(ids, base, offsets[: len(records)])))
-        wanted, room, opened_bytes = (wanted - len(records), room - size, opened_bytes + cost)
-        if not wanted or room <= 0 or number >= _PAGE_ROWS or opened_bytes > _OPENED_BYTES:
-            page.is_full = True
-            break
-        if not is_reverse and machine.live_offset(row.next_offset) >= end:
-            break
+    try:
+        for number, row in enumerate(rows, 1):
+            if row.base_offset >= end:
+                break
+            if not (offsets := _shared_offsets(machine, row, first, end)):
+                continue
+            base = row.base_offset
+            offsets = (offsets[::-1] if is_reverse else offsets)[:wanted]
+            (stored, cost), ids = _open(store, row), row_ids(store, row)
+            records, size = _fitting([stored[offset - base] for offset in offsets], room)
+            page.records.extend(records)
+            id_runs.append(pack_runs(ids_at(ids, base, offsets[: len(records)])))
+            wanted, room, opened_bytes = (wanted - len(records), room - size, opened_bytes + cost)
+            if not wanted or room <= 0 or number >= _PAGE_ROWS or opened_bytes > _OPENED_BYTES:
+                page.is_full = True
+                break
+            if not is_reverse and machine.live_offset(row.next_offset) >= end:
+                break
+    except NotCached:
+        if not page.records:
+            raise
+        page.is_full = True  # The next page begins with the miss.
     page.id_runs = b"".join(id_runs)
     await pause_if_large(_PAGE_BYTES - room)
     return _PAGE_BYTES - room

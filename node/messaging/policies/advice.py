@@ -14,10 +14,11 @@ from node.store.metadata.policies.subjects import queue_subject
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE
 from node.store.metadata.topics.model import SubscriptionKind
 from node.store.metadata.topics.names import escape
+from node.store.metadata.topics.topic_settings import TIERING_FIELDS, asks_for_tiering
 from quorumq.v1 import policies_pb2 as pb
 
 _REMOVING_FIELDS = ("message_ttl_ms", "length_max", "length_bytes_max", "idle_expiry_ms")
-_STORAGE_FIELDS = ("replication_factor", "placement")
+_STORAGE_FIELDS = ("replication_factor", "placement", *TIERING_FIELDS)
 _USABLE_FIELDS = {
     pb.POLICY_TARGET_ALL: tuple(pb.PolicySettings.DESCRIPTOR.fields_by_name),
     pb.POLICY_TARGET_TOPICS: (*RETENTION_FIELDS, *_STORAGE_FIELDS),
@@ -37,6 +38,8 @@ def policy_warnings(policy: pb.Policy, active_nodes: int) -> Iterator[str]:
         yield "retry_delay_ms is above retry_delay_ms_max, which limits every delay"
     if "dead_letter_routing_key" in given and "dead_letter_exchange" not in given:
         yield "dead_letter_routing_key applies only to queues with their own dead-letter exchange"
+    if asks_for_tiering(settings) and policy.target != pb.POLICY_TARGET_EXCHANGES:
+        yield "local retention does not apply to compacted topics, nor with shared placement"
     if settings.replication_factor > active_nodes:
         yield f"replication_factor is limited to {active_nodes}, the number of active nodes"
 

@@ -8,6 +8,7 @@ from functools import partial
 from cluster import features
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
+from node.log.placement.tiering import TieringChecks
 from node.messaging.policies.advice import policy_warnings
 from node.messaging.policies.impact import ImpactEstimator, summary_of
 from node.store.metadata.objects.access import ObjectStore
@@ -15,7 +16,7 @@ from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.model import OPERATOR_POLICY_KIND, POLICY_KIND, StoredObject
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.checks import NAMESPACE_POLICIES_MAX, POLICIES_MAX, check_policy
-from node.store.metadata.policies.matching import PolicySet, policies_of
+from node.store.metadata.policies.matching import PolicySet, policies_of, stored_policy
 from node.store.metadata.topics.names import escape
 from quorumq.v1 import policies_pb2 as pb
 
@@ -32,7 +33,9 @@ class PolicyService:
         objects: ObjectStore,
         estimator: ImpactEstimator,
         spread: Callable[[], Awaitable[object]],
+        tiering: TieringChecks,
     ) -> None:
+        self._tiering = tiering
         self._router = router
         self._catalog = router.catalog
         self._objects = objects
@@ -49,10 +52,14 @@ class PolicyService:
         check_policy(policy)
         await self._router.ensure_cluster_version(features.POLICIES)
         await self._objects.refresh(deadline)
+        row = self._row_of(policy)
+        former = stored_policy(row.kind, row.name, row.value) if row else None
+        old = former.settings if former else None
+        await self._tiering.check_limits(old, policy.settings, "policy.settings")
         self._refuse_if_full(policy)
         response = pb.SetPolicyResponse(
             policy=policy,
-            existed=self._row_of(policy) is not None,
+            existed=row is not None,
             impact=await self._checked_impact(request, policy, [policy], deadline),
         )
         if not request.validate_only:

@@ -132,6 +132,7 @@ class CopySequence:
         transaction: bytes = b"",
     ) -> None:
         self.transaction = transaction
+        self.is_withdrawn = False
         self.on_refusal = on_refusal
         self.last_topics: list[Topic] = []  # got copies of the latest submission
         self.ignores_subscribers = ignores_subscribers
@@ -175,6 +176,7 @@ class CopySender:
         self._catalog = catalog
         self._publisher = publisher
         self.shares = publisher.shares
+        self.withdraw = publisher.withdraw  # This takes a sequence.
         self._transient = transient
         self._refused_copies = refused
         self._counters = counters
@@ -198,7 +200,11 @@ class CopySender:
         """
         completion = _Completion(messages, failures, done, self._work, sequence)
         submit = partial(
-            self._publisher.submit, answer_by=answer_by, waits_for_disk=waits_for_disk, user=user
+            self._publisher.submit,
+            answer_by=answer_by,
+            waits_for_disk=waits_for_disk,
+            user=user,
+            submitter=sequence,
         )
         sequence.add(self._hand_over(completion, submit))
 

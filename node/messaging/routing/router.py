@@ -29,6 +29,7 @@ from node.messaging.routing.matching import (
     TopicMatcher,
 )
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.objects.mqtt_mappings import MappingDirectory
 from node.store.metadata.policies.topics import alternates_of
 from node.store.metadata.routing.model import (
     DEFAULT_EXCHANGE,
@@ -87,6 +88,7 @@ class Route:
         "delayed",
         "destinations",
         "exchange",
+        "exchanges",
         "extra_copies",
         "field",
         "is_provisional",
@@ -101,8 +103,10 @@ class Route:
         destinations: Sequence[RoutedQueue],
         *,
         is_provisional: bool = False,
+        exchanges: Iterable[str] = (),
     ) -> None:
         self.exchange = exchange
+        self.exchanges = tuple(exchanges)  # The message passes these.
         self.is_provisional = is_provisional
         self.destinations = destinations
         self.is_routed = bool(destinations)
@@ -164,11 +168,14 @@ class ExchangeRouter:
         queues: QueueDirectory,
         transient: TransientDirectory,
         work: PacedWork,
+        *,
+        reaches_mqtt: bool = True,
     ) -> None:
         self._work = work
         self._catalog = catalog
         self._queues = queues
         self._transient = transient
+        self._mappings = MappingDirectory(catalog) if reaches_mqtt else None
         self._version = self._alterations = 0
         self._incomplete: dict[tuple[str, str, tuple[str, ...]], None] = {}  # among the routes
         self._routes: dict[tuple[str, str, tuple[str, ...]], Route] = {}
@@ -219,13 +226,14 @@ class ExchangeRouter:
         version = self._catalog.version
         if (first := self._catalog.exchange(namespace, exchange)) is None:
             return None
-        queues = yield from self._walk(first, message)
-        route = Route(first, queues)
+        seen = {first.name}
+        queues = yield from self._walk(first, message, seen)
+        route = Route(first, queues, exchanges=seen)
         if version != self._catalog.version:
             return route
         # A reply address may never be used again.
         if message.is_cacheable and not any(target.is_mailbox for target in route.targets):
-            items = _ITEMS_PER_ROUTE + len(keys) + len(route.destinations)
+            items = _ITEMS_PER_ROUTE + len(keys) + len(route.destinations) + len(seen) - 1
             if self._cached_items + items > CACHED_ITEMS_MAX:
                 self._forget()
             self._cached_items += items
@@ -248,12 +256,14 @@ class ExchangeRouter:
         self._routes.clear()
         self._incomplete.clear()
 
-    def _walk(self, first: StoredExchange, message: _Message) -> Steps[list[RoutedQueue]]:
+    def _walk(
+        self, first: StoredExchange, message: _Message, seen: set[str]
+    ) -> Steps[list[RoutedQueue]]:
         """Visits each exchange once, which ends cycles, and lists each queue once.
 
         Delayed exchanges are left for last, so that a path without a delay takes precedence.
         """
-        found, seen = dict[str, RoutedQueue | None](), {first.name}
+        found: dict[str, RoutedQueue | None] = {}
         postponed: list[StoredExchange] = []
         yield from self._follow([first], message, found, seen, postponed)
         prompt = len(found)
@@ -286,8 +296,13 @@ class ExchangeRouter:
                     found[key] = queue
                     yield _QUEUE_US
                 continue
+            outbox = None
+            if self._mappings is not None:
+                outbox = yield from self._mappings.outbox(namespace, exchange.name, message.keys)
+            if outbox is not None:
+                found[outbox.name] = RoutedQueue(outbox.name, outbox.name, topic_id=outbox.topic_id)
             bindings = yield from self._matching(exchange, message)
-            following = [] if bindings else alternates_of(self._catalog, exchange)
+            following = [] if bindings or outbox else alternates_of(self._catalog, exchange)
             for number, binding in enumerate(bindings, 1):
                 if not binding.queue_key:
                     following.append(binding.destination)

@@ -50,6 +50,10 @@ class RoutingCore:
             partitions, access, queues, transient.directory, barrier, tasks
         )
         self.router = ExchangeRouter(catalog, queues, transient.directory, self.work)
+        # The subscribers of a message from MQTT have it already, so it never leaves by a mapping.
+        self.mqtt_router = ExchangeRouter(
+            catalog, queues, transient.directory, self.work, reaches_mqtt=False
+        )
         self.copies = CopySender(catalog, publisher, transient, refused, counters, self.work)
 
     async def route_letter(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from google.protobuf.message import DecodeError
@@ -11,6 +11,7 @@ from node.messaging.schedules.timeline import next_at_ms
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.model import SCHEDULE_KIND, StoredObject
+from node.store.metadata.read_only import read_only_refusal
 from node.v1.schedules_pb2 import StoredSchedule
 
 
@@ -48,6 +49,7 @@ class ScheduleDirectory:
         self._catalog = catalog
         self._version = 0
         self._schedules: dict[str, Schedule] = {}
+        self._writable: tuple[int, list[Schedule]] = 0, []
 
     def get(self, key: str) -> Schedule | None:
         row = self._catalog.object_by_name(SCHEDULE_KIND, key)
@@ -60,6 +62,19 @@ class ScheduleDirectory:
             self._schedules = {row.name: one for row in rows if (one := self.decode(row))}
             self._version = self._catalog.alterations
         return self._schedules
+
+    def writable(self) -> Collection[Schedule]:
+        """Returns the schedules whose topics are not read-only."""
+        schedules, catalog = self.all().values(), self._catalog
+        if not catalog.mirrors:
+            return schedules
+        if self._writable[0] != catalog.alterations:
+            self._writable = catalog.alterations, [s for s in schedules if not self.is_read_only(s)]
+        return self._writable[1]
+
+    def is_read_only(self, schedule: Schedule) -> bool:
+        topic = self._catalog.topic_by_id(schedule.row.topic_id) if self._catalog.mirrors else None
+        return topic is not None and read_only_refusal(self._catalog, topic.number) is not None
 
     def decode(self, row: StoredObject) -> Schedule | None:
         if (known := self._schedules.get(row.name)) is not None and known.row is row:

@@ -7,11 +7,13 @@ transaction at most once and remembers its outcome, so any node can repeat a rou
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import deepcopy
 
 from node.base.counters import NodeCounters
 from node.base.records.batches import batch_of
 from node.base.rpc.call import Deadline
-from node.base.rpc.errors import RequestRefused, refused_of
+from node.base.rpc.errors import RequestRefused, ignoring, refused_of
+from node.base.rpc.fan_out import for_each
 from node.messaging.schedules.directory import Schedule
 from node.messaging.schedules.occurrences import batch_count_max, occurrence
 from node.messaging.schedules.pending import PENDING_MS_MAX
@@ -34,6 +36,8 @@ Admit = Callable[[Schedule, int], None]
 PRINCIPAL = "$schedules"
 _STEP_S = 5.0
 _ERROR_BYTES_MAX = 400
+_CONCLUDED_AT_ONCE = 64
+_CLOCK_SKEW_MS = 10_000  # The node that runs the rounds may be this far ahead.
 
 
 class RoundRunner:
@@ -60,7 +64,7 @@ class RoundRunner:
         """Returns False if the schedule is blocked or still pending. Raises RequestRefused."""
         # A node that is cut off from the controller must not publish for a cancelled schedule.
         await self._access.current(Deadline(_STEP_S))
-        if not self._service.is_current(schedule):
+        if not self._service.is_current(schedule) or self._service.directory.is_read_only(schedule):
             return True
         if schedule.is_pending:
             is_abandoned = abs(self._wall_ms() - schedule.planned_at_ms) > PENDING_MS_MAX
@@ -75,6 +79,39 @@ class RoundRunner:
             counters.schedule_occurrences += progress.published_count - before.published_count
             counters.schedule_skipped_occurrences += progress.skipped_count - before.skipped_count
         return not progress.blocked_at_ms
+
+    async def conclude_handed_over(self, deadline: Deadline) -> None:
+        """Records what interrupted rounds have stored in the topics that a standby takes over, so
+        that it does not repeat those occurrences. Raises RequestRefused."""
+        directory, due_ms = self._service.directory, self._wall_ms() + _CLOCK_SKEW_MS
+
+        async def conclude(key: str) -> None:
+            while (schedule := directory.get(key)) and directory.is_read_only(schedule):
+                topic = self._access.catalog.topic_by_id(schedule.row.topic_id)
+                if topic is None or topic.mirror or await self._conclude(schedule, deadline):
+                    return
+
+        schedules = directory.all().items()
+        keys = [key for key, one in schedules if one.is_pending or 0 < one.next_at_ms <= due_ms]
+        await for_each(keys, conclude, _CONCLUDED_AT_ONCE)
+
+    async def _conclude(self, schedule: Schedule, deadline: Deadline) -> bool:
+        """Returns False if the schedule has changed meanwhile."""
+        if schedule.is_pending:
+            with ignoring("READ_ONLY"):  # An aborted one cannot be deleted, and is not copied.
+                await self._service.resolve(schedule, deadline, aborts=True)
+            return True
+        stored = deepcopy(schedule.stored)
+        step = pb.TransactRequest(number=stored.progress.transaction, end=pb.TRANSACTION_END_ABORT)
+        caller = Caller(schedule_session(schedule.row), PRINCIPAL)
+        response = await self._transactions.steps.transact(caller, step, (), deadline)
+        if response.state not in rows.COMMITS:
+            return True
+        timeline = Timeline(stored.timing, stored.progress)
+        for _ in range(stored.progress.batch_count):
+            timeline.take()
+        stored.progress.CopyFrom(self._plan_next(schedule, timeline, has_published=True))
+        return await self._service.update(schedule, stored, deadline)
 
     async def _advance(self, schedule: Schedule) -> ScheduleProgress:
         """Ends the schedule's transaction, and returns the progress that follows from that."""

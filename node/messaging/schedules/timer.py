@@ -14,12 +14,11 @@ from contextlib import suppress
 from operator import attrgetter
 from typing import NamedTuple
 
-from cluster.api import Cluster
+from cluster.api import Cluster, TokenBucket
 from cluster.tasks import TaskGroup
 from node.base.background.leading import while_leading
 from node.base.background.timing import RETRY_S, backoff_s, wait_at_most
 from node.base.counters import NodeCounters, ScheduleGauges
-from node.base.rate_limit import TokenBucket
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.messaging.schedules.directory import Schedule
@@ -88,7 +87,7 @@ class ScheduleTimer:
         try:
             while not self._is_stopped:
                 self._changed.clear()
-                wake = Deadline(self._search(self._service.directory.all().values()))
+                wake = Deadline(self._search(self._service.directory.writable()))
                 if count := self._catalog.count_objects(SCHEDULE_KIND):
                     await asyncio.sleep(_PAUSE_S + count * _PAUSE_S_PER_SCHEDULE)
                 await wait_at_most(wake.left_s() if count else None, self._changed.wait())

@@ -9,8 +9,8 @@ from cluster.api import ControllerUnavailable, RandomSource
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.messaging.transactions.driver import CoordinatorDriver
-from node.messaging.transactions.placement import CoordinatorPlacement
 from node.partition.coordinator import rows
+from node.store.metadata.coordinator_placement import CoordinatorPlacement
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter
 from node.store.metadata.topics.producer_ids import ProducerIds
 from node.store.replica.local import LocalReplica

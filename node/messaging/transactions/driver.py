@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from typing import TypeVar
 
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.tasks import TaskGroup
@@ -18,9 +20,10 @@ from node.base.counters import NodeCounters
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
+from node.log.dependencies import log_places
 from node.messaging.transactions.attempts import RunningAttempts
 from node.messaging.transactions.participants import Participants, ref_of
-from node.partition.commands import Coordinate, Coordinated
+from node.partition.commands import Coordinate, Coordinated, LogPlace
 from node.partition.coordinator import rows
 from node.partition.coordinator.table import BUCKETS
 from node.store.metadata.catalog_access import CatalogAccess
@@ -33,6 +36,8 @@ from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.replica.local import LocalReplica
 from node.v1 import transactions_pb2 as own
 from quorumq.v1.errors_pb2 import REASON_NO_LEADER
+
+R = TypeVar("R")
 
 TICK_S = 0.25
 _MARKER_S = 3.0
@@ -139,18 +144,43 @@ class CoordinatorDriver:
     ) -> bool | None:
         """Returns whether any has committed, or None if another node has to continue."""
         ref, commit = ref_of(key, transaction), transaction.state == rows.COMMITTING
-        remaining, is_committed = list(transaction.participants), False
+        group_ids, catalog = list(transaction.participants), self._router.catalog
+        places: tuple[LogPlace, ...] = ()
+
+        async def note(group_id: int) -> int:
+            return await self._participants.note_decision(
+                group_id, ref, places, Deadline(_MARKER_S)
+            )
 
         async def tell(group_id: int) -> bool:
-            return await self._participants.end(group_id, ref, Deadline(_MARKER_S), commit=commit)
+            deadline = Deadline(_MARKER_S)
+            return await self._participants.end(
+                group_id, ref, deadline, commit=commit, after=places
+            )
 
+        # A standby commits nowhere until it has the decision everywhere.
+        if commit and len(group_ids) > 1 and catalog.is_mirrored:
+            if not all(map(catalog.place_of, group_ids)):
+                await self._access.fresh(Deadline(_MARKER_S))
+            places = log_places(catalog, ((group_id, 0) for group_id in group_ids))
+            if (indexes := await self._ask_until_done(local, group_ids, note)) is None:
+                return None
+            places = log_places(catalog, indexes.items())
+        answers = await self._ask_until_done(local, group_ids, tell)
+        return None if answers is None else any(answers.values())
+
+    async def _ask_until_done(
+        self, local: LocalReplica, group_ids: list[int], ask: Callable[[int], Awaitable[R]]
+    ) -> dict[int, R] | None:
+        """Returns the answer of each partition, or None if another node has to continue."""
+        answered: dict[int, R] = {}
         while self._router.led_here(local.group_id) is local:
-            answers = await ask_all(remaining, tell, comes_last=self._router.is_leaderless)
-            is_committed |= any(answer is True for answer in answers)
-            failed = (isinstance(answer, RequestRefused) for answer in answers)
-            remaining = [one for one, again in zip(remaining, failed, strict=True) if again]
-            if not remaining:
-                return is_committed
+            answers = await ask_all(group_ids, ask, comes_last=self._router.is_leaderless)
+            for group_id, answer in zip(group_ids, answers, strict=True):
+                if not isinstance(answer, RequestRefused):
+                    answered[group_id] = answer
+            if not (group_ids := [one for one in group_ids if one not in answered]):
+                return answered
             await asyncio.sleep(RETRY_S)
         return None
 

@@ -12,9 +12,9 @@ from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.paging import PAGE_SIZE_MAX, after_of, page_size, token_of
 from node.messaging.transactions.coordinators import Caller, Coordinators
-from node.messaging.transactions.placement import group_among
 from node.partition.coordinator import rows
 from node.partition.coordinator.table import BUCKETS
+from node.store.metadata.coordinator_placement import group_among
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.replica.local import LocalReplica
 from node.v1 import transactions_pb2 as own

@@ -45,7 +45,7 @@ class OrphanSweeper:
                 (local.group_id, one.ref): None
                 for local in self._router.led()
                 for one in local.store.machine.transactions.open.values()
-                if not self._router.catalog.is_hidden(local.topic)
+                if not self._router.catalog.is_filled(local.topic)
             }
             if old := [one for one in present if one in earlier]:
                 with suppress(RequestRefused):

@@ -9,7 +9,11 @@ from google.protobuf.empty_pb2 import Empty
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.partition.commands import (
+    UNSTAMPED,
+    AwaitPlaces,
     EndTransaction,
+    LogPlace,
+    NoteDecision,
     PositionCommit,
     StageInputs,
     TransactionEnded,
@@ -30,7 +34,7 @@ def ref_of(key: str, transaction: own.CoordinatedTransaction) -> TransactionRef:
 
 
 class Participants:
-    """Works on any node. Both calls may be repeated, and raise RequestRefused."""
+    """Works on any node. All calls may be repeated, and raise RequestRefused."""
 
     def __init__(self, router: PartitionRouter) -> None:
         self._router = router
@@ -40,6 +44,10 @@ class Participants:
             self._end_here,
             changes=True,
             relays=True,
+        )
+        self._note = router.offer("transaction.note", self._note_here, changes=True, relays=True)
+        self._end_after = router.offer(
+            "transaction.end_after", self._end_after_here, changes=True, relays=True
         )
 
     async def stage(
@@ -60,17 +68,46 @@ class Participants:
         )
         await self._router.ask(group_id, self._stage, request, deadline)
 
+    async def note_decision(
+        self, group_id: int, ref: TransactionRef, places: Sequence[LogPlace], deadline: Deadline
+    ) -> int:
+        """Logs that the transaction will commit in these partitions, and returns the index of that
+        entry. It is 0 for a deleted partition."""
+        request = commands.NoteDecision(producer_id=ref.producer_id, number=ref.number)
+        request.places.extend(codec.place_messages(places))
+        try:
+            return (await self._router.ask(group_id, self._note, request, deadline)).index
+        except RequestRefused as refused:
+            if self._has_nothing(group_id, refused):
+                return 0
+            raise
+
     async def end(
-        self, group_id: int, ref: TransactionRef, deadline: Deadline, *, commit: bool
+        self,
+        group_id: int,
+        ref: TransactionRef,
+        deadline: Deadline,
+        *,
+        commit: bool,
+        after: Sequence[LogPlace] = (),
     ) -> bool:
         """Returns whether the transaction has committed there. A deleted partition obeys."""
         request = commands.EndTransaction(transaction=_message(ref), commit=commit)
         try:
+            if after:
+                both = commands.EndAfter(end=request)
+                both.awaited.places.extend(codec.place_messages(after))
+                ended = await self._router.ask(group_id, self._end_after, both, deadline)
+                return ended.is_committed
             return (await self._router.ask(group_id, self._end, request, deadline)).is_committed
-        except RequestRefused:
-            if self._router.is_deleted(group_id):
+        except RequestRefused as refused:
+            if self._has_nothing(group_id, refused):
                 return commit
             raise
+
+    def _has_nothing(self, group_id: int, refused: RequestRefused) -> bool:
+        """Only a mirror's copy refuses an end as read-only, and it has refused all work too."""
+        return refused.reason == "READ_ONLY" or self._router.is_deleted(group_id)
 
     async def _stage_here(self, local: LocalReplica, request: commands.StageInputs) -> Empty:
         acks = tuple(map(codec.acks_of, request.acks))
@@ -83,6 +120,21 @@ class Participants:
             local, StageInputs(local.store.stamp(), ref, acks, positions, request.commits)
         )
         return Empty()
+
+    async def _note_here(
+        self, local: LocalReplica, request: commands.NoteDecision
+    ) -> commands.LogPlace:
+        places = codec.places_of(request.places)
+        await propose(local, NoteDecision(UNSTAMPED, request.producer_id, request.number, places))
+        return commands.LogPlace(index=local.group.applied_index)
+
+    async def _end_after_here(
+        self, local: LocalReplica, request: commands.EndAfter
+    ) -> own.EndParticipantResponse:
+        command = AwaitPlaces(UNSTAMPED, codec.places_of(request.awaited.places))
+        awaited = local.group.propose(codec.encode(command), expected_term=local.group.term)
+        awaited.add_done_callback(lambda done: done.cancelled() or done.exception())
+        return await self._end_here(local, request.end)
 
     async def _end_here(
         self, local: LocalReplica, request: commands.EndTransaction

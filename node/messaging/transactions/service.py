@@ -17,12 +17,13 @@ from node.messaging.transactions.holds import CommitHolds
 from node.messaging.transactions.inspection import TransactionInspector
 from node.messaging.transactions.orphans import OrphanSweeper
 from node.messaging.transactions.participants import Participants
-from node.messaging.transactions.placement import CoordinatorPlacement, TopicPlanner
 from node.messaging.transactions.planner import StepPlanner
 from node.messaging.transactions.steps import StepRunner
 from node.messaging.transactions.transient_copies import TransientCopies
 from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.coordinator_placement import CoordinatorPlacement, TopicPlanner
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import TRANSACTIONS_TOPIC
 from node.store.metadata.topics.producer_ids import ProducerIds
 
 
@@ -48,7 +49,7 @@ class TransactionService:
         participants, attempts = Participants(router), RunningAttempts(cluster)
         coordinators = Coordinators(
             router,
-            CoordinatorPlacement(router, access, plan_topic),
+            CoordinatorPlacement(router, access, plan_topic, TRANSACTIONS_TOPIC),
             CoordinatorDriver(router, access, participants, attempts, counters, tasks),
             ProducerIds(cluster),
             random,

@@ -145,16 +145,30 @@ class CompactedOffsets:
 
     def add(self, base: int, bits: int, stored_bytes: int) -> bool:
         """Adds new offsets of the chunk at `base`. Returns False if the set is at its limit."""
-        at = self._overlapping(base, base + CHUNK_OFFSETS)
-        known = self._pieces[at.start] if at else None
-        if known is None and self.is_full:
+        if self.is_full and not self._overlapping(base, base + CHUNK_OFFSETS):
             return False
-        if known is not None:
+        self._add(base, bits, stored_bytes)
+        return True
+
+    def add_gaps(self, first: int, end: int, kept: int) -> None:
+        """Adds the new offsets from `first` to `end` that have no bit in `kept`, and never had a
+        record here. It does so even if the set is at its limit."""
+        if not kept:
+            self.add_run(first, end, 0)
+            return
+        gaps = (run_bits(0, end - first) & ~kept) << first % CHUNK_OFFSETS
+        for base in range(first - first % CHUNK_OFFSETS, end, CHUNK_OFFSETS):
+            if gaps & _FULL:
+                self._add(base, gaps & _FULL, 0)
+            gaps >>= CHUNK_OFFSETS
+
+    def _add(self, base: int, bits: int, stored_bytes: int) -> None:
+        if at := self._overlapping(base, base + CHUNK_OFFSETS):
+            known = self._pieces[at.start]
             bits |= _unpack(known.packed, known.records)
             stored_bytes += known.stored_bytes
         self.serial += 1
         self._put(at, _chunk(base, bits, stored_bytes, self.serial))
-        return True
 
     def add_run(self, first: int, end: int, stored_bytes: int) -> None:
         """Adds new offsets from `first` to `end`, even if the set is at its limit."""

@@ -12,7 +12,10 @@ from typing import NamedTuple
 
 class BatchPlace(NamedTuple):
     """Locates a batch. `start_bytes` is the size of the earlier batches plus a constant. It and the
-    offsets increase from batch to batch, and append times never decrease."""
+    offsets increase from batch to batch, and append times never decrease.
+
+    With `is_block`, it stands for several remote batches, and has the time of the last one.
+    """
 
     base_offset: int
     next_offset: int
@@ -20,6 +23,7 @@ class BatchPlace(NamedTuple):
     append_time_ms: int
     stored_bytes: int
     entry_index: int
+    is_block: bool = False
 
 
 # Returns the batch that holds an offset, or else the next one, or None beyond the last.
@@ -35,9 +39,14 @@ def first_offset_by_bytes(
         find,
         first_offset=first_offset,
         next_offset=next_offset,
-        is_kept=lambda batch: batch.start_bytes >= start_bytes_min,
+        is_kept=lambda batch: _last_start_bytes(batch) >= start_bytes_min,
         keep_last=True,
     )
+
+
+def _last_start_bytes(batch: BatchPlace) -> int:
+    """A block stays as long as any of its batches might."""
+    return batch.start_bytes + (batch.stored_bytes - 1 if batch.is_block else 0)
 
 
 def first_offset_by_time(

@@ -10,11 +10,13 @@ milliseconds. Offsets, sequences and ids are at most 2^53-1.
 from node.partition.commands.admin import *
 from node.partition.commands.base import *
 from node.partition.commands.cleanup import *
+from node.partition.commands.mirrors import *
 from node.partition.commands.positions import *
 from node.partition.commands.producing import *
 from node.partition.commands.queues import *
 from node.partition.commands.redis import *
+from node.partition.commands.tiering import *
 from node.partition.commands.transactions import *
 
-Effect = RecordsAppended | Trimmed | RecordsCompacted | EntriesDeleted
+Effect = RecordsAppended | Trimmed | RecordsCompacted | EntriesDeleted | Offloaded
 Outcome = tuple[Reply, tuple[Effect, ...]]

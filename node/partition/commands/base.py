@@ -50,6 +50,8 @@ class Reason(StrEnum):
     STALE_PARTITIONS = "STALE_PARTITIONS"
     TRANSACTION_NOT_OPEN = "TRANSACTION_NOT_OPEN"
     LEASE_LOST = "LEASE_LOST"
+    READ_ONLY = "READ_ONLY"
+    PERMISSION_DENIED = "PERMISSION_DENIED"
     # node/base/records/ingest.py detects these before a command is proposed.
     RECORD_TOO_LARGE = "RECORD_TOO_LARGE"
     BATCH_TOO_LARGE = "BATCH_TOO_LARGE"

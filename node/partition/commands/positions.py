@@ -4,16 +4,20 @@ from dataclasses import dataclass
 
 from node.partition.commands.base import Command, CommandRefused, Reply
 
+NO_LEADER_EPOCH = -1
+
 
 @dataclass(slots=True)
 class GroupMark:
     """Accompanies the commit of a consumer group. Commits are ordered by the coordinator's `epoch`
     and then by `sequence`; sequence 0 only creates a missing position. `offset` is what the group
-    reads back. It may lie beyond the end, and -1 means that nothing is committed."""
+    reads back. It may lie beyond the end, and -1 means that nothing is committed. The group also
+    reads back `leader_epoch`, which means nothing to the broker."""
 
     epoch: int
     sequence: int
     offset: int
+    leader_epoch: int = NO_LEADER_EPOCH
 
 
 @dataclass(slots=True)
@@ -85,3 +89,17 @@ class DropPositions(Command):
 @dataclass(slots=True)
 class PositionsDropped(Reply):
     count: int
+
+
+@dataclass(slots=True)
+class ChangeGroupRows(Command):
+    """Carries a change of the members of Kafka groups (node/partition/group_rows.py)."""
+
+    data: bytes
+
+
+@dataclass(slots=True)
+class GroupRowsChanged(Reply):
+    """Has the epoch of the latest coordinator. The change of any other one was void."""
+
+    epoch: int

@@ -62,6 +62,8 @@ class Append(Command):
     - `transaction` hides the records until it ends. It requires a `producer` without OPENED rules,
       and excludes dedup ids. With `commits`, storing the batch also commits the transaction.
     - `entries` chooses the records' entry ids (node/partition/redis_streams), and may refuse some.
+    - `kept` has a bit for each of the `record_count` offsets that has a record in the sparse batch.
+      The others count as compacted. Only mirrors set it, to repeat the gaps of their source.
 
     With `dedup_ids`, one for each record, the batch is stored without its repeated and refused
     records. It is uncompressed and has no `dedup_id`, `origin` or `expected_next_offset`.
@@ -86,6 +88,7 @@ class Append(Command):
     commits: bool = False
     entries: bytes = b""
     grant_terms: tuple[int, ...] = ()
+    kept: int | None = None
 
 
 @dataclass(slots=True)

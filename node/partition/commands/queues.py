@@ -137,3 +137,10 @@ class MarkIdle(Command):
     queue: int
     is_idle: bool
     idle_ms: int
+
+
+@dataclass(slots=True)
+class ChangeMqttSession(Command):
+    """Carries a change of the partition's MQTT session (node/partition/mqtt_session.py)."""
+
+    data: bytes

@@ -21,12 +21,14 @@ class TransactionRef:
 @dataclass(slots=True)
 class StageInputs(Command):
     """Adds acknowledgements and stream positions to a transaction, all or none. They take effect
-    when it commits. With `commits`, staging them also commits it. A repeat changes nothing."""
+    when it commits. With `commits`, staging them also commits it. A repeat changes nothing.
+    `mqtt_receipt` marks messages of the partition's MQTT session as stored."""
 
     transaction: TransactionRef
     acks: tuple[QueueAcks, ...] = ()
     positions: tuple[PositionCommit, ...] = ()
     commits: bool = False
+    mqtt_receipt: bytes = b""
 
 
 @dataclass(slots=True)

@@ -100,7 +100,8 @@ class Queue:
 
     Invariants:
     - Each offset below `cursor` is in `settled`, in exactly one row, or held by a pending entry of
-      the `group`. After a seek, a pending dead letter may also be in one of the others.
+      the `group` or by the partition's MQTT session. After a seek, a pending dead letter may also
+      be in one of the others.
     - Offsets from `cursor` on have never been leased. The cursor skips those that are `cancelled`,
       compacted or in a hole, and never rests on the last two.
     """

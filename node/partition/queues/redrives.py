@@ -109,6 +109,11 @@ class Redrives:
         """Whether a redrive has ever begun in this partition."""
         return self._operation > 0
 
+    @property
+    def has_returned(self) -> bool:
+        """Whether the partition has ever stored records for a single subscription."""
+        return self._returned_to > 0
+
     def present(self, first: int, count: int) -> int:
         """Returns the bits of those of the records that readers still see."""
         return self.departed.unsettled(first, run_bits(0, count))

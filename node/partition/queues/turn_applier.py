@@ -45,6 +45,7 @@ class TurnApplier:
         version = queue.context.machine_version
         if version < ALL_TURN_FIELDS_SINCE:
             turn = without_newer_fields(turn, version)
+        self.evicted_records = 0
         self._queue = queue
         self._turn = turn
         self._log_time_ms = log_time_ms
@@ -356,6 +357,7 @@ class TurnApplier:
         if row is not None and (bits := eviction.bits & row.bits):
             self._queue.waiting.remove(eviction.source, row, bits)
             if self._turn.evicted_reason != DUE:
+                self.evicted_records += bits.bit_count()
                 self._counts.length_limit_dropped_records += bits.bit_count()
             self._requeuer.discard(row, bits, self._turn.evicted_reason)
 

@@ -73,7 +73,7 @@ def _create(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> 
     _set_counters(group, step)
 
 
-def _set_id(context: StepContext, step: pb.GroupStep, _result: pb.StepResult) -> None:
+def set_id(context: StepContext, step: pb.GroupStep, _result: pb.StepResult) -> None:
     """Seeks the queue. Entries stay pending, and those below the position keep their records."""
     machine, queue, pending = context.machine, context.queue, context.group.pending
     position = _position(context, step)
@@ -151,7 +151,7 @@ def _ack_delete(
 
 _APPLIERS: dict[int, Callable[[StepContext, pb.GroupStep, pb.StepResult], None]] = {
     _Step.KIND_CREATE: _create,
-    _Step.KIND_SET_ID: _set_id,
+    _Step.KIND_SET_ID: set_id,
     _Step.KIND_CREATE_CONSUMER: _create_consumer,
     _Step.KIND_DELETE_CONSUMER: _delete_consumer,
     _Step.KIND_READ_HISTORY: read_history,

@@ -26,6 +26,7 @@ from node.partition.redis_streams.aborts import (
     note_ids,
     undoes_aborts,
 )
+from node.partition.redis_streams.copying import apply_copy
 from node.partition.redis_streams.expiry import DEADLINE_MS_MAX, EXPIRED
 from node.partition.redis_streams.idempotence import DIGEST_BYTES, Remembered
 from node.partition.redis_streams.ids import (
@@ -102,6 +103,8 @@ def add_entries(machine: Partition, append: Append, store: Callable[[Append], Ou
             )
         if change.add.trims:
             effects += _trim_after(Trimmer(machine, change, old_last_id, ids), change.add, outcomes)
+        if change.HasField("copy"):
+            effects += apply_copy(machine, change.copy)
     if numbering.repeated_ids:
         machine.idempotence.repeated += len(numbering.repeated_ids)
         result.repeated_ids = b"".join(map(pack_id, numbering.repeated_ids))
@@ -143,6 +146,8 @@ def change_entries(machine: Partition, data: bytes) -> Outcome:
         case "set_expiry":
             if (refused := _set_expiry(machine, change, result)) is not None:
                 return refused, ()
+        case None if change.HasField("copy"):
+            effects = apply_copy(machine, change.copy)
         case kind:
             raise AssertionError(f"no change of entries: {kind}")
     return _finish(machine, change, result), effects

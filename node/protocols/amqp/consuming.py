@@ -368,7 +368,7 @@ class ChannelConsuming:
         if self._consumers.get(consumer.tag) is not consumer:
             return
         self._remove(consumer)
-        if why.reason in ("PERMISSION_DENIED", "UNAUTHENTICATED", "NODE_DRAINING"):
+        if why.reason in ("PERMISSION_DENIED", "UNAUTHENTICATED", "NODE_DRAINING", "READ_ONLY"):
             self.channel.fail(why, m.BasicConsume)
         elif "consumer_cancel_notify" in self.channel.connection.capabilities:
             self.channel.send_method(m.BasicCancel(consumer_tag=consumer.tag, nowait=True))

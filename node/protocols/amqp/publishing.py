@@ -42,6 +42,7 @@ _CLIENT_ERRORS = frozenset(
         "RECORD_TOO_LARGE",
         "BATCH_TOO_LARGE",
         "MALFORMED_BATCH",
+        "READ_ONLY",
     }
 )
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+from urllib.parse import unquote
 
-from cluster.peer_tls import NODE_URI_PREFIX, peer_uris
+from cluster.peer_tls import MQTT_CLIENT_URI_PREFIX, NODE_URI_PREFIX, peer_uris
 from cluster.tls_stream import TlsStream
 from node.api.auth.credentials import ClientCertificate
 
@@ -20,6 +21,7 @@ def client_certificate(stream: asyncio.Transport) -> ClientCertificate | None:
     names = [value for part in certificate["subject"] for key, value in part if key == "commonName"]
     if len(names) != 1:
         return None
-    return ClientCertificate(
-        names[0], int(ssl.cert_time_to_seconds(certificate["notAfter"]) * 1000)
-    )
+    prefix = MQTT_CLIENT_URI_PREFIX
+    ids = (unquote(uri.removeprefix(prefix)) for uri in peer_uris(stream) if uri.startswith(prefix))
+    expires_at_ms = int(ssl.cert_time_to_seconds(certificate["notAfter"]) * 1000)
+    return ClientCertificate(names[0], expires_at_ms, next(ids, ""))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import resource
+from collections.abc import Mapping
 
 logger = logging.getLogger(__name__)
 
@@ -34,16 +35,22 @@ def raise_open_files_limit() -> int:
     return soft
 
 
-def listener_connections_max(
-    open_files_max: int, configured: int, *, name: str, taken: int = 0
-) -> int:
-    """Returns how many connections an optional listener admits.
+def listener_connections_max(open_files_max: int, configured: Mapping[str, int]) -> dict[str, int]:
+    """Returns how many connections each optional listener admits, by name.
 
-    It gets at most half of the clients' descriptors that are not `taken` by earlier listeners.
+    Each gets at most half of what earlier ones have left; existing deployments rely on that. It
+    would leave MQTT almost nothing, so with MQTT all listeners and gRPC get equal shares instead.
+    What a listener does not need of its share goes to the others.
     """
-    admitted = min(configured, (_client_descriptors(open_files_max) - taken) // 2)
-    if admitted < configured:
-        _warn_of_limit(open_files_max, admitted, name)
+    is_equal = any(name.startswith("mqtt") for name in configured)
+    names = sorted(configured, key=configured.__getitem__) if is_equal else list(configured)
+    admitted, left = dict(configured), _client_descriptors(open_files_max)
+    for served, name in enumerate(names):
+        shares = len(names) - served + 1 if is_equal else 2
+        admitted[name] = min(configured[name], left // shares)
+        left -= admitted[name]
+        if admitted[name] < configured[name]:
+            _warn_of_limit(open_files_max, admitted[name], name.upper())
     return admitted
 
 

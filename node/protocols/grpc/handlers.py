@@ -14,7 +14,7 @@ from node.api.auth.options import AuthMode
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
 from node.api.rpc_calls import api_call
-from node.base.rpc import backup_methods
+from node.base.rpc import backup_methods, feed_methods
 from node.base.rpc import methods as opaque
 from node.base.rpc.call import Handler
 from node.protocols.grpc.ending import end_call
@@ -24,10 +24,12 @@ from quorumq.channel import Kind, Method
 
 _Table = list[tuple[Method[Any, Any], Callable[..., Any]]]
 ClientOf = Callable[[GrpcCall], ClientActivity]
+_UNNAMED_SERVICES = "MessagingService", "Internal"
 _NAMED_METHODS = [
     method
-    for method in (*vars(methods).values(), *vars(backup_methods).values())
-    if isinstance(method, Method) and "MessagingService" not in method.path
+    for module in (methods, backup_methods, feed_methods)
+    for method in vars(module).values()
+    if isinstance(method, Method) and not any(map(method.path.__contains__, _UNNAMED_SERVICES))
 ]
 
 

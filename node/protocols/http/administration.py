@@ -13,6 +13,8 @@ from node.protocols.http.exchange import Exchange, JsonEndpoint, JsonReply
 from node.protocols.http.proto_json import AnyDescriptor, fill_message, to_json
 from quorumq.v1 import (
     admin_pb2,
+    mirrors_pb2,
+    mqtt_pb2,
     policies_pb2,
     routing_pb2,
     schedules_pb2,
@@ -20,9 +22,11 @@ from quorumq.v1 import (
     transactions_pb2,
 )
 
-# A key is both a path segment and an attribute of BrokerApi.
+# The keys are path segments.
 _SERVICES = {
     "admin": admin_pb2.DESCRIPTOR.services_by_name["AdminService"],
+    "mirrors": mirrors_pb2.DESCRIPTOR.services_by_name["MirrorService"],
+    "mqtt": mqtt_pb2.DESCRIPTOR.services_by_name["MqttService"],
     "policies": policies_pb2.DESCRIPTOR.services_by_name["PolicyService"],
     "routing": routing_pb2.DESCRIPTOR.services_by_name["RoutingService"],
     "schedules": schedules_pb2.DESCRIPTOR.services_by_name["ScheduleService"],

@@ -1,15 +1,18 @@
-"""Lists the ACL operations that a caller may perform on a topic or on the cluster."""
+"""Lists the ACL operations that a caller may perform on a topic, a group or the cluster."""
 
 from __future__ import annotations
 
 from node.api.admin.security import SecurityApi
 from node.api.auth.permissions import Action, Permission
+from node.api.broker import BrokerApi
 from node.base.rpc.errors import RequestRefused
 from node.protocols.kafka.admin.acl_bindings import Operation
 from node.protocols.kafka.call import KafkaCall
+from node.protocols.kafka.group_errors import FAILURES
 
 _OF_TOPIC = {
-    Action.DESCRIBE: (Operation.DESCRIBE, Operation.DESCRIBE_CONFIGS),
+    Action.DESCRIBE: (Operation.DESCRIBE,),
+    Action.DESCRIBE_CONFIGS: (Operation.DESCRIBE_CONFIGS,),
     Action.CONSUME: (Operation.READ,),
     Action.PRODUCE: (Operation.WRITE,),
     Action.CREATE: (Operation.CREATE,),
@@ -19,9 +22,21 @@ _OF_TOPIC = {
 }
 _OF_CLUSTER = {
     # Idempotent writes need no right of their own.
-    Action.DESCRIBE: (Operation.DESCRIBE, Operation.DESCRIBE_CONFIGS, Operation.IDEMPOTENT_WRITE),
+    Action.DESCRIBE: (Operation.DESCRIBE, Operation.IDEMPOTENT_WRITE),
+    Action.DESCRIBE_CONFIGS: (Operation.DESCRIBE_CONFIGS,),
     Action.CREATE: (Operation.CREATE,),
-    Action.ADMIN: (Operation.ALTER, Operation.ALTER_CONFIGS, Operation.CLUSTER_ACTION),
+    Action.ALTER: (Operation.ALTER,),
+    Action.ALTER_CONFIGS: (Operation.ALTER_CONFIGS,),
+    Action.CLUSTER_ACTION: (Operation.CLUSTER_ACTION,),
+}
+_OF_GROUP = {
+    Action.CONSUME: Operation.READ,
+    Action.ADMIN: Operation.DELETE,
+    Action.DESCRIBE: Operation.DESCRIBE,
+}
+_OF_GROUP_CONFIGS = {
+    Action.DESCRIBE_CONFIGS: Operation.DESCRIBE_CONFIGS,
+    Action.ALTER_CONFIGS: Operation.ALTER_CONFIGS,
 }
 
 
@@ -34,3 +49,15 @@ async def allowed_operations(security: SecurityApi, call: KafkaCall, topic: str 
     except RequestRefused:
         return set()
     return {int(operation) for one in held for operation in operations[one.action]}
+
+
+async def group_operations(api: BrokerApi, call: KafkaCall, name: str) -> set[int]:
+    try:
+        actions = await api.groups.allowed_actions(name, call.context)
+    except FAILURES:
+        return set()
+    return {_OF_GROUP[action] for action in actions} | {
+        operation
+        for action, operation in _OF_GROUP_CONFIGS.items()
+        if api.group_configs.allows(action, name, call.context)
+    }

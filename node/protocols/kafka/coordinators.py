@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from kafka.protocol.metadata.find_coordinator import FindCoordinatorRequest, FindCoordinatorResponse
 
+from node.api.topics.groups import GroupRefused
 from node.base.rpc.errors import RequestRefused
 from node.protocols.kafka.brokers import BrokerAddress
 from node.protocols.kafka.call import KafkaCall
@@ -34,7 +35,7 @@ class KafkaCoordinators(KafkaModule):
             call.limit_time(_TIMEOUT_MS)
             found = [await self._of_transactions(call, key) for key in keys]
         elif request.key_type == _GROUP_KEY:
-            found = [await self._of_groups(call)] * len(keys)
+            found = await self._of_groups(call, keys)
         else:
             code = call.fail(KafkaCode.INVALID_REQUEST)
             found = [_failed(code, "only groups and transactions have a coordinator")] * len(keys)
@@ -47,15 +48,23 @@ class KafkaCoordinators(KafkaModule):
             )
         )
 
-    async def _of_groups(self, call: KafkaCall) -> dict[str, Any]:
+    async def _of_groups(self, call: KafkaCall, names: Sequence[str]) -> list[dict[str, Any]]:
         try:
-            node_id = await self._groups.find_coordinator(call.context)
+            nodes = await self._groups.find_coordinators(names, call.context)
         except FAILURES as why:
-            return _failed(group_code(call, why), str(why))
-        if (broker := self._brokers.live().get(node_id)) is None:
-            code = call.fail(KafkaCode.COORDINATOR_NOT_AVAILABLE)
-            return _failed(code, f"node {node_id} coordinates, but has no Kafka port")
-        return _found(broker)
+            return [_failed(group_code(call, why), str(why))] * len(names)
+        brokers = self._brokers.live()
+
+        def answer(node: int | GroupRefused) -> dict[str, Any]:
+            if isinstance(node, GroupRefused):
+                return _failed(group_code(call, node), str(node))
+            if node not in brokers:
+                code = call.fail(KafkaCode.COORDINATOR_NOT_AVAILABLE)
+                return _failed(code, f"node {node} coordinates, but has no Kafka port")
+            return _found(brokers[node])
+
+        answers = {node: answer(node) for node in dict.fromkeys(nodes)}
+        return [answers[node] for node in nodes]
 
     async def _of_transactions(self, call: KafkaCall, key: str) -> dict[str, Any]:
         """Every node forwards to the coordinator, so naming its node only saves a hop."""

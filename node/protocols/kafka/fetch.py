@@ -19,6 +19,7 @@ from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, code_of
 from node.protocols.kafka.fetch_response import FetchAnswer, encode_fetch_response
 from node.protocols.kafka.names import topic_name
+from node.protocols.kafka.read_replicas import ReadReplicas
 from node.protocols.kafka.routes import KafkaModule, KafkaRoute
 from node.v1 import wire_pb2 as wire
 
@@ -35,7 +36,7 @@ _UNPAUSED_BYTES_MAX = 48 << 10  # Encoding these takes tens of milliseconds if t
 _FIRST_ZSTD_VERSION = 10
 READ_COMMITTED = 1
 
-_CacheKey = tuple[str, int, int, int, int, bool]
+_CacheKey = tuple[str, int, int, int, int, int, bool]
 
 
 class EncodedBatches:
@@ -49,7 +50,7 @@ class EncodedBatches:
     async def of(self, delivery: wire.Delivery, *, allows_zstd: bool) -> list[bytes]:
         # Compaction only removes records, so it changes the size of what lies between two offsets.
         span = delivery.base_offset, delivery.next_offset, len(delivery.batch)
-        key = (delivery.topic_id, delivery.partition, *span, allows_zstd)
+        key = (delivery.topic_id, delivery.partition, *span, delivery.append_time_ms, allows_zstd)
         if (batches := self._batches.get(key)) is not None:
             return batches
         batches = []
@@ -97,6 +98,7 @@ class KafkaFetch(KafkaModule):
     def __init__(self, server: ProtocolServer) -> None:
         super().__init__(server)
         self._log = self._api.log_reading
+        self._replicas = ReadReplicas(self._log, self._brokers, self._config.node_id)
         self._encoded = EncodedBatches(CACHE_BYTES_MAX)
         self._filling = asyncio.Semaphore(FILLING_MAX)
         # These wait for other nodes, and must not delay the rest.
@@ -123,17 +125,24 @@ class KafkaFetch(KafkaModule):
         asked = [(topic.topic, one) for topic in request.topics for one in topic.partitions]
         is_committed = request.isolation_level == READ_COMMITTED
         partitions = await call.rows(_partition(name, one, is_committed) for name, one in asked)
-        await self._wait(call, request, partitions)
+        elsewhere = await self._wait(call, request, partitions)
         batches: dict[FetchedPartition, list[bytes]] = {}
-        ready = [one for one in partitions if one.refused is None and one.offset < one.readable_end]
+        served = (one for one in partitions if one.refused is None and one not in elsewhere)
+        ready = [one for one in served if one.offset < one.readable_end]
         if ready:
             async with self._filling if all(one.local for one in ready) else self._relaying:
                 room = _ResponseRoom(request.max_bytes)
                 for one, (_, wanted) in zip(partitions, asked, strict=True):
-                    if one.refused is None:
+                    if one.refused is None and one not in elsewhere:
                         batches[one] = await self._fill(call, one, wanted.partition_max_bytes, room)
+        if request.rack_id:
+            lost = [one for one in partitions if _is_unavailable(one) and not batches.get(one)]
+            elsewhere |= await self._replicas.instead(call, lost)
         answers = iter(
-            await call.rows(_answer(call, one, batches.get(one, [])) for one in partitions)
+            await call.rows(
+                _answer(call, one, batches.get(one, []), elsewhere.get(one, -1))
+                for one in partitions
+            )
         )
         topics = await call.rows(
             (t.topic, list(islice(answers, len(t.partitions)))) for t in request.topics
@@ -144,15 +153,20 @@ class KafkaFetch(KafkaModule):
 
     async def _wait(
         self, call: KafkaCall, request: Any, partitions: list[FetchedPartition]
-    ) -> None:
-        woken = asyncio.Event()
+    ) -> dict[FetchedPartition, int]:
+        """Returns at once with the partitions that the client should fetch from other nodes."""
+        woken, elsewhere = asyncio.Event(), {}
         self._waiting[woken] = None
         try:
+            if request.rack_id:
+                for one in partitions:
+                    one.prefers_replica = True
+                elsewhere = await self._replicas.closer(call, request.rack_id, partitions)
             await self._log.wait(
-                partitions,
+                [one for one in partitions if one not in elsewhere] if elsewhere else partitions,
                 call.context,
                 min_bytes=min(request.min_bytes, RESPONSE_BYTES_MAX),
-                wait_s=0 if self._is_draining else request.max_wait_ms / 1000,
+                wait_s=0 if self._is_draining or elsewhere else request.max_wait_ms / 1000,
                 woken=woken,
             )
         except RequestRefused as refused:
@@ -160,6 +174,11 @@ class KafkaFetch(KafkaModule):
                 one.refused = refused
         finally:
             del self._waiting[woken]
+        if request.rack_id:  # No change of leader moves a client away from a former replica.
+            accepted = (one for one in partitions if one.refused is None and one not in elsewhere)
+            leaving = [one for one in accepted if self._is_draining or one.local is None]
+            elsewhere |= await self._replicas.instead(call, leaving)
+        return elsewhere
 
     async def _fill(
         self, call: KafkaCall, one: FetchedPartition, bytes_max: int, room: _ResponseRoom
@@ -201,12 +220,21 @@ def _partition(name: str, wanted: Any, is_committed: bool) -> FetchedPartition:
     return one
 
 
-def _answer(call: KafkaCall, one: FetchedPartition, batches: list[bytes]) -> FetchAnswer:
+def _is_unavailable(one: FetchedPartition) -> bool:
+    """Returns whether another node might serve a partition that this one has refused."""
+    if one.refused is None or not one.group_id:
+        return False
+    return code_of(one.refused) in (KafkaCode.NOT_LEADER_OR_FOLLOWER, KafkaCode.REQUEST_TIMED_OUT)
+
+
+def _answer(
+    call: KafkaCall, one: FetchedPartition, batches: list[bytes], replica: int
+) -> FetchAnswer:
     """Records that were read before a refusal are sent. The next fetch meets the refusal again."""
     if one.refused is None or batches:
         offsets = one.first_offset, one.end_offset, one.stable_offset
-        return FetchAnswer(one.partition, KafkaCode.NONE, *offsets, batches)
+        return FetchAnswer(one.partition, KafkaCode.NONE, *offsets, batches, replica)
     code = code_of(one.refused)
     if code is KafkaCode.REQUEST_TIMED_OUT:  # Java's consumer fails on this code in a fetch.
         code = KafkaCode.NOT_LEADER_OR_FOLLOWER
-    return FetchAnswer(one.partition, call.fail(code), -1, -1, -1, [])
+    return FetchAnswer(one.partition, call.fail(code), -1, -1, -1, [], replica)

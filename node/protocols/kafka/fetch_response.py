@@ -13,7 +13,6 @@ from node.protocols.kafka.errors import KafkaCode
 _FIRST_LOG_START_VERSION, _FIRST_SESSION_VERSION = 5, 7
 _FIRST_PREFERRED_REPLICA_VERSION, _FIRST_FLEXIBLE_VERSION = 11, 12
 _PARTITION = struct.Struct(">ihqq")
-_NO_REPLICA = struct.pack(">i", -1)
 # A transport writes one large part faster than many small ones.
 _JOINED_BYTES_MAX = 16 << 10
 _QUICK_ROWS, _ROW_US = 1_000, 2
@@ -28,6 +27,7 @@ class FetchAnswer(NamedTuple):
     end_offset: int
     stable_offset: int
     batches: list[bytes]
+    read_replica: int = -1
 
 
 def encode_fetch_response(
@@ -38,9 +38,7 @@ def encode_fetch_response(
 ) -> Steps[list[bytes]]:
     is_flexible = version >= _FIRST_FLEXIBLE_VERSION
     length, no_tags = (_compact_length, b"\0") if is_flexible else (_length, b"")
-    after_offsets = length(0)  # Aborted records are never sent, so none need be listed.
-    if version >= _FIRST_PREFERRED_REPLICA_VERSION:
-        after_offsets += _NO_REPLICA
+    no_aborts = length(0)  # Aborted records are never sent, so none need be listed.
     parts: list[bytes] = []
     rows = 0
     text = bytearray(throttle_ms.to_bytes(4))
@@ -51,11 +49,14 @@ def encode_fetch_response(
         encoded = name.encode()
         text += length(len(encoded)) if is_flexible else len(encoded).to_bytes(2)
         text += encoded + length(len(answers))
-        for partition, error, first_offset, end_offset, stable_offset, batches in answers:
+        for partition, error, first_offset, end_offset, stable_offset, batches, replica in answers:
             text += _PARTITION.pack(partition, error, end_offset, stable_offset)
             if version >= _FIRST_LOG_START_VERSION:
                 text += first_offset.to_bytes(8, signed=True)
-            text += after_offsets + length(sum(map(len, batches)))
+            text += no_aborts
+            if version >= _FIRST_PREFERRED_REPLICA_VERSION:
+                text += replica.to_bytes(4, signed=True)
+            text += length(sum(map(len, batches)))
             for batch in batches:
                 if len(batch) <= _JOINED_BYTES_MAX:
                     text += batch

@@ -31,7 +31,12 @@ from node.api.topics.groups import (
 )
 from node.base.rpc.errors import RequestRefused
 from node.protocols.kafka.call import KafkaCall
-from node.protocols.kafka.consumer_protocol import parse_assignment, subscribed_topics
+from node.protocols.kafka.consumer_protocol import (
+    encode_assignment,
+    owned_partitions,
+    parse_assignment,
+    subscribed_topics,
+)
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.group_errors import FAILURES, group_code
 from node.protocols.kafka.routes import KafkaModule, KafkaRoute
@@ -73,7 +78,7 @@ class KafkaGroupMembers(KafkaModule):
         assignments = {}
         for member_id, data in given.items():
             assignments[member_id] = (
-                parse_assignment(data) if is_parsed else GroupAssignment(data=data)
+                parse_assignment(data) if is_parsed else GroupAssignment(data=data, is_unread=True)
             )
             await call.pace(1 + len(data) // _NAME_BYTES)
         sync = GroupSync(
@@ -87,11 +92,12 @@ class KafkaGroupMembers(KafkaModule):
         except FAILURES as why:
             code = KafkaCode.REBALANCE_IN_PROGRESS if _is_loading(why) else group_code(call, why)
             return SyncGroupResponse(error_code=code, assignment=b"")
+        partitions = synced.partitions
         return SyncGroupResponse(
             error_code=0,
             protocol_type=synced.protocol_type,
             protocol_name=synced.protocol,
-            assignment=synced.assignment,
+            assignment=synced.assignment if partitions is None else encode_assignment(partitions),
         )
 
     async def _heartbeat(self, call: KafkaCall, request: Any) -> Any:
@@ -159,6 +165,7 @@ async def _join_of(call: KafkaCall, request: Any) -> GroupJoin:
         protocol_type=request.protocol_type,
         protocols=protocols,
         topics=tuple(sorted(topics)),
+        owned=owned_partitions(next(iter(protocols.values()), b"")) if is_read else {},
         requires_member_id=call.version >= 4,
     )
 

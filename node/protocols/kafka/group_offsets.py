@@ -15,7 +15,15 @@ from kafka.protocol.consumer.group import (
 )
 from kafka.protocol.producer.transaction import TxnOffsetCommitRequest, TxnOffsetCommitResponse
 
-from node.api.topics.groups import CommittedOffset, Enlist, Failure, MemberClaim, PartitionName
+from node.api.topics.groups import (
+    CommittedOffset,
+    Enlist,
+    Failure,
+    GroupError,
+    GroupRefused,
+    MemberClaim,
+    PartitionName,
+)
 from node.api.transactions.fenced import TransactionRef
 from node.base.rpc.errors import RequestRefused
 from node.protocols.kafka.call import KafkaCall
@@ -31,6 +39,8 @@ _NO_OFFSET = CommittedOffset()
 _PART_SIZE = 5_000
 # From this version on, TxnOffsetCommit needs no AddOffsetsToTxn (KIP-890).
 _FIRST_BEGINNING_VERSION = 5
+_FIRST_BATCHED_VERSION = 8  # of OffsetFetch
+_FIRST_EPOCH_VERSION = 9  # of OffsetCommit and OffsetFetch
 _RETRIABLE = (
     KafkaCode.COORDINATOR_LOAD_IN_PROGRESS,
     KafkaCode.COORDINATOR_NOT_AVAILABLE,
@@ -42,18 +52,20 @@ _Failures = Mapping[PartitionName, Failure | KafkaRefused]
 
 
 class KafkaGroupOffsets(KafkaModule):
-    """Translates the requests on committed offsets. Leader epochs are always -1."""
+    """Translates the requests on committed offsets."""
 
     def routes(self) -> Iterable[KafkaRoute]:
-        yield KafkaRoute(OffsetCommitRequest, 2, 8, self._commit)
+        yield KafkaRoute(OffsetCommitRequest, 2, 9, self._commit)
         yield KafkaRoute(TxnOffsetCommitRequest, 0, 5, self._stage)
-        yield KafkaRoute(OffsetFetchRequest, 1, 7, self._fetch)
+        yield KafkaRoute(OffsetFetchRequest, 1, 9, self._fetch)
         yield KafkaRoute(OffsetDeleteRequest, 0, 0, self._delete)
 
     async def _commit(self, call: KafkaCall, request: Any) -> Any:
         generation = request.generation_id_or_member_epoch
         claim = MemberClaim(request.member_id, request.group_instance_id, generation)
         failures = await self._write(call, request, claim)
+        if call.version < _FIRST_EPOCH_VERSION:
+            failures = _as_generations(failures)
         return await _response(OffsetCommitResponse, call, request, failures)
 
     async def _stage(self, call: KafkaCall, request: Any) -> Any:
@@ -72,7 +84,7 @@ class KafkaGroupOffsets(KafkaModule):
                 raise KafkaRefused(code, refused.error.message) from refused
 
         claim = MemberClaim(request.member_id, request.group_instance_id, request.generation_id)
-        failures = await self._write(call, request, claim, enlist)
+        failures = _as_generations(await self._write(call, request, claim, enlist))
         return await _response(TxnOffsetCommitResponse, call, request, failures)
 
     async def _write(
@@ -92,11 +104,14 @@ class KafkaGroupOffsets(KafkaModule):
     async def _read(
         self, call: KafkaCall, request: Any, names: Sequence[PartitionName]
     ) -> tuple[dict[PartitionName, CommittedOffset], dict[PartitionName, Failure]]:
+        group, claim = request.group_id, None
+        if call.version >= _FIRST_EPOCH_VERSION:
+            claim = MemberClaim(request.member_id or "", None, request.member_epoch)
         if request.topics is None:
-            return await self._groups.fetch_offsets(request.group_id, None, call.context)
+            return await self._groups.fetch_offsets(group, None, call.context, claim)
         offsets, failures = dict[PartitionName, CommittedOffset](), dict[PartitionName, Failure]()
         for part in _parts(names):
-            found, failed = await self._groups.fetch_offsets(request.group_id, part, call.context)
+            found, failed = await self._groups.fetch_offsets(group, part, call.context, claim)
             offsets |= found
             failures |= failed
             await call.pace(len(part))
@@ -117,6 +132,25 @@ class KafkaGroupOffsets(KafkaModule):
         return await _response(OffsetDeleteResponse, call, request, failures)
 
     async def _fetch(self, call: KafkaCall, request: Any) -> Any:
+        if call.version < _FIRST_BATCHED_VERSION:
+            entry = OffsetFetchResponse.OffsetFetchResponseTopic
+            kinds = entry, entry.OffsetFetchResponsePartition
+            code, topics = await self._fetch_group(call, request, request.require_stable, kinds)
+            return OffsetFetchResponse(error_code=code, topics=topics)
+        group, groups = OffsetFetchResponse.OffsetFetchResponseGroup, []
+        entry = group.OffsetFetchResponseTopics
+        kinds = entry, entry.OffsetFetchResponsePartitions
+        # A group that is named twice is answered once, since each answer can be large.
+        for asked in {one.group_id: one for one in request.groups}.values():
+            code, topics = await self._fetch_group(call, asked, request.require_stable, kinds)
+            groups.append(group(group_id=asked.group_id, topics=topics, error_code=code))
+            await call.pace(10)
+        return OffsetFetchResponse(groups=groups)
+
+    async def _fetch_group(
+        self, call: KafkaCall, request: Any, requires_stable: bool, kinds: tuple[Any, Any]
+    ) -> tuple[KafkaCode, list[Any]]:
+        """`kinds` are the classes of the response's topics and partitions."""
         asked = await call.merged((t.name, t.partition_indexes) for t in request.topics or ())
         names = await call.rows((_full_name(name), n) for name in asked for n in asked[name])
         code = KafkaCode.NONE
@@ -124,7 +158,7 @@ class KafkaGroupOffsets(KafkaModule):
             offsets, failures = await self._read(call, request, names)
             codes = dict(await call.rows((n, group_code(call, why)) for n, why in failures.items()))
             for staged in [name for name, one in offsets.items() if not one.is_stable]:
-                if request.require_stable:
+                if requires_stable:
                     offsets[staged], codes[staged] = _NO_OFFSET, KafkaCode.UNSTABLE_OFFSET_COMMIT
                 elif offsets[staged].offset < 0:
                     del offsets[staged]
@@ -135,26 +169,35 @@ class KafkaGroupOffsets(KafkaModule):
             for full_name, partition in offsets:
                 if (name := kafka_name(full_name)) is not None:
                     asked.setdefault(name, {})[partition] = None
-        entry = OffsetFetchResponse.OffsetFetchResponseTopic
 
         def result(name: PartitionName) -> Any:
             committed = offsets.get(name, _NO_OFFSET)
-            return entry.OffsetFetchResponsePartition(
+            return kinds[1](
                 partition_index=name[1],
                 committed_offset=committed.offset,
-                committed_leader_epoch=-1,
+                committed_leader_epoch=committed.leader_epoch,
                 metadata=committed.metadata,
                 error_code=codes.get(name, KafkaCode.NONE),
             )
 
-        topics = [
-            entry(
+        return code, [
+            kinds[0](
                 name=name,
                 partitions=await call.rows(result((_full_name(name), n)) for n in partitions),
             )
             for name, partitions in asked.items()
         ]
-        return OffsetFetchResponse(error_code=code, topics=topics)
+
+
+def _as_generations(failures: _Failures) -> _Failures:
+    """Replaces the error that only OffsetCommit 9 and later can have."""
+    illegal = GroupRefused(GroupError.ILLEGAL_GENERATION)
+    return {
+        name: illegal
+        if isinstance(why, GroupRefused) and why.error is GroupError.STALE_MEMBER_EPOCH
+        else why
+        for name, why in failures.items()
+    }
 
 
 def _parts(names: Sequence[PartitionName]) -> Iterable[Sequence[PartitionName]]:
@@ -182,7 +225,11 @@ async def _offsets_of(call: KafkaCall, request: Any) -> dict[PartitionName, Comm
     pairs = (
         (
             (_full_name(topic.name), one.partition_index),
-            CommittedOffset(one.committed_offset, one.committed_metadata or ""),
+            CommittedOffset(
+                one.committed_offset,
+                one.committed_metadata or "",
+                leader_epoch=one.committed_leader_epoch,
+            ),
         )
         for topic in request.topics
         for one in topic.partitions

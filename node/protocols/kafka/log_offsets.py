@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from itertools import islice
+from math import inf
 from typing import Any
 
 from kafka.protocol.admin import DeleteRecordsRequest, DeleteRecordsResponse
@@ -14,16 +15,24 @@ from kafka.protocol.consumer import ListOffsetsRequest, ListOffsetsResponse
 from node.api.records import NUMBER_MAX
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
+from node.protocols.kafka.admin.topic_configs import TopicConfigs
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.fetch import READ_COMMITTED
 from node.protocols.kafka.names import topic_name
 from node.protocols.kafka.routes import KafkaModule, KafkaRoute
+from node.protocols.kafka.topic_lookup import find_topic
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 
 LATEST, EARLIEST, MAX_TIMESTAMP = -1, -2, -3
-_FIRST_MAX_TIMESTAMP_VERSION = 7
+EARLIEST_LOCAL, LATEST_TIERED, EARLIEST_PENDING_UPLOAD = -4, -5, -6
+_FIRST_VERSIONS = {
+    MAX_TIMESTAMP: 7,
+    EARLIEST_LOCAL: 8,
+    LATEST_TIERED: 9,
+    EARLIEST_PENDING_UPLOAD: 11,
+}
 _LIST_TIMEOUT_MS = 5_000
 _DELETE_TIMEOUT_MS_MIN, _DELETE_TIMEOUT_MS_MAX = 1_000, 60_000
 _ListedTopic = ListOffsetsResponse.ListOffsetsTopicResponse
@@ -34,7 +43,7 @@ class KafkaLogOffsets(KafkaModule):
     """Asks each partition's leader, so that a result includes every acknowledged record."""
 
     def routes(self) -> Iterable[KafkaRoute]:
-        yield KafkaRoute(ListOffsetsRequest, 1, 7, self._list_offsets, cancels_on_close=True)
+        yield KafkaRoute(ListOffsetsRequest, 1, 11, self._list_offsets, cancels_on_close=True)
         yield KafkaRoute(DeleteRecordsRequest, 0, 2, self._delete_records)
 
     async def _list_offsets(self, call: KafkaCall, request: Any) -> Any:
@@ -68,26 +77,48 @@ class KafkaLogOffsets(KafkaModule):
     ) -> tuple[int, int]:
         """Returns an offset and its timestamp, or -1 for each that does not exist."""
         topic = checked_name(name, partition)
-        if time_ms == MAX_TIMESTAMP and call.version >= _FIRST_MAX_TIMESTAMP_VERSION:
+        if time_ms < EARLIEST and call.version < _FIRST_VERSIONS.get(time_ms, inf):
+            text = f"version {call.version} of ListOffsets has no timestamp {time_ms}"
+            raise RequestRefused("FEATURE_NOT_ENABLED", text)
+        if time_ms <= EARLIEST_LOCAL:
+            return await self._find_boundary(call, name, partition, time_ms), -1
+        if time_ms == MAX_TIMESTAMP:
             asked = admin.GetRecordRequest(topic=topic, partition=partition)
             newest = await self._api.log_reading.newest_created(asked, call.context)
             time_ms = newest.time_ms
-        if time_ms < EARLIEST:
-            text = f"version {call.version} of ListOffsets has no timestamp {time_ms}"
-            raise RequestRefused("FEATURE_NOT_ENABLED", text)
         query = admin.OffsetQuery(partition=partition, include_uncommitted=not is_committed)
         if time_ms == EARLIEST:
             query.start.earliest.SetInParent()
         elif time_ms != LATEST:
             query.start.time_ms = min(time_ms, NUMBER_MAX)
         by = pb.TIME_BY_CREATED if time_ms >= 0 else pb.TIME_BY_APPENDED
+        result = await self._ask(call, topic, query, by)
+        if time_ms < 0:
+            return result.offset, -1
+        return (result.offset, result.time_ms) if result.HasField("time_ms") else (-1, -1)
+
+    async def _find_boundary(self, call: KafkaCall, name: str, partition: int, which: int) -> int:
+        """A record is either local or remote, so one offset answers all three questions."""
+        query = admin.OffsetQuery(partition=partition)  # The end is found without the store.
+        result = await self._ask(call, topic_name(name), query, pb.TIME_BY_APPENDED)
+        if which == LATEST_TIERED:
+            return result.local_offset - 1
+        if result.local_offset:
+            return result.local_offset
+        if which == EARLIEST_PENDING_UPLOAD:
+            topic = await find_topic(self._topology, call, name)
+            if not TopicConfigs.of(topic, self._definitions.policy_retention(topic)).is_tiered:
+                return -1
+        return (await self._find(call, name, partition, EARLIEST, is_committed=False))[0]
+
+    async def _ask(
+        self, call: KafkaCall, topic: str, query: admin.OffsetQuery, by: pb.TimeBy
+    ) -> admin.OffsetResult:
         request = admin.ListOffsetsRequest(topic=topic, queries=[query], by=by)
         (result,) = (await self._api.admin.list_offsets(request, call.context)).results
         if result.HasField("error"):
             raise RequestRefused.from_error(result.error)
-        if time_ms < 0:
-            return result.offset, -1
-        return (result.offset, result.time_ms) if result.HasField("time_ms") else (-1, -1)
+        return result
 
     async def _delete_records(self, call: KafkaCall, request: Any) -> Any:
         timeout_ms = max(request.timeout_ms, _DELETE_TIMEOUT_MS_MIN)

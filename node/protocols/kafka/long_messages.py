@@ -113,18 +113,30 @@ class ResponseEncoder:
         self._out.reset()
 
 
-_ARRAYS: dict[type, list[tuple[str, bool]]] = {}  # names, and whether their elements have arrays
+# For each field with elements: its name, whether it is one structure, and whether it has arrays.
+_ARRAYS: dict[type, list[tuple[str, bool, bool]]] = {}
+
+
+def _has_arrays(field: Any) -> bool:
+    if not (field.is_struct() or field.is_struct_array()):
+        return False
+    return any(one.is_array() or _has_arrays(one) for one in field.fields.values())
 
 
 def count_elements(item: Any, count: int = 0) -> int:
     """Adds the elements of a message's arrays to `count`. It stops above STEP_ELEMENTS."""
     if (arrays := _ARRAYS.get(type(item))) is None:
         arrays = _ARRAYS[type(item)] = [
-            (name, field.is_struct_array() and any(f.is_array() for f in field.fields.values()))
+            (name, field.is_struct(), _has_arrays(field))
             for name, field in item._struct.fields.items()
-            if field.is_array()
+            if field.is_array() or _has_arrays(field)
         ]
-    for name, is_nested in arrays:
+    for name, is_struct, is_nested in arrays:
+        if is_struct:
+            count = (
+                count if (inner := getattr(item, name)) is None else count_elements(inner, count)
+            )
+            continue
         elements = getattr(item, name) or ()
         count += len(elements)
         for element in elements if is_nested else ():

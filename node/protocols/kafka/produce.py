@@ -66,6 +66,7 @@ class _PendingBatch:
     data: bytes = b""  # A resend transcodes it again, because the result may be far larger.
     answered: asyncio.Future[wire.ProduceResponse] | None = None
     base_offset: int = -1
+    append_time_ms: int = -1
     code: KafkaCode = KafkaCode.NONE
     message: str | None = None
     record_errors: Sequence[Any] = ()
@@ -243,7 +244,7 @@ class KafkaProduce(KafkaModule):
         assert target is not None
         may_be_large = header.attributes & CODEC_MASK or len(data) > LARGE_BODY_BYTES
         async with self._inflations.reserved(user) if may_be_large else nullcontext():
-            decoder = KafkaBatchDecoder(data, header)
+            decoder = KafkaBatchDecoder(data, header, keeps_times=not target.uses_append_time)
             for size in decoder.steps(target.limits.batch_bytes_max):
                 await self._yield_after(size)
             batch = decoder.batch
@@ -271,6 +272,8 @@ class KafkaProduce(KafkaModule):
                 if response.HasField("error"):
                     raise RequestRefused.from_error(response.error)
                 pending.base_offset = response.base_offset
+                if pending.target is not None and pending.target.uses_append_time:
+                    pending.append_time_ms = response.append_time_ms
                 call.context.client.stored(response)
             except RequestRefused as refused:
                 pending.fail(refused)
@@ -345,7 +348,7 @@ def _response(pending: _PendingBatch) -> Any:
         index=pending.key[1],
         error_code=pending.code,
         base_offset=pending.base_offset,
-        log_append_time_ms=-1,
+        log_append_time_ms=pending.append_time_ms,
         log_start_offset=pending.target.first_offset if pending.target and not pending.code else -1,
         record_errors=pending.record_errors,
         error_message=pending.message,

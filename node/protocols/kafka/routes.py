@@ -69,3 +69,6 @@ class KafkaModule:
 
     def start_draining(self) -> None:
         """Answers waiting requests, and keeps later ones from waiting."""
+
+    async def finish(self, timeout_s: float) -> None:
+        """Waits for the work that closed connections have left, before the node stops."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from node.protocols.connection.budget import MemoryBudget
 from node.protocols.connection.listener import Port
 from node.protocols.connection.server import ProtocolServer, ServerParts
@@ -13,9 +15,11 @@ from node.protocols.kafka.admin.log_dirs import LogDirRequests
 from node.protocols.kafka.admin.placement_admin import PlacementRequests
 from node.protocols.kafka.admin.quota_admin import QuotaRequests
 from node.protocols.kafka.admin.scram_admin import ScramRequests
+from node.protocols.kafka.admin.share_offset_admin import KafkaShareOffsets
 from node.protocols.kafka.admin.topic_admin import TopicRequests
 from node.protocols.kafka.admin.transaction_admin import KafkaTransactionAdmin
 from node.protocols.kafka.connection import KafkaConnection
+from node.protocols.kafka.consumer_groups import KafkaConsumerGroups
 from node.protocols.kafka.coordinators import KafkaCoordinators
 from node.protocols.kafka.fetch import KafkaFetch
 from node.protocols.kafka.group_members import KafkaGroupMembers
@@ -24,6 +28,8 @@ from node.protocols.kafka.log_offsets import KafkaLogOffsets
 from node.protocols.kafka.metadata import MetadataRequests
 from node.protocols.kafka.produce import KafkaProduce
 from node.protocols.kafka.routes import KafkaRoute
+from node.protocols.kafka.share_groups import KafkaShareGroups
+from node.protocols.kafka.shares.requests import KafkaShares
 from node.protocols.kafka.transactions import KafkaTransactions
 from node.protocols.kafka.versions import Negotiation
 
@@ -51,11 +57,15 @@ class KafkaServer(ProtocolServer):
             QuotaRequests(self),
             KafkaProduce(self),
             KafkaFetch(self),
+            KafkaShares(self),
             KafkaLogOffsets(self),
             KafkaCoordinators(self),
             KafkaGroupMembers(self),
+            KafkaConsumerGroups(self),
             KafkaGroupOffsets(self),
             KafkaGroupAdmin(self),
+            KafkaShareGroups(self),
+            KafkaShareOffsets(self),
             KafkaTransactions(self),
             KafkaTransactionAdmin(self),
         ]
@@ -73,3 +83,9 @@ class KafkaServer(ProtocolServer):
     def start_draining(self) -> None:
         for module in self.modules:
             module.start_draining()
+
+    async def stop_serving(self, *, grace_s: float) -> None:
+        until = asyncio.get_running_loop().time() + grace_s
+        await super().stop_serving(grace_s=grace_s)
+        for module in self.modules:
+            await module.finish(max(0, until - asyncio.get_running_loop().time()))

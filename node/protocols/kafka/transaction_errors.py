@@ -23,9 +23,10 @@ _FINAL = {
     "BAD_REQUEST": KafkaCode.INVALID_REQUEST,
     "BAD_NAME": KafkaCode.INVALID_REQUEST,
     "QUOTA": KafkaCode.POLICY_VIOLATION,
+    "READ_ONLY": KafkaCode.POLICY_VIOLATION,
     "INTERNAL": KafkaCode.UNKNOWN_SERVER_ERROR,
 }
-_EXPLAINED = ("FEATURE_NOT_ENABLED", "BAD_REQUEST", "BAD_NAME", "QUOTA")
+_EXPLAINED = ("FEATURE_NOT_ENABLED", "BAD_REQUEST", "BAD_NAME", "QUOTA", "READ_ONLY")
 
 
 def transaction_code(refused: RequestRefused, *, knows_fenced: bool) -> KafkaCode:

@@ -13,8 +13,8 @@ from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.routes import KafkaModule, KafkaRoute
 
-# This level makes clients follow KIP-890.
-_TRANSACTION_FEATURE, _TRANSACTION_LEVEL = "transaction.version", 2
+_TRANSACTION_FEATURES = {"transaction.version": 2}  # This level makes clients follow KIP-890.
+_GROUP_FEATURES = {"group.version": 1, "share.version": 2}  # Level 2 adds dead letters.
 
 
 class Negotiation(KafkaModule):
@@ -42,16 +42,19 @@ class Negotiation(KafkaModule):
         )
         # The versions above do not depend on this, so that all nodes report the same ones.
         if self._api.transactions.is_available:
-            name, level = _TRANSACTION_FEATURE, _TRANSACTION_LEVEL
+            has_groups = self._api.group_configs.is_available
+            levels = (_GROUP_FEATURES if has_groups else {}) | _TRANSACTION_FEATURES
             response.supported_features = [
                 response.SupportedFeatureKey(name=name, min_version=level, max_version=level)
+                for name, level in levels.items()
             ]
             response.finalized_features = [
                 response.FinalizedFeatureKey(
                     name=name, min_version_level=level, max_version_level=level
                 )
+                for name, level in levels.items()
             ]
-            response.finalized_features_epoch = 1
+            response.finalized_features_epoch = 1 + has_groups  # Clients ignore older epochs.
         return response
 
 

@@ -258,7 +258,7 @@ class TopologyImporter:
         entries = {
             (entry.principal, AclAction.Name(entry.action), entry.topic)
             for entry in await security.list_acls()
-            if not entry.subscription
+            if not (entry.subscription or entry.deny)
         }
         for planned in self._plan.users:
             item, is_new = planned.item, planned.item.name not in has_password

@@ -57,6 +57,9 @@ _NUMBERS = {
     # RabbitMQ lacks these two. They appear only for values that its own keys cannot express.
     "retention-ms": ("retention_ms", 0, _NUMBER_MAX),
     "retention-bytes": ("retention_bytes", 0, _NUMBER_MAX),
+    # RabbitMQ has no tiered storage.
+    "local-retention-ms": ("local_retention_ms", 0, _NUMBER_MAX),
+    "local-retention-bytes": ("local_retention_bytes", 0, _NUMBER_MAX),
 }
 _NAMES = {
     "dead-letter-exchange": "dead_letter_exchange",

@@ -14,6 +14,8 @@ ALL_KEYS = (1, -1)
 KEYS_PER_COMMAND_MAX = 10_000  # A cluster has no more topics than this.
 # These check their options themselves, because they also have any number of fields or ids.
 _WITH_LISTS = ("xadd", "xdel", "xdelex", "xack", "xackdel", "xnack", "xclaim")
+# A client that reconnects names all its channels in one command.
+CHANNELS_PER_COMMAND_MAX = 100_000
 
 
 class Command:
@@ -71,7 +73,11 @@ def find_command(table: Mapping[bytes, Command], request: Sequence[bytes]) -> Co
     if len(request) != command.arity and not 0 < -command.arity <= len(request):
         raise wrong_arity(command.name)
     if len(request) > OPTIONS_MAX and command.name not in _WITH_LISTS:
-        if command.keys != ALL_KEYS:
+        if command.name.endswith("subscribe"):
+            if len(request) - 1 > CHANNELS_PER_COMMAND_MAX:
+                text = f"ERR a command may name {CHANNELS_PER_COMMAND_MAX} channels at most"
+                raise CommandError(text)
+        elif command.keys != ALL_KEYS:
             check_options(len(request) - 1)
         elif len(request) - 1 > KEYS_PER_COMMAND_MAX:
             raise CommandError(f"ERR a command may name {KEYS_PER_COMMAND_MAX} keys at most")

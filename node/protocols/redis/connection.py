@@ -1,24 +1,26 @@
 """Runs one Redis connection.
 
-Replies leave in the order of the commands. Consecutive XADDs run together, and so do consecutive
-XACKs or XDELs of different ids. Any other command waits for all earlier replies, so it sees their
-effects.
+Replies leave in the order of the commands. Consecutive XADDs or PUBLISHes run together, and so do
+consecutive XACKs or XDELs of different ids. Any other command waits for all earlier replies, so it
+sees their effects. A reply also follows the Pub/Sub messages that arrived before its command.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine, Iterator, Sequence
+from itertools import islice
 from typing import Any
 
+from node.api.admin.connections.model import ConsumerState
 from node.api.auth.credentials import Credentials
 from node.base.rpc.errors import RequestRefused
 from node.protocols.connection.client import ClientConnection
 from node.protocols.connection.heartbeats import enable_keepalive
 from node.protocols.connection.login import Login
 from node.protocols.connection.server import ProtocolServer
-from node.protocols.redis import transactions
+from node.protocols.redis import pubsub, transactions
 from node.protocols.redis.command import Command, find_command
 from node.protocols.redis.entry_adding import (
     RunReplies,
@@ -39,11 +41,13 @@ from node.protocols.redis.session import (
     SharedBySessions,
     as_reply,
 )
+from quorumq.v1.connections_pb2 import CONSUMER_KIND_PUSH
 
 LOGIN_S_MAX = 30.0
 # Many clients send a whole pipeline before they read, so commands continue up to this backlog.
 UNREAD_BYTES_MAX = 32 << 20
 ADDS_IN_FLIGHT_MAX = 8_192
+LISTED_SUBSCRIPTIONS_MAX = 1_000
 _OTHERS_IN_FLIGHT_MAX = 256
 _OVERLAPPING_IDS_MAX = 4_096
 _COMMANDS_PER_TURN = 1_024
@@ -51,6 +55,7 @@ _SINGLE_WEIGHT = 3  # A command outside a run of plain XADDs counts as so many.
 _READ_AHEAD_BYTES = 64 << 10  # Reading goes on behind a blocked command, to notice a disconnect.
 _JOINED_BYTES_MAX = 4 << 20
 _FIRST_ID_AT = {"xack": 3, "xdel": 2}
+_PUBLISHING_COMMANDS = ("exec", *pubsub.PUBLISHING)
 _XADD_NAMES = (b"XADD", b"xadd")
 _HTTP_WORDS = (b"post", b"host:")
 _LOGIN_OPERATION = "RedisConnect"
@@ -109,6 +114,9 @@ class RedisConnection(ClientConnection):
 
     def resume_output(self) -> None:
         self.session.output_resumed.set()
+        if self.session.subscriber is not None:
+            self.advance()  # Messages could otherwise use up every turn.
+            self.session.subscriber.drain()
         self.advance()
 
     def shut_down(self, within_s: float) -> None:
@@ -116,6 +124,8 @@ class RedisConnection(ClientConnection):
 
     def on_lost(self) -> None:
         del self.session.shared.sessions[self.session]
+        if self.session.subscriber is not None:
+            self.session.subscriber.close()
         self.activity.is_closed = True
         self.login.end()
         self.intake.stop_pausing()
@@ -128,6 +138,13 @@ class RedisConnection(ClientConnection):
 
     def on_revoked(self, why: str) -> None:
         self.abort("its credentials are no longer valid")
+
+    def consumers(self) -> Iterator[ConsumerState]:
+        yield from super().consumers()
+        if (subscriber := self.session.subscriber) is not None:
+            for one in islice(subscriber.subscriptions(), LISTED_SUBSCRIPTIONS_MAX):
+                name = one.pattern.encode("latin-1").decode(errors="replace")
+                yield ConsumerState(CONSUMER_KIND_PUSH, name, one.space.namespace)
 
     # --- the login
 
@@ -220,6 +237,8 @@ class RedisConnection(ClientConnection):
     def _start(self, request: list[bytes]) -> bool:
         """Returns False if the command has to wait."""
         session = self.session
+        if session.subscriber is not None and not session.subscriber.may_reply():
+            return False
         if self._goes_on_adding(request) and len(request) >= -self._xadd.arity:
             session.last_command = "xadd"
             return self._start_xadd(request)
@@ -227,6 +246,8 @@ class RedisConnection(ClientConnection):
             command = find_command(self._table, request)
             if command.needs_login and not self.login.is_trusted:
                 raise CommandError("NOAUTH Authentication required.")
+            if session.subscriber is not None:
+                pubsub.check_allowed(session, command)
         except CommandError as error:
             return self._refuse(request, error)
         if self._replies and command is not self._running:
@@ -238,6 +259,8 @@ class RedisConnection(ClientConnection):
             self._send(command.label, transactions.enqueue(session, command, request), counts=False)
         elif command is self._xadd:
             return self._start_xadd(request)
+        elif command.name in pubsub.PUBLISHING and not session.is_subscribed:
+            return self._start_publish(command, request)
         elif command.is_local:
             self._run_locally(command, request)
         else:
@@ -270,6 +293,14 @@ class RedisConnection(ClientConnection):
             queueing = self._queue_xadd(request, overlaps=bool(self._replies))
             self._start_task(self._xadd, queueing, is_exclusive=True)
         self._adds[self._replies[-1]] = [request]
+        return True
+
+    def _start_publish(self, command: Command, request: list[bytes]) -> bool:
+        if len(self._replies) >= ADDS_IN_FLIGHT_MAX:
+            return False
+        if (future := pubsub.start_publish(self.session, command, request)) is None:
+            return self._start_call(command, request)
+        self._expect(command, future)
         return True
 
     async def _add_again(self, requests: list[list[bytes]]) -> Reply:
@@ -318,6 +349,8 @@ class RedisConnection(ClientConnection):
             return False
         if self.is_lost and command.is_blocking:
             return True  # Nobody would receive the entries.
+        if self.session.subscriber is not None and command.name in _PUBLISHING_COMMANDS:
+            self.session.subscriber.is_holding = True  # Its own messages follow the reply.
         self._running_ids.update(ids or ())
         self.session.is_blocked = command.is_blocking and _blocks(request)
         self._hold(request)
@@ -405,6 +438,9 @@ class RedisConnection(ClientConnection):
             self._is_exclusive = self.session.is_blocked = False
             self._running_ids.clear()
             self._commands.held_bytes = 0
+            if self.session.subscriber is not None:
+                self.session.subscriber.is_holding = False
+                self.session.subscriber.drain()
         self.advance()
 
     def _send(self, label: str, reply: Reply, *, counts: bool = True) -> None:

@@ -16,6 +16,7 @@ from node.protocols.redis.handlers import OK, SYNTAX, CommandError, Reply, parse
 from node.protocols.redis.parser import LINE_BYTES_MAX
 from node.protocols.redis.replies import Text, quoted, status
 from node.protocols.redis.session import DATABASES, ClientSession
+from node.protocols.redis.subscriber import Form
 from node.protocols.redis.transactions import forget_queued
 
 # Clients choose commands by this. It is the version whose stream commands are served.
@@ -79,9 +80,11 @@ async def _auth(session: ClientSession, args: Sequence[bytes]) -> Reply:
     raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
 
 
-def _ping(_session: ClientSession, args: Sequence[bytes]) -> Reply:
+def _ping(session: ClientSession, args: Sequence[bytes]) -> Reply:
     if len(args) > 1:
         raise wrong_arity("ping")
+    if session.version == 2 and session.is_subscribed:
+        return [b"pong", args[0] if args else b""]
     return args[0] if args else _PONG
 
 
@@ -98,6 +101,8 @@ def _select(session: ClientSession, args: Sequence[bytes]) -> Reply:
 
 def _reset(session: ClientSession, _args: Sequence[bytes]) -> Reply:
     forget_queued(session)
+    if session.subscriber is not None:
+        session.subscriber.clear()
     session.select(0)
     session.version = 2
     session.client.login.context.client.name = ""
@@ -154,7 +159,7 @@ async def _list(session: ClientSession, args: Sequence[bytes]) -> Reply:
     if option == b"type" and len(args) == 2:
         if (kind := args[1].lower()) not in (b"normal", b"master", b"replica", b"slave", b"pubsub"):
             raise CommandError(f"ERR Unknown client type '{quoted(args[1])}'")
-        found = found if kind == b"normal" else []
+        found = [one for one in found if kind == (b"pubsub" if one.is_subscribed else b"normal")]
     elif option == b"id" and len(args) > 1:
         ids = {parse_integer(text, "ERR Invalid client ID") for text in args[1:]}
         found = [one for one in found if one.client_id in ids]
@@ -166,17 +171,17 @@ async def _list(session: ClientSession, args: Sequence[bytes]) -> Reply:
 def _description(session: ClientSession) -> str:
     client, queued = session.client, session.queued
     host, port = client.peer
+    tables = session.subscriber.tables if session.subscriber else {}
+    flags = "P" * session.is_subscribed + "x" * (queued is not None) + "b" * session.is_blocked
     fields = {
         "id": session.client_id,
         "addr": f"[{host}]:{port}" if ":" in host else f"{host}:{port}",
         "laddr": session.node.config.redis_advertise,
         "name": client.login.context.client.name,
         "age": max(0, session.node.wall_ms() - client.since_ms) // 1000,
-        "flags": "b" if session.is_blocked else "N" if queued is None else "x",
+        "flags": flags or "N",
         "db": session.database,
-        "sub": 0,
-        "psub": 0,
-        "ssub": 0,
+        **{f"{form.value.decode()}sub": len(tables.get(form, ())) for form in Form},
         "multi": -1 if queued is None else len(queued.requests),
         "cmd": session.last_command,
         "user": "_".join(client.login.context.client.user.split()) or "default",

@@ -8,11 +8,11 @@ from math import inf
 
 from node.api.context import RequestContext
 from node.api.redis_streams.keys import Topic, bookmark, key_of_stream
+from node.base.filters.globs import compile_pattern, literal_start
 from node.base.work.runners import WorkPace
 from node.protocols.redis.command import Command
 from node.protocols.redis.handlers import SYNTAX, CommandError, Reply, parse_integer
 from node.protocols.redis.names import key_of, text_starts
-from node.protocols.redis.patterns import compile_pattern, literal_start
 from node.protocols.redis.session import ClientSession
 
 KEYS_MAX = 100_000  # in one reply
@@ -56,7 +56,7 @@ async def _matching(
 
 async def count_keys(session: ClientSession, namespace: str, context: RequestContext) -> int:
     """Counts the keys that an admitted caller may see, without waiting for recent changes."""
-    count, pace = session.keys.uncounted(namespace) if context.may_list(None) else 0, WorkPace()
+    count, pace = session.keys.uncounted(namespace) if context.may_list_all() else 0, WorkPace()
     numbered: set[bytes] = set()  # An older stream may have the name of a partition.
 
     async def add(topic: Topic) -> int:

@@ -34,8 +34,6 @@ _OTHER_TYPES = {
 }
 _REASONS = {
     **{f"quorumq stores only streams, not {kind}": names for kind, names in _OTHER_TYPES.items()},
-    "quorumq has no Pub/Sub; use XADD and XREAD": """psubscribe publish pubsub punsubscribe spublish
-        ssubscribe subscribe sunsubscribe unsubscribe""",
     "quorumq runs no scripts": "eval eval_ro evalsha evalsha_ro fcall fcall_ro function script",
     "a stream cannot be copied or moved": "copy dump migrate move restore swapdb",
     "any node serves any stream, so connect without Sentinel": "sentinel",

@@ -20,7 +20,12 @@ from node.protocols.redis.handlers import (
 CONTAINERS = (list, tuple, dict, Pairs)
 _PARTS_PER_STEP, _COPIED_BYTES_MAX = 1_024, 4_096
 # Clients choose their exception by the first word.
-_CODES = {"PERMISSION_DENIED": "NOPERM", "UNAUTHENTICATED": "NOAUTH", "DISK_FULL": "OOM"}
+_CODES = {
+    "PERMISSION_DENIED": "NOPERM",
+    "UNAUTHENTICATED": "NOAUTH",
+    "DISK_FULL": "OOM",
+    "READ_ONLY": "READONLY",
+}
 
 
 class Members(list[Reply]):

@@ -5,19 +5,25 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from node.api.topics.topology import REPLICATION_FACTOR
+from node.base.filters.globs import compile_pattern
 from node.base.work.steps import mapped, weighed
 from node.protocols.redis.command import Command, find_command
 from node.protocols.redis.connection_commands import REDIS_VERSION
 from node.protocols.redis.handlers import SYNTAX, CommandError, Reply, parse_integer
 from node.protocols.redis.key_listing import count_keys
 from node.protocols.redis.parser import COMMAND_BYTES_MAX
-from node.protocols.redis.patterns import compile_pattern
 from node.protocols.redis.replies import Members, Text, status
 from node.protocols.redis.session import DATABASES, ClientSession
 
 _PATTERNS_MAX = 64
 _ALL_SECTIONS = {b"all", b"default", b"everything"}
-_CATEGORIES = {"readonly": "@read", "write": "@write", "fast": "@fast", "blocking": "@blocking"}
+_CATEGORIES = {
+    "readonly": "@read",
+    "write": "@write",
+    "fast": "@fast",
+    "blocking": "@blocking",
+    "pubsub": "@pubsub",
+}
 
 
 async def _info(session: ClientSession, args: Sequence[bytes]) -> Reply:
@@ -49,6 +55,7 @@ def _clients(session: ClientSession) -> Iterator[tuple[str, object]]:
     sessions = session.shared.sessions
     yield "connected_clients", len(sessions)
     yield "blocked_clients", sum(one.is_blocked for one in sessions)
+    yield "pubsub_clients", sum(one.is_subscribed for one in sessions)
     yield "maxclients", session.node.config.redis_connections_max
 
 
@@ -62,7 +69,7 @@ async def _keyspace(session: ClientSession) -> Iterable[tuple[str, object]]:
     context, rows = session.new_context(), []
     for database in range(DATABASES):
         namespace = session.namespace_of(database)
-        is_quick = context.may_list(None) or not session.keys.uncounted(namespace)
+        is_quick = context.may_list_all() or not session.keys.uncounted(namespace)
         if is_quick and (keys := await count_keys(session, namespace, context)):
             rows.append((f"db{database}", f"keys={keys},expires=0,avg_ttl=0"))
     return rows

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from node.api.auth.credentials import Credentials
+from node.api.channels import ChannelRights
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
 from node.api.redis_streams.entries import EntryWriter
 from node.base.rpc.errors import RequestRefused, ignoring, refused_of
@@ -22,13 +23,14 @@ from node.protocols.redis.command import Command
 from node.protocols.redis.handlers import CommandError, EncodedParts, Reply
 from node.protocols.redis.names import KEY_BYTES_MAX, NAME_US, name_of
 from node.protocols.redis.replies import CONTAINERS, encoding, quoted
+from node.protocols.redis.subscriber import Backlogs, ChannelSubscriber, SubscribedClient
 
 DATABASES = 16
 LARGE_INPUT_BYTES = 2 << 20  # An XADD or EXEC above this reserves the memory for its records.
 _PARTITION_KEY = re.compile(rb"(.{0,%d})#(0|[1-9][0-9]{0,3})" % KEY_BYTES_MAX, re.DOTALL)
 
 
-class Client(Protocol):
+class Client(SubscribedClient, Protocol):
     """Describes a connection to its commands."""
 
     server: ProtocolServer
@@ -64,6 +66,7 @@ class SharedBySessions:
     def __init__(self, table: Mapping[bytes, Command], since_ms: int) -> None:
         self.table, self.since_ms = table, since_ms
         self.sessions: dict[ClientSession, None] = {}  # those whose sockets are open
+        self.backlogs = Backlogs()
         self.client_ids = itertools.count(1)
 
 
@@ -84,7 +87,28 @@ class ClientSession:
         self.is_blocked = False
         self.output_resumed = asyncio.Event()
         self.has_room = False
+        self.subscriber: ChannelSubscriber | None = None
         self.select(0)
+        self._channel_rights = self.api.channels.rights(client.login.context, self.namespace)
+
+    @property
+    def channel_rights(self) -> ChannelRights:
+        """The channels are in the namespace of database 0."""
+        self._channel_rights.context = self.client.login.context
+        return self._channel_rights
+
+    @property
+    def is_subscribed(self) -> bool:
+        return self.subscriber is not None and self.subscriber.is_subscribed
+
+    def open_subscriber(self) -> ChannelSubscriber:
+        """Its messages wait for the reply to the running command."""
+        if self.subscriber is None:
+            api, backlogs = self.api, self.shared.backlogs
+            self.subscriber = ChannelSubscriber(self.client, self, api.channels, api.work, backlogs)
+            self.subscriber.is_closed = self not in self.shared.sessions
+        self.subscriber.is_holding = True
+        return self.subscriber
 
     def new_context(self) -> RequestContext:
         context = self.client.login.new_context()

@@ -16,6 +16,7 @@ from node.protocols.redis import (
     key_commands,
     key_expiry,
     key_renaming,
+    pubsub,
     server_commands,
     transactions,
 )
@@ -66,6 +67,7 @@ COMMANDS = {
         *key_commands.COMMANDS,
         *key_expiry.COMMANDS,
         *key_renaming.COMMANDS,
+        *pubsub.COMMANDS,
         *transactions.COMMANDS,
         *connection_commands.COMMANDS,
         *server_commands.COMMANDS,

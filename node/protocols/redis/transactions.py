@@ -2,6 +2,7 @@
 
 EXEC runs its commands in order. The first XADD, XACK or EXPIRE takes all later ones along into one
 broker transaction, as far as they can overtake the commands in between and change no reply.
+PUBLISHes come last, so that a subscriber finds what the transaction has written.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from collections.abc import Iterator, Sequence
 
 from node.api.redis_streams.entries import UNRESERVED_BYTES_MAX
 from node.base.rpc.errors import RequestRefused
-from node.base.work.steps import Steps, mapped
+from node.base.work.steps import Steps, mapped, slices
 from node.protocols.redis.command import ALL_KEYS, Command
 from node.protocols.redis.entry_adding import add_atomically
 from node.protocols.redis.group_settling import prepare_xacks
@@ -24,6 +25,7 @@ from node.protocols.redis.key_expiry import (
     require_expiry,
 )
 from node.protocols.redis.parser import size_of
+from node.protocols.redis.pubsub import PUBLISHING, SUBSCRIBING, publish_all
 from node.protocols.redis.replies import encode, error_text, status
 from node.protocols.redis.session import LARGE_INPUT_BYTES, ClientSession, QueuedCommands, as_reply
 
@@ -35,7 +37,7 @@ NOT_QUEUED = ("multi", "exec", "discard", "watch", "quit", "reset")
 READS = ("xrange", "xrevrange", "xread", "xreadgroup", "xclaim", "xautoclaim", "xinfo|stream")
 
 _ATOMIC = {"xadd": "xadd", "xack": "xack", **dict.fromkeys(EXPIRY_CHANGES, "expire")}  # kinds
-_NEUTRAL = ("ping", "echo", "time", "unwatch", "wait", "waitaof")
+_NEUTRAL = ("ping", "echo", "time", "unwatch", "wait", "waitaof", *PUBLISHING)
 # Neither the replies to these nor their effects depend on the pending lists.
 _IGNORING_ACKS = ("xadd", "xdel", "xlen", "xrange", "xrevrange", "xread", "exists", "type", "ttl")
 # These neither show a deadline nor create or delete a key.
@@ -126,12 +128,24 @@ async def _run_all(session: ClientSession, requests: Requests) -> Reply:
     last_done = -1
     replies: list[Reply] = []
     room, has_written = EXEC_REPLY_BYTES_MAX, False
+    unpublished: list[int] = []  # places
     for at, (command, request) in enumerate(requests):
+        if at % _COMMANDS_PER_TURN == _COMMANDS_PER_TURN - 1:
+            await asyncio.sleep(0)
+        if command.name in PUBLISHING:
+            unpublished.append(at)
+            replies.append(None)
+            continue
+        if command.name in SUBSCRIBING and unpublished:
+            await _publish(session, requests, unpublished, replies)
+            has_written = True
         if at > last_done and command.name in _ATOMIC:
             places = await session.api.work.run(_atomic_places(requests, at))
             try:
                 done = await _commit(session, [requests[place] for place in places])
             except (CommandError, RequestRefused) as failure:
+                for place in unpublished:
+                    replies[place] = as_reply(failure)
                 return _after_failure(failure, replies, len(requests), has_written=has_written)
             last_done = places[-1]
         if command.name in _ATOMIC:
@@ -148,9 +162,21 @@ async def _run_all(session: ClientSession, requests: Requests) -> Reply:
         if EXEC_REPLY_BYTES_MAX - room > UNRESERVED_BYTES_MAX:
             await session.await_room()
         session.client.server.counted.count(command.label)
-        if at % _COMMANDS_PER_TURN == _COMMANDS_PER_TURN - 1:
-            await asyncio.sleep(0)
+    await _publish(session, requests, unpublished, replies)
     return replies
+
+
+async def _publish(
+    session: ClientSession, requests: Requests, places: list[int], replies: list[Reply]
+) -> None:
+    """Runs the PUBLISHes at these places, fills in their replies, and empties `places`."""
+    for some in slices(places, _COMMANDS_PER_TURN):
+        counts = await publish_all(session, [requests[place] for place in some])
+        for place, count in zip(some, counts, strict=True):
+            replies[place] = count
+            session.client.server.counted.count(requests[place][0].label)
+        await asyncio.sleep(0)
+    places.clear()
 
 
 def _after_failure(

@@ -92,6 +92,7 @@ _CODE_OF_REASON = {
     "BAD_REQUEST": "InvalidParameterValue",
     "BAD_CONFIG": "InvalidAttributeValue",
     "FEATURE_NOT_ENABLED": "UnsupportedOperation",
+    "READ_ONLY": "UnsupportedOperation",
     "UNAUTHENTICATED": "InvalidClientTokenId",
     "PERMISSION_DENIED": "AccessDenied",
 }

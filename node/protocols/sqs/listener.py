@@ -37,6 +37,7 @@ from node.protocols.sqs.exchange import (
     error_response,
 )
 from node.protocols.sqs.protocol import OPERATIONS, SqsProtocol
+from quorumq.channel import CLUSTER_ID_HEADER
 
 HEADER_BYTES_MAX = 8 << 10
 _QUICK_HEAD_BYTES = 2 << 10  # The signature of a longer request is checked in its turn.
@@ -105,6 +106,7 @@ class SqsServer(HttpServer):
             try:
                 answer = await self._answer(request, transport, transfer)
                 self._counted.count(answer.operation, answer.error_code)
+                answer.headers[CLUSTER_ID_HEADER] = self.node.cluster_id()
                 is_long = len(answer.body) > _WRITE_BYTES_MAX
                 response = _streamed_response(answer) if is_long else _http_response(answer)
                 if self.is_draining or not request.content.is_eof():

@@ -36,6 +36,7 @@ FIFO_DEFAULTS = {
     "FifoThroughputLimit": "perQueue",
 }
 KEY_REUSE_DEFAULT = "300"
+_ENCRYPTION = "a node encrypts all stored messages or none, as its encryption_key_file decides."
 _RANGES = {
     "VisibilityTimeout": (0, VISIBILITY_S_MAX),
     "MaximumMessageSize": (1_024, MESSAGE_BYTES_MAX),
@@ -125,11 +126,9 @@ def without_effect(attributes: Mapping[str, str]) -> list[str]:
     if attributes.get("Policy"):
         warnings.append("Policy has no effect: only quorumq's ACLs control access.")
     if attributes.get("KmsMasterKeyId"):
-        warnings.append("KmsMasterKeyId has no effect: quorumq does not encrypt stored messages.")
+        warnings.append(f"KmsMasterKeyId has no effect: {_ENCRYPTION}")
     if attributes.get("SqsManagedSseEnabled") == "true":
-        warnings.append(
-            "SqsManagedSseEnabled has no effect: quorumq does not encrypt stored messages."
-        )
+        warnings.append(f"SqsManagedSseEnabled has no effect: {_ENCRYPTION}")
     return warnings
 
 

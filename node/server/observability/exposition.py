@@ -25,14 +25,21 @@ from prometheus_client.registry import Collector
 from cluster.api import Cluster
 from node.base.counters import Histogram, NodeCounters, ScheduleGauges
 from node.base.tls.terminator import TlsTerminator
+from node.log.tiering.status import TieringStatus
+from node.messaging.mirrors.progress import ProgressBoard
 from node.protocols.http.monitoring import MonitoringPort, node_page
+from node.server.observability.encryption_metrics import encryption_metrics
 from node.server.observability.families import counter, gauge
 from node.server.observability.instance_metrics import InstanceReader
+from node.server.observability.mirror_metrics import mirror_metrics
 from node.server.observability.replica_metrics import replica_metrics
+from node.server.observability.tiering_metrics import tiering_metrics
 from node.server.observability.tls_metrics import tls_metrics
+from node.server.observability.transfer_metrics import transfer_metrics
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.topics.replication import fragile_topics
 from node.store.replica.local import LocalReplica
+from node.store.storage.encryption import Encryption
 from node.store.storage.engine import RocksEngine
 from quorumq.v1 import errors_pb2
 
@@ -51,9 +58,12 @@ class Sources:
     disk_full: Callable[[], bool]
     inflight_bytes: Callable[[], int]
     held_requests: Callable[[], int]
+    mirrors: ProgressBoard
     tls: TlsTerminator | None = None
     set_aside_bytes: Callable[[], int] = lambda: 0
     instances: InstanceReader | None = None
+    tiering: Callable[[], TieringStatus] = TieringStatus
+    encryption: Encryption | None = None
 
 
 class NodeCollector(Collector):
@@ -69,6 +79,7 @@ class NodeCollector(Collector):
         yield from _http_requests(self._sources.counters)
         yield from _protocols(self._sources.counters)
         yield from _schedules(self._sources.counters.schedules)
+        yield from mirror_metrics(self._sources.catalog, self._sources.mirrors)
         yield gauge(
             "inflight_bytes",
             "Bytes that this node took from producers and has not answered yet.",
@@ -80,7 +91,10 @@ class NodeCollector(Collector):
             self._sources.held_requests(),
         )
         yield from self._of_replicas
+        yield from tiering_metrics(self._sources.tiering())
         yield from self._disk()
+        yield from transfer_metrics(self._sources.cluster.host.transfers)
+        yield from encryption_metrics(self._sources.encryption)
         if self._sources.tls is not None:
             yield from tls_metrics(self._sources.tls)
 
@@ -233,6 +247,11 @@ def _requests(counters: NodeCounters) -> Iterator[Metric]:
     )
     yield gauge(
         "consumers", "Consumers that have a stream to this node.", counters.consume_streams_now
+    )
+    yield gauge(
+        "live_subscriptions",
+        "Subscriptions on this node that end with their connection.",
+        counters.live_subscriptions_now,
     )
     yield gauge("transient_queues", "Exclusive queues on this node.", counters.transient_queues_now)
     yield gauge(

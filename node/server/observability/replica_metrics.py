@@ -93,6 +93,7 @@ async def replica_metrics(
             groups.sums["outdated_replicas"] += 1
         topics.add(local, lags)
         looked_at += 1 + subscriptions.add(local) + transactions.add(local, _name(catalog, local))
+        await subscriptions.add_members(local)
         if looked_at >= _AT_A_TIME:
             looked_at = 0
             await asyncio.sleep(0)

@@ -13,12 +13,15 @@ from typing import NamedTuple
 from prometheus_client.core import Metric
 
 from cluster.interfaces import CorruptRow
+from node.base.work.runners import PacedItems
+from node.delivery.kafka_groups.records import local_readers
 from node.server.observability.families import gauge
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.objects.group_records import group_members
 from node.store.metadata.objects.group_summary import monitored_subscriptions
 from node.store.metadata.policies.queues import settings_with_policies
-from node.store.metadata.topics.model import SubscriptionKind, Topic
+from node.store.metadata.read_only import id_in
+from node.store.metadata.topics.model import GROUPS_TOPIC, SubscriptionKind, Topic
 from node.store.replica.local import LocalReplica
 from node.store.replica.progress import consumers_of, progress_of
 
@@ -45,11 +48,12 @@ _SUMS = {
 }
 _CONSUMERS = (
     "Consumers of the subscription, in the partition led by this node that has most of them; those"
-    " of a stream have a partition each."
+    " of a stream have a partition each. The node that stores a Kafka group reports its members."
 )
 _POLLED = "Is 1 if a partition led by this node has served a pull from the queue within 5 minutes."
 _OLDEST = "Age of the oldest record that is not settled, in partitions led by this node."
 _DELAY = "Message TTL of a queue that has a dead-letter exchange and is led by this node."
+_GROUPS_PER_TURN = 50
 
 Names = tuple[str, str]  # of the topic and the subscription
 
@@ -70,11 +74,12 @@ def read_subscriptions(
 ) -> list[SubscriptionReading]:
     readings = []
     for row in monitored_subscriptions(catalog, topic):
+        known_id = id_in(local.store.machine, row)
         try:
-            progress = progress_of(local, row.subscription_id)
+            progress = progress_of(local, known_id)
         except CorruptRow:
             continue  # until it is repaired
-        count = _consumers(local, row.subscription_id)
+        count = _consumers(local, known_id)
         if not count and local.partition == 0:
             count = len(group_members(catalog, topic, row)) or count
         has_unsettled = progress.backlog_records or progress.oldest_unsettled_ms
@@ -111,6 +116,18 @@ class SubscriptionSums:
         readings = read_subscriptions(self._catalog, topic, local)
         self.add_readings(topic.name, readings)
         return len(readings)
+
+    async def add_members(self, local: LocalReplica) -> None:
+        """Counts the members of the Kafka groups that an internal partition led here holds."""
+        groups = self._catalog.internal_topic(GROUPS_TOPIC)
+        if not (local.store.leader_term and groups and groups.number == local.topic):
+            return
+        async for key, readers in PacedItems(local_readers(local), _GROUPS_PER_TURN):
+            for topic, ids in readers.items():
+                if (topic, key) in self._consumers or len(
+                    self._consumers
+                ) < SUBSCRIPTIONS_SHOWN_MAX:
+                    self._consumers[topic, key] = len(ids)
 
     def add_readings(
         self, topic: str, readings: Sequence[SubscriptionReading], age_ms: int = 0

@@ -23,12 +23,16 @@ LARGEST = frozenset(
         *("subscription_polled", "subscription_consumers", "rocksdb_level0_files"),
         *("transaction_oldest_open_seconds", "topic_oldest_transaction_seconds"),
         *("rocksdb_immutable_memtables", "schedule_overdue_seconds"),
+        *("mirror_state", "mirror_lag_seconds", "mirror_stopped", "remote_store_failing"),
+        *("encryption_clear_text", "encryption_problems", "encryption_key_info"),
+        "transfer_remaining_seconds",
     )
 )
 SMALLEST = frozenset(
     (
         *("quorumq_ready", "quorumq_peer_alive", "quorumq_disk_free_bytes"),
         *("quorumq_tls_expiry_timestamp_seconds", "quorumq_tls_trusted_cas"),
+        *("quorumq_encryption_enabled", "quorumq_encryption_converted_ratio"),
         "process_start_time_seconds",
     )
 )

@@ -5,10 +5,16 @@ A command may also change the cluster's own rows. For example, one creates a top
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import ClassVar
 
+from cluster import features
 from cluster.controller.catalog import Catalog, Handlers
 from cluster.controller.commands import CatalogCommand, CatalogReply
+from node.store.metadata.mirrors import apply as apply_mirrors
+from node.store.metadata.mirrors.model import RECOVERY_CHANGES
+from node.store.metadata.mirrors.tables import MirrorTables
+from node.store.metadata.mirrors.topics import unlist_deleted
 from node.store.metadata.objects import apply as apply_objects
 from node.store.metadata.objects import commands as o
 from node.store.metadata.renaming.apply import rename_topic
@@ -23,19 +29,17 @@ from node.store.metadata.shared import commands as shared
 from node.store.metadata.shared import moving as apply_moves
 from node.store.metadata.shared.model import FIRST_INSTANCE_ID, topic_of_instance
 from node.store.metadata.sweeps.model import AdvanceSweep, WakeAll
-from node.store.metadata.sweeps.tables import SweepTables, advance_sweep, wake_all
+from node.store.metadata.sweeps.tables import advance_sweep, wake_all
 from node.store.metadata.topics import apply as apply_topics
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import growth as apply_growth
-from node.store.metadata.topics.model import TopicCounters
+from node.store.metadata.topics.model import PRODUCER_ID_MARGIN, Topic, TopicCounters
 
-# A restored or salvaged catalog skips this many producer ids, which may have been issued since.
-PRODUCER_ID_MARGIN = 1 << 32
 _FORGOTTEN_SUBSCRIPTIONS_MAX = 1 << 20
 _CREATIONS = t.CreateTopic, o.DeclareQueue
 
 
-class TopicCatalog(SweepTables, Catalog):
+class TopicCatalog(MirrorTables, Catalog):
     handlers: ClassVar[Handlers] = {
         **Catalog.handlers,
         t.CreateTopic: apply_topics.create_topic,
@@ -64,6 +68,7 @@ class TopicCatalog(SweepTables, Catalog):
         s.RemoveAcls: apply_security.remove_acls,
         s.ChangeQuota: apply_security.change_quota,
         **apply_restore.HANDLERS,
+        **apply_mirrors.HANDLERS,
         o.PutObject: apply_objects.put_object,
         o.DeleteObject: apply_objects.delete_object,
         o.DeclareQueue: apply_objects.declare_queue,
@@ -88,15 +93,22 @@ class TopicCatalog(SweepTables, Catalog):
         return self.edits + self._shared_alterations
 
     def _apply(self, command: CatalogCommand) -> CatalogReply:
+        if self.mirrors and (refused := apply_mirrors.refuse_read_only(self, command)):
+            return replace(refused, version=self.version)
         changes, topics = self.shared.changes, self.shared.counters.topics
         reply = super()._apply(command)
         is_creation = type(command) in _CREATIONS and self.shared.counters.topics > topics
         self._shared_alterations += self.shared.changes != changes and not is_creation
         return reply
 
+    def drop(self, row: object) -> None:
+        if isinstance(row, Topic) and row.mirror:
+            unlist_deleted(self, row)
+        super().drop(row)
+
     @property
     def is_unused(self) -> bool:
-        rows = self.users, self.acls, self.quotas, self.exchanges, self.bindings
+        rows = self.users, self.acls, self.quotas, self.exchanges, self.bindings, self.mirrors
         return super().is_unused and not any(rows)
 
     def heavy_groups(self) -> tuple[int, ...]:
@@ -107,6 +119,8 @@ class TopicCatalog(SweepTables, Catalog):
         """A new producer or subscription would otherwise inherit the state of a forgotten one."""
         self.take_number("next_producer_id", PRODUCER_ID_MARGIN, of=TopicCounters)
         self.take_number("next_subscription", _FORGOTTEN_SUBSCRIPTIONS_MAX, of=TopicCounters)
+        if self.counters.machine_version >= features.MIRRORS:
+            self.forget_changes(RECOVERY_CHANGES)
         if pool := self.shared_groups():  # Instances are known by their topics' numbers.
             first = self.take_number("next_topic", _FORGOTTEN_SUBSCRIPTIONS_MAX, of=TopicCounters)
             for slot in range(pool.partitions):

@@ -31,12 +31,15 @@ from node.store.metadata.objects.model import ALL_OBJECTS_BYTES_MAX, OBJECTS_MAX
 from node.store.metadata.partition_router import full_name, require_topic
 from node.store.metadata.routing import commands as x
 from node.store.metadata.routing.apply import full_routing_limit
+from node.store.metadata.routing.filter_index import has_filters
 from node.store.metadata.shared import model as shared_model
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics.apply import subscription_limits
 from node.store.metadata.topics.model import (
+    GROUPS_TOPIC,
     GROWTHS_MAX,
     INTERNAL_TOPICS,
+    MQTT_OWNERS_TOPIC,
     SHARED_TOPIC,
     TOPICS_MAX,
     Subscription,
@@ -58,6 +61,7 @@ PROPOSED_CHANGES_MAX = 128
 _PROPOSAL_S = 3.0  # One that waits for its turn keeps this much time, or half of what it has.
 _COMMANDS_PER_BATCH = 64
 _BATCHED_BYTES_MAX = 4 << 10  # of the settings and attributes in one command
+_BATCHED_FILTER_BYTES_MAX = 1 << 10
 _LATE_S = 0.01  # A shared round reports its own failure first, which names the cause.
 
 # The catalog's refusal reasons that have a different name in the public API.
@@ -68,6 +72,11 @@ _PUBLIC_REASONS: dict[str, str] = {
     c.CatalogReason.MEMBER_NEEDED: "OPERATION_CONFLICT",
     c.CatalogReason.MACHINE_VERSION: "OPERATION_CONFLICT",
     c.CatalogReason.STALE: "OPERATION_CONFLICT",  # after retries until the deadline
+}
+_CREATORS = {
+    SHARED_TOPIC: "shared queue or stream",
+    GROUPS_TOPIC: "Kafka group",
+    MQTT_OWNERS_TOPIC: "MQTT client",
 }
 
 
@@ -149,7 +158,7 @@ class CatalogAccess:
             return self.topic_here(full, topic_id)
         topic = self.catalog.internal_topic(full)
         if topic is None or topic_id not in (None, topic.topic_id):
-            creator = "shared queue or stream" if full == SHARED_TOPIC else "transaction"
+            creator = _CREATORS.get(full, "transaction")
             raise RequestRefused("TOPIC_NOT_FOUND", f"the next {creator} creates {full}")
         return topic
 
@@ -243,7 +252,8 @@ class CatalogAccess:
             # The local catalog now includes the conflicting change, so `make` will see it.
 
     def _is_batched(self, command: c.CatalogCommand) -> bool:
-        """Returns whether the command is small, and creates or deletes a shared topic."""
+        """Returns whether the command is small, and creates or deletes a shared topic or changes
+        the MQTT filters of its queue."""
         match command:
             case t.CreateTopic():
                 return command.is_shared and len(command.settings) <= _BATCHED_BYTES_MAX
@@ -251,7 +261,11 @@ class CatalogAccess:
                 size = len(command.put.value) + len(command.subscription.settings)
                 return size <= _BATCHED_BYTES_MAX and self._is_batched(command.topic)
             case t.DeleteTopic() if topic := self.catalog.topic_by_id(command.topic_id):
-                return topic.is_shared
+                rows = self.catalog.objects_of_topic(topic.topic_id) if topic.is_shared else ()
+                return topic.is_shared and not any(_has_many_filters(row.value) for row in rows)
+            case o.PutObject() if has_filters(command.value):
+                is_paged = self.catalog.is_paged(command.kind, command.topic_id)
+                return is_paged and not _has_many_filters(command.value)
         return False
 
     async def _propose_in_turn(
@@ -288,6 +302,11 @@ class CatalogAccess:
             limit=full_limit(self.catalog, command) if is_full else None,
             retriable=True if reply.reason == c.CatalogReason.STALE else None,
         )
+
+
+def _has_many_filters(value: bytes) -> bool:
+    """Each filter and each wildcard changes a page, and a batch is applied without a pause."""
+    return len(value) > _BATCHED_FILTER_BYTES_MAX and has_filters(value)
 
 
 async def _take_part(rounds: SharedRounds[Q, T], item: Q, deadline: Deadline) -> T:

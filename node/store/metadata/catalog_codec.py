@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from cluster.api import Codec
+from node.store.metadata.mirrors import commands as mirror_commands
+from node.store.metadata.mirrors import model as mirror_model
 from node.store.metadata.objects import commands as object_commands
 from node.store.metadata.objects import model as object_model
 from node.store.metadata.renaming import commands as renaming_commands
@@ -18,6 +20,7 @@ from node.store.metadata.topics import commands, model
 from node.v1 import catalog_pb2 as pb
 from node.v1 import (
     definitions_pb2,
+    mirror_catalog_pb2,
     objects_pb2,
     policies_pb2,
     restore_pb2,
@@ -40,4 +43,6 @@ CATALOG_CODEC = Codec(
     (shared_model, shared_pb2),
     (renaming_commands, definitions_pb2),
     (sweep_model, policies_pb2),
+    (mirror_commands, mirror_catalog_pb2),
+    (mirror_model, mirror_catalog_pb2),
 )

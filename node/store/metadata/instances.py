@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 
 from cluster.api import OF_ONE_GROUP, Changes, Cluster
@@ -88,6 +89,7 @@ class Instances:
         if not shared.may_serve(number):
             return None
         group = InstanceGroup(host.raft, shared, number, self._ended)
+        group.gate = partial(self._replicas.gate, number, shared)
         local = LocalReplica(group, group.store, host.log, number, 0)
         idle_s = BRIEF_IDLE_S if is_brief or self._is_crowded else IDLE_S
         self._loaded[group_id] = _Loaded(local, group, self._check_in(idle_s, group_id), is_brief)
@@ -138,8 +140,10 @@ class Instances:
         if group.users or len(store.listeners) > len(store.granters):
             return 0
         rest_ms, used_at, is_brief = inf, group.used_at, loaded.is_brief
-        # Only the restore may act on a hidden topic, which is woken when it is revealed.
-        is_served = group.is_leader and not self._catalog.is_hidden(store.number)
+        if store.machine.transactions.open and group.is_leader and self._catalog.mirrors:
+            return 0  # A promotion looks for them among the instances that are awake.
+        # A passive topic is woken when that ends.
+        is_served = group.is_leader and not self._catalog.is_passive(store.number)
         for rest in self.rests if is_served else ():
             try:
                 if not (rest_ms := min(rest_ms, rest(loaded.local))):

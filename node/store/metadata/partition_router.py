@@ -41,20 +41,25 @@ from node.partition import commands
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.instances import Instances
 from node.store.metadata.leaderships import Leaderships
+from node.store.metadata.read_only import read_only_state
 from node.store.metadata.shared.model import topic_of_instance
 from node.store.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Topic, is_topic_name
 from node.store.metadata.workers import worker_of
 from node.store.replica import codec
+from node.store.replica.fetching import Fetcher
 from node.store.replica.instance import InstanceStore
 from node.store.replica.instance_group import InstanceGroup
 from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.storage.iteration import is_table_damage
+from node.store.tiering.errors import DamagedDescriptor, NotCached
 from node.v1 import forward_pb2 as wire
 from quorumq.channel import Kind, M, Method, N, Q, R, method
 from quorumq.v1 import errors_pb2 as pb
 
 _NO_USE = nullcontext()
 _RETRY_S = 0.02
+_FETCH_S_MAX = 2.5  # An attempt then ends with the reason, while the fetch goes on.
+_FETCHED_KEPT_MAX = 64  # so that an operation that begins again after each miss advances
 _ATTEMPT_S_MAX = 3.0
 _RELAY_RETRY_S = 0.25
 _REFRESH_TIMEOUT_S = 1.0
@@ -194,12 +199,19 @@ class PartitionRouter:
 
     def watch_edits(self, changed: Callable[[], None]) -> None:
         """Works like `watch_catalog`, but leaves out the changes of nothing but shared topics."""
-        seen = 0
+        self._watch_value(lambda: self.catalog.edits, 0, changed)
 
+    def watch_read_only(self, changed: Callable[[], None]) -> None:
+        """Calls `changed` whenever a mirror may have made topics read-only or writable."""
+        self._watch_value(partial(read_only_state, self.catalog), (), changed)
+
+    def _watch_value(
+        self, read: Callable[[], object], seen: object, changed: Callable[[], None]
+    ) -> None:
         def compare() -> None:
             nonlocal seen
-            if seen != self.catalog.edits:
-                seen = self.catalog.edits
+            if seen != (value := read()):
+                seen = value
                 changed()
 
         self.watch_catalog(compare)
@@ -255,6 +267,10 @@ class PartitionRouter:
         """Returns the partitions that are led here and ready to serve."""
         return self._replicas.led()
 
+    def replicas(self) -> list[LocalReplica]:
+        """Returns this node's replicas of Raft groups, whether they lead or not."""
+        return self._replicas.all()
+
     def consumed(self) -> list[LocalReplica]:
         """Returns the partitions led here that have a queue, a stream owner or a redrive."""
         return self.led_among(self.attention.consumed)
@@ -264,9 +280,9 @@ class PartitionRouter:
         return self.led_among(self.attention.supervised)
 
     def led_among(self, group_ids: Iterable[int]) -> list[LocalReplica]:
-        """Returns those of the partitions that are led here, except those of hidden topics."""
-        is_hidden = self.catalog.is_hidden
-        return [one for one in self._replicas.led_among(group_ids) if not is_hidden(one.topic)]
+        """Returns those of the partitions that are led here, except those of passive topics."""
+        is_passive = self.catalog.is_passive
+        return [one for one in self._replicas.led_among(group_ids) if not is_passive(one.topic)]
 
     def elected_term(self, group_id: int) -> int:
         """Returns the term in which this node leads the partition, even if not ready, or 0."""
@@ -553,10 +569,20 @@ class PartitionRouter:
     async def _run_with_repair(
         self, local: LocalReplica, operation: PartitionOperation[Q, R], request: Q
     ) -> R:
+        fetcher: Fetcher | None = None
         while True:
             given = deepcopy(request) if operation.edits_request else request
             try:
                 return await operation.run(local, given)
+            except NotCached as miss:
+                if miss.failure is not None:  # The operation has tried to fetch it.
+                    raise
+                fetcher = fetcher or Fetcher(_FETCHED_KEPT_MAX)
+                try:
+                    async with asyncio.timeout(_FETCH_S_MAX):
+                        await fetcher.fetch(miss)
+                except TimeoutError:
+                    raise LeaderNotReady("the leader waits for the remote store") from None
             except (CorruptEntry, CorruptRow) as error:
                 if not await self.repair(local, error):
                     raise
@@ -575,6 +601,8 @@ class PartitionRouter:
         """
         if local.store.machine.machine_version >= version:
             return
+        if (topic := self.catalog.topic(local.topic)) is not None and topic.mirror:
+            return  # A copy gets its version with its first records, and must be readable before.
         await self.ensure_cluster_version(version)
         if local.store.leader_term and (command := local.store.due_machine_version(version)):
             await propose(local, command)
@@ -612,11 +640,19 @@ class PartitionRouter:
             raise RequestRefused("DISK_FULL", text)
 
     async def repair(self, local: LocalReplica, error: StorageError) -> bool:
-        """Tries to repair corrupt data from another replica. Returns whether it is readable now."""
+        """Tries to repair corrupt data from another replica, or to fetch remote data. Returns
+        whether it is readable now."""
+        if isinstance(error, NotCached):
+            with suppress(NotCached):
+                await error.fetch()
+                return True
+            return False
         if is_table_damage(error) and len(local.group.configuration.members()) == 1:
             self._cluster.platform.failed(LostDurableData(str(error)))  # The node salvages it.
         if isinstance(local.store, InstanceStore):
             return await self._cluster.repair_pages(local.raft, *local.store.damaged_pages(error))
+        if isinstance(error, DamagedDescriptor):
+            return await self._cluster.repair_pages(local.raft, error.begin, error.end)
         return await self._cluster.repair(local.raft, error)
 
 

@@ -8,12 +8,12 @@ from node.store.metadata.catalog_access import public_reason
 from node.store.metadata.topics import subscription_settings
 from node.store.metadata.topics.model import Subscription, Topic
 from node.store.metadata.topics.replication import pending_factor
-from node.store.metadata.topics.topic_settings import with_defaults
+from node.store.metadata.topics.topic_settings import TIERING_FIELDS, settings_of, with_defaults
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import errors_pb2
 
 # Of these, 0 and absence both mean "no limit"; answers leave them out.
-_NO_LIMIT = ("retention_bytes", "retention_ms", "dedup_window_ms")
+_NO_LIMIT = ("retention_bytes", "retention_ms", "dedup_window_ms", *TIERING_FIELDS)
 
 
 def topic_config(topic: Topic) -> pb.TopicConfig:
@@ -29,7 +29,7 @@ def topic_config(topic: Topic) -> pb.TopicConfig:
     return config
 
 
-def topic_info(topic: Topic) -> pb.TopicInfo:
+def topic_info(topic: Topic, read_only_reason: str | None = None) -> pb.TopicInfo:
     return pb.TopicInfo(
         name=topic.name,
         topic_id=topic.topic_id,
@@ -38,6 +38,8 @@ def topic_info(topic: Topic) -> pb.TopicInfo:
         partition_epoch=topic.partition_epoch,
         hash_slots=topic.hash_slots,
         pending_replication_factor=pending_factor(topic) or None,
+        read_only_reason=read_only_reason,
+        uses_append_time=settings_of(topic).uses_append_time or None,
     )
 
 

@@ -24,13 +24,12 @@ from node.store.storage.engine import RocksEngine
 from node.store.storage.folder import (
     ENGINE,
     MARK,
+    MIGRATION_TRIAL,
     needs_migration,
     read_identity,
     take_lock,
     write_identity,
 )
-
-_TRIAL = "migration-trial"
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +60,7 @@ async def _migrate_locked(path: Path, *, dry_run: bool) -> MigrationResult:
     assert identity is not None
     if not needs_migration(path):
         return MigrationResult(identity.node_id, was_needed=False)
-    with linked_copy(path, _TRIAL) as trial:
+    with linked_copy(path, MIGRATION_TRIAL) as trial:
         contents = await _rewrite_engine(trial)
     if not dry_run:
         write_identity(path, replace(identity, migrating=True))

@@ -8,7 +8,7 @@ still a valid protobuf message.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from operator import attrgetter
 from typing import Any, TypeVar
@@ -20,9 +20,13 @@ from node.partition.cleanup.holes import Hole
 from node.partition.commands import (
     Append,
     AssignPartition,
+    AwaitPlaces,
+    BeginCopy,
     CancelRecords,
     ChangeEntries,
     ChangeGroup,
+    ChangeGroupRows,
+    ChangeMqttSession,
     Command,
     CommitPositions,
     Compact,
@@ -38,15 +42,25 @@ from node.partition.commands import (
     EndTransaction,
     ExpireProducers,
     FenceSlotMap,
+    FinishCopy,
     FinishImport,
     GroupMark,
+    LogPlace,
     MarkIdle,
+    MirroredStamp,
+    MoveCursor,
+    NoteDecision,
+    Offload,
     OpenProducer,
     OpenQueue,
     PositionCommit,
     ProducerSequence,
+    Promote,
     PurgeQueue,
     Redrive,
+    RemoteBlock,
+    RemoteSegment,
+    RequireCatalog,
     SeekQueue,
     SequenceRules,
     SetMachineVersion,
@@ -59,6 +73,7 @@ from node.partition.commands import (
     Trim,
     check_machine_version,
 )
+from node.partition.commands.positions import NO_LEADER_EPOCH
 from node.partition.offset_bits import bytes_of
 from node.partition.queues.turn import (
     Eviction,
@@ -77,6 +92,8 @@ _HEADER_TAG = 0x0D  # field 1, fixed32
 _HEADER = struct.Struct("<BI")
 _BATCH_TAG = 0x7A  # field 15, length-delimited
 _BATCH_HEAD_BYTES = 6  # the tag and a length of always five bytes
+_MIRRORED_TAG = b"\xe1\x03"  # field 60, fixed64
+_MIRRORED_HEADER = struct.Struct("<BI2sQ")
 _SEQUENCE_RULES = {rules.value: rules for rules in SequenceRules}
 _TURN_FIELDS = QueueTurn.__match_args__
 _turn_values = attrgetter(*_TURN_FIELDS)
@@ -91,6 +108,37 @@ class UnknownCommand(ValueError):
 
 def encode(command: Command) -> bytes:
     """Returns the data of a COMMAND entry."""
+    data = _encode(command)
+    stamp = command.stamp
+    return mirrored(data, stamp.source_index) if type(stamp) is MirroredStamp else data
+
+
+def mirrored(data: bytes, source_index: int = 0) -> bytes:
+    """Marks an encoded command as that of a mirror. Raises UnknownCommand."""
+    header_bytes = _header_bytes(data) + _MIRRORED_HEADER.size - _HEADER.size
+    head = _MIRRORED_HEADER.pack(_HEADER_TAG, header_bytes, _MIRRORED_TAG, source_index)
+    return b"".join((head, memoryview(data)[_HEADER.size :]))
+
+
+def is_mirrored(data: bytes | memoryview) -> bool:
+    """Also takes the other entries of a shared group, which begin with another byte."""
+    return data[0] == _HEADER_TAG and data[_HEADER.size : _HEADER.size + 2] == _MIRRORED_TAG
+
+
+def source_index(data: bytes) -> int:
+    """Returns the index with which a command was `mirrored`."""
+    return int(_MIRRORED_HEADER.unpack_from(data)[3])
+
+
+def header_of(data: bytes | memoryview) -> pb.Command:
+    """Returns a command's message without its batch. Raises UnknownCommand."""
+    try:
+        return pb.Command.FromString(bytes(data[_HEADER.size : _header_bytes(data)]))
+    except DecodeError as error:
+        raise UnknownCommand(f"not a command: {error}") from error
+
+
+def _encode(command: Command) -> bytes:
     if type(command) is Append:
         return encode_append(command)
     message = pb.Command(
@@ -149,6 +197,9 @@ def encode_append(append: Append) -> bytes:
     if append.grants and append.grant_terms:
         body.grant_terms.extend(append.grant_terms)
         message.machine_version = features.GRANT_TERMS
+    if append.kept is not None:
+        body.kept = bytes_of(append.kept)
+        message.machine_version = features.MIRRORS
     return _with_batch(message.SerializeToString(), append.batch)
 
 
@@ -177,6 +228,8 @@ def decode(data: bytes | memoryview) -> Command:
         raise UnknownCommand(f"not a command: {error}") from error
     check_machine_version(message.machine_version)
     stamp = Stamp(message.log_time_ms, message.wall_time_ms)
+    if message.HasField("source_index"):
+        stamp = MirroredStamp(message.log_time_ms, message.wall_time_ms, message.source_index)
     kind = message.WhichOneof("kind")
     if kind == "append":
         batch = data[header_bytes + _BATCH_HEAD_BYTES :]
@@ -251,6 +304,8 @@ def _decode_append(body: pb.Append, stamp: Stamp, batch: bytes | memoryview) -> 
         append.grant_terms = tuple(body.grant_terms[:])
     if rules and body.HasField("transaction"):
         append.transaction, append.commits = _read_transaction(body.transaction), body.commits
+    if body.HasField("kept"):
+        append.kept = bits_of(body.kept)
     return append
 
 
@@ -405,17 +460,20 @@ def acks_of(body: pb.QueueAcks) -> QueueAcks:
 
 
 def _encode_inputs(message: pb.Command, command: StageInputs) -> None:
-    message.machine_version = features.TRANSACTIONS
+    message.machine_version = max(features.TRANSACTIONS, _version_of_marks(command.positions))
     body = message.stage_inputs
     _fill_transaction(body.transaction, command.transaction)
     body.acks.extend(map(acks_message, command.acks))
     body.positions.extend(map(position_message, command.positions))
     body.commits = command.commits
+    if command.mqtt_receipt:
+        message.machine_version, body.mqtt_receipt = features.MQTT, command.mqtt_receipt
 
 
 def _decode_inputs(body: pb.StageInputs, stamp: Stamp) -> StageInputs:
     acks, positions = tuple(map(acks_of, body.acks)), tuple(map(position_of, body.positions))
-    return StageInputs(stamp, _read_transaction(body.transaction), acks, positions, body.commits)
+    ref = _read_transaction(body.transaction)
+    return StageInputs(stamp, ref, acks, positions, body.commits, body.mqtt_receipt)
 
 
 def _encode_end(message: pb.Command, command: EndTransaction) -> None:
@@ -430,8 +488,15 @@ def _encode_end(message: pb.Command, command: EndTransaction) -> None:
 def _encode_commits(message: pb.Command, command: CommitPositions) -> None:
     message.commit_positions.SetInParent()
     message.commit_positions.commits.extend(map(position_message, command.commits))
-    if any(commit.mark is not None for commit in command.commits):
-        message.machine_version = features.GROUPS
+    if version := _version_of_marks(command.commits):
+        message.machine_version = version
+
+
+def _version_of_marks(commits: tuple[PositionCommit, ...]) -> int:
+    epochs = [commit.mark.leader_epoch for commit in commits if commit.mark is not None]
+    if any(epoch != NO_LEADER_EPOCH for epoch in epochs):
+        return features.COMMITTED_EPOCHS
+    return features.GROUPS if epochs else 0
 
 
 def position_message(commit: PositionCommit) -> pb.PositionCommit:
@@ -445,6 +510,8 @@ def position_message(commit: PositionCommit) -> pb.PositionCommit:
         body.mark.epoch = commit.mark.epoch
         body.mark.sequence = commit.mark.sequence
         body.mark.offset = commit.mark.offset
+        if commit.mark.leader_epoch != NO_LEADER_EPOCH:
+            body.mark.leader_epoch = commit.mark.leader_epoch
     return body
 
 
@@ -453,6 +520,8 @@ def position_of(body: pb.PositionCommit) -> PositionCommit:
     mark = None
     if body.HasField("mark"):
         mark = GroupMark(body.mark.epoch, body.mark.sequence, body.mark.offset)
+        if body.mark.HasField("leader_epoch"):
+            mark.leader_epoch = body.mark.leader_epoch
     return PositionCommit(body.subscription_id, body.position, generation, body.metadata, mark)
 
 
@@ -468,6 +537,29 @@ def _decode_trim(body: pb.Trim, stamp: Stamp) -> Trim:
     return Trim(stamp, body.first_offset, tuple(map(Hole, *[iter(body.holes)] * 5)), body.is_purge)
 
 
+def encode_segment(segment: RemoteSegment) -> bytes:
+    return _segment_message(segment).SerializeToString()
+
+
+def decode_segment(data: bytes) -> RemoteSegment:
+    return _segment_of(pb.RemoteSegment.FromString(data))
+
+
+def _segment_message(segment: RemoteSegment) -> pb.RemoteSegment:
+    numbers = [number for block in segment.blocks for number in block]
+    return pb.RemoteSegment(**_values(segment) | {"blocks": numbers})
+
+
+def _segment_of(body: pb.RemoteSegment) -> RemoteSegment:
+    blocks = tuple(map(RemoteBlock, *[iter(body.blocks[:])] * len(RemoteBlock._fields)))
+    return RemoteSegment(body.name, body.key, body.base_offset, blocks)
+
+
+def _encode_offload(message: pb.Command, command: Offload) -> None:
+    message.machine_version = features.TIERING
+    message.offload.CopyFrom(_segment_message(command.segment))
+
+
 def _decode_configure(body: pb.Configure, stamp: Stamp) -> Configure:
     settings = _read(Settings, body)
     try:
@@ -477,10 +569,29 @@ def _decode_configure(body: pb.Configure, stamp: Stamp) -> Configure:
     return Configure(stamp, settings)
 
 
+def _encode_places(message: pb.Command, command: AwaitPlaces | NoteDecision) -> None:
+    message.machine_version = features.MIRRORS
+    is_awaiting = isinstance(command, AwaitPlaces)
+    body: Message = message.await_places if is_awaiting else message.note_decision
+    body.SetInParent()
+    body.MergeFrom(type(body)(**_values(command) | {"places": place_messages(command.places)}))
+
+
+def place_messages(places: Iterable[LogPlace]) -> list[pb.LogPlace]:
+    return [pb.LogPlace(**_values(place)) for place in places]
+
+
+def places_of(messages: Iterable[pb.LogPlace]) -> tuple[LogPlace, ...]:
+    return tuple(LogPlace(one.topic_id, one.partition, one.index) for one in messages)
+
+
 _ENCODERS: dict[type, Callable[..., None]] = {
     CommitPositions: _encode_commits,
     Deliver: _encode_deliver,
     Trim: _encode_trim,
+    Offload: _encode_offload,
+    AwaitPlaces: _encode_places,
+    NoteDecision: _encode_places,
     StageInputs: _encode_inputs,
     EndTransaction: _encode_end,
     Configure: lambda message, command: _fill(message.configure, command.settings),
@@ -491,11 +602,16 @@ _DECODERS: dict[str, Callable[[Any, Stamp], Command]] = {
     ),
     "deliver": lambda body, stamp: Deliver(stamp, tuple(map(_decode_turn, body.turns))),
     "trim": _decode_trim,
+    "offload": lambda body, stamp: Offload(stamp, _segment_of(body)),
     "stage_inputs": _decode_inputs,
     "end_transaction": lambda body, stamp: EndTransaction(
         stamp, _read_transaction(body.transaction), body.commit
     ),
     "configure": _decode_configure,
+    "await_places": lambda body, stamp: AwaitPlaces(stamp, places_of(body.places)),
+    "note_decision": lambda body, stamp: NoteDecision(
+        stamp, body.producer_id, body.number, places_of(body.places)
+    ),
 }
 
 
@@ -531,3 +647,10 @@ _register(CorrectTime, "correct_time", features.TIME_CORRECTION)
 _register(ChangeGroup, "change_group", features.REDIS_STREAMS)
 _register(MarkIdle, "mark_idle", features.QUEUE_IDLE_MARKS)
 _register(Coordinate, "coordinate", features.TRANSACTIONS)
+_register(RequireCatalog, "require_catalog", features.MIRRORS)
+_register(MoveCursor, "move_cursor", features.MIRRORS)
+_register(BeginCopy, "begin_copy", features.MIRRORS)
+_register(FinishCopy, "finish_copy", features.MIRRORS)
+_register(Promote, "promote", features.MIRRORS)
+_register(ChangeGroupRows, "change_group_rows", features.GROUP_COORDINATORS)
+_register(ChangeMqttSession, "change_mqtt_session", features.MQTT)

@@ -32,6 +32,7 @@ class InstanceGroup:
         self._now = asyncio.get_running_loop().time
         self.used_at = self._now()
         self.users = 0
+        self.gate: Callable[[bytes], None] | None = None
         self._ended = ended
         self._end_reason: BaseException | None = None
         self._proposed_term = self._proposed_index = self._proposed_bytes = 0
@@ -95,6 +96,8 @@ class InstanceGroup:
         """Works like `Group.propose`."""
         if not self.is_leader:
             raise NotLeader("this replica does not lead")
+        if self.gate is not None:
+            self.gate(data)
         store = self.store
         if self._proposed_term != self.host.term:  # A leader has applied all earlier entries.
             self._proposed_term, self._proposed_index = self.host.term, self.applied_index

@@ -22,6 +22,7 @@ import logging
 import struct
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain
 
 from cluster.api import OF_ONE_GROUP, Changes, Cluster, ControllerUnavailable, Group
@@ -113,6 +114,7 @@ class LocalReplicas:
         new_store: Callable[[CatalogGroup, RaftLog, CheckpointStore, Attention], PartitionStore],
         on_deleted: Callable[[int, int], None],
         damaged: Callable[[StorageError], None],
+        gate: Callable[[int, PartitionStore, bytes], None],
     ) -> None:
         """`damaged` is called when a replica's stored state cannot be trusted. Durable data is lost
         then, so this incarnation must not vote again. `on_deleted` receives the group id and the
@@ -135,6 +137,8 @@ class LocalReplicas:
         self._unopened: dict[int, None] = {}  # ids of replicas that this software cannot open
         # It returns True if it has begun to fill the storage of a new replica; see `reserve`.
         self.prepares: Callable[[CatalogGroup, int], bool] = lambda _row, _replica_id: False
+        # It takes a topic's number, the store of its Raft group and a command that is proposed.
+        self.gate = gate
         self._reserved: set[int] = set()  # groups
         self._prepared: set[int] = set()  # replicas that are not open yet
         cluster.on_change(self._catalog_changed)
@@ -290,6 +294,7 @@ class LocalReplicas:
             machine=store,
             founding=row.founding,
         )
+        group.gate = partial(self.gate, row.owner, store)
         self._replicas[row.group_id] = LocalReplica(group, store, log, row.owner, row.partition)
         self.opened += 1
         is_new = replica_id in self._prepared or (replica_id in row.founding and not log.last_index)

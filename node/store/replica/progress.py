@@ -19,8 +19,8 @@ def progress_of(local: LocalReplica, subscription_id: str) -> pb.SubscriptionPar
     owner = machine.positions.owners.get(subscription_id)
     backlog = machine.count_records(position, machine.shared_end)
     # Without a backlog, any later records were redriven to another subscription.
-    row = local.store.find(machine.live_offset(position)) if backlog else None
-    age_ms = _now_ms(local) - row.append_time_ms if row is not None else 0
+    oldest_ms = local.store.appended_at_ms(machine.live_offset(position)) if backlog else None
+    age_ms = _now_ms(local) - oldest_ms if oldest_ms is not None else 0
     return pb.SubscriptionPartition(
         partition=local.partition,
         ack_floor=position,
@@ -47,7 +47,7 @@ def _queue_progress(local: LocalReplica, queue: Queue) -> pb.SubscriptionPartiti
     machine = local.store.machine
     now_ms = _now_ms(local)
     floor = queue.settled.floor
-    oldest = local.store.find(floor) if floor < machine.stable_offset else None
+    oldest_ms = local.store.appended_at_ms(floor) if floor < machine.stable_offset else None
     return pb.SubscriptionPartition(
         partition=local.partition,
         ack_floor=floor,
@@ -58,6 +58,6 @@ def _queue_progress(local: LocalReplica, queue: Queue) -> pb.SubscriptionPartiti
         retention_dropped_records=queue.dropped.retention,
         ttl_dropped_records=queue.dropped.ttl,
         attempt_limit_dropped_records=queue.dropped.attempt_limit,
-        oldest_unsettled_ms=max(0, now_ms - oldest.append_time_ms) if oldest is not None else 0,
+        oldest_unsettled_ms=max(0, now_ms - oldest_ms) if oldest_ms is not None else 0,
         next_offset=machine.next_offset,
     )

@@ -17,6 +17,7 @@ instance_sizes.py, the group has these:
 from __future__ import annotations
 
 import struct
+from array import array
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from heapq import nlargest
@@ -39,6 +40,7 @@ from node.store.replica.instance import (
 )
 from node.store.replica.instance_sizes import InstanceSizes
 from node.store.replica.store import PartitionStore, is_recovery
+from node.store.replica.tiered import FrozenWithPages
 from node.store.replica.transfers import RecentTransfers, marks_of
 from node.store.storage.checkpoints import CheckpointStore
 from node.store.storage.record_index import OFFSET_MAX
@@ -51,6 +53,7 @@ STATE = b"g"
 LOADS_PER_CHECKPOINT = 128
 SPARE_INSTANCES = 64  # So many stay loaded although nothing needs them.
 _LARGE_KEPT_MS = 60_000  # As many of the largest stay this long, since they are slow to load.
+_NUMBERED_ENTRIES_MAX = 32_768
 
 
 def for_instance(number: int, command: bytes) -> bytes:
@@ -68,15 +71,6 @@ def decode_entry(entry: Entry) -> tuple[int, bytes | memoryview] | InstanceChang
     if tag == _FOR_INSTANCE:
         return _ADDRESS.unpack_from(entry.data)[1], entry.data[_ADDRESS.size :]
     return InstanceChanges.FromString(bytes(entry.data[1:])) if tag == _CHANGES else None
-
-
-class _Frozen:
-    def __init__(self, own: FrozenState, pages: Iterator[Segment]) -> None:
-        self.applied_index, self.live_index = own.applied_index, own.live_index
-        self._segments = chain(own.changed_segments(), pages)
-
-    def changed_segments(self) -> Iterator[Segment]:
-        return self._segments
 
 
 class SharedStore(PartitionStore):
@@ -108,6 +102,7 @@ class SharedStore(PartitionStore):
         self.pages.attach(checkpoints)
         self.sizes = InstanceSizes(self.pages)
         self.transfers = RecentTransfers()
+        self._instance_indexes = array("Q")  # of the last applied entries; 0 for other kinds
         self._engine = reader
         self._checkpoints = checkpoints
         self._arguments = {
@@ -139,6 +134,7 @@ class SharedStore(PartitionStore):
         for entry in entries:
             data = entry.data
             tag = data[0] if entry.kind == EntryKind.COMMAND else 0
+            self._instance_indexes.append(0)
             if tag == _FOR_INSTANCE:
                 self.machine.skip(entry.index)
                 _, number = _ADDRESS.unpack_from(data)
@@ -148,6 +144,7 @@ class SharedStore(PartitionStore):
                 applied.append(store)
                 marks, serial = marks_of(store.machine), store.machine.compacted.serial
                 replies.append(store.apply_command(entry, data[_ADDRESS.size :], batch))
+                self._instance_indexes[-1] = store.machine.applied_index
                 self.transfers.note(number, entry.index, marks, store.machine)
                 if store.machine.compacted.serial > serial:
                     self._request_sweep(number, serial)
@@ -163,7 +160,21 @@ class SharedStore(PartitionStore):
                         self._follow_recoveries(store, batch)
         for store in applied:
             store.index.unwritten.clear()
+        if len(self._instance_indexes) > _NUMBERED_ENTRIES_MAX:
+            del self._instance_indexes[: _NUMBERED_ENTRIES_MAX // 2]
+        self._notify_applied()
         return replies
+
+    def instance_index(self, index: int) -> int | None:
+        """Returns the index that an applied entry has in its instance, unless it is forgotten."""
+        place = len(self._instance_indexes) - 1 - (self.machine.applied_index - index)
+        return self._instance_indexes[place] if place >= 0 else None
+
+    def command_count(self, number: int) -> int:
+        """Returns an instance's applied index without loading it. Raises CorruptRow."""
+        if (store := self._loaded.get(number)) is not None:
+            return store.machine.applied_index
+        return InstanceHead.FromString(self.pages.get(head_name(number)) or b"").applied_index
 
     def _request_sweep(self, number: int, serial: int) -> None:
         if self.pages.get(unswept_name(number)) is None:
@@ -184,7 +195,7 @@ class SharedStore(PartitionStore):
         deleted, self._deleted = self._deleted, []
         frozen = [(store, store.machine.freeze()) for store in self._saving.values()]
         saved = self._save(deleted, frozen, state, self.machine.applied_index)
-        return _Frozen(super().freeze(), chain(self.pages.freeze(), saved))
+        return FrozenWithPages(super().freeze(), chain(self.pages.freeze(), saved))
 
     def _save(
         self,
@@ -213,6 +224,7 @@ class SharedStore(PartitionStore):
         self.end_uses()
         self.pages.reset()
         self.transfers = RecentTransfers(meta.index if meta else 0)
+        del self._instance_indexes[:]
         state = SharedGroupState.FromString(self.pages.get(STATE) or b"")
         self._saved_bytes = state.saved_bytes
         self.awake, self._recoveries = dict.fromkeys(state.awake), state.recoveries

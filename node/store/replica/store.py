@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -32,8 +31,6 @@ from cluster.interfaces import (
     WriteBatch,
 )
 from node.base.counters import NodeCounters
-from node.base.records.ingest import FEATURES
-from node.base.records.skipped import batch_without, columns_without, kept_places
 from node.partition.buckets import SUBSCRIPTION_BUCKETS
 from node.partition.cleanup.delayed_batches import BatchDue
 from node.partition.cleanup.due_trims import DueTrims
@@ -50,10 +47,14 @@ from node.partition.commands import (
     EndRedrive,
     EndTransaction,
     ExpireProducers,
+    FinishCopy,
     FinishImport,
+    Offloaded,
+    Promote,
     RecordsAppended,
     RecordsCompacted,
     Redrive,
+    RemoteSegment,
     SetMachineVersion,
     Settings,
     StageInputs,
@@ -62,21 +63,24 @@ from node.partition.commands import (
     Trimmed,
 )
 from node.partition.machine import PartitionMachine
-from node.partition.offset_bits import bytes_of
 from node.store.replica import codec
 from node.store.replica.attention import Attention
+from node.store.replica.remote_part import RemotePart
+from node.store.replica.rows import batch_due, batch_place, row_start_bytes
+from node.store.replica.rows import index_row as index_row
+from node.store.replica.rows import produced_place as produced_place
+from node.store.replica.rows import row_bytes as row_bytes
+from node.store.replica.rows import row_columns as row_columns
+from node.store.replica.rows import row_features as row_features
+from node.store.replica.rows import stored_batch as stored_batch
+from node.store.replica.tiered import Tiered, Tiering
 from node.store.storage import keys
 from node.store.storage.finished_entries import FinishedEntries
 from node.store.storage.reclaim_mark import ReclaimMark
 from node.store.storage.record_index import OFFSET_MAX, RecordIndex, RecordRow
+from node.store.tiering.errors import NotCached
 
 _COMMAND, _CONFIGURATION = EntryKind.COMMAND, EntryKind.CONFIGURATION
-
-# A row's opaque columns begin with the bytes stored before its batch, its size and its features.
-_ROW_HEAD = struct.Struct("<QIQ")
-# With this among the features, the head is followed by a length and the bits of skipped records.
-_HAS_SKIPPED = 1 << 63
-_SKIPPED_BYTES = struct.Struct("<I")
 
 # Near the limit on producers, idle ones expire after this shorter time, or are evicted sooner.
 _CROWDED_EXPIRY_MS = 3_600_000
@@ -120,15 +124,19 @@ class PartitionStore:
     - `corrections` counts the applied ones, and `is_correcting` holds while one is in flight.
     - `machine_version` is the version under which the log's first entry is applied.
     - `listeners` are called after offsets or leadership have changed. They may only wake tasks.
+    - `apply_listeners` are called after any entry or change of leadership, on the same terms.
     - `granters` supply the leases of the next Append to be proposed; see Append.grants.
     - `attention` is shared by all stores.
+    - `remote` serves the records below `machine.local_offset`, once there have been any. Reading
+      them may raise NotCached. Without `tiering`, the partition cannot offload.
     """
 
     # With over 30 attributes in it, each store's dictionary would take 1.3 KB more.
     __slots__ = (
         *("__dict__", "__weakref__", "_attention", "_clock", "_clock_offset_ms", "_counters"),
         *("_log", "_reader", "_request_correction", "_unconfirmed_ms", "_uptime_since_ms"),
-        *("group_id", "index", "leader_term", "machine"),
+        *("apply_listeners", "group_id", "index", "leader_term", "machine"),
+        *("_tiered", "_tiering", "remote"),
     )
 
     def __init__(
@@ -150,7 +158,11 @@ class PartitionStore:
         machine: PartitionMachine | None = None,
         index: RecordIndex | None = None,
         finished: FinishedEntries | None = None,
+        tiering: Tiering | None = None,
     ) -> None:
+        self.remote: RemotePart | None = None
+        self._tiering = tiering
+        self._tiered: Tiered | None = None
         self.group_id = group_id
         self.is_only_partition = is_only_partition  # of its topic
         self.machine = machine or PartitionMachine(machine_version)
@@ -158,6 +170,7 @@ class PartitionStore:
         self.index = index or RecordIndex(reader, group_id)
         self.reclaim_mark = ReclaimMark(reader, group_id)
         self.listeners: list[Callable[[], None]] = []
+        self.apply_listeners: list[Callable[[], None]] = []
         self.granters: list[Callable[[Append], Iterable[int]]] = []
         self.leader_term = 0
         self._attention = attention
@@ -207,12 +220,18 @@ class PartitionStore:
                 self._continue_clocks()  # the log time jumps to that of the backup
             elif type(command) is CorrectTime:
                 self._follow_corrections()
+            elif type(command) is FinishCopy or type(command) is Promote:
+                self._continue_clocks()
+                self._follow_corrections()
+                moved = True
             for effect in effects:
                 moved = True
                 if type(effect) is RecordsAppended:
                     self.index.put(batch, index_row(effect))
                 elif type(effect) is Trimmed:
                     self._apply_trim(effect, batch)
+                elif type(effect) is Offloaded:
+                    (self.remote or self._open_remote(is_restored=False)).added(effect.segment)
                 elif type(effect) is RecordsCompacted and self.leader_term:
                     self._counters.compacted_records += effect.records
                     self._counters.compacted_bytes += effect.stored_bytes
@@ -220,6 +239,8 @@ class PartitionStore:
         self._note_change()
         if moved:
             self._notify_listeners()
+        else:
+            self._notify_applied()
         return replies
 
     @property
@@ -229,7 +250,7 @@ class PartitionStore:
     def freeze(self) -> FrozenState:
         frozen = self.machine.freeze()
         frozen.live_index = self.live_index()
-        return frozen
+        return frozen if self._tiered is None else self._tiered.freeze(frozen)
 
     def mark_all_changed(self) -> None:
         self.machine.mark_all_changed()
@@ -240,18 +261,22 @@ class PartitionStore:
             self._live_index = machine.applied_index + 1
             return self._live_index
         # If the row is not yet written or is unreadable, the previous bound is still valid.
+        self._live_index = max(self._live_index, machine.remote.last_index + 1)
         with contextlib.suppress(CorruptRow):
-            first_offset = machine.live_offset(0)
+            first_offset = machine.live_offset(machine.remote.end_offset)
             row = self.index.find(first_offset)
             if row is not None and row.base_offset <= first_offset:
                 self._live_index = row.entry_index
         return self._live_index
 
     def history(self, reader: EngineReader, above: int) -> Iterator[tuple[int, bytes, bytes]]:
-        """Yields the reader's rows of untrimmed records whose entry index is above `above`."""
+        """Yields the reader's local rows of untrimmed records whose entry index is above `above`.
+        They include those that have been offloaded since the reader's checkpoint."""
+        if self._tiered is not None:
+            above = max(above, self._tiered.live_index(reader) - 1)
         if (first := self._first_row_above(reader, above)) is None:
             return
-        for row in self.live_rows(first.base_offset, reader):
+        for row in self._surviving_rows(self.index.local_rows, first.base_offset, reader):
             yield row.entry_index, *self.index.stored(row, reader)
 
     def finished_bytes(self, below: int) -> int:
@@ -268,6 +293,8 @@ class PartitionStore:
 
     def take_finished(self, below: int, count_max: int) -> list[tuple[int, int, int]]:
         self._finish_restored_holes()
+        if self._tiered is not None:
+            self._tiered.after_checkpoint()
         if unknown := self._finished.unknown:
             with contextlib.suppress(CorruptRow):  # Some entries then stay until they are trimmed.
                 rows = self.history(self._reader, unknown.start - 1)
@@ -278,7 +305,14 @@ class PartitionStore:
         """Schedules the entries of restored holes for deletion. They may still be in the log, if
         the process died before deleting them or the replica was behind."""
         holes, self._restored_holes = self._restored_holes, ()
-        self._finished.restored([hole[3:] for hole in holes], self._log.bytes_between)
+        runs = filter(None, map(self._local_entries, holes))
+        self._finished.restored(list(runs), self._log.bytes_between)
+
+    def _local_entries(self, hole: Hole) -> tuple[int, int] | None:
+        """Offloaded entries go with the history. Among them, a hole's indexes are inexact."""
+        first_index = max(hole.first_index, self.machine.remote.last_index + 1)
+        is_local = hole.next_offset > self.machine.remote.end_offset
+        return (first_index, hole.last_index) if is_local else None
 
     def row_range(self) -> tuple[bytes, bytes]:
         prefix = keys.group_key(self.group_id, keys.RECORD)
@@ -304,10 +338,21 @@ class PartitionStore:
             self._live_index = meta.live_index
             last = min(meta.index, self._log.last_index)  # A catch-up copies only records.
             self._finished = FinishedEntries(range(self._log.first_index, last + 1))
+        if (former := self.remote) is not None:
+            former.close()
+            self.remote = self.index.remote = self._tiered = None
+        if machine.remote.end_offset:
+            self._open_remote(is_restored=True).held = former.held if former else {}
         self._restored_holes = tuple(self.machine.holes)
         self._follow_corrections()
         self._note_change()
         self._notify_listeners()
+
+    def _open_remote(self, *, is_restored: bool) -> RemotePart:
+        assert self._tiering is not None, f"group {self.group_id} cannot have remote records"
+        self._tiered = Tiered(self._tiering, self.machine, self.index, is_restored=is_restored)
+        self.remote = self.index.remote = self._tiered.remote
+        return self._tiered.remote
 
     def _follow_corrections(self) -> None:
         """Discards what was derived from the former append times."""
@@ -447,7 +492,7 @@ class PartitionStore:
         if retention_bytes and self.machine.compacted and self.stored_bytes() <= retention_bytes:
             retention_bytes = 0  # the total is more accurate than the sizes of single batches
         self._due_trims = self._due_trims or DueTrims(self._due_times)
-        return self._due_trims.next(
+        trim = self._due_trims.next(
             self.machine,
             self.stamp(),
             self._locate_batch,
@@ -455,6 +500,11 @@ class PartitionStore:
             retention_bytes=retention_bytes,
             consumed_by=consumed_by,
         )
+        if self.remote is not None:
+            start_bytes = self.machine.stored_bytes_ever - retention_bytes if retention_bytes else 0
+            first_offset = trim.first_offset if trim else self.machine.first_offset
+            self.remote.refine(first_offset, cutoff_ms, start_bytes, self._clock.monotonic_ms())
+        return trim
 
     @property
     def is_trim_partial(self) -> bool:
@@ -546,18 +596,23 @@ class PartitionStore:
         """Like `index.rows`, but leaves out the batches that are aborted or wholly compacted."""
         if not self.machine.compacted:
             return self.index.rows(offset, reader)
-        return self._surviving_rows(offset, reader)
+        return self._surviving_rows(self.index.rows, offset, reader)
 
-    def _surviving_rows(self, offset: int, reader: EngineReader | None) -> Iterator[RecordRow]:
+    def _surviving_rows(
+        self,
+        scan: Callable[[int, EngineReader | None], Iterator[RecordRow]],
+        offset: int,
+        reader: EngineReader | None,
+    ) -> Iterator[RecordRow]:
         offset = self.machine.compacted.skip(offset)
-        rows = self.index.rows(offset, reader)
+        rows = scan(offset, reader)
         while (row := next(rows, None)) is not None:
             if offset < row.base_offset:
                 offset = self.machine.compacted.skip(row.base_offset)
             if offset < row.next_offset:
                 yield row
             elif offset - row.next_offset > _SEEK_ROWS * row.record_count:
-                rows = self.index.rows(offset, reader)
+                rows = scan(offset, reader)
 
     def read(
         self, offset: int, *, bytes_max: int, end_offset: int | None = None
@@ -566,18 +621,23 @@ class PartitionStore:
 
         Their total size is at most `bytes_max`, but the first is always included. None begins at or
         beyond `end_offset`, by default the stable offset. The first may begin below `offset`, and
-        the caller must cut it. Raises CorruptEntry or CorruptRow.
+        the caller must cut it. They end before a remote batch that is not cached, unless that is
+        the first. Raises CorruptEntry or CorruptRow.
         """
         machine = self.machine
         end = machine.stable_offset if end_offset is None else min(machine.next_offset, end_offset)
         offset = max(offset, machine.first_offset)
         found: list[StoredBatch] = []
         size, rows = 0, self.live_rows(offset)
-        while offset < end and (row := next(rows, None)) is not None:
-            size, offset = size + row_bytes(row), row.next_offset
-            if row.base_offset >= end or (found and size > bytes_max):
-                break
-            found.append(StoredBatch(row, self.batch(row)))
+        try:
+            while offset < end and (row := next(rows, None)) is not None:
+                size, offset = size + row_bytes(row), row.next_offset
+                if row.base_offset >= end or (found and size > bytes_max):
+                    break
+                found.append(StoredBatch(row, self.batch(row)))
+        except NotCached:
+            if not found:
+                raise
         return found
 
     def find(self, offset: int) -> RecordRow | None:
@@ -591,9 +651,20 @@ class PartitionStore:
 
     def offset_appended_at(self, time_ms: int) -> int:
         """Returns the first offset appended at or after that time, or else the next offset."""
-        row = self.index.find_by_time(time_ms)
-        found = self.machine.next_offset if row is None else row.base_offset
-        return min(self.machine.live_offset(found), self.machine.next_offset)
+        machine = self.machine
+        if (found := self.remote.offset_appended_at(time_ms) if self.remote else None) is None:
+            row = self.index.find_by_time(time_ms)
+            found = max(row.base_offset if row else machine.next_offset, machine.local_offset)
+        return min(machine.live_offset(found), machine.next_offset)
+
+    def appended_at_ms(self, offset: int) -> int | None:
+        """Returns the append time of a record, or None if it is not stored. It never raises
+        NotCached, so the time of a remote record may be that of an earlier batch in its block."""
+        machine = self.machine
+        if self.remote is not None and offset < machine.local_offset:
+            return self.remote.appended_at_ms(offset) if machine.stored_bits(offset, 1) else None
+        row = self.find(offset)
+        return None if row is None else row.append_time_ms
 
     def first_offset_within(self, bytes_max: int) -> int:
         """Returns the first offset that a size limit would keep. Raises CorruptRow."""
@@ -607,7 +678,9 @@ class PartitionStore:
 
     def offset_after_entry(self, index: int) -> int:
         """Returns the first offset that a later entry has appended, or else the next offset."""
-        row = self._first_row_above(self._reader, index)
+        if self.remote is not None and (found := self.remote.offset_after_entry(index)) is not None:
+            return found
+        row = self._first_row_above(self._reader, max(index, self.machine.remote.last_index))
         return self.machine.next_offset if row is None else row.base_offset
 
     def search_created(
@@ -616,6 +689,10 @@ class PartitionStore:
         """Finds the first batch from `from_offset` on with a record created at or after `time_ms`.
         It stops after `rows_max` rows, so that the caller can yield to the event loop."""
         offset = max(from_offset, self.machine.first_offset)
+        if self.remote is not None and offset < self.machine.local_offset:
+            offset, is_partial = self.remote.skip_created_before(time_ms, offset, rows_max)
+            if is_partial:
+                return CreatedSearch(None, offset)
         for seen, row in enumerate(self.live_rows(offset), 1):
             if row.base_offset >= self.machine.next_offset:
                 break
@@ -636,9 +713,36 @@ class PartitionStore:
             start_bytes = machine.holes.stored_bytes + machine.compacted.above(0)[1]
         elif (place := self._locate_batch(offset)) is not None:
             start_bytes = place.start_bytes
+            if place.is_block and offset > place.base_offset:
+                count = place.next_offset - place.base_offset
+                start_bytes += place.stored_bytes * (offset - place.base_offset) // count
         else:
             return 0
         return max(0, machine.stored_bytes_ever - start_bytes)
+
+    def local_bytes(self) -> int:
+        """Returns the part of `stored_bytes` that the replicas hold. Raises CorruptRow."""
+        return self.stored_bytes(self.machine.local_offset)
+
+    def remote_bytes(self) -> int:
+        """Returns the part of `stored_bytes` that is only remote. Raises CorruptRow."""
+        if self.machine.local_offset == self.machine.first_offset:
+            return 0
+        return max(0, self.stored_bytes() - self.local_bytes())
+
+    @property
+    def can_offload(self) -> bool:
+        return self._tiering is not None
+
+    def remote_segments(self, offset: int = 0) -> Iterator[RemoteSegment]:
+        """Lazily yields the descriptors of the objects with records from the offset on. All other
+        objects below `machine.local_offset` are obsolete. Raises CorruptRow."""
+        return iter(()) if self.remote is None else self.remote.segments(offset)
+
+    def hold_remote(self, snapshot: EngineSnapshot) -> Callable[[], object]:
+        """Makes a snapshot that was just taken include the remote records, even once they are
+        trimmed. Returns the function that ends this."""
+        return (lambda: None) if self.remote is None else self.remote.hold(snapshot)
 
     def batch(self, row: RecordRow) -> bytes:
         """Returns a row's batch, which may lack compacted records. Raises CorruptEntry."""
@@ -655,35 +759,37 @@ class PartitionStore:
         self, row: RecordRow, snapshot: EngineSnapshot | None = None
     ) -> bytes | memoryview | None:
         """Returns the encoded command that appended a row, unless it is deleted. Raises
-        CorruptEntry."""
+        CorruptEntry, or CorruptRow for a remote one."""
+        if self.remote is not None and row.base_offset < self.remote.end_offset(snapshot):
+            return self.remote.command(row, snapshot)
         entry = self._log.entry(row.entry_index, snapshot)
         return None if entry is None else entry.data
 
+    def located(self, first: int, end: int) -> Hole:
+        """Describes where this log has the records of a hole. Raises CorruptRow."""
+        inner, after = self.index.find(first), self.index.find(end)
+        last_index = after.entry_index - 1 if after else self.machine.applied_index
+        if inner is None or inner.base_offset >= end:
+            return Hole(first, end, 0, last_index, last_index)
+        end_bytes = row_start_bytes(after) if after else self.machine.stored_bytes_ever
+        return Hole(first, end, end_bytes - row_start_bytes(inner), inner.entry_index, last_index)
+
     def _due_times(self, offset: int) -> Iterator[BatchDue]:
-        for row in self.live_rows(offset):
-            due_at_ms = 0
-            if row_features(row) & FEATURES["delay"]:
-                due_at_ms = codec.latest_due_ms(row_columns(row), row.append_time_ms)
-            yield BatchDue(row.base_offset, row.next_offset, due_at_ms)
+        if self.remote is not None:
+            yield from self.remote.due_times(offset)
+        yield from map(batch_due, self.live_rows(max(offset, self.machine.remote.end_offset)))
 
     def _locate_batch(self, offset: int) -> BatchPlace | None:
+        """Never raises NotCached, but may return a whole block of remote batches."""
+        machine = self.machine
+        if self.remote is not None and offset < machine.remote.end_offset:
+            if (place := self.remote.place(offset)) is not None:
+                return place
+            offset = machine.remote.end_offset
         row = next(self.live_rows(offset), None)
-        if row is None or row.base_offset >= self.machine.next_offset:
+        if row is None or row.base_offset >= machine.next_offset:
             return None
-        start_bytes, stored_bytes, _ = _ROW_HEAD.unpack_from(row.columns)
-        _, gone_bytes = self.machine.holes.above(row.base_offset)
-        if compacted := self.machine.compacted:
-            _, removed_bytes = compacted.above(row.base_offset)
-            gone_bytes += removed_bytes
-            stored_bytes -= min(stored_bytes, removed_bytes - compacted.above(row.next_offset)[1])
-        return BatchPlace(
-            row.base_offset,
-            row.next_offset,
-            start_bytes + gone_bytes,
-            row.append_time_ms,
-            stored_bytes,
-            row.entry_index,
-        )
+        return batch_place(machine, row)
 
     # --- trimming --------------------------------------------------------------------------------
 
@@ -694,12 +800,18 @@ class PartitionStore:
         self.index.delete_below(batch, self._first_row_offset(trimmed.first_offset))
         for hole in trimmed.holes:
             self.index.delete(batch, hole.first_offset, hole.next_offset)
-            self._finished.trimmed(hole.first_index, hole.last_index, hole.stored_bytes)
+            if (entries := self._local_entries(hole)) is not None:
+                self._finished.trimmed(*entries, hole.stored_bytes)
+        if self._tiered is not None:
+            self._tiered.remote.removed(trimmed.holes)
+            self._tiered.continue_drops()
         if self.leader_term:
             self._counters.trimmed_records += trimmed.records
 
     def delete_stale_rows(self, batch: WriteBatch) -> None:
         self.index.note_copied_rows()
+        if self._tiered is not None:
+            self._tiered.delete_stale_rows(batch)
         for first, end, *_ in (*self.machine.holes, (self.machine.next_offset, OFFSET_MAX)):
             self.index.delete(batch, first, end)
 
@@ -707,7 +819,7 @@ class PartitionStore:
         """Returns the base offset of the row that holds `first_offset`, or a lower bound if that
         row is damaged or not yet written."""
         try:
-            row = self.index.find(first_offset)
+            row = next(self.index.local_rows(first_offset), None)
         except CorruptRow:
             return 0
         if row is not None and row.base_offset <= first_offset:
@@ -716,78 +828,30 @@ class PartitionStore:
         return first_offset if is_in_gap or first_offset == self.machine.next_offset else 0
 
     def _first_row_above(self, reader: EngineReader, above: int) -> RecordRow | None:
-        """Finds, by binary search, the first untrimmed row whose entry index is above `above`."""
+        """Finds, by binary search, the first local row whose entry index is above `above`."""
         low, high = self.machine.first_offset, self.machine.next_offset
         while low < high:
             middle = (low + high) // 2
-            row = self.index.find(middle, reader)
+            row = next(self.index.local_rows(middle, reader), None)
             if row is None or row.entry_index > above:
                 high = middle
             else:
                 low = row.next_offset
-        return self.index.find(low, reader)
+        return next(self.index.local_rows(low, reader), None)
 
     def _notify_listeners(self) -> None:
         for listener in self.listeners:
+            listener()
+        self._notify_applied()
+
+    def _notify_applied(self) -> None:
+        for listener in self.apply_listeners:
             listener()
 
 
 def is_recovery(entry: Entry, previous_term: int) -> bool:
     """Returns whether a forced recovery wrote the entry: it begins a term with a configuration."""
     return entry.kind == _CONFIGURATION and entry.term > previous_term
-
-
-def row_bytes(row: RecordRow) -> int:
-    """Returns the size of the row's batch, including any skipped records."""
-    return int(_ROW_HEAD.unpack_from(row.columns)[1])
-
-
-def row_features(row: RecordRow) -> int:
-    """Returns the feature bits of the row's batch, as completed by the leader that ingested it."""
-    return int(_ROW_HEAD.unpack_from(row.columns)[2]) & ~_HAS_SKIPPED
-
-
-def row_columns(row: RecordRow) -> bytes:
-    """Returns the Columns message of the row's batch, which is empty if no feature needs it."""
-    return row.columns[_skipped_slice(row).stop :]
-
-
-def stored_batch(row: RecordRow, entry_data: bytes | memoryview) -> bytes:
-    """Returns the row's records from its entry, which may also hold skipped ones."""
-    batch, skipped = codec.batch_of(entry_data), row.columns[_skipped_slice(row)]
-    return batch_without(batch, codec.bits_of(skipped)) if skipped else batch
-
-
-def produced_place(row: RecordRow, offset: int) -> int:
-    """Returns the record's place in the batch as it was produced, with any skipped records."""
-    skipped = codec.bits_of(row.columns[_skipped_slice(row)])
-    return kept_places(row.record_count + skipped.bit_count(), skipped)[offset - row.base_offset]
-
-
-def _skipped_slice(row: RecordRow) -> slice:
-    if not _ROW_HEAD.unpack_from(row.columns)[2] & _HAS_SKIPPED:
-        return slice(_ROW_HEAD.size, _ROW_HEAD.size)
-    start = _ROW_HEAD.size + _SKIPPED_BYTES.size
-    return slice(start, start + _SKIPPED_BYTES.unpack_from(row.columns, _ROW_HEAD.size)[0])
-
-
-def index_row(appended: RecordsAppended) -> RecordRow:
-    features, columns = appended.features, appended.columns
-    if appended.ids:
-        columns = codec.with_entry_ids(columns, appended.ids)
-    if skipped := appended.skipped:
-        bits = bytes_of(skipped)
-        columns = columns_without(columns, appended.record_count, skipped)
-        features, columns = features | _HAS_SKIPPED, _SKIPPED_BYTES.pack(len(bits)) + bits + columns
-    return RecordRow(
-        appended.base_offset,
-        appended.index,
-        appended.record_count,
-        appended.append_time_ms,
-        appended.created_min_ms,
-        appended.created_max_ms,
-        _ROW_HEAD.pack(appended.start_bytes, appended.batch_bytes, features) + columns,
-    )
 
 
 def _next_buckets(cursor: Iterator[int], bucket_count: int) -> list[int]:

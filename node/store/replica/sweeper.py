@@ -232,7 +232,7 @@ def _next_rows(
     """Returns the rows of one step, and the row after them if its entry is in the Raft tail."""
     machine, rows = store.machine, list[RecordRow]()
     records = size = 0
-    for row in islice(store.index.rows(max(offset, machine.first_offset)), _STEP_ROWS):
+    for row in islice(store.index.local_rows(max(offset, machine.local_offset)), _STEP_ROWS):
         if row.base_offset >= end or records >= _STEP_RECORDS or size >= _STEP_BYTES:
             break
         if row.entry_index >= tail_index:

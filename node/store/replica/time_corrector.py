@@ -8,6 +8,7 @@ import logging
 from cluster import features
 from cluster.api import ClusterTime, RaftRefused
 from node.base.background.timing import wait_at_most
+from node.partition.mirrors.table import Role
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica, LocalReplicas
 
@@ -62,6 +63,8 @@ class TimeCorrector:
 
     def _correct(self, local: LocalReplica) -> bool:
         store = local.store
+        if store.machine.mirror.role == Role.COPY:  # It has the time of its source.
+            return False
         if not store.leader_term or (command := store.due_correction()) is None:
             return False
         if store.machine.machine_version < features.TIME_CORRECTION:

@@ -7,14 +7,27 @@ from collections.abc import Iterator
 from itertools import takewhile
 
 from node.partition.machine import PartitionMachine
+from node.partition.mirrors.table import Role
 
 INSTANCES_MAX = 2_048  # of each kind. A backup asks every few seconds.
 
-Marks = tuple[int, object]
+Marks = tuple[object, object]
 
 
 def marks_of(machine: PartitionMachine) -> Marks:
-    return machine.letters_end, machine.transactions.last_ended()
+    return (machine.letters_end, *copied_transactions(machine)), machine.transactions.last_ended()
+
+
+def copied_transactions(machine: PartitionMachine) -> tuple[object, ...]:
+    """Returns values that change whenever a decision or an end arrives in a mirror's copy.
+
+    A backup cannot hold the source's commits. It treats them like dead letters, whose hold pauses
+    the mirror.
+    """
+    if machine.mirror.role != Role.COPY:
+        return ()
+    ended = machine.transactions.last_ended()
+    return (*machine.mirror.decisions, *([ended] if ended else ()))
 
 
 class RecentTransfers:

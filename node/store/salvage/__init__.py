@@ -8,6 +8,7 @@
     catalog.py, catalog_pages.py      make the controller's replica usable
     partition.py                      does so for a partition
     shared_group.py, instance.py      do so for a shared group, one partition at a time
+    mirrors.py                        handles the commands and the catalog pages of mirrors
     replicas.py                       does so for every replica, and describes the losses
     directory.py                      runs these steps, and writes the new directory
 

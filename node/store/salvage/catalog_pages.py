@@ -17,6 +17,7 @@ from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.objects.model import ObjectCounters
 from node.store.metadata.shared.model import SharedRows, instance_id
 from node.store.metadata.topics.model import Topic, TopicCounters, namespace_of
+from node.store.salvage.mirrors import drop_stale_pages, listing_page, without_lost_mirror
 from node.store.salvage.pages import StoredPages
 from quorumq.v1 import admin_pb2
 
@@ -66,6 +67,7 @@ class CatalogPages:
         self._dedicated = {topic.number for topic in catalog.owners()}
         self._namespaces = Counter[bytes]()
         self._subscriptions = self._queue_keys = 0
+        self._listed_copies: set[bytes] = set()
 
     def mend(self) -> bool:
         """Returns whether the counters were right."""
@@ -73,6 +75,7 @@ class CatalogPages:
             self._mend_name(int.from_bytes(key), name)
         for name, _ in self._pages.starting_with(b"t"):
             self._mend_topic(name)
+        drop_stale_pages(self._catalog, self._pages, self._listed_copies)
         self._drop_references(b"s", self._subscriptions)
         self._drop_references(b"q", self._queue_keys)
         for namespace in {*self._namespaces, *dict(self._pages.starting_with(b"c"))}:
@@ -122,6 +125,12 @@ class CatalogPages:
             pages.put(b"t" + name, None)
             return
         pages.ensure(b"#" + number, name)
+        if (ordinary := without_lost_mirror(self._catalog, topic)) is not topic:
+            pages.put(b"t" + name, self._catalog.pages.encode(replace(rows, topic=ordinary)))
+            self._report(topic.name, "its mirror is lost, so it is an ordinary topic now")
+        elif topic.mirror:
+            self._listed_copies.add(listing := listing_page(topic))
+            pages.ensure(listing, b"")
         self._namespaces[namespace_of(topic.name).encode()] += 1
         for reference in (references := _references(rows)):
             pages.ensure(reference, number)

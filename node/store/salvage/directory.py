@@ -14,13 +14,15 @@ from pathlib import Path
 
 from cluster.interfaces import Engine, LostDurableData, StorageError
 from node.base.config import WORKERS_DIRECTORY
+from node.base.encryption.keys import Keyring
 from node.base.startup import DataFolderUnusable, NoDiskRoom
 from node.store.migration.folder import linked_copy
 from node.store.salvage.checksums import Damage
 from node.store.salvage.replicas import Replicas
 from node.store.salvage.rows import SurvivingRows
 from node.store.salvage.spare_entries import SpareEntries
-from node.store.storage import folder, set_aside
+from node.store.storage import data_key, folder, set_aside
+from node.store.storage.data_key import DataKey
 from node.store.storage.engine import RocksEngine
 from node.store.storage.folder import ENGINE, MARK, REASON, SALVAGED, FolderIdentity
 
@@ -52,7 +54,7 @@ class Prepared(Exception):
             return  # The node has joined its cluster after all.
         empty.engine.close()
         try:
-            _install(empty.path, self._salvage, self._salvage.source)
+            _install(empty.path, self._salvage, self._salvage.source, empty.keyring)
         except OSError as error:
             raise DataFolderUnusable(f"cannot use the salvaged data: {error}") from error
         for finding in self._salvage.findings:
@@ -63,33 +65,41 @@ class _Cancelled(Exception):
     pass
 
 
-async def prepare(aside: Path, node_id: int) -> Prepared:
+async def prepare(aside: Path, node_id: int, keyring: Keyring | None = None) -> Prepared:
     """Salvages a running node's data in a thread. Raises StartupError."""
     target, cancelled = aside.parent / SALVAGED, threading.Event()
     await asyncio.to_thread(shutil.rmtree, target, ignore_errors=True)
     try:
-        work = partial(build, aside, target, node_id=node_id, cancelled=cancelled)
+        work = partial(build, aside, target, node_id=node_id, keyring=keyring, cancelled=cancelled)
         return Prepared(await asyncio.to_thread(work))
     finally:
         cancelled.set()
 
 
 def build(
-    source: Path, target: Path, *, node_id: int = 0, cancelled: threading.Event | None = None
+    source: Path,
+    target: Path,
+    *,
+    node_id: int = 0,
+    keyring: Keyring | None = None,
+    cancelled: threading.Event | None = None,
 ) -> Salvage:
     """Creates the data directory `target` from the database in `source`, which it only reads.
 
     This takes as long as copying the data. `node_id` is used only if the source has lost it.
-    Raises StartupError, after which `target` does not exist.
+    An encrypted source passes its data key on. Raises StartupError, after which `target` does not
+    exist.
     """
     known = _readable_identity(source) or FolderIdentity(node_id, "")
+    key = data_key.load_key(source, keyring, is_expected=known.needs_key)
     try:
         target.mkdir(parents=True)
     except OSError as error:
         raise DataFolderUnusable(f"cannot create {target}: {error}") from error
     try:
         _require_space(source, target)
-        return asyncio.run(_build(source, target, known, cancelled or threading.Event()))
+        data_key.copy_key(source, target)
+        return asyncio.run(_build(source, target, known, key, cancelled or threading.Event()))
     except BaseException as error:
         shutil.rmtree(target, ignore_errors=True)
         if isinstance(error, OSError | StorageError | ValueError | _Cancelled):
@@ -97,20 +107,23 @@ def build(
         raise
 
 
-def _install(path: Path, salvage: Salvage, aside: Path) -> None:
+def _install(path: Path, salvage: Salvage, aside: Path, keyring: Keyring | None) -> None:
     """Replaces the empty database of a locked directory with the one that was built within it.
     The findings are kept in `aside`, beside the damaged data. Raises OSError."""
-    set_aside.write_findings(aside, salvage.findings)
+    set_aside.write_findings(aside, salvage.findings, keyring)
     # If this is interrupted, the node starts empty and salvages the data again.
     folder.write_identity(path, _unused_identity(salvage.identity))
     shutil.rmtree(path / ENGINE, ignore_errors=True)
     for name in (ENGINE, MARK):
         (path / SALVAGED / name).rename(path / name)
+    data_key.copy_key(path / SALVAGED, path)
     folder.write_identity(path, salvage.identity)
     shutil.rmtree(path / SALVAGED)
 
 
-def salvage_in_place(path: Path, *, node_id: int, dry_run: bool) -> list[Salvage]:
+def salvage_in_place(
+    path: Path, *, node_id: int, dry_run: bool, keyring: Keyring | None = None
+) -> list[Salvage]:
     """Salvages the directory of a stopped node, and those of its workers. Intact data is not
     changed, and damaged data is set aside. Raises StartupError."""
     if is_set_aside := path.name.startswith(folder.SET_ASIDE):
@@ -127,29 +140,32 @@ def salvage_in_place(path: Path, *, node_id: int, dry_run: bool) -> list[Salvage
         lock = folder.take_lock(path)
         try:
             paths = [path] if is_set_aside else [path, *_workers_of(path)]
-            return [_in_place(one, node_id, dry_run) for one in paths]
+            return [_in_place(one, node_id, dry_run, keyring) for one in paths]
         finally:
             os.close(lock)
     except OSError as error:
         raise DataFolderUnusable(f"cannot salvage {path}: {error}") from error
 
 
-def salvage_into(source: Path, target: Path, *, node_id: int) -> list[Salvage]:
+def salvage_into(
+    source: Path, target: Path, *, node_id: int, keyring: Keyring | None = None
+) -> list[Salvage]:
     """Builds a new directory for the node, with those of its workers. Raises StartupError."""
     done = []
     for one in (source, *_workers_of(source)):
         data = set_aside.unreplaced(one) or one
-        done.append(build(data, target / one.relative_to(source), node_id=node_id))
+        done.append(build(data, target / one.relative_to(source), node_id=node_id, keyring=keyring))
     folder.write_identity(target, done[0].identity)
     return done
 
 
-def _in_place(path: Path, node_id: int, dry_run: bool) -> Salvage:
+def _in_place(path: Path, node_id: int, dry_run: bool, keyring: Keyring | None) -> Salvage:
     aside = set_aside.unreplaced(path)
     shutil.rmtree(path / SALVAGED, ignore_errors=True)
-    reason = set_aside.reason_of(aside or path) if aside or (path / REASON).exists() else ""
+    has_reason = aside or (path / REASON).exists()
+    reason = set_aside.reason_of(aside or path, keyring) if has_reason else ""
     reason = reason or _open_failure(path)
-    salvage = build(aside or path, path / SALVAGED, node_id=node_id)
+    salvage = build(aside or path, path / SALVAGED, node_id=node_id, keyring=keyring)
     if not (reason or salvage.findings):
         known = _readable_identity(path) or FolderIdentity(0, "")
         mine = salvage.identity
@@ -162,18 +178,27 @@ def _in_place(path: Path, node_id: int, dry_run: bool) -> Salvage:
     if dry_run or not salvage.findings:
         shutil.rmtree(path / SALVAGED)
     else:
-        _install(path, salvage, aside or folder.move_aside(path, reason or salvage.findings[0]))
+        reason = reason or salvage.findings[0]
+        aside = aside or folder.move_aside(path, reason, data_key.load_key(path, keyring))
+        _install(path, salvage, aside, keyring)
     return salvage
 
 
 async def _build(
-    source: Path, target: Path, known: FolderIdentity, cancelled: threading.Event
+    source: Path,
+    target: Path,
+    known: FolderIdentity,
+    key: DataKey | None,
+    cancelled: threading.Event,
 ) -> Salvage:
     damage = Damage()
-    rows = SurvivingRows(source, damage)
-    with contextlib.closing(RocksEngine.create(target / ENGINE, mark_path=target / MARK)) as engine:
+    rows = SurvivingRows(source, damage, key)
+    database = RocksEngine.create(target / ENGINE, mark_path=target / MARK)
+    with contextlib.closing(database):
+        engine = key.seal(database) if key else database
         _copy(rows, engine, cancelled)
-        replicas = Replicas(engine, known, SpareEntries(source / ENGINE, rows.superseded))
+        spare = SpareEntries(source / ENGINE, rows.superseded, rows.cipher)
+        replicas = Replicas(engine, known, spare)
         identity = replace(replicas.repair(), format_version=folder.FORMAT_SALVAGED)
         await engine.sync()
     folder.write_identity(target, identity)

@@ -10,6 +10,7 @@ from node.store.storage import keys
 from node.store.storage.checkpoints import check_page
 from node.store.storage.deleting import delete_all
 from node.store.storage.log_meta import LogMeta, seal, unseal
+from node.store.storage.page_tree import PageTree
 
 _EPOCH_BYTES = 4
 
@@ -33,7 +34,12 @@ class StoredPages:
             try:
                 check_page(key[len(self.prefix) :], row)
             except (CorruptRow, ValueError):
-                self.put(key[len(self.prefix) :], None)
+                self.changes += 1
+                engine.open_batch().delete(key)
+        self._tree = PageTree(engine, self.prefix) if engine.is_encrypted else None
+        if self._tree:
+            self.changes += not self._tree.mend(engine)
+            self._tree.take_clear_pages(engine)
 
     def _mend_epoch(self) -> int:
         """Returns the recorded epoch, unless only a later one has pages."""
@@ -62,10 +68,13 @@ class StoredPages:
         return any(engine.scan(entries, keys.prefix_end(entries)))
 
     def page(self, name: bytes) -> bytes | None:
-        row = self._engine.get(self.prefix + name)
+        row = self._tree.get(name) if self._tree else self._engine.get(self.prefix + name)
         return None if row is None else unseal(row)
 
     def scan_pages(self, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        if self._tree:
+            yield from ((name, unseal(row)) for name, row in self._tree.scan(begin, end))
+            return
         for key, row in self._engine.scan(self.prefix + begin, self.prefix + end):
             yield key[len(self.prefix) :], unseal(row)
 
@@ -78,13 +87,17 @@ class StoredPages:
             yield name[len(prefix) :], data
 
     def first_name(self, begin: bytes, end: bytes, *, reverse: bool = False) -> bytes | None:
+        """Finds only pages whose names hold no text of users."""
         rows = self._engine.scan(self.prefix + begin, self.prefix + end, reverse=reverse)
         return next((key[len(self.prefix) :] for key, _ in rows), None)
 
     def put(self, name: bytes, data: bytes | None) -> None:
         """Replaces a page. None deletes it."""
         self.changes += 1
-        if data is None:
+        if self._tree and keys.is_text_page(name):
+            self._tree.put(name, None if data is None else seal(data))
+            self._tree.write(self._engine.open_batch())
+        elif data is None:
             self._engine.open_batch().delete(self.prefix + name)
         else:
             self._engine.open_batch().put(self.prefix + name, seal(data))
@@ -94,7 +107,10 @@ class StoredPages:
             self.put(name, data)
 
     def delete_starting_with(self, prefix: bytes) -> None:
+        """The prefix must be empty, or that of pages whose names hold no text of users."""
         self._delete_range(self.prefix + prefix, keys.prefix_end(self.prefix + prefix))
+        if self._tree and not prefix:
+            self._tree = PageTree(self._engine, self.prefix)
 
     def _delete_range(self, begin: bytes, end: bytes) -> None:
         batch = self._engine.new_batch()

@@ -2,7 +2,8 @@
 
 A replica whose log is complete up to some entry is left as it is. Any other is replayed into a new
 checkpoint. Records keep their offsets, which the index rows still show after a gap in the log, and
-the offsets of lost records are removed as if by compaction.
+the offsets of lost records are removed as if by compaction. Remote records survive with their
+descriptors.
 """
 
 from __future__ import annotations
@@ -17,13 +18,18 @@ from node.base.records.sparse import is_dense, places_of
 from node.partition import commands as c
 from node.partition.cleanup.compacted import CHUNK_OFFSETS, CompactedOffsets
 from node.partition.machine import PartitionMachine
+from node.partition.mirrors.table import Role
 from node.partition.offset_bits import bits_at, run_bits, runs
 from node.partition.redis_streams.changes import concerns_only_expiry, repeat_expiry_rules
 from node.partition.redis_streams.expiry import Expiry
 from node.partition.redis_streams.removal import Range, removable_runs, remove_ranges
 from node.partition.transaction_steps import abort_transactions
+from node.store.metadata.read_only import id_in
+from node.store.metadata.topics.model import Subscription
 from node.store.replica import codec
-from node.store.replica.store import index_row
+from node.store.replica.rows import index_row, row_bytes, row_start_bytes
+from node.store.salvage.mirrors import SALVAGED_LINEAGE, apply_after_gap
+from node.store.salvage.remote import StoredSegments
 from node.store.salvage.replica import StoredReplica
 from node.store.storage.record_index import RecordIndex, RecordRow
 
@@ -34,6 +40,7 @@ _NEED_EVERY_ENTRY = (c.Deliver, c.ChangeGroup, c.AssignPartition, c.Redrive, c.E
 _NEED_OFFSETS = (
     *(c.Trim, c.Compact, c.EndCompaction, c.ChangeEntries),
     *(c.SeekQueue, c.PurgeQueue, c.CancelRecords, c.CommitPositions, c.OpenQueue),
+    c.ChangeMqttSession,
 )
 
 
@@ -82,7 +89,12 @@ def is_whole(stored: StoredReplica, machine_version: int) -> bool:
 def missing_records(
     stored: StoredPartition, machine: PartitionMachine, index: RecordIndex
 ) -> Iterator[Range]:
-    return chain(_unindexed(machine, index), _unreadable(stored, machine, index))
+    undescribed = remote.missing(machine) if (remote := _remote(stored)) else ()
+    return chain(undescribed, _unindexed(machine, index), _unreadable(stored, machine, index))
+
+
+def _remote(stored: StoredPartition) -> StoredSegments | None:
+    return stored.remote if isinstance(stored, StoredReplica) else None
 
 
 def row_of(scratch: PartitionMachine, data: bytes | memoryview, offset: int) -> RecordRow | None:
@@ -90,7 +102,8 @@ def row_of(scratch: PartitionMachine, data: bytes | memoryview, offset: int) -> 
     append = codec.decode(data)
     assert isinstance(append, c.Append)
     scratch.first_offset = scratch.next_offset = scratch.stable_offset = offset
-    plain = _standalone(append)
+    stamp = c.Stamp(append.stamp.log_time_ms, append.stamp.wall_time_ms)  # It may be a mirror's.
+    plain = replace(_standalone(append), stamp=stamp)
     for attempt in (replace(plain, entries=append.entries), plain):
         _, effects = scratch.apply(scratch.applied_index + 1, 0, replace(attempt, grants=()))
         for effect in effects:
@@ -100,9 +113,13 @@ def row_of(scratch: PartitionMachine, data: bytes | memoryview, offset: int) -> 
 
 
 def salvage_partition(
-    stored: StoredPartition, *, replica_id: int, machine_version: int, queues: Iterable[str]
+    stored: StoredPartition,
+    *,
+    replica_id: int,
+    machine_version: int,
+    queues: Iterable[Subscription],
 ) -> PartitionLoss:
-    """Rebuilds a replica that is not whole. `queues` has the ids of its subscriptions."""
+    """Rebuilds a replica that is not whole. `queues` has its queue subscriptions."""
     index, loss = stored.new_index(), PartitionLoss()
     checkpoint, machine = stored.checkpoint, restored(stored, machine_version)
     replay = _Replay(stored, machine, index, loss)
@@ -117,16 +134,19 @@ def salvage_partition(
         else:
             replay = _Replay(stored, machine, index, loss := PartitionLoss())
     replay.run()
+    replay.reach_remote_end()
     if loss.repeats_deliveries:
         _repeat_removals(stored, machine, loss.guessed_offsets)
-    for subscription_id in queues:
-        machine.queues.open(subscription_id, machine.live_offset(0), None, index=0)
+    for row in queues:
+        machine.queues.open(id_in(machine, row), machine.live_offset(0), None, index=0)
     _remove_lost_records(stored, machine, index, loss)
+    if machine.mirror.role == Role.COPY and (loss.repeats_deliveries or loss.lost_offsets):
+        machine.mirror.lineage = SALVAGED_LINEAGE
     loss.open_transactions = len(machine.transactions.open) if loss.repeats_deliveries else 0
     if not machine.applied_index:
         loss.is_empty, loss.lost_entries = True, 1
         machine.skip(1)
-    first = index.find(machine.live_offset(0))
+    first = index.find(machine.live_offset(machine.local_offset))
     machine.mark_all_changed()
     live_index = machine.applied_index + 1 if first is None else first.entry_index
     stored.rewrite(machine.freeze(), live_index, replica_id)
@@ -158,8 +178,8 @@ def restored(stored: StoredPartition, machine_version: int) -> PartitionMachine:
 
 
 def _unindexed(machine: PartitionMachine, index: RecordIndex) -> Iterator[Range]:
-    """Yields the ranges that contain records and have no index row."""
-    at = machine.first_offset
+    """Yields the ranges that contain local records and have no index row."""
+    at = machine.local_offset
     for row in _rows(machine, index):
         if machine.live_offset(at) < row.base_offset:
             yield at, row.base_offset
@@ -185,7 +205,7 @@ def _unreadable(
 
 
 def _rows(machine: PartitionMachine, index: RecordIndex) -> Iterator[RecordRow]:
-    rows = index.rows(machine.first_offset)
+    rows = index.rows(machine.local_offset)
     return takewhile(lambda row: row.base_offset < machine.next_offset, rows)
 
 
@@ -219,7 +239,8 @@ def _remove_lost_records(
     remove_ranges(machine, ranges)
     batch = stored.engine.new_batch()
     for row in index.rows(0):
-        if not machine.stored_bits(row.base_offset, row.record_count):
+        is_remote = row.base_offset < machine.remote.end_offset
+        if is_remote or not machine.stored_bits(row.base_offset, row.record_count):
             index.delete_rows(batch, [row])
     stored.engine.write(batch)
 
@@ -252,12 +273,17 @@ class _Replay:
         self._knows_offset = True  # No lost entry lies between the last row and this point.
         self._restored_rows = self._rejected_batches = 0  # since the last surviving row
         self._restored_from = 0  # the offset of the first of these rows
+        self._remote = _remote(stored)
+        self._last_remote = last = self._remote.last_block() if self._remote else None
+        if last is not None and last.next_offset > machine.remote.end_offset:
+            machine.remote.move(last.next_offset, last.last_index)  # Its checkpoint is lost.
 
     def follow(self, checkpoint: PartitionMachine, live_index: int) -> None:
-        """Begins at the first record of a later state, and skips the offsets it has removed."""
+        """Begins at the first local record of a later state, and skips what that has removed."""
         self.machine.first_offset = checkpoint.first_offset
         self._live_offset = checkpoint.live_offset
-        self._pass(live_index - 1, checkpoint.first_offset)
+        self.machine.remote.move(checkpoint.remote.end_offset, checkpoint.remote.last_index)
+        self._pass(live_index - 1, checkpoint.local_offset)
         self._knows_offset = True
 
     def run(self, until: int = 2**64, next_offset: int = 0) -> None:
@@ -298,6 +324,17 @@ class _Replay:
             self._align(next_offset)
             self._pass(until, next_offset)
 
+    def reach_remote_end(self) -> None:
+        """Makes the offsets and sizes include the remote records, whose entries are deleted."""
+        machine, block = self.machine, self._last_remote
+        if block is None:
+            return
+        if machine.next_offset < block.next_offset:
+            self._pass(block.last_index, block.next_offset)
+        row = self._index.last()
+        end_bytes = row_start_bytes(row) + row_bytes(row) if row else 0
+        machine.stored_bytes_ever = max(machine.stored_bytes_ever, block.end_bytes, end_bytes)
+
     def _pass(self, index: int, offset: int) -> None:
         """Moves over lost entries up to `index`, and over the offsets below `offset`."""
         machine = self.machine
@@ -337,8 +374,11 @@ class _Replay:
             is_omitted = False
         if command is None or is_omitted:
             self.machine.skip(entry.index)
-        else:
-            self.machine.apply(entry.index, entry.term, command)
+            return
+        apply = apply_after_gap if self._has_gap else PartitionMachine.apply
+        _, effects = apply(self.machine, entry.index, entry.term, command)
+        if self._remote is not None:
+            self._remote.keep(effects)
 
     def _append(self, entry: Entry, append: c.Append, row: RecordRow | None, end: int) -> None:
         """Stores a batch after a gap. `row` is its own or the next; no row begins below `end`."""
@@ -367,7 +407,7 @@ class _Replay:
         machine = self.machine
         for attempt in (append, _unchecked(append, entry.index), _standalone(append)):
             machine.applied_index = entry.index - 1
-            reply, effects = machine.apply(entry.index, entry.term, attempt)
+            reply, effects = apply_after_gap(machine, entry.index, entry.term, attempt)
             if effects or (isinstance(reply, c.Appended) and reply.duplicate):
                 break
         return effects

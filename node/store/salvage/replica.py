@@ -18,6 +18,7 @@ from cluster.interfaces import (
     HardState,
 )
 from node.store.replica.store import is_recovery
+from node.store.salvage.remote import StoredSegments
 from node.store.storage import keys, log_meta
 from node.store.storage.checkpoints import CheckpointStore, CorruptCheckpoint
 from node.store.storage.log_meta import LogMeta, Segment
@@ -77,6 +78,10 @@ class StoredReplica:
         for entry in self.entries():
             first, last = first if entry.index == last + 1 else entry.index, entry.index
         return first
+
+    @cached_property
+    def remote(self) -> StoredSegments:
+        return StoredSegments(self.engine, self.group_id)
 
     def _is_continuous(self, log: RaftLog) -> bool:
         applied_index = self.checkpoint.index if self.checkpoint else 0

@@ -208,7 +208,7 @@ class Replicas:
             for instance, loss, lacks_state in shared.rebuild(
                 replica_id,
                 deleted=lambda number: self._is_deleted(salvaged, number),
-                queues=lambda number: [row.subscription_id for row in catalog.queues_of(number)],
+                queues=catalog.queues_of,
             ):
                 lost += len(loss.lost_offsets) + lacks_state
                 if (topic := catalog.topic(instance.number)) is not None:
@@ -272,7 +272,7 @@ class Replicas:
         assert topic is not None
         name = f"{topic.name} {group.partition}"
         if is_damaged:
-            queues = [row.subscription_id for row in catalog.queues_of(group.owner)]
+            queues = catalog.queues_of(group.owner)
             loss = salvage_partition(
                 stored, replica_id=replica_id, machine_version=version, queues=queues
             )

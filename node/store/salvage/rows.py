@@ -14,12 +14,15 @@ from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
 
+from cluster.interfaces import CorruptRow
 from node.store.salvage.checksums import Damage
 from node.store.salvage.tables import BLOB, RANGE_DELETION, VALUE, Table, Version, read_blob
 from node.store.salvage.wal import read_batches
+from node.store.storage.data_key import DataKey, check_key
 from node.store.storage.durability import DurableMark
 from node.store.storage.folder import ENGINE, MARK, PRESERVED_LOGS
 from node.store.storage.keys import COMMIT_NUMBER
+from node.store.storage.value_cipher import DATA_KEY_ID, ValueCipher
 
 
 class SurvivingRows:
@@ -29,8 +32,12 @@ class SurvivingRows:
     the writes in the logs that the tables have replaced.
     """
 
-    def __init__(self, directory: Path, damage: Damage) -> None:
+    def __init__(self, directory: Path, damage: Damage, data_key: DataKey | None = None) -> None:
         self._directory = directory
+        self._data_key = data_key
+        self.cipher: ValueCipher | None = None
+        if data_key is not None:
+            self.cipher = ValueCipher(data_key.key, has_clear_text=data_key.has_clear_text)
         self._damage = damage
         self._tables = [Table(path, damage) for path in (directory / ENGINE).glob("*.sst")]
         last_versions = (one for table in self._tables for one in table.last_versions())
@@ -51,7 +58,18 @@ class SurvivingRows:
         self.lost_batches = max(flushed, self._marked_number(), *numbers) - flushed - len(numbers)
 
     def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yields the keys and values in order."""
+        """Yields the keys and values in order. Raises StartupError near the end if the database
+        needs another data key."""
+        for key, value in self._stored():
+            if key == DATA_KEY_ID:
+                check_key(self._directory, self._data_key, value)
+                continue
+            try:
+                yield key, self.cipher.open(key, value) if self.cipher else value
+            except CorruptRow:
+                self._damage.note(self._directory / ENGINE, "a value fails authentication")
+
+    def _stored(self) -> Iterator[tuple[bytes, bytes]]:
         deletions = _RangeDeletions(
             [one for table in self._tables for one in table.range_deletions]
             + [one for one in self._logged if one.kind == RANGE_DELETION]

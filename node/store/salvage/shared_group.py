@@ -13,8 +13,10 @@ from heapq import merge
 from itertools import groupby
 
 from cluster.interfaces import Engine, EntryKind
+from node.store.metadata.topics.model import Subscription
 from node.store.replica import codec
 from node.store.replica.instance import InstanceIndex, head_name, unswept_name
+from node.store.replica.segment_list import DESCRIPTOR
 from node.store.replica.shared_store import STATE, decode_entry, due_name
 from node.store.replica.store import is_recovery
 from node.store.salvage.instance import FIRST_VERSION, GroupLog, Logged, StoredInstance
@@ -29,7 +31,8 @@ from node.v1.shared_pb2 import InstanceChanges, InstanceHead, SharedGroupState
 def is_shared_group(engine: Engine, group_id: int) -> bool:
     """Recognizes a shared group that the catalog does not list."""
     pages = keys.group_key(group_id, keys.CHECKPOINT_PAGE)
-    if any(engine.scan(pages, keys.prefix_end(pages))):
+    rows, name_at = engine.scan(pages, keys.prefix_end(pages)), len(keys.page_prefix(0, 0))
+    if any(not key.startswith(DESCRIPTOR, name_at) for key, _ in rows):
         return True
     return any(decode_entry(one) is not None for one in StoredReplica(engine, group_id).entries())
 
@@ -134,12 +137,12 @@ class StoredSharedGroup:
         replica_id: int,
         *,
         deleted: Callable[[int], bool],
-        queues: Callable[[int], Collection[str]],
+        queues: Callable[[int], Collection[Subscription]],
     ) -> Iterator[tuple[StoredInstance, PartitionLoss, bool]]:
         """Yields each damaged instance, its loss, and whether it has lost its whole state.
 
         For a topic's number, `deleted` says whether the catalog has deleted it, and `queues`
-        returns the ids of its queue subscriptions.
+        returns its queue subscriptions.
         """
         state = SharedGroupState(recoveries=self._state.recoveries)
         for number in self._deleted:

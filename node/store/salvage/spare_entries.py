@@ -16,12 +16,13 @@ from collections.abc import Iterable, Iterator
 from functools import cached_property
 from pathlib import Path
 
-from cluster.interfaces import Engine, Entry
+from cluster.interfaces import CorruptRow, Engine, Entry
 from node.store.salvage.checksums import crc
 from node.store.salvage.replica import StoredReplica
 from node.store.salvage.tables import VALUE, Version, read_at
 from node.store.storage import keys
 from node.store.storage.record_index import RecordIndex
+from node.store.storage.value_cipher import ValueCipher
 
 _FILE_HEADER_BYTES = 30
 # This has the sizes of the key and the value, the CRC of the first 24 bytes, and that of the rest.
@@ -33,10 +34,13 @@ _KEY_BYTES_MAX = _PAGE_PREFIX_BYTES + 18
 
 class SpareEntries:
     """Reads the blob files in an engine's directory, once a replica needs them. `logged` has the
-    writes of the old logs."""
+    writes of the old logs. `cipher` is that of an encrypted engine."""
 
-    def __init__(self, directory: Path, logged: Iterable[Version] = ()) -> None:
+    def __init__(
+        self, directory: Path, logged: Iterable[Version] = (), cipher: ValueCipher | None = None
+    ) -> None:
         self._directory = directory
+        self._cipher = cipher
         self._logged: dict[int, list[tuple[bytes, bytes]]] = {}
         for key, _, kind, value in sorted(logged):
             if kind == VALUE and _is_wanted(key):
@@ -72,6 +76,11 @@ class SpareEntries:
 
     def _of_group(self, group_id: int) -> Iterator[tuple[bytes, bytes]]:
         """Yields the keys and values that are intact, beginning with the newest."""
+        for key, value in self._stored(group_id):
+            with contextlib.suppress(CorruptRow):
+                yield key, self._cipher.open(key, value) if self._cipher else value
+
+    def _stored(self, group_id: int) -> Iterator[tuple[bytes, bytes]]:
         yield from self._logged.get(group_id, ())
         for path, offsets in self._places.get(group_id, {}).items():
             for at in offsets:

@@ -186,8 +186,8 @@ class _Keeper:
             topic = self._catalog.topic(number)
             if topic is None or not (topic.is_shared or topic.founders):
                 self._to_delete[number] = None
-            elif topic.founders or topic.is_hidden:
-                continue  # The end of the move or the restore leaves another notice.
+            elif topic.founders or topic.is_hidden or topic.mirror:
+                continue  # The end of the move, restore or mirror leaves another notice.
             elif number not in store.held or number not in store.awake:
                 changes.woken.append(number)
         changes.sealed.extend(self._unsealed())

@@ -6,7 +6,8 @@ that no turn writes a large one. `put` then activates them by writing the meta r
 segments keep their older generation.
 
 Pages (cluster/pages.py) are too many to list, so `put` overwrites them in place. A catch-up stages
-all of them under the next epoch, to which `replace` switches.
+all of them under the next epoch, to which `replace` switches. In an encrypted engine, those with
+users' text in their names lie in a tree (page_tree.py).
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from heapq import merge
 
 from cluster.interfaces import (
     CheckpointMeta,
@@ -28,6 +30,7 @@ from cluster.pages import PAGE, PageUsage
 from node.store.storage import keys
 from node.store.storage.deleting import delete_all
 from node.store.storage.log_meta import seal, unseal
+from node.store.storage.page_tree import PageTree
 from node.store.storage.record_index import decode_row
 
 _VERSION = 1
@@ -77,6 +80,8 @@ class CheckpointStore:
         self._epoch_key = keys.group_key(group_id, keys.PAGE_EPOCH)
         self._epoch = self._stored_epoch = self._read_epoch(engine)
         self._page_prefix = self._prefix_of(self._epoch)
+        self._tree = self._tree_of(self._epoch)
+        self._fetched_tree: PageTree | None = None
         self._staged_pages: dict[bytes, bytes | None] = {}
         self._is_fetching = False
         self._fetched_bytes = 0
@@ -100,12 +105,13 @@ class CheckpointStore:
             yield name, self._read(reader, keys.segment_key(self._prefix, generations[name], name))
 
     def page_key(self, name: bytes, reader: EngineReader | None = None) -> bytes:
-        """Returns the engine's key of a page. It is valid until the next catch-up."""
+        """Returns the engine's key of a page whose name holds no text of users. It is valid until
+        the next catch-up."""
         return (self._prefix_of(self._read_epoch(reader)) if reader else self._page_prefix) + name
 
     def page(self, name: bytes) -> bytes | None:
         try:
-            row = self._engine.get(self._page_prefix + name)
+            row = self._tree.get(name) if self._tree else self._engine.get(self._page_prefix + name)
             return None if row is None else unseal(row)
         except (CorruptRow, ValueError) as error:
             raise self._corrupt_page(error) from error
@@ -113,16 +119,40 @@ class CheckpointStore:
     def scan_pages(self, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         prefix = self._page_prefix
         try:
+            if self._tree:
+                yield from ((name, unseal(row)) for name, row in self._tree.scan(begin, end))
+                return
             for key, row in self._engine.scan(prefix + begin, prefix + end):
                 yield key[len(prefix) :], unseal(row)
         except (CorruptRow, ValueError) as error:
+            if keys.is_descriptor_page(begin):
+                what = f"a page of group {self._group_id}: {error}"
+                raise CorruptPage(what, begin, is_located=False) from error
             raise self._corrupt_page(error) from error
 
     def pages(
         self, reader: EngineReader, begin: bytes = b"", end: bytes = b""
     ) -> Iterator[tuple[bytes, bytes]]:
-        prefix = self.page_key(b"", reader)
-        rows = reader.scan(prefix + begin, prefix + end if end else keys.prefix_end(prefix))
+        prefix, end = self.page_key(b"", reader), min(end or keys.PAGE_TREE, keys.PAGE_TREE)
+        pages = self._checked_pages(reader, prefix, min(begin, end), end)
+        if self._tree and keys.has_text_pages(begin, end):
+            return merge(pages, self._tree_pages(PageTree(reader, prefix), begin, end))
+        return pages
+
+    def _tree_pages(
+        self, tree: PageTree, begin: bytes, end: bytes
+    ) -> Iterator[tuple[bytes, bytes]]:
+        try:
+            for name, row in tree.scan_tree(begin, end):
+                check_page(name, row)
+                yield PAGE + name, row
+        except (CorruptRow, ValueError) as error:
+            raise self._corrupt_page(error) from error
+
+    def _checked_pages(
+        self, reader: EngineReader, prefix: bytes, begin: bytes, end: bytes
+    ) -> Iterator[tuple[bytes, bytes]]:
+        rows = reader.scan(prefix + begin, prefix + end)
         name = None
         try:
             for key, row in rows:
@@ -132,7 +162,7 @@ class CheckpointStore:
                 begin, name = name + b"\0", None
         except (CorruptRow, ValueError) as error:
             del rows  # The traceback would keep the database locked.
-            if name is not None and not keys.record_page_kind(name):
+            if name is not None and not _is_repairable(name):
                 raise self._corrupt_page(error) from error
             what = f"a page of group {self._group_id}: {error}"
             raise CorruptPage(what, name or begin, is_located=name is not None) from error
@@ -140,18 +170,21 @@ class CheckpointStore:
     def repair_pages(self, batch: WriteBatch, copies: Iterable[tuple[bytes, bytes]]) -> None:
         for marked_name, copy in copies:
             name = marked_name[len(PAGE) :]
-            if not keys.record_page_kind(name):
+            if not _is_repairable(name):
                 self.page(name)
             elif self._needs_copy(name):
                 check_page(name, copy)
                 batch.put(self._page_prefix + name, copy)
 
     def _needs_copy(self, name: bytes) -> bool:
-        """An absent page was trimmed or is not written yet, unless it is the command of a row."""
+        """An absent page was trimmed or is not written yet, unless it is the command of a row.
+        An obsolete descriptor does no harm."""
         try:
             if (row := self._engine.get(self._page_prefix + name)) is not None:
                 check_page(name, row)
                 return False
+            if keys.is_descriptor_page(name):
+                return True
             row_name = name[:9] + keys.RECORD + name[10:]
             return self._engine.get(self._page_prefix + row_name) is not None
         except (CorruptRow, ValueError):
@@ -160,20 +193,27 @@ class CheckpointStore:
     def stage_fetched(self, batch: WriteBatch, fetched: Iterable[tuple[bytes, bytes]]) -> None:
         segments, prefix = [], self._prefix_of(self._stored_epoch + 1)
         self.stage(batch, ())
-        self._is_fetching = True
+        if not self._is_fetching:
+            self._fetched_tree = self._tree_of(self._stored_epoch + 1, is_new=True)
+        self._is_fetching, tree = True, self._fetched_tree
         for name, data in fetched:
-            if name.startswith(PAGE):
-                batch.put(prefix + name[len(PAGE) :], data)
-                self._fetched_bytes += len(name) + len(data)
-            else:
+            if not name.startswith(PAGE):
                 segments.append((name, data))
+                continue
+            self._fetched_bytes += len(name) + len(data)
+            if tree and keys.is_text_page(name[len(PAGE) :]):
+                self._put_into(tree, name[len(PAGE) :], data)
+            else:
+                batch.put(prefix + name[len(PAGE) :], data)
+        if tree:
+            tree.write(batch)
         self.stage(batch, segments)
 
     def adopt_fetched_pages(self) -> None:
         if self._is_fetching:
             self.usage.deleted_bytes += self.usage.live_bytes()
             self._epoch = self._stored_epoch + 1
-            self._page_prefix = self._prefix_of(self._epoch)
+            self._page_prefix, self._tree = self._prefix_of(self._epoch), self._fetched_tree
 
     def stage(self, batch: WriteBatch, changed: Iterable[tuple[bytes, bytes | None]]) -> None:
         """Writes segments of the checkpoint that the next `put` completes. None deletes one."""
@@ -181,7 +221,11 @@ class CheckpointStore:
             self.abandon(batch)
         for name, data in changed:
             if name.startswith(PAGE):
-                self._staged_pages[name[len(PAGE) :]] = None if data is None else seal(data)
+                page, row = name[len(PAGE) :], None if data is None else seal(data)
+                if self._tree and keys.is_text_page(page):
+                    self._put_into(self._tree, page, row)
+                else:
+                    self._staged_pages[page] = row
                 continue
             if data is not None:
                 batch.put(self._staged_key(name), seal(data))
@@ -208,6 +252,8 @@ class CheckpointStore:
                 self.usage.deleted_pages += 1
             else:
                 batch.put(self._page_prefix + name, row)
+        if self._tree:
+            self._tree.write(batch)
         self._staged, self._staged_pages, self._is_fetching = {}, {}, False
         self._manifest = _Manifest(generation, meta, dict(sorted(segments.items())))
         batch.put(self._meta_key, _encode(self._manifest))
@@ -224,6 +270,8 @@ class CheckpointStore:
     def abandon(self, batch: WriteBatch) -> None:
         if self._is_fetching or self._has_leftovers:
             self._delete_pages(batch, self._stored_epoch + 1)
+        if self._tree:
+            self._tree.discard()
         self.usage.deleted_bytes += self._fetched_bytes
         self._staged_pages, self._is_fetching, self._fetched_bytes = {}, False, 0
         if self._staged or self._has_leftovers:
@@ -240,10 +288,21 @@ class CheckpointStore:
         self._staged, self._has_leftovers = {}, False
         self._staged_pages, self._is_fetching = {}, False
         self._epoch = self._stored_epoch = 0
-        self._page_prefix = self._prefix_of(0)
+        self._page_prefix, self._tree = self._prefix_of(0), self._tree_of(0, is_new=True)
 
     def _prefix_of(self, epoch: int) -> bytes:
-        return keys.group_key(self._group_id, keys.CHECKPOINT_PAGE) + epoch.to_bytes(4)
+        return keys.page_prefix(self._group_id, epoch)
+
+    def _tree_of(self, epoch: int, *, is_new: bool = False) -> PageTree | None:
+        if not self._engine.is_encrypted:
+            return None
+        return PageTree(self._engine, self._prefix_of(epoch), is_new=is_new)
+
+    def _put_into(self, tree: PageTree, name: bytes, row: bytes | None) -> None:
+        try:
+            tree.put(name, row)
+        except (CorruptRow, ValueError) as error:
+            raise self._corrupt_page(error) from error
 
     def _delete_pages(self, batch: WriteBatch, epoch: int) -> None:
         delete_all(self._engine, batch, self._prefix_of(epoch), self._prefix_of(epoch + 1))
@@ -289,6 +348,10 @@ def check_page(name: bytes, row: bytes) -> None:
         decode_row(name, row)
     else:
         unseal(row)
+
+
+def _is_repairable(name: bytes) -> bool:
+    return bool(keys.record_page_kind(name)) or keys.is_descriptor_page(name)
 
 
 def _encode(manifest: _Manifest) -> bytes:

@@ -18,6 +18,7 @@ from typing import Protocol
 
 from cluster.tasks import TaskGroup
 from node.base.background.timing import every
+from node.store.storage.encryption import Encryption
 from node.store.storage.set_aside import SetAsideData
 
 logger = logging.getLogger(__name__)
@@ -40,6 +41,8 @@ class DiskRoom(Protocol):
     def full(self) -> bool: ...
     @property
     def set_aside(self) -> SetAsideData: ...
+    @property
+    def encryption(self) -> Encryption | None: ...
 
 
 class Disk(Protocol):
@@ -70,7 +73,9 @@ class DiskWatch:
         set_avoids_leadership: Callable[[bool], None],
         set_disk_full: Callable[[bool], None],
         set_aside: SetAsideData | None = None,
+        encryption: Encryption | None = None,
     ) -> None:
+        self.encryption = encryption
         self.set_aside = set_aside or SetAsideData(None)
         self._disk = disk
         self._free_min = disk_free_bytes_min

@@ -42,6 +42,7 @@ from node.store.storage.engine_options import (
 from node.store.storage.engine_options import EngineSettings as EngineSettings
 from node.store.storage.iteration import PinnedIterator, read_error, scan_backward, scan_forward
 from node.store.storage.keys import COMMIT_NUMBER
+from node.store.storage.write_behind import WriteBehind
 
 _log = logging.getLogger(__name__)
 
@@ -49,6 +50,7 @@ _log = logging.getLogger(__name__)
 # default of 5 ms, a busy loop limited syncs to 161 per second.
 _SWITCH_INTERVAL_S = 0.0005
 _SAMPLE_INTERVAL_S = 0.05
+_BULK_BATCH_BYTES = 32 << 10
 
 # A write-ahead log begins with its own number and the sequence number of its first write.
 _WAL_HEAD = struct.Struct("<7xIQ")
@@ -98,6 +100,8 @@ class RocksEngine:
     unsafe: a second fsync can succeed after the kernel has dropped the unwritten pages.
     """
 
+    is_encrypted = False
+
     def __init__(
         self,
         database: rocksdict.Rdict,
@@ -121,6 +125,7 @@ class RocksEngine:
         self._available_bytes, self._space_sampled_at = 0, 0.0
         self.recovered_number = mark.number
         self._compactor = Compactor(database, path)
+        self._write_behind, self._wrote_bulk = WriteBehind(path), False
         sys.setswitchinterval(min(sys.getswitchinterval(), _SWITCH_INTERVAL_S))
         self._flusher = Flusher(lambda: self._database.flush_wal(True), mark, self._attempt)
         self.flushes = self._flusher.statistics
@@ -233,6 +238,7 @@ class RocksEngine:
         number = self.commit_number + 1
         try:
             batch.put(COMMIT_NUMBER, number.to_bytes(8, "big"))
+            is_bulk = batch.raw.size_in_bytes() >= _BULK_BATCH_BYTES
             self._database.write(batch.raw)
         except Exception as error:
             raise self._poisoned(f"cannot write batch {number}: {error}") from error
@@ -240,6 +246,13 @@ class RocksEngine:
         self._range_tombstones += batch.range_tombstones
         if self._range_tombstones >= RANGE_TOMBSTONES_MAX:
             self._flush_memtable()
+        if self._wrote_bulk:  # RocksDB starts a flush with the write after the one that filled up.
+            self._follow_flush()
+        self._wrote_bulk = is_bulk
+
+    def _follow_flush(self) -> None:
+        if not self._write_behind.is_running and self.figure("num-immutable-mem-table"):
+            self._write_behind.start(self.figure("min-log-number-to-keep"))
 
     def _flush_memtable(self) -> None:
         """Starts a background flush, unless that could stall the caller or fill the disk."""

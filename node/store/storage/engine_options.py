@@ -20,10 +20,15 @@ _BLOCK_BYTES = 16 << 10
 
 @dataclass(frozen=True, slots=True)
 class EngineSettings:
-    """Sizes the engine's memory: the block cache plus 2 write buffers, or 8 if the disk lags."""
+    """Sizes the engine's memory: the block cache plus 2 write buffers, or 8 if the disk lags.
+
+    With `renews_manifest`, the manifest is rewritten at each change, so that it does not retain the
+    first and last keys of deleted tables.
+    """
 
     write_buffer_bytes: int = default_of("write_buffer_bytes")
     block_cache_bytes: int = default_of("block_cache_bytes")
+    renews_manifest: bool = False
 
 
 def new_block_cache(settings: EngineSettings) -> rocksdict.Cache:
@@ -61,15 +66,19 @@ def _options(settings: EngineSettings, cache: rocksdict.Cache) -> rocksdict.Opti
     options.set_wal_recovery_mode(rocksdict.DBRecoveryMode.point_in_time())
     # A recycled WAL file keeps its size and blocks, so a sync writes no file metadata.
     options.set_recycle_log_file_num(2)
+    # These two have no effect in rocksdict 0.3.29; see write_behind.py.
     options.set_wal_bytes_per_sync(_BYTES_PER_SYNC)
     options.set_bytes_per_sync(_BYTES_PER_SYNC)
     options.set_max_background_jobs(2)
     options.set_avoid_unnecessary_blocking_io(True)
     options.set_max_open_files(512)
+    # History is read in order and on the event loop, so the kernel should read blob files ahead.
+    options.set_advise_random_on_open(False)
     options.set_skip_stats_update_on_db_open(True)
     options.set_keep_log_file_num(3)
     options.set_max_log_file_size(4 << 20)
-    options.set_max_manifest_file_size(32 << 20)  # grows with each flush, by default to 1 GiB
+    # The manifest grows with each flush, by default to 1 GiB.
+    options.set_max_manifest_file_size(1 if settings.renews_manifest else 32 << 20)
     options.set_stats_dump_period_sec(0)
     options.set_stats_persist_period_sec(0)
     # A stalled write would hold the GIL, so the stall limits are set high. `RocksEngine.pressure`

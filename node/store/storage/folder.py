@@ -3,6 +3,7 @@
     lock               held while a process uses the folder
     identity.json      format, node id, incarnation, cluster id
     engine/            the engine's files
+    data.key           see data_key.py; only in an encrypted folder, as is data.key.copy
     durable.mark       see durability.py
     logs-before-open/  see engine.py; remains only after a failed open
     ballast            reserved space, released so that a node with a full disk can start
@@ -31,8 +32,9 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from cluster.interfaces import LostDurableData, StorageError, shown
+from cluster.interfaces import Engine, LostDurableData, StorageError, shown
 from node.base.config import WORKERS_DIRECTORY, default_of
+from node.base.encryption.keys import Key, Keyring
 from node.base.startup import (
     DataFolderInUse,
     DataFolderUnusable,
@@ -41,8 +43,11 @@ from node.base.startup import (
     NoDiskRoom,
     WrongDataFolder,
 )
+from node.store.storage import data_key
+from node.store.storage.data_key import DataKey
 from node.store.storage.durability import has_legacy_layout, sync_directory
 from node.store.storage.engine import EngineSettings, RocksEngine
+from node.store.storage.page_tree import hide_names
 
 _log = logging.getLogger(__name__)
 
@@ -50,12 +55,16 @@ _log = logging.getLogger(__name__)
 # to 5c4ed57, which opens as it is. Format 2 is the latter, plus the command AdvanceVersion.
 # Format 3 is format 2 with the folders of workers, which older releases would ignore.
 # Format 4 is format 3 with salvaged replicas, which older releases would let vote.
-FORMAT_VERSION = FORMAT_SALVAGED = 4
+# Format 5 is format 4 with sealed values, which older releases would take for damage.
+FORMAT_VERSION = FORMAT_ENCRYPTED = 5
+FORMAT_SALVAGED = 4
 _FORMAT_WITHOUT_WORKERS, _FORMAT_WITH_WORKERS = 2, 3
 _LOCK, _IDENTITY, ENGINE, MARK = "lock", "identity.json", "engine", "durable.mark"
 PRESERVED_LOGS, _BALLAST, SET_ASIDE = "logs-before-open", "ballast", "set-aside-"
 SPILL, SALVAGED, REASON, _TEMPORARY = "spill", "salvaged", "reason.txt", ".new"
+MIGRATION_TRIAL = "migration-trial"
 _OWN_FILES = (
+    *data_key.KEY_FILES,
     _LOCK,
     _IDENTITY,
     _IDENTITY + _TEMPORARY,
@@ -94,21 +103,36 @@ class FolderIdentity:
     migrating: bool = False  # `quorumq migrate` has begun and not finished.
     format_version: int = _FORMAT_WITHOUT_WORKERS  # of the file when it was read
 
+    @property
+    def needs_key(self) -> bool:
+        return self.ready and self.format_version >= FORMAT_ENCRYPTED
+
 
 class DataFolder:
     """Represents an open data folder. `lost_durable_data` is normally None. If the data was set
-    aside since the folder was opened, it gives the reason in one line."""
+    aside since the folder was opened, it gives the reason in one line.
+
+    All rows go through `engine`. In an encrypted folder, it seals them for `database`.
+    """
 
     def __init__(
-        self, path: Path, lock: int, limits: FolderLimits, settings: EngineSettings | None
+        self,
+        path: Path,
+        lock: int,
+        limits: FolderLimits,
+        settings: EngineSettings,
+        keyring: Keyring | None,
     ) -> None:
         self.path = path
+        self.keyring = keyring
+        self.data_key: DataKey | None = None
         self.lost_durable_data: str | None = None
         self._lock = lock
         self._limits = limits
         self._settings = settings
         self._identity: FolderIdentity
-        self.engine: RocksEngine
+        self.database: RocksEngine
+        self.engine: Engine
 
     @classmethod
     def open(
@@ -119,14 +143,16 @@ class DataFolder:
         limits: FolderLimits | None = None,
         settings: EngineSettings | None = None,
         lock: int | None = None,
+        keyring: Keyring | None = None,
     ) -> DataFolder:
         """Opens a folder, and initialises it if it is empty or missing. Raises StartupError.
 
-        `lock` is the result of `lock_folder`, if the caller has already locked the folder.
+        `lock` is the result of `lock_folder`, if the caller has already locked the folder. A
+        `keyring` turns encryption on, for good.
         """
         limits = FolderLimits() if limits is None else limits
         lock = lock_folder(path) if lock is None else os.dup(lock)
-        folder = cls(path, lock, limits, settings)
+        folder = cls(path, lock, limits, settings or EngineSettings(), keyring)
         try:
             folder._open(node_id)
         except BaseException:
@@ -188,10 +214,10 @@ class DataFolder:
         return shutil.disk_usage(self.path).total
 
     def flush_mean_ms(self) -> tuple[int, float]:
-        return self.engine.flushes.count, self.engine.flushes.mean_ms
+        return self.database.flushes.count, self.database.flushes.mean_ms
 
     def flush_running_s(self) -> float:
-        return self.engine.flush_running_s()
+        return self.database.flush_running_s()
 
     def release_ballast(self) -> int:
         """Deletes the ballast file, and returns the number of bytes freed."""
@@ -231,6 +257,8 @@ class DataFolder:
     def _open(self, node_id: int) -> None:
         try:
             identity = self._read_identity(node_id)
+            needs_key = identity is not None and identity.needs_key
+            self.data_key = data_key.load_key(self.path, self.keyring, is_expected=needs_key)
             shutil.rmtree(self.path / SPILL, ignore_errors=True)
             self._ensure_free_space(is_new=identity is None)
             if identity is None or not identity.ready:
@@ -259,26 +287,60 @@ class DataFolder:
         identity = replace(identity, incarnation=secrets.token_hex(16), ready=False)
         self._write_identity(identity)
         try:
-            self.engine = RocksEngine.create(
+            self.engine = self.database = RocksEngine.create(
                 self.path / ENGINE, mark_path=self.path / MARK, settings=self._settings
             )
+            if self.keyring is not None:
+                self._seal(DataKey(Key.generate()))
         except StorageError as error:
             raise DataFolderUnusable(str(error)) from error
         self._write_identity(replace(identity, ready=True))
 
     def _open_engine(self) -> None:
         try:
-            self.engine = RocksEngine.open(
-                self.path / ENGINE, mark_path=self.path / MARK, settings=self._settings
-            )
+            self._open_database()
         except LostDurableData as error:
             self._set_aside(str(error))
             self._initialise(self._identity)
         except StorageError as error:
             raise DataFolderUnusable(str(error)) from error
 
+    def _open_database(self) -> None:
+        """Raises StorageError, StartupError or OSError, and then leaves the database closed."""
+        key = self.data_key
+        if key is None and self.keyring is not None:
+            key = DataKey(Key.generate(), has_clear_text=True)
+        settings = replace(self._settings, renews_manifest=key is not None and key.has_clear_text)
+        self.engine = self.database = RocksEngine.open(
+            self.path / ENGINE, mark_path=self.path / MARK, settings=settings
+        )
+        try:
+            recorded_id = data_key.recorded_key_id(self.database)
+            data_key.check_key(self.path, self.data_key, recorded_id)
+            if key is not None and recorded_id is None and not key.has_clear_text:
+                # A copy from before the encryption has been restored beside the key files.
+                self.database.close()
+                self.data_key = replace(key, has_clear_text=True)
+                self._open_database()
+            elif key is not None:
+                self._seal(key)
+        except BaseException:
+            self.database.close()
+            raise
+
+    def _seal(self, key: DataKey) -> None:
+        """Makes the key and the format durable, before the first value depends on them."""
+        assert self.keyring is not None
+        key.save(self.path, self.keyring)
+        self.data_key = key
+        if self._identity.format_version < FORMAT_ENCRYPTED:
+            self._write_identity(replace(self._identity, format_version=FORMAT_ENCRYPTED))
+        self.engine = key.seal(self.database)
+        if key.has_clear_text:
+            hide_names(self.engine)
+
     def _set_aside(self, reason: str) -> None:
-        aside = move_aside(self.path, reason)
+        aside = move_aside(self.path, reason, self.data_key)
         former = self._identity.cluster_id or self._identity.former_cluster_id
         self._identity = FolderIdentity(self._identity.node_id, "", former_cluster_id=former)
         self.lost_durable_data = reason
@@ -332,13 +394,14 @@ def lock_folder(path: Path) -> int:
         raise DataFolderUnusable(f"cannot write in {path}: {error}") from error
 
 
-def move_aside(folder: Path, reason: str) -> Path:
+def move_aside(folder: Path, reason: str, key: DataKey | None = None) -> Path:
     """Moves a node's data into a new directory within its folder, and returns that. The identity
     moves last, so that after an interruption the rest still counts as lost. Raises OSError."""
     numbers = (aside.name.removeprefix(SET_ASIDE) for aside in folder.glob(f"{SET_ASIDE}*"))
     aside = folder / f"{SET_ASIDE}{max(map(int, filter(str.isdecimal, numbers)), default=0) + 1}"
     aside.mkdir()
-    (aside / REASON).write_text(reason + "\n")
+    data_key.copy_key(folder, aside)
+    (aside / REASON).write_bytes(data_key.seal_note(reason + "\n", key))
     for name in (ENGINE, MARK, PRESERVED_LOGS, _IDENTITY):
         if (folder / name).exists():
             (folder / name).rename(aside / name)
@@ -378,6 +441,8 @@ def write_identity(folder: Path, identity: FolderIdentity) -> None:
     version = _FORMAT_WITH_WORKERS if has_workers else _FORMAT_WITHOUT_WORKERS
     if identity.format_version == FORMAT_SALVAGED:
         version = FORMAT_SALVAGED
+    if data_key.has_key_file(folder):
+        version = FORMAT_ENCRYPTED
     content = asdict(replace(identity, format_version=version))
     with temporary.open("w") as file:
         file.write(json.dumps(content, indent=2) + "\n")

@@ -13,11 +13,13 @@
     c  generation u32, name               a segment of a checkpoint
     g                                     the epoch of the pages, unless it is 0
     p  epoch u32, name                    a page of the checkpoint
+    p  epoch u32, fe, node id u64         encrypted pages with text in their names (page_tree.py)
     r  base offset u64                    a row of the record index
     x                                     how far the space of compacted records is reclaimed
     i                                     replica identity, which outlives all other rows
 
     ff ff ff ff ff ff ff ff | n           the number of the last batch written
+    ff ff ff ff ff ff ff ff | k           the id of the key that seals the values (value_cipher.py)
     ff ff ff ff ff ff ff ff | t           the node's time and uptime
     ff ff ff ff ff ff ff ff | v ...       which replicas were salvaged (cluster/salvaged.py)
     ff ff ff ff ff ff ff ff | s  ...      a point of the history: step u32, place in its ring u32
@@ -41,6 +43,11 @@ CHECKPOINT_PAGE = b"p"
 RECORD = b"r"
 RECLAIMED = b"x"
 IDENTITY = b"i"
+
+# The names of pages that begin with these letters hold users' text, which no other key may.
+TEXT_PAGE_KINDS = b"chmqtu"
+DESCRIPTOR_PAGE = b"o"
+PAGE_TREE = b"\xfe"  # It is above the name of every page.
 
 COMMIT_NUMBER = b"\xff" * 8 + b"n"
 UPTIME = b"\xff" * 8 + b"t"
@@ -75,6 +82,25 @@ def entry_prefix(group_id: int, generation: int) -> bytes:
 
 def index_key(prefix: bytes, index: int) -> bytes:
     return prefix + index.to_bytes(8, "big")
+
+
+def page_prefix(group_id: int, epoch: int) -> bytes:
+    """Returns the prefix of an epoch's pages, which their names complete."""
+    return group_key(group_id, CHECKPOINT_PAGE) + epoch.to_bytes(4, "big")
+
+
+def is_text_page(name: bytes) -> bool:
+    return bool(name) and name[0] in TEXT_PAGE_KINDS
+
+
+def has_text_pages(begin: bytes, end: bytes) -> bool:
+    """Returns whether such pages can have names with begin <= name < end."""
+    return any(begin[:1] <= bytes((kind,)) < end for kind in TEXT_PAGE_KINDS)
+
+
+def is_descriptor_page(name: bytes) -> bool:
+    """Recognizes the page of a remote segment, which never changes (replica/segment_list.py)."""
+    return len(name) == 9 and name[:1] == DESCRIPTOR_PAGE
 
 
 def record_page_kind(name: bytes) -> bytes:

@@ -106,6 +106,10 @@ class RaftLog:
         return self._sizes.bytes
 
     @property
+    def staged_bytes(self) -> int:
+        return self._staged_bytes
+
+    @property
     def cache_bytes(self) -> int:
         """The memory that this log's cached entries take from the `TailBudget`."""
         return self._cache.bytes

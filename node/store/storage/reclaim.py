@@ -61,6 +61,8 @@ class ReclaimableLog(Protocol):
 
     @property
     def log_bytes(self) -> int: ...
+    @property
+    def staged_bytes(self) -> int: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,9 +144,10 @@ class Reclaimer:
     async def look(self) -> bool:
         """Runs the most urgent compaction, and returns whether there was one."""
         logs = {log.group_id: log for log in self._logs()}
-        live = {group_id: log.log_bytes for group_id, log in logs.items()}
+        # What a catch-up has staged may be most of the files, and is no garbage.
+        live = {group_id: log.log_bytes + log.staged_bytes for group_id, log in logs.items()}
         for paged_id, paged in self._paged.items():
-            live[paged_id] = live.get(paged_id, 0) + paged.live_bytes
+            live[paged_id] = live.get(paged_id, 0) + paged.live_bytes + paged.usage.staged_bytes
         live[_ALL_GROUPS] = live_bytes = sum(live.values())
         free = self._files.disk_free_bytes()
         short = free < 2 * self._options.disk_free_bytes_min

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterator, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from cluster.interfaces import CorruptRow, EngineReader, WriteBatch
 from node.store.storage import keys
@@ -43,13 +43,25 @@ class RecordRow(NamedTuple):
         return self.base_offset + self.record_count
 
 
+class RemoteRows(Protocol):
+    """Has the rows below `end_offset`, which are in the remote store. Reads raise CorruptRow."""
+
+    def end_offset(self, reader: EngineReader | None = None) -> int: ...
+    def rows(self, offset: int, reader: EngineReader | None = None) -> Iterator[RecordRow]: ...
+    def stored_row(self, row: RecordRow, reader: EngineReader | None) -> bytes | None: ...
+
+
 class RecordIndex:
     """Reads and writes the rows of one partition.
 
     Rows are ordered by `base_offset`, along which `append_time_ms` never decreases. They do not
     overlap, but may have gaps. A change is visible once its batch is written, and the last row put
     is visible at once. Reads raise CorruptRow if a row is damaged or has an unknown version.
+
+    `find`, `rows` and `stored` include the rows of `remote`, which come before the local ones.
     """
+
+    remote: RemoteRows | None = None
 
     def __init__(self, reader: EngineReader, group_id: int, *, prefix: bytes = b"") -> None:
         self._reader = reader
@@ -89,7 +101,19 @@ class RecordIndex:
         return next(self.rows(offset, reader), None)
 
     def rows(self, offset: int, reader: EngineReader | None = None) -> Iterator[RecordRow]:
-        """Lazily yields the rows from `find(offset)` on, as they are when iteration starts."""
+        """Lazily yields the rows from `find(offset)` on."""
+        if self.remote is None or offset >= self.remote.end_offset(reader):
+            return self.local_rows(offset, reader)
+        return self._all_rows(self.remote, offset, reader)
+
+    def _all_rows(
+        self, remote: RemoteRows, offset: int, reader: EngineReader | None
+    ) -> Iterator[RecordRow]:
+        yield from remote.rows(offset, reader)
+        yield from self.local_rows(max(offset, remote.end_offset(reader)), reader)
+
+    def local_rows(self, offset: int, reader: EngineReader | None = None) -> Iterator[RecordRow]:
+        """Yields only the rows in the engine, as they are when iteration starts."""
         for cached in (self._last_put, self._last_read) if reader is None else ():
             if cached is not None and cached.base_offset <= offset < cached.next_offset:
                 yield cached
@@ -165,16 +189,20 @@ class RecordIndex:
         """Returns the key and the value under which the row is stored."""
         return self._key(row.base_offset), _pack(_VERSION, *row[1:6]) + row.columns
 
-    def stored(self, row: RecordRow, reader: EngineReader) -> tuple[bytes, bytes]:
+    def stored(self, row: RecordRow, reader: EngineReader | None = None) -> tuple[bytes, bytes]:
         """Like `encode`, for a row that `reader` has returned and that may have been corrected."""
         key, value = self.encode(row)
-        return key, (self._corrected_ms and reader.get(key)) or value
+        if self._corrected_ms is None:
+            return key, value
+        if (stored := (reader or self._reader).get(key)) is None and self.remote is not None:
+            stored = self.remote.stored_row(row, reader)
+        return key, stored or value
 
     def stored_time_ms(self, row: RecordRow, reader: EngineReader | None = None) -> int:
         """Returns a row's append time without corrections."""
         if self._corrected_ms is None:
             return row.append_time_ms
-        return decode_row(*self.stored(row, reader or self._reader)).append_time_ms
+        return decode_row(*self.stored(row, reader)).append_time_ms
 
     def _lowest_stored(self) -> int:
         """Returns a lower bound of the base offsets in the engine."""
@@ -202,15 +230,13 @@ class RecordIndex:
 
     def _row(self, found: tuple[bytes, bytes]) -> RecordRow:
         row = decode_row(*found)
-        if self._corrected_ms is None:
-            return row
-        return _appended_at(row, self._corrected_ms(row.base_offset, row.append_time_ms))
+        return row if self._corrected_ms is None else corrected_row(row, self._corrected_ms)
 
 
-def _appended_at(row: RecordRow, time_ms: int) -> RecordRow:
+def corrected_row(row: RecordRow, corrected_ms: Callable[[int, int], int]) -> RecordRow:
     """Records without a creation time of their own move with the append time."""
     stored_ms, bounds = row.append_time_ms, (row.created_min_ms, row.created_max_ms)
-    if time_ms == stored_ms:
+    if (time_ms := corrected_ms(row.base_offset, stored_ms)) == stored_ms:
         return row
     low_ms, high_ms = sorted(time_ms if at_ms == stored_ms else at_ms for at_ms in bounds)
     return row._replace(append_time_ms=time_ms, created_min_ms=low_ms, created_max_ms=high_ms)

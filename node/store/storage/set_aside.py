@@ -10,7 +10,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from node.base.encryption.keys import Keyring
 from node.base.startup import StartupError
+from node.store.storage.data_key import load_key, open_note, seal_note
 from node.store.storage.durability import sync_directory
 from node.store.storage.folder import ENGINE, REASON, SET_ASIDE, FolderIdentity, read_identity
 
@@ -30,8 +32,8 @@ class SetAside:
 class SetAsideData:
     """Lists the directories that exist when a node starts. It creates none while it runs."""
 
-    def __init__(self, folder: Path | None) -> None:
-        self._found = [_describe(aside) for aside in _directories(folder)] if folder else []
+    def __init__(self, folder: Path | None, keyring: Keyring | None = None) -> None:
+        self._found = [_describe(one, keyring) for one in _directories(folder)] if folder else []
 
     def __iter__(self) -> Iterator[SetAside]:
         return (one for one in self._found if one.path.exists())
@@ -63,16 +65,18 @@ def unreplaced(folder: Path) -> Path | None:
     return None
 
 
-def reason_of(aside: Path) -> str:
+def reason_of(aside: Path, keyring: Keyring | None = None) -> str:
     with contextlib.suppress(OSError):
-        return (aside / REASON).read_text(errors="replace").strip()
+        return open_note(aside, REASON, keyring).strip()
     return "the reason is unknown"
 
 
-def write_findings(aside: Path, findings: Sequence[str]) -> None:
-    """Records durably what a salvage of the directory has found. Raises OSError."""
-    with (aside / _FINDINGS).open("w") as file:
-        file.writelines(f"{finding}\n" for finding in findings)
+def write_findings(aside: Path, findings: Sequence[str], keyring: Keyring | None = None) -> None:
+    """Records durably what a salvage of the directory has found. Raises OSError and
+    StartupError."""
+    content = seal_note("".join(f"{one}\n" for one in findings), load_key(aside, keyring))
+    with (aside / _FINDINGS).open("wb") as file:
+        file.write(content)
         file.flush()
         os.fsync(file.fileno())
     sync_directory(aside)
@@ -89,10 +93,10 @@ def _identity(folder: Path) -> FolderIdentity | None:
     return None
 
 
-def _describe(aside: Path) -> SetAside:
+def _describe(aside: Path, keyring: Keyring | None) -> SetAside:
     sizes, findings = dict[int, int](), None
     with contextlib.suppress(OSError):
         for file in aside.rglob("*"):
             sizes[file.stat().st_ino] = file.stat().st_size  # Write-ahead logs have two links.
-        findings = (aside / _FINDINGS).read_text(errors="replace").splitlines()
-    return SetAside(aside.absolute(), sum(sizes.values()), reason_of(aside), findings)
+        findings = open_note(aside, _FINDINGS, keyring).splitlines()
+    return SetAside(aside.absolute(), sum(sizes.values()), reason_of(aside, keyring), findings)

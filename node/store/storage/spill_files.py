@@ -8,9 +8,12 @@ import shutil
 import zlib
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Protocol, TypeVar
 
+from node.base.encryption.keys import Key
+from node.base.encryption.sealer import BrokenSeal, Sealer
 from node.store.storage.disk_watch import DiskRoom
 
 T = TypeVar("T")
@@ -36,10 +39,13 @@ class SpillFolder:
     """Implements `SpillFiles` on a thread of its own, so that a slow disk blocks nothing else.
 
     Files are never synced, because their queues end with the process. `DataFolder` deletes what an
-    earlier process has left.
+    earlier process has left. For the same reason, encrypted files have a key that is never stored.
     """
 
-    def __init__(self, path: Path, disk: DiskRoom, *, disk_free_bytes_min: int) -> None:
+    def __init__(
+        self, path: Path, disk: DiskRoom, *, disk_free_bytes_min: int, is_encrypted: bool = False
+    ) -> None:
+        self._sealer = Sealer(Key.generate()) if is_encrypted else None
         self._path = path
         self._disk = disk
         # Spilling stops well before the node would refuse records.
@@ -54,7 +60,7 @@ class SpillFolder:
         await self._run(lambda: self._write(self._path / str(number), data))
 
     async def read(self, number: int) -> bytes:
-        return await self._run(lambda: _read(self._path / str(number)))
+        return await self._run(lambda: self._read(self._path / str(number)))
 
     async def delete(self, numbers: Sequence[int]) -> None:
         await self._run(lambda: self._delete(numbers))
@@ -71,7 +77,9 @@ class SpillFolder:
         # The free space that `DiskWatch` last sampled does not reflect the latest writes.
         if shutil.disk_usage(self._path.parent).free - len(data) < self._reserved_bytes:
             raise OSError(errno.ENOSPC, "the remaining disk space is reserved for replicated data")
-        content = data + _checksum(data)
+        content = (
+            self._sealer.seal(data, _context(file)) if self._sealer else data + _checksum(data)
+        )
         try:
             try:
                 file.write_bytes(content)
@@ -82,17 +90,22 @@ class SpillFolder:
             file.unlink(missing_ok=True)
             raise
 
+    def _read(self, file: Path) -> bytes:
+        content = file.read_bytes()
+        if self._sealer:
+            with suppress(BrokenSeal):
+                return self._sealer.open(content, _context(file))
+        elif (data := content[:-_CHECKSUM_BYTES]) and content.endswith(_checksum(data)):
+            return data
+        raise OSError(errno.EIO, "the checksum does not match", str(file))
+
     def _delete(self, numbers: Sequence[int]) -> None:
         for number in numbers:
             (self._path / str(number)).unlink(missing_ok=True)
 
 
-def _read(file: Path) -> bytes:
-    content = file.read_bytes()
-    data = content[:-_CHECKSUM_BYTES]
-    if not data or _checksum(data) != content[-_CHECKSUM_BYTES:]:
-        raise OSError(errno.EIO, "the checksum does not match", str(file))
-    return data
+def _context(file: Path) -> bytes:
+    return file.name.encode()
 
 
 def _checksum(data: bytes) -> bytes:

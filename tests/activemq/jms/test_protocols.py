@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import pika
+import pytest
 
+from node.local_cluster import LocalCluster
+from quorumq import connect
 from tests.activemq.jms.programs import java_command
 from tests.amqp.inbox import PikaInbox
+from tests.integration.test_tiered_reads import BODIES, offloaded
 from tests.kafka.programs import output_of
 
 TEXT, BINARY = "größe 😀".encode(), b"\x00\xff"
@@ -34,3 +38,17 @@ async def test_native_and_amqp_clients_share_queues_with_jms(cluster, client, na
         text, binary = [(await consumer.getmany(1, timeout_ms=45_000))[0] for _ in range(2)]
     assert (text.value, text.key, binary.value) == (TEXT, b"k", BINARY)
     assert {header.name: header.value for header in text.headers}["count"] == 7
+
+
+@pytest.mark.exhaustive
+async def test_jms_receives_an_offloaded_backlog(tmp_path) -> None:
+    settings = {"remote_store": str(tmp_path), "retention_interval_ms": 100}
+    async with (
+        LocalCluster(1, settings=settings, activemq=True) as cluster,
+        await connect(cluster.servers) as client,
+    ):
+        declared = await client.routing.declare_queue("jobs", placement="dedicated")
+        await offloaded(client, declared.queue.topic, headers={"count": 1})
+        url = cluster.nodes[1].openwire_url
+        shown = output_of(*java_command("jakarta", "Relay", url, "jobs", str(len(BODIES))))
+        assert shown.splitlines() == [f"bytes {body} null 1" for body in BODIES]

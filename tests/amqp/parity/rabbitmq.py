@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -14,15 +14,21 @@ from tests.operations.programs import CACHE
 
 
 @asynccontextmanager
-async def rabbitmq(folder: Path) -> AsyncIterator[str]:
-    """Yields the node's AMQP address. The first use installs RabbitMQ with micromamba."""
+async def rabbitmq(folder: Path, ports: Sequence[int] = ()) -> AsyncIterator[str]:
+    """Yields the node's AMQP address. The first use installs RabbitMQ with micromamba.
+
+    `ports` are those of AMQP, epmd, the distribution and, optionally, the management API. The exit
+    kills the node, which can start again in the same folder.
+    """
     install("rabbitmq", CACHE)
     programs = broker_folder("rabbitmq", CACHE)
-    amqp, epmd, distribution = free_ports(3)
+    amqp, epmd, distribution, *management = ports or free_ports(3)
     config = folder / "rabbitmq.conf"
-    config.write_text(
-        f"listeners.tcp.1 = 127.0.0.1:{amqp}\ndistribution.listener.interface = 127.0.0.1\n"
-    )
+    text = f"listeners.tcp.1 = 127.0.0.1:{amqp}\ndistribution.listener.interface = 127.0.0.1\n"
+    for port in management:
+        text += f"management.tcp.ip = 127.0.0.1\nmanagement.tcp.port = {port}\n"
+        (folder / "enabled_plugins").write_text("[rabbitmq_management].")
+    config.write_text(text)
     environment = {
         "PATH": f"{programs}/lib/rabbitmq/sbin:{programs}/bin:{os.environ['PATH']}",
         "LANG": "C.UTF-8",

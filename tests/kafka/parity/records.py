@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from time import time as now_s
 from typing import Any
 
 from tests.kafka.parity.batches import (
@@ -22,6 +23,7 @@ from tests.kafka.parity.probe import (
     error,
     produced,
 )
+from tests.kafka.waiting import until
 
 _UNUSUAL = {
     "null key and value": SentRecord(None),
@@ -255,11 +257,45 @@ def deleted_records(probe: BrokerProbe) -> Observations:
 
 
 def append_times(probe: BrokerProbe) -> Observations:
+    def store(data: bytes) -> tuple[int, int]:
+        response = probe.call("Produce", 9, **probe.produce_fields(data))
+        (stored,) = response.responses[0].partition_responses
+        assert stored.error_code == 0, stored
+        return stored.base_offset, stored.log_append_time_ms
+
+    probe.create(configs={"message.timestamp.type": "LogAppendTime"})
+    future = SentRecord(headers=[("", b"hidden")], time_ms=4_102_444_800_000)
+    repeated = numbered(2, producer=(*probe.new_producer(), 0))
+    sent = {"plain": numbered(3), "gzip": numbered(3, codec="gzip"), "idempotent": repeated}
+    sent |= {"odd times": batch(future, SentRecord(None, time_ms=-1))}
+    for label, data in sent.items():
+        offset, time_ms = store(data)
+        records = probe.read(offset, 2)
+        yield (
+            label,
+            [(r.timestamp_type, r.timestamp - time_ms, r.value, r.headers) for r in records],
+        )
+        yield f"{label}: is recent", abs(time_ms / 1000 - now_s()) < 60
+        yield f"{label}: search", probe.offset(time_ms) == ("NONE", offset, time_ms)
+        until(lambda time_ms=time_ms: now_s() * 1000 > time_ms + 2)
+    yield "later", probe.offset(time_ms + 1)
+    yield "highest", probe.offset(-3, version=7) == ("NONE", offset, time_ms)
+    yield "repeat", store(repeated) == (6, probe.read(6, 1)[0].timestamp)
+    config = {"name": "message.timestamp.type", "config_operation": 0, "value": "CreateTime"}
+    resources = [{"resource_type": 2, "resource_name": probe.name, "configs": [config]}]
+    probe.call("IncrementalAlterConfigs", 1, resources=resources)
+    offset, _ = until(lambda: store(batch()), lambda stored: stored[1] == -1)
+    old, new = probe.read(0, 1)[0], probe.read(offset, 1)[0]
+    yield "after a change", (old.timestamp_type, new.timestamp_type, new.timestamp)
+
+
+def racks(probe: BrokerProbe) -> Observations:
+    """No replica is in the client's rack, so the leader serves it."""
     probe.create()
-    probe.produce(batch())
-    yield "default type", probe.read(0, 1)[0].timestamp_type
-    configs = {"message.timestamp.type": "LogAppendTime"}
-    yield "LogAppendTime", error(probe.try_create(f"{probe.name}-2", configs=configs).error_code)
+    probe.produce(numbered(2))
+    for offset in (0, 2, 3):
+        found = probe.fetch(offset, rack_id="nowhere", max_wait_ms=100)
+        yield f"offset {offset}", (_summary(found, offset), found.preferred_read_replica)
 
 
 def compacted_topics(probe: BrokerProbe) -> Observations:
@@ -284,5 +320,6 @@ SCENARIOS = (
     offsets_by_time,
     deleted_records,
     append_times,
+    racks,
     compacted_topics,
 )

@@ -8,14 +8,14 @@ from contextlib import ExitStack
 import pytest
 import pytest_asyncio
 
-from tests.kafka.parity import groups, records, topics
+from tests.kafka.parity import consumer_groups, group_admin, groups, records, shares, topics
 from tests.kafka.parity.apache_kafka import apache_kafka
 from tests.kafka.parity.differences import DIFFERENCES
 from tests.kafka.parity.probe import BrokerProbe
 
 SCENARIOS = {
     scenario.__name__: scenario
-    for module in (records, topics, groups)
+    for module in (records, topics, groups, consumer_groups, group_admin, shares)
     for scenario in module.SCENARIOS
 }
 

@@ -23,6 +23,20 @@ async def sign_in(console, fields):
     await console.press("Sign in")
 
 
+async def grant_and_deny(console, client):
+    await console.press("Grant access")
+    await console.dialog.get_by_label("Action").select_option(label="Consume")
+    await console.submit("Grant", {"Principal": "ada", "Topics": "ord*"})
+    await expect(console.row("ada")).to_contain_text("Consume")
+    await console.press("Grant access")
+    await console.dialog.get_by_label("Action").select_option(label="Produce")
+    await console.dialog.get_by_label("Deny").check()
+    await console.submit("Grant", {"Principal": "*", "Topics": "orders"})
+    await expect(console.row("Deny produce")).to_contain_text("orders")
+    await client.security.grant("*", "produce", topic="orders")
+    await console.photograph("acls")
+
+
 async def test_an_administrator_grants_rights_that_bind_a_user(console, client, cluster):
     for topic in ("orders", "payroll"):
         await client.admin.create_topic(topic)
@@ -36,11 +50,7 @@ async def test_an_administrator_grants_rights_that_bind_a_user(console, client, 
     await expect(console.row("ada")).to_contain_text("Enabled")
     await console.photograph("users")
     await console.follow("ACLs")
-    await console.press("Grant access")
-    await console.dialog.get_by_label("Action").select_option(label="Consume")
-    await console.submit("Grant", {"Principal": "ada", "Topics": "ord*"})
-    await expect(console.row("ada")).to_contain_text("Consume")
-    await console.photograph("acls")
+    await grant_and_deny(console, client)
     await console.follow("Tokens")
     await console.press("Create token")
     await console.submit("Create", {"User": "ada", "Description": "<b>ci</b>"})

@@ -10,7 +10,7 @@ import re
 
 import pytest
 import pytest_asyncio
-from confluent_kafka import Consumer, TopicPartition
+from confluent_kafka import Consumer, ShareConsumer, TopicPartition
 from playwright.async_api import expect
 
 from node.local_cluster import LocalCluster
@@ -151,3 +151,24 @@ async def test_a_consumer_group_is_found_and_moved_to_an_offset(console, client,
     await expect(console.row("invoices").get_by_role("cell").nth(2)).to_have_text("2")
     await console.photograph("group")
     assert (await client.admin.describe_consumer_group(name)).group.lag_records == 2
+
+
+async def test_a_share_group_shows_what_its_member_holds(console, client, cluster):
+    await client.admin.create_topic("images")
+    await client.admin.create_subscription("images", "resizers", kind="queue")
+    await client.send("images", b"teapot.png")
+    settings = {"bootstrap.servers": cluster.kafka_bootstrap, "client.id": "resizer-1"}
+    with ShareConsumer({**settings, "group.id": "resizers"}) as member:
+        member.subscribe(["images"])
+        while not await asyncio.to_thread(member.poll, 1):
+            pass
+        await console.open("groups/resizers")
+        await expect(console.row("resizer-1")).to_contain_text("images: 0")
+        await console.photograph("share-group")
+        await console.follow("Unsettled records")
+        await console.shows("teapot.png")
+        await console.open("subscriptions/images/resizers/consumers")
+        sessions = console.page.get_by_role("table", name="Sessions")
+        await expect(sessions).to_contain_text("resizer-1")
+        await expect(sessions).not_to_contain_text("Disconnected")
+        await console.photograph("share-sessions")

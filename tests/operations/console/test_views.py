@@ -41,6 +41,7 @@ VIEWS = {
     "nodes": ("nodes", "Controller"),
     "node": ("nodes/2", "Leads partitions"),
     "no-protocols": ("protocols", "No protocol listeners"),
+    "mqtt": ("mqtt", "No persistent sessions"),
     "operations": ("operations", "Succeeded"),
     "access": ("access", "No users yet"),
     "unknown-tab": ("topics/orders/constructor", "Size of one replica"),
@@ -66,6 +67,7 @@ async def test_every_view_shows_its_data(console, client):
         await console.photograph("form")
         await console.press("Cancel")
         await console.press("Jump to…")
+        await console.page.get_by_role("combobox", name="Name").fill("orders")
         await expect(console.page.get_by_role("option", name="billing on orders")).to_be_attached()
         await console.photograph("palette")
         for task in load:

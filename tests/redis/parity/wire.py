@@ -28,6 +28,13 @@ class Map:
     keys_and_values: list[Any]
 
 
+@dataclass(frozen=True)
+class Push:
+    """A RESP3 push."""
+
+    elements: list[Any]
+
+
 class RespConnection:
     def __init__(self, address: str, protocol: int) -> None:
         host, port = address.rsplit(":", 1)
@@ -61,10 +68,12 @@ class RespConnection:
         kind, rest = line[:1], line[1:-2]
         if kind == b":":
             return int(rest)
-        if kind not in b"$*%" or rest == b"-1":
+        if kind not in b"$*%>" or rest == b"-1":
             return Line(line[:-2])
         if kind == b"$":
             return self._input.read(int(rest) + 2)[:-2]
         if kind == b"*":
             return [self.read() for _ in range(int(rest))]
+        if kind == b">":
+            return Push([self.read() for _ in range(int(rest))])
         return Map([self.read() for _ in range(2 * int(rest))])

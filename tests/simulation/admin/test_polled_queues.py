@@ -28,7 +28,7 @@ async def polled(shop):
     return topics
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @shop()
 async def test_a_queue_is_polled_for_five_minutes_after_a_pull_or_a_basic_get(shop):
     pulled, got, watched = [await declared(shop.cluster, n) for n in ("pulled", "got", "watched")]
@@ -42,6 +42,7 @@ async def test_a_queue_is_polled_for_five_minutes_after_a_pull_or_a_basic_get(sh
     assert await polled(shop) == []
 
 
+@pytest.mark.longer
 @shop(partitions=2)
 async def test_browsing_begins_at_an_offset_or_a_time_in_each_partition(shop):
     await shop.queue()

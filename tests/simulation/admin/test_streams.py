@@ -71,6 +71,7 @@ def test_a_kicked_consumer_is_told_and_others_get_its_partitions() -> None:
     play(scenario, partitions=3)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(3, 7))
 def test_a_kicked_consumer_takes_no_partition_again(seed: int) -> None:
     """It may hear of the lost partitions before it hears that it was kicked: as it does when it was

@@ -195,7 +195,7 @@ def test_a_stopping_node_confirms_what_it_has_received_and_sends_320():
     simulate(scenario)
 
 
-@pytest.mark.parametrize("count", [25, pytest.param(300, marks=pytest.mark.longer)])
+@pytest.mark.parametrize("count", [25, pytest.param(300, marks=pytest.mark.exhaustive)])
 def test_damaged_sessions_cause_no_internal_error_and_leak_nothing(count):
     async def scenario(cluster):
         random, arguments = Random(count), {"x-max-length": 5, "x-dead-letter-exchange": "e"}

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from node.messaging.queues.transient import forwarding
+from node.messaging.live import link
 from node.messaging.routing import copies
 from node.protocols.amqp import methods as m
 from tests.simulation.amqp.harness import simulate
@@ -17,7 +17,7 @@ MESSAGES, QUEUES = 600, 20
 
 @pytest.fixture(autouse=True)
 def _small_limits(monkeypatch):
-    monkeypatch.setattr(forwarding, "LINK_BYTES_MAX", 2 << 20)
+    monkeypatch.setattr(link, "LINK_BYTES_MAX", 2 << 20)
     monkeypatch.setattr(copies, "SLICE_BYTES", 256 << 10)
 
 
@@ -78,7 +78,7 @@ def test_publishers_share_the_link_to_a_healthy_node_without_refusals():
 
 
 def test_a_silent_node_pauses_only_the_publishers_of_its_queues(monkeypatch):
-    monkeypatch.setattr(forwarding, "LINK_BYTES_MAX", 8 << 20)
+    monkeypatch.setattr(link, "LINK_BYTES_MAX", 8 << 20)
 
     async def scenario(cluster):
         await RoutingCaller(cluster).queues("other")

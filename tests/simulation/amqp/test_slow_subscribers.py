@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from node.messaging.queues.transient import forwarding, spill
+from node.messaging.live import link
+from node.messaging.queues.transient import spill
 from node.messaging.queues.transient.budget import TransientBudget
 from node.protocols.amqp import methods as m
 from tests.simulation.amqp.harness import simulate
@@ -34,7 +35,7 @@ def publish(channel, values, size):
 def test_many_publishers_wait_for_a_slow_disk_and_lose_nothing(node_id, monkeypatch):
     monkeypatch.setattr(spill, "UNWRITTEN_BYTES_HIGH", 512 << 10)
     monkeypatch.setattr(spill, "UNWRITTEN_BYTES_MAX", 1 << 20)
-    monkeypatch.setattr(forwarding, "LINK_BYTES_MAX", 2 << 20)
+    monkeypatch.setattr(link, "LINK_BYTES_MAX", 2 << 20)
 
     async def scenario(cluster):
         slow, files = await slow_subscriber(cluster), cluster.nodes[2].spill_files

@@ -37,14 +37,15 @@ root = caller(ROOT_TOKEN)
 
 
 def entry(principal, right):
-    """Parses a right such as `consume shop/jobs queue` or `admin cluster`."""
-    action, topic, *subscription = right.split()
+    """Parses a right such as `consume shop/jobs queue`, `admin cluster` or `deny read jobs`."""
+    action, topic, *subscription = right.removeprefix("deny ").split()
     return security.AclEntry(
         principal=principal,
         action=f"ACL_ACTION_{action.upper()}",
         cluster=topic == "cluster",
         topic="" if topic == "cluster" else topic,
         subscription="".join(subscription),
+        deny=right.startswith("deny "),
     )
 
 

@@ -4,6 +4,7 @@ import asyncio
 from dataclasses import replace
 from functools import partial
 
+import pytest
 import zstandard
 
 from cluster import features
@@ -176,6 +177,7 @@ async def test_protocol_data_survives_splitting_compression_dead_letters_and_red
     assert payload_of(Record(protocol_data=b"\x02id"), WireProtocol.SQS) is None
 
 
+@pytest.mark.longer
 def test_nothing_new_is_stored_until_the_last_node_is_upgraded():
     def prepare(cluster):
         cluster.nodes[3].machine_version_max = features.PROTOCOLS - 1

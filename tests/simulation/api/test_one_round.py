@@ -150,6 +150,7 @@ def test_records_that_are_leased_ahead_return_when_a_group_appears():
     with_queue(scenario, **EVERYTHING)
 
 
+@pytest.mark.longer
 def test_nothing_is_leased_ahead_near_the_length_limit():
     async def scenario(queue):
         receiver = await hurried(queue)

@@ -90,6 +90,7 @@ async def test_a_queue_whose_creator_died_is_completed_by_whoever_finds_it(clust
     await round_trip(api_of(cluster, 3), queue)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(1, 4))
 def test_racing_declarations_changes_and_deletions_leave_whole_queues(seed):
     async def scenario(cluster):

@@ -70,13 +70,17 @@ async def revoke_right(s):
     assert (await s.revoke("user", "admin shop/*")).removed == 1
 
 
+async def deny_right(s):
+    await s.grant("user", "deny admin shop/jobs")
+
+
 async def let_expire(s):
     await asyncio.sleep(20)
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize(
-    "end", [revoke_token, disable_user, replace_user, revoke_right, let_expire]
+    "end", [revoke_token, disable_user, replace_user, revoke_right, deny_right, let_expire]
 )
 def test_every_kind_of_stream_ends_within_five_seconds(end):
     @secured
@@ -93,7 +97,7 @@ def test_every_kind_of_stream_ends_within_five_seconds(end):
         assert not done
         await end(s)
         await asyncio.wait(streams, timeout=5)
-        reason = "PERMISSION_DENIED" if end is revoke_right else "UNAUTHENTICATED"
+        reason = "PERMISSION_DENIED" if end in (revoke_right, deny_right) else "UNAUTHENTICATED"
         assert [stream.exception().reason for stream in streams] == [reason] * len(kinds)
         assert all(stream.cancel() for stream in others)
         await asyncio.wait(others)

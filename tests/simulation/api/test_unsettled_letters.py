@@ -59,6 +59,7 @@ def with_death(queue, value):
     return record
 
 
+@pytest.mark.longer
 def test_letters_of_an_earlier_release_are_redriven_but_later_forgeries_are_not():
     def prepare(cluster):
         cluster.nodes[3].machine_version_max = features.ROUTED_LETTERS - 1

@@ -165,7 +165,7 @@ def test_bad_requests_name_their_field():
     async def scenario(cluster):
         for request, text in (
             (pb.ListConnectionsRequest(filter={"address": "worker-7"}), "filter.address"),
-            (pb.ListConnectionsRequest(filter={"protocol": "mqtt"}), "filter.protocol"),
+            (pb.ListConnectionsRequest(filter={"protocol": "nntp"}), "filter.protocol"),
             (pb.ListConnectionsRequest(filter={"text": "x" * 1001}), "filter.text"),
             (pb.ListConnectionsRequest(filter={"subscription": "s"}), "needs a topic"),
             (pb.ListConnectionsRequest(filter={"node_id": 9}), "no node 9"),

@@ -39,6 +39,7 @@ def settled_count(cluster: SimCluster, partitions: int) -> int:
     return sum(queue.settled.floor for local in leaders for queue in local.store.machine.queues)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     ("partitions", "workers", "window", "attempts", "ordered_by_key"),
     tiered(

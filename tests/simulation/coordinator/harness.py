@@ -8,7 +8,7 @@ import pytest
 from node.api.context import RequestContext
 from node.api.records import decode_delivery
 from node.base.rpc.errors import RequestRefused
-from node.messaging.transactions.placement import group_among
+from node.store.metadata.coordinator_placement import group_among
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import errors_pb2 as errors
 from quorumq.v1 import messaging_pb2 as messaging

@@ -56,6 +56,7 @@ async def test_poisoned_messages_are_listed_and_redriven(cluster):
     assert (await cluster.queue(DLQ)).ready_messages == 0
 
 
+@pytest.mark.longer
 @simulated()
 async def test_the_recommended_settings_keep_groups_on_several_partitions(cluster):
     await declare(cluster, "q", config=RECOMMENDED, partitions=3, replication_factor=1)

@@ -27,6 +27,7 @@ async def restarts(cluster):
             yield
 
 
+@pytest.mark.longer
 @each_size
 def test_only_the_messages_that_a_jms_application_has_seen_count(nodes):
     async def scenario(cluster):

@@ -62,6 +62,7 @@ async def test_a_message_returns_as_it_was_sent(cluster):
     assert (empty.message.body, empty.message.body_type) == (None, BodyType.TEXT)
 
 
+@pytest.mark.longer
 @simulated()
 async def test_prefetch_and_both_kinds_of_acknowledgement(cluster):
     jms = cluster.jms()

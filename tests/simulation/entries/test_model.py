@@ -94,6 +94,7 @@ def segments(machine):
     return [pair for pair in machine.freeze().changed_segments() if pair[1] is not None]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("steps", [60, pytest.param(500, marks=pytest.mark.longer)])
 def test_a_partition_behaves_like_a_list_of_entries(steps):
     async def scenario(scene):

@@ -18,6 +18,7 @@ from node.api.topics.groups import (
     MemberClaim,
 )
 from node.base.rpc.produce_request import ReceivedProduce
+from node.store.metadata.topics.names import escape
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.records_pb2 import Record
@@ -34,19 +35,77 @@ def fails(name):
     assert caught.value.error is GroupError[name]
 
 
-def coordinator_of(cluster):
+def home_of(cluster, group="billing"):
+    """Returns the Raft group that holds a group's members, according to the newest catalog."""
+    nodes = [node for node in cluster.nodes.values() if node.is_up and node.services]
+    newest = max(nodes, key=lambda node: node.broker.catalog.version)
+    return _locator(newest).home_of(escape(group))
+
+
+def coordinator_of(cluster, group="billing"):
+    """Returns the node that the leader of the group's home in the highest term names, or 0."""
+    nodes = [node for node in cluster.nodes.values() if node.is_up and node.services]
+    if not nodes:
+        return 0
+    home = home_of(cluster, group)
+    terms = {
+        replica.term: _locator(node).node_at(home)
+        for node in nodes
+        for replica in node.broker.cluster.groups()
+        if replica.group_id == home and replica.is_leader
+    }
+    return terms[max(terms)] if terms else 0
+
+
+def has_coordinators(cluster):
+    """Returns whether all nodes know the same homes, and a leader for each."""
+    locators = [_locator(node) for node in cluster.nodes.values() if node.is_up and node.services]
+    homes = {locator.homes for locator in locators}
+    return len(homes) == 1 and all(one.node_at(home) for one in locators for home in one.homes)
+
+
+def controller_of(cluster):
     """Returns the id of the node that leads the controller in the highest term, or 0."""
     terms = {
-        group.term: node.node_id
-        for node in cluster.nodes.values()
-        if node.is_up
-        for group in node.broker.cluster.groups()
+        group.term: broker.cluster.node_id
+        for broker in cluster.brokers()
+        for group in broker.cluster.groups()
         if group.group_id == CONTROLLER_GROUP_ID and group.is_leader
     }
     return terms[max(terms)] if terms else 0
 
 
+def _locator(node):
+    return node.services.api.groups._coordinator.locator
+
+
+async def coordinator_for(cluster, group="billing", node_id=None):
+    """Finds a group's coordinator as a client does, and returns its node's id."""
+    api = api_of(cluster, node_id) if node_id else api_of(cluster)
+    (found,) = await api.groups._coordinator.find([escape(group)])
+    if isinstance(found, GroupRefused):
+        raise found
+    return found
+
+
+async def persistently(member, call):
+    """Repeats a member's call, as a client does while the coordinator is moving."""
+    async with asyncio.timeout(30):
+        while True:
+            try:
+                if coordinator_of(member.cluster, member.group):
+                    async with asyncio.timeout(6):  # A node that crashes never answers.
+                        return await call()
+            except GroupRefused as refused:
+                if "COORDINATOR" not in refused.error.name:
+                    raise
+            except TimeoutError:
+                pass
+            await asyncio.sleep(0.1)
+
+
 async def filled_topic(cluster, name=TOPIC, partitions=2, records=5):
+    """Also creates the partitions of the coordinators, as a client's first search would."""
     api = api_of(cluster)
     config = {"partitions": partitions}
     await api.admin.create_topic(admin.CreateTopicRequest(name=name, config=config), ANYONE)
@@ -54,6 +113,8 @@ async def filled_topic(cluster, name=TOPIC, partitions=2, records=5):
         request = wire.ProduceRequest(topic=name, partition=partition)
         batch = encode_batch([Record(value=b"x")] * records)
         await api.publish(ReceivedProduce(request, batch), ANYONE)
+    await coordinator_for(cluster)
+    await cluster.until(lambda: has_coordinators(cluster), "the coordinators")
 
 
 class SimulatedMember:
@@ -66,9 +127,11 @@ class SimulatedMember:
 
     @property
     def api(self):
-        return api_of(self.cluster, self.node_id or coordinator_of(self.cluster)).groups
+        return api_of(self.cluster, self.node_id or coordinator_of(self.cluster, self.group)).groups
 
     async def join(self):
+        if not self.node_id and home_of(self.cluster) == CONTROLLER_GROUP_ID:
+            await coordinator_for(self.cluster, self.group, controller_of(self.cluster))
         request = GroupJoin(
             member_id=self.claim.member_id,
             instance_id=self.claim.instance_id,
@@ -123,4 +186,5 @@ class SimulatedMember:
         return await self.api.describe(self.group, self.context())
 
     async def listed(self):
-        return [group.name for group in await self.api.list_groups(self.context())]
+        apis = [node.services.api.groups for node in self.cluster.nodes.values() if node.is_up]
+        return sorted([one.name for api in apis for one in await api.list_groups(self.context())])

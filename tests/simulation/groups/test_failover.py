@@ -8,11 +8,12 @@ import pytest
 from node.api.topics.groups import GroupRefused, GroupState
 from node.base.rpc.errors import RequestRefused
 from node.server.services import ServiceOptions
-from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated
+from tests.simulation.api.adapters import simulate, simulated
 from tests.simulation.groups.harness import (
     SESSION_S,
     TOPIC,
     SimulatedMember,
+    coordinator_for,
     coordinator_of,
     fails,
     filled_topic,
@@ -38,7 +39,7 @@ async def test_a_failover_keeps_members_generation_and_offsets(cluster):
     await cluster.nodes[old].crash()
     await replaced(cluster, old)
     other = ({1, 2, 3} - {old, coordinator_of(cluster)}).pop()
-    assert await api_of(cluster, other).groups.find_coordinator(ANYONE) == coordinator_of(cluster)
+    assert await coordinator_for(cluster, node_id=other) == coordinator_of(cluster)
     assert loop.time() - crashed_at < 1.5
     await asyncio.gather(first.stay(2 * SESSION_S), restarted.stay(2 * SESSION_S))
     assert (await first.describe(), await first.committed()) == (before, {(TOPIC, 0): 3})
@@ -64,7 +65,7 @@ async def test_a_coordinator_that_is_cut_off_refuses_waiting_joins_and_commits(c
     member.node_id = old = coordinator_of(cluster)
     joining = asyncio.ensure_future(late.join())
     await member.commit(1)
-    await asyncio.sleep(5)  # The controller's Raft group falls asleep.
+    await asyncio.sleep(5)  # The partition's Raft group falls asleep.
     cluster.network.isolate(old, cluster.nodes)
     for request in (member.commit(2), joining, member.heartbeat()):
         with fails("NOT_COORDINATOR"):
@@ -100,11 +101,11 @@ async def test_a_delayed_commit_of_a_deposed_coordinator_does_not_overwrite_a_ne
 
 
 @simulated
-async def test_commits_work_after_the_controllers_term_went_back(cluster):
+async def test_commits_work_after_the_epoch_went_back(cluster):
     await filled_topic(cluster)
     member = SimulatedMember(cluster)
-    # A forced recovery leaves epochs in the partitions that the surviving controller never saw.
-    member.api._coordinator.term().epoch += 100
+    # A forced recovery leaves epochs in the partitions that the surviving replica never saw.
+    (await member.api._coordinator.term_of(member.group)).epoch += 1 << 40
     await member.commit(1)
     await cluster.nodes[old := coordinator_of(cluster)].crash()
     await replaced(cluster, old)
@@ -112,23 +113,27 @@ async def test_commits_work_after_the_controllers_term_went_back(cluster):
     assert await member.committed() == {(TOPIC, 0): 2}
 
 
-@simulated
-async def test_the_coordinator_moves_to_a_node_with_a_kafka_port(cluster):
-    node = cluster.nodes[coordinator_of(cluster) % 3 + 1]
-    await node.stop()
-    cluster.service_options = ServiceOptions(protocol_endpoints={"kafka": "only:9092"})
-    node.start()
-    await cluster.until(lambda: coordinator_of(cluster) == node.node_id, "the hand-over")
-    await asyncio.sleep(10)
-    assert coordinator_of(cluster) == node.node_id
+def test_the_controller_of_an_old_cluster_moves_to_a_node_with_a_kafka_port():
+    async def scenario(cluster):
+        node = cluster.nodes[coordinator_of(cluster) % 3 + 1]
+        await node.stop()
+        cluster.service_options = ServiceOptions(protocol_endpoints={"kafka": "only:9092"})
+        node.start()
+        await cluster.until(lambda: coordinator_of(cluster) == node.node_id, "the hand-over")
+        await asyncio.sleep(10)
+        assert coordinator_of(cluster) == node.node_id
+
+    simulate(scenario, prepare=lambda cluster: setattr(cluster.nodes[3], "machine_version_max", 20))
 
 
 def test_groups_wait_until_every_node_is_upgraded():
     async def scenario(cluster):
         with fails("COORDINATOR_NOT_AVAILABLE"):
-            await api_of(cluster).groups.find_coordinator(ANYONE)
+            await coordinator_for(cluster)
+        member = SimulatedMember(cluster)
+        member.node_id = coordinator_of(cluster)  # It would otherwise ask for the coordinator.
         with fails("NOT_COORDINATOR"):
-            await SimulatedMember(cluster).join()
+            await member.join()
 
     simulate(scenario, prepare=lambda cluster: setattr(cluster.nodes[3], "machine_version_max", 7))
 

@@ -1,11 +1,14 @@
 """Checks that the rights on a group are those on its subscriptions."""
 
+import pytest
+
 from tests.simulation.api.secured import TOPIC, refused, root, secured
 from tests.simulation.groups.harness import SimulatedMember, fails
 
 OTHER = "shop/other"
 
 
+@pytest.mark.longer
 @secured
 async def test_a_consumer_may_use_a_group_that_others_cannot_see_or_disturb(setup):
     await setup.topic(OTHER)
@@ -34,7 +37,7 @@ async def test_a_consumer_may_use_a_group_that_others_cannot_see_or_disturb(setu
     await SimulatedMember(setup.cluster, "his-own", TOPIC, context=bob).enter()
     await setup.grant("alice", f"admin {TOPIC} billing")
     await member.api.delete("billing", alice())
-    assert [group.name for group in await member.api.list_groups(root())] == ["his-own"]
+    assert await SimulatedMember(setup.cluster, context=root).listed() == ["his-own"]
     assert "DeleteGroup" in (setup.folder / "audit").read_text()
 
 
@@ -55,6 +58,7 @@ async def test_a_group_without_topics_belongs_to_its_creator(setup):
     await alice.heartbeat()
 
 
+@pytest.mark.longer
 @secured
 async def test_a_revoked_topic_does_not_lock_a_group_out_of_its_other_topics(setup):
     await setup.topic(OTHER)

@@ -24,7 +24,7 @@ EXPIRY_S = 60
 def short_expiry(monkeypatch):
     config = {"kind": admin.SUBSCRIPTION_KIND_STREAM, "idle_expiry_ms": EXPIRY_S * 1000}
     settings = subscription_settings.stored(admin.SubscriptionConfig(**config))
-    monkeypatch.setattr(offsets, "_SETTINGS", settings)
+    monkeypatch.setattr(offsets, "GROUP_SETTINGS", settings)
     monkeypatch.setattr(coordinator, "EMPTY_GROUP_MS", 5_000)
     monkeypatch.setattr(coordinator, "_SWEEP_S", 3.0)
 
@@ -61,6 +61,7 @@ async def calls_during(seconds):
     return calls
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("count", [100, pytest.param(10_000, marks=pytest.mark.exhaustive)])
 def test_idle_groups_cause_no_work_and_keep_nobody_out(monkeypatch, count):
     monkeypatch.setattr(apply, "SUBSCRIPTIONS_PER_TOPIC_MAX", 10)
@@ -87,6 +88,7 @@ def test_idle_groups_cause_no_work_and_keep_nobody_out(monkeypatch, count):
     simulate(scenario, nodes=1)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.longer)])
 def test_offsets_and_groups_expire_across_restarts(short_expiry, nodes):
     async def scenario(cluster):

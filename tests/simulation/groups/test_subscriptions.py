@@ -183,6 +183,8 @@ def test_an_abandoned_group_is_deleted_unless_it_has_offsets(monkeypatch):
         assert await members[0].listed() == ["kept", "live", "native"]
         assert [name for _, name in await subscriptions(cluster)] == ["kept", "live", "native"]
         assert (await members[1].describe()).state is GroupState.EMPTY
-        assert list(members[0].api._coordinator.term()._groups) == ["live"]
+        assert [
+            one.key for term in members[0].api._coordinator.terms() for one in term.hosted()
+        ] == ["live"]
 
     simulate(scenario, nodes=1)

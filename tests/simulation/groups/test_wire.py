@@ -13,7 +13,7 @@ from kafka.protocol.metadata.find_coordinator import FindCoordinatorRequest
 
 from node.protocols.kafka.errors import KafkaCode
 from tests.simulation.api.adapters import api_of
-from tests.simulation.groups.harness import coordinator_of
+from tests.simulation.groups.harness import coordinator_for
 from tests.simulation.kafka.harness import simulate
 
 METADATA = struct.pack(">hih6si", 0, 1, 6, b"orders", -1)
@@ -76,7 +76,7 @@ async def delete_offsets(client, *names):
 @pytest.mark.longer
 def test_a_member_lives_through_every_version():
     async def scenario(cluster):
-        client = cluster.connect(node_id := coordinator_of(cluster))
+        client = cluster.connect(node_id := await coordinator_for(cluster, "g"))
         await client.create_topic("orders", 2)
         for version in range(10):
             find = FindCoordinatorRequest(key="g", key_type=0, coordinator_keys=["g"])
@@ -97,7 +97,7 @@ def test_a_member_lives_through_every_version():
                 group_id="g", member_id=joined.member_id, members=[identity]
             )
             await client.call(leave, min(version, 5))
-            deleted = await client.call(DeleteGroupsRequest(groups_names=["g", "h"]), version % 3)
+            deleted = await client.call(DeleteGroupsRequest(groups_names=["g", "g6"]), version % 3)
             assert [one.error_code for one in deleted.results] == [0, KafkaCode.GROUP_ID_NOT_FOUND]
 
     simulate(scenario)
@@ -105,7 +105,7 @@ def test_a_member_lives_through_every_version():
 
 def test_offsets_are_deleted_only_where_no_member_subscribes():
     async def scenario(cluster):
-        client = cluster.connect(coordinator_of(cluster))
+        client = cluster.connect(await coordinator_for(cluster, "g"))
         await client.create_topic("orders", 2)
         assert await delete_offsets(client, "orders") == KafkaCode.GROUP_ID_NOT_FOUND
         joined, member = await enter(client, 5)
@@ -123,9 +123,10 @@ def test_offsets_are_deleted_only_where_no_member_subscribes():
 
 def test_a_busy_coordinator_answers_members_with_codes_that_they_expect():
     async def scenario(cluster):
-        client = cluster.connect(node_id := coordinator_of(cluster))
+        client = cluster.connect(node_id := await coordinator_for(cluster, "g"))
         _, member = await enter(client, 5)
-        with api_of(cluster, node_id).groups._coordinator.term().open("g") as group:
+        term = await api_of(cluster, node_id).groups._coordinator.term_of("g")
+        with term.open("g") as group:
             group.is_deleting = True
         joined = await client.call(join_request(), 5)
         assert joined.error_code == KafkaCode.COORDINATOR_LOAD_IN_PROGRESS
@@ -138,7 +139,7 @@ def test_a_busy_coordinator_answers_members_with_codes_that_they_expect():
 
 def test_a_restarted_static_leader_does_not_assign_again():
     async def scenario(cluster):
-        client = cluster.connect(coordinator_of(cluster))
+        client = cluster.connect(await coordinator_for(cluster, "g"))
         await enter(client, 5, group_instance_id="one")
         old, _ = await enter(client, 8, group_instance_id="one")
         assert (old.generation_id, old.leader == old.member_id, old.members) == (1, False, [])
@@ -150,7 +151,7 @@ def test_a_restarted_static_leader_does_not_assign_again():
 
 def test_other_nodes_and_unknown_kinds_of_coordinators_are_refused():
     async def scenario(cluster):
-        client = cluster.connect(coordinator_of(cluster) % 3 + 1)
+        client = cluster.connect(await coordinator_for(cluster, "g") % 3 + 1)
         for version in (0, 9):
             assert (await client.call(join_request(), version)).error_code == 16
         assert (await client.call(ListGroupsRequest(), 4)).groups == []
@@ -172,7 +173,7 @@ def test_other_nodes_and_unknown_kinds_of_coordinators_are_refused():
 )
 def test_an_offset_of_a_leaderless_partition_is_never_reported_as_missing(version, code):
     async def scenario(cluster):
-        client = cluster.connect(node_id := coordinator_of(cluster))
+        client = cluster.connect(node_id := await coordinator_for(cluster, "g"))
         await client.create_topic("orders", 3, replication_factor=1)
         await commit_and_fetch(client, (await enter(client, 5))[1], 5)
         await cluster.nodes[node_id % 3 + 1].crash()

@@ -246,7 +246,7 @@ async def test_a_newer_client_is_told_the_versions_in_the_oldest_format(cluster,
     assert struct.unpack_from(">ihi", answer) == (7, 35, len(cluster.nodes[1].kafka.routes))
     keys = {api.api_key for api in (await client.call(ApiVersionsRequest(), 4)).api_keys}
     assert CreateTopicsRequest.API_KEY in keys
-    assert keys.isdisjoint({68, 76, 78})  # Newer kinds of groups.
+    assert keys >= {68, 76, 78}  # librdkafka stays silent if the new group protocols are missing.
 
 
 @one_node

@@ -18,7 +18,7 @@ from tests.simulation.kafka.records import TOPIC, batch_of, fetch, new_producer,
 FULL_NAME = f"default/{TOPIC}"
 
 
-def run_secured(scenario, folder):
+def run_secured(scenario, folder, nodes=3):
     (folder / "root.token").write_text(ROOT_TOKEN)
     security = SecurityOptions(mode=AuthMode.REQUIRED, root_token_file=folder / "root.token")
 
@@ -28,7 +28,7 @@ def run_secured(scenario, folder):
 
         async def user(name, *actions):
             await setup.user(name, *(f"{action} {FULL_NAME}" for action in actions))
-            client, secret = cluster.connect(2), setup.tokens[name].secret
+            client, secret = cluster.connect(min(2, nodes)), setup.tokens[name].secret
             await client.call(SaslHandshakeRequest(mechanism="PLAIN"), 1)
             login = SaslAuthenticateRequest(auth_bytes=f"\0:token\0{secret}".encode())
             assert (await client.call(login, 1)).error_code == 0
@@ -36,7 +36,7 @@ def run_secured(scenario, folder):
 
         await scenario(setup, user)
 
-    simulate(with_users, security=security)
+    simulate(with_users, security=security, nodes=nodes)
 
 
 def test_rights_and_ownership(tmp_path):

@@ -1,5 +1,6 @@
 """Checks the administration of ACLs, SCRAM credentials and quotas, and what these then allow."""
 
+import asyncio
 import hashlib
 import json
 
@@ -14,6 +15,7 @@ from node.api.context import RequestContext
 from node.protocols.kafka.admin.acl_bindings import (
     ALLOW,
     ANY,
+    DENY,
     LITERAL,
     MATCH,
     PREFIXED,
@@ -38,9 +40,10 @@ SHA_256, SHA_512 = 1, 2
 
 
 def binding(text, pattern=LITERAL, principal="User:ada"):
-    """Parses a binding such as `READ TOPIC orders`."""
-    operation, kind, name = text.split()
-    return Binding(Resource[kind], name, pattern, principal, "*", Operation[operation], ALLOW)
+    """Parses a binding such as `READ TOPIC orders` or `DENY ALL GROUP billing`."""
+    operation, kind, name = text.removeprefix("DENY ").split()
+    effect = DENY if text.startswith("DENY ") else ALLOW
+    return Binding(Resource[kind], name, pattern, principal, "*", Operation[operation], effect)
 
 
 def selection(kind=ANY, name=None, pattern=ANY, operation=ANY):
@@ -109,9 +112,13 @@ async def credentials(client, *names):
 
 
 async def set_retention(client, topic):
+    return await set_config(client, 2, topic, "retention.ms", "60000")
+
+
+async def set_config(client, resource_type, resource, name, value):
     kind = wire.IncrementalAlterConfigsRequest.AlterConfigsResource
-    config = kind.AlterableConfig(name="retention.ms", config_operation=0, value="60000")
-    resources = [kind(resource_type=2, resource_name=topic, configs=[config])]
+    config = kind.AlterableConfig(name=name, config_operation=0, value=value)
+    resources = [kind(resource_type=resource_type, resource_name=resource, configs=[config])]
     response = await client.call(wire.IncrementalAlterConfigsRequest(resources=resources), 1)
     return response.responses[0].error_code
 
@@ -139,6 +146,9 @@ async def token_of(setup, user="ada"):
         (binding("DELETE GROUP *", PREFIXED), "delete consumer-group:**"),
         (binding("WRITE TRANSACTIONAL_ID a/b-", PREFIXED), "produce transactional-id:a/b-*"),
         (binding("IDEMPOTENT_WRITE CLUSTER kafka-cluster"), "idempotent_write "),
+        (binding("CLUSTER_ACTION CLUSTER kafka-cluster"), "cluster_action "),
+        (binding("DENY ALTER CLUSTER kafka-cluster", principal="User:*"), "alter "),
+        (binding("DENY ALTER_CONFIGS GROUP g", PREFIXED), "alter_configs consumer-group:g*"),
     ],
 )
 def test_a_binding_reads_back_as_it_was_created(given, stored):
@@ -149,18 +159,19 @@ def test_a_binding_reads_back_as_it_was_created(given, stored):
 @pytest.mark.parametrize(
     ("given", "reason"),
     [
-        (binding("READ TOPIC t")._replace(permission_type=2), "only ALLOW"),
+        (binding("READ TOPIC t")._replace(permission_type=ANY), "ALLOW or DENY"),
         (binding("READ TOPIC t")._replace(host="10.0.0.1"), "limited to a host"),
         (binding("WRITE TOPIC t")._replace(resource_type=6), "only topics, groups"),
-        (binding("READ TRANSACTIONAL_ID t"), "transactional id ACL can allow"),
+        (binding("READ TRANSACTIONAL_ID t"), "transactional id ACL can have"),
         (binding("READ TOPIC t", MATCH), "LITERAL or PREFIXED"),
-        (binding("ALTER CLUSTER kafka-cluster"), "can allow are ALL"),
+        (binding("READ CLUSTER kafka-cluster"), "can have are ALL"),
         (binding("ALL CLUSTER other"), "cannot be stored"),
         (binding("READ GROUP g*"), "cannot be stored"),
         (binding("READ TOPIC t*"), "not a topic name"),
         (binding("READ TOPIC */", PREFIXED), "cannot be stored"),
-        (binding("READ TOPIC t", principal="User:*"), "without wildcards"),
-        (binding("READ TOPIC t", principal="User:CN=ada"), "not a user name"),
+        (binding("READ TOPIC t", principal="*"), "a principal is User:NAME"),
+        (binding("READ TOPIC t", principal="User:CN=ada"), "distinguished name"),
+        (binding("READ TOPIC t", principal="User:ad*"), "not a user name"),
     ],
 )
 def test_a_binding_is_refused_rather_than_widened(given, reason):
@@ -248,6 +259,63 @@ def test_bindings_allow_no_more_than_in_kafka(run):
         assert (await ada.call(asked, 5)).groups[0].authorized_operations == {3, 6, 8}
         assert await api.groups.delete_offsets("bill@1", [(topic, 0)], context()) == {}
         await api.groups.delete("bill@1", context())
+
+    run(scenario)
+
+
+def test_a_deny_excludes_even_the_owner_of_a_group(run):
+    async def scenario(cluster, setup):
+        client, topic = await as_root(cluster), "default/orders"
+        await client.create_topic("orders")
+        everybody, deny = (
+            binding("ALL TOPIC *", principal="User:*"),
+            binding("DENY READ GROUP bi@l"),
+        )
+        assert await create(client, everybody, binding("DENY ALTER_CONFIGS TOPIC orders")) == [0, 0]
+        token = await token_of(setup)
+        (ada, _), context = await plain(cluster, "ada", token), caller(token)
+        assert await set_retention(ada, "orders") == Code.TOPIC_AUTHORIZATION_FAILED
+        member = SimulatedMember(cluster, "bi@l", topic, context=context)
+        await member.enter()
+        await member.commit(0)
+
+        assert await create(client, deny) == [0]
+        assert await described(client, kind=Resource.GROUP) == {deny}
+        await asyncio.sleep(1)
+        for request in (member.commit(0), member.join()):
+            with refused("PERMISSION_DENIED"):
+                await request
+        assert await deleted(client, kind=Resource.GROUP) == {deny}
+        await asyncio.sleep(1)
+        await member.commit(0)
+
+    run(scenario)
+
+
+def test_denies_hide_configs_and_keep_records_from_a_dead_letter_topic(run):
+    async def scenario(cluster, setup):
+        client = await as_root(cluster)
+        for name in ("orders", "dead"):
+            await client.create_topic(name)
+        await create(client, binding("ALL TOPIC *"), binding("ALTER_CONFIGS GROUP g"))
+        ada, _ = await plain(cluster, "ada", await token_of(setup))
+
+        async def codes():
+            topic = wire.DescribeConfigsRequest.DescribeConfigsResource(
+                resource_type=2, resource_name="orders", configuration_keys=None
+            )
+            shown = await ada.call(wire.DescribeConfigsRequest(resources=[topic]), 4)
+            setting = await set_config(ada, 32, "g", "errors.deadletterqueue.topic.name", "dead")
+            return shown.results[0].error_code, setting
+
+        assert await codes() == (0, 0)
+        await create(client, binding("DENY DESCRIBE_CONFIGS TOPIC orders"))
+        assert await codes() == (Code.TOPIC_AUTHORIZATION_FAILED, 0)
+        await create(client, binding("DENY READ TOPIC orders"))
+        assert (await codes())[1] in (
+            Code.GROUP_AUTHORIZATION_FAILED,
+            Code.TOPIC_AUTHORIZATION_FAILED,
+        )
 
     run(scenario)
 

@@ -48,7 +48,7 @@ def test_each_topic_of_a_creation_has_its_own_result():
             (new("f", configs=[("no.such", "1")]), Code.INVALID_CONFIG),
             (new("g", configs=[("retention.ms", None)]), Code.INVALID_CONFIG),
             (new("h", configs=[("min.insync.replicas", "3")]), Code.INVALID_CONFIG),
-            (new("i", configs=[("message.timestamp.type", "LogAppendTime")]), Code.INVALID_CONFIG),
+            (new("i", configs=[("message.timestamp.type", "NoSuchTime")]), Code.INVALID_CONFIG),
             (new("good", 2, configs=[("segment.ms", "1"), ("min.insync.replicas", "2")]), 0),
             (new("twice"), Code.INVALID_REQUEST),
         ]

@@ -10,7 +10,7 @@ from kafka.protocol.producer.transaction import WriteTxnMarkersRequest
 from cluster import features
 from node.protocols.kafka.batches.batch_encoder import gap_marker
 from node.protocols.kafka.errors import KafkaCode
-from tests.simulation.groups.harness import SimulatedMember, coordinator_of, fails
+from tests.simulation.groups.harness import SimulatedMember, coordinator_for, coordinator_of, fails
 from tests.simulation.kafka.harness import KafkaCluster, simulate
 from tests.simulation.kafka.records import TOPIC, batch_of, fetch, placed, produce, values_in
 from tests.simulation.kafka.test_fetch import delete_before
@@ -187,7 +187,7 @@ def test_a_deposed_group_coordinator_does_not_acknowledge_a_staged_offset():
     """The next owner has read a stable offset, so the earlier member must not commit."""
 
     async def scenario(cluster, _client):
-        old, member = coordinator_of(cluster), SimulatedMember(cluster)
+        old, member = await coordinator_for(cluster), SimulatedMember(cluster)
         producer = await opened(cluster)
         await member.enter()
         offsets = member.api._coordinator._offsets

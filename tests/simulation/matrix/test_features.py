@@ -27,9 +27,9 @@ DELAY_S = 3
 
 
 def each_creator(quick):
-    """Runs one creator in `make test`, and the others in CI."""
-    others = [one for one in CREATORS if one is not quick]
-    return pytest.mark.parametrize("create", tiered([quick, *others], longer=len(others)))
+    """Runs one creator in `make test`, the next two in CI, and the others in `make test-all`."""
+    first = CREATORS.index(quick)
+    return pytest.mark.parametrize("create", tiered(CREATORS[first:] + CREATORS[:first], longer=2))
 
 
 def names(protocols):

@@ -23,6 +23,7 @@ def compressed(client, destination, body):
     return replace(message, content=len(body).to_bytes(4) + zlib.compress(body))
 
 
+@pytest.mark.longer
 def test_only_a_few_bodies_are_inflated_at_a_time(monkeypatch):
     inflated, running, counts = bodies._inflated, set(), []
 

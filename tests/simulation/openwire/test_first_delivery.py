@@ -37,6 +37,7 @@ async def opening_s(client, **fields):
     return loop.time() - began_at
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("selector", ["", "n = {}"])
 def test_a_new_consumer_has_a_waiting_message_at_once_on_any_node(selector):
     async def scenario(cluster):

@@ -83,6 +83,7 @@ def test_text_and_bytes_are_inflated_and_other_bodies_stay_as_they_are():
     simulate(scenario)
 
 
+@pytest.mark.longer
 def test_a_bad_message_is_refused_and_its_connection_continues():
     bomb = b"\0\0\0\x01" + zlib.compress(bytes((16 << 20) + 1), 1)
     cases = [

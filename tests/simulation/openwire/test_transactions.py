@@ -117,6 +117,7 @@ def test_copies_from_before_a_failover_are_acknowledged_in_the_clients_order():
     simulate(scenario)
 
 
+@pytest.mark.longer
 def test_a_commit_without_a_quorum_is_not_reported_as_a_success():
     async def scenario(cluster):
         client = await cluster.connect()

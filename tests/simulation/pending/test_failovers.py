@@ -19,6 +19,7 @@ async def started(random):
     return cluster
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     "seed", [1, *(pytest.param(n, marks=pytest.mark.longer) for n in (2, 3, 4))]
 )

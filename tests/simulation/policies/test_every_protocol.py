@@ -47,6 +47,7 @@ def all_have(queues, *texts):
     return {queue.topic: list(texts) for queue in queues}
 
 
+@pytest.mark.longer
 def test_a_ttl_and_a_length_limit_reach_the_backlog_and_dead_letter_it():
     async def scenario(clients):
         queues, dead = await each_kind(clients), await creators.declared(clients, "dead")
@@ -126,6 +127,7 @@ def test_a_stuck_consumer_loses_its_message_until_the_delivery_limit(kind):
     simulate(scenario)
 
 
+@pytest.mark.longer
 def test_the_consumer_timeout_of_a_queue_or_a_consumer_closes_its_channel():
     async def scenario(clients):
         await clients.amqp.declare("q", {"x-consumer-timeout": 2_000})

@@ -65,6 +65,7 @@ def test_the_dead_letter_queue_of_jms_clients_does_not_expire():
     simulate(scenario)
 
 
+@pytest.mark.longer
 @jms.simulated(nodes=3)
 async def test_a_holding_queue_has_the_replicas_of_its_topic(cluster):
     def factors():

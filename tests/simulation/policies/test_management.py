@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from node.store.metadata.policies.checks import NAMESPACE_POLICIES_MAX
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import policies_pb2 as pb
@@ -38,6 +40,7 @@ async def test_policies_are_stored_by_namespace_name_and_kind(cluster):
     assert await listed(cluster, all_namespaces=True) == everything
 
 
+@pytest.mark.longer
 @simulated(nodes=1)
 async def test_invalid_policies_are_refused_by_field(cluster):
     for field, given in (

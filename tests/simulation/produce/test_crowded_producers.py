@@ -35,6 +35,7 @@ async def produce(local, producer_id, *, is_kafka=False):
     return await local.group.propose(codec.encode(append), expected_term=local.group.term)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("version", [features.CROWDED_PRODUCERS - 1, features.CROWDED_PRODUCERS])
 def test_the_producers_that_were_idle_longest_make_room(version):
     def prepare(cluster):

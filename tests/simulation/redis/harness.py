@@ -43,7 +43,7 @@ def decode_reply(data, at=0):
         end = at + int(line)
         assert data[end : end + 2] == b"\r\n"
         return data[at + (4 if kind == b"=" else 0) : end], end + 2
-    assert kind in b"*~%", kind
+    assert kind in b"*~%>", kind
     items = []
     for _ in range(int(line) * (2 if kind == b"%" else 1)):
         item, at = decode_reply(data, at)
@@ -127,6 +127,15 @@ class WireClient:
     async def multi(self, *commands):
         """Returns the reply to EXEC."""
         return (await self.pipeline(["MULTI"], *commands, ["EXEC"]))[-1]
+
+    def pushes(self):
+        """Takes the messages and replies that nobody expected."""
+        data, found, at = bytes(self.received), [], 0
+        self.received.clear()
+        while at < len(data):
+            reply, at = decode_reply(data, at)
+            found.append(reply)
+        return found
 
     def expect(self):
         self._expected.append(future := asyncio.get_running_loop().create_future())

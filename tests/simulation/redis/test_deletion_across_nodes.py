@@ -5,6 +5,7 @@ import pytest
 from tests.simulation.redis.harness import ErrorReply, simulate
 
 
+@pytest.mark.longer
 def test_an_entry_that_follows_a_deletion_creates_the_stream_again():
     async def scenario(cluster):
         clients = [cluster.connect(node_id) for node_id in (1, 2, 3)]
@@ -19,6 +20,7 @@ def test_an_entry_that_follows_a_deletion_creates_the_stream_again():
     simulate(scenario)
 
 
+@pytest.mark.longer
 def test_every_node_knows_that_a_group_was_created_or_destroyed():
     async def scenario(cluster):
         clients = [cluster.connect(node_id) for node_id in (1, 2, 3)]

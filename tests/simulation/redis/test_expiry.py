@@ -30,6 +30,7 @@ def _leading_node(cluster, key):
     return next(one for one in cluster.nodes.values() if one.broker.router.led_here(group_id))
 
 
+@pytest.mark.longer
 def test_xadd_and_expire_are_one_log_entry_and_a_timer_deletes_the_stream():
     async def scenario(cluster):
         client = cluster.connect()
@@ -49,6 +50,7 @@ def test_xadd_and_expire_are_one_log_entry_and_a_timer_deletes_the_stream():
     simulate(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(3))
 def test_pipelined_entries_continue_in_order_in_the_successor(seed):
     async def scenario(cluster):
@@ -71,6 +73,7 @@ def test_pipelined_entries_continue_in_order_in_the_successor(seed):
     simulate(scenario, seed=seed)
 
 
+@pytest.mark.longer
 def test_a_renewal_at_the_deadline_either_fails_or_keeps_the_stream():
     async def scenario(cluster):
         client, outcomes = cluster.connect(), set()
@@ -87,6 +90,7 @@ def test_a_renewal_at_the_deadline_either_fails_or_keeps_the_stream():
     simulate(scenario)
 
 
+@pytest.mark.longer
 def test_every_command_misses_a_key_whose_timer_is_late():
     async def scenario(cluster):
         client = cluster.connect()
@@ -111,6 +115,7 @@ def test_every_command_misses_a_key_whose_timer_is_late():
     simulate(scenario, nodes=1)
 
 
+@pytest.mark.longer
 def test_the_deadline_outlasts_a_failover_and_a_restart():
     async def scenario(cluster):
         client = cluster.connect()

@@ -155,3 +155,57 @@ def test_a_quota_slows_a_pipeline_and_a_deleted_user_is_disconnected(run):
         assert blocked.done()
 
     run(scenario)
+
+
+def test_channels_have_rights_of_their_own(run, tmp_path):
+    async def scenario(cluster, setup):
+        own, secret = "redis-channel:default/${user}:*", "redis-channel:default/ada:secret"
+        await setup.user("ada", f"consume {own}", f"deny consume {secret}", "admin default/b*")
+        owner, client, asker = cluster.connect(), cluster.connect(), cluster.connect()
+        await owner.call("AUTH", ":token", ROOT_TOKEN)
+        for one in (client, asker):
+            await one.call("AUTH", ":token", setup.tokens["ada"].secret)
+        denied = (
+            "SUBSCRIBE ada:1 bob:1",
+            "PSUBSCRIBE a*",
+            "SSUBSCRIBE ada:secret",
+            "PUBLISH ada:1 x",
+        )
+        assert await codes(client, *denied, "PSUBSCRIBE ada:*") == ["NOPERM"] * 4 + [""]
+        entry = json.loads((tmp_path / "audit.log").read_text().splitlines()[-1])
+        assert (entry["operation"], entry["outcome"]) == ("RedisPublish", "PERMISSION_DENIED")
+        sent = await owner.pipeline(["PUBLISH", "ada:secret", "x"], ["PUBLISH", "ada:1", "x"])
+        assert (sent, [one[2] for one in client.pushes()]) == ([0, 1], [b"ada:1"])
+
+        await owner.call("HELLO", 3)
+        await owner.pipeline(["SUBSCRIBE", "bob:1"], ["SUBSCRIBE", "ada:2"], ["PSUBSCRIBE", "b*"])
+        listings = (["PUBSUB", "CHANNELS"], ["PUBSUB", "NUMSUB", "bob:1"], ["PUBSUB", "NUMPAT"])
+        assert await asker.pipeline(*listings) == [[b"ada:2"], [b"bob:1", 0], 1]
+
+        await setup.revoke("ada", f"consume {own}")
+        assert await owner.call("PUBLISH", "ada:1", "x") == 0
+        assert (client.pushes(), client.is_closed) == ([], True)
+
+    run(scenario)
+
+
+def test_quotas_slow_publishers_and_subscribers_down(run):
+    async def scenario(cluster, setup):
+        await setup.user("ada", "admin redis-channel:default/*")
+        await setup.quota(principal="ada", produce_bytes_per_s=2_000, consume_bytes_per_s=1_000)
+        listener, publisher, now = (
+            cluster.connect(),
+            cluster.connect(),
+            asyncio.get_running_loop().time,
+        )
+        for one in (listener, publisher):
+            await one.call("AUTH", ":token", setup.tokens["ada"].secret)
+        await listener.call("SUBSCRIBE", "a")
+        began = now()
+        assert await publisher.pipeline(*[["PUBLISH", "a", bytes(999)]] * 7) == [1] * 7
+        assert 1.9 < now() - began < 2.6
+        assert len(early := listener.pushes()) <= 4
+        await asyncio.sleep(3.5)
+        assert len(early + listener.pushes()) == 7
+
+    run(scenario)

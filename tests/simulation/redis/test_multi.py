@@ -58,6 +58,7 @@ def test_a_failed_transaction_acknowledges_and_deletes_nothing():
     simulate(scenario, nodes=1)
 
 
+@pytest.mark.longer
 def test_one_of_several_transactions_acknowledges_an_entry():
     async def scenario(cluster):
         clients = [cluster.connect(n) for n in (1, 2, 3)]

@@ -66,6 +66,7 @@ def test_a_trim_to_a_damaged_row_is_applied_as_everywhere() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_retention_goes_on_over_a_damaged_row() -> None:
     async def scenario(cluster: SimCluster) -> None:
         node = leading_node(cluster)

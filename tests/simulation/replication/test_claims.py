@@ -63,6 +63,7 @@ async def mistake(cluster: SimCluster) -> MistakenFounding:
     return error
 
 
+@pytest.mark.longer
 def test_it_rejoins_and_logs_the_id_that_clients_see(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "cluster")
 

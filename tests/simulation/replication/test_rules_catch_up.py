@@ -9,6 +9,7 @@ from random import Random
 
 import pytest
 
+from cluster.catch_ups import CatchUps
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.group import Group
 from cluster.interfaces import CatchUpChunk, CatchUpRequest, PeerError
@@ -223,6 +224,7 @@ def fetch_from(sender: Sender, group: Group, tasks: TaskGroup) -> None:
         broker.engine,
         sender,  # type: ignore[arg-type]
         tasks,
+        CatchUps(host.transfers, {}),
         fetched_max=1,
         has_room=lambda _group_id: True,
         node_of=host.peers.node_of,
@@ -494,6 +496,7 @@ def caught_up_or_stopped(cluster: SimCluster, group_id: int) -> bool:
     return caught_up(cluster, group_id) or (local is not None and local.group.failure is not None)
 
 
+@pytest.mark.longer
 def test_r10_catch_ups_served_at_a_time_are_bounded() -> None:
     """The one that finds no place is told BUSY and tries again (rule R19)."""
 

@@ -159,7 +159,7 @@ class _Run:
         return Session(self.world, self.random.choice(list(self.world.http)))
 
     def _violate(self, rule, text):
-        self.report.violations.append((rule, f"{text}, with {sorted(self.world.rights)}"))
+        self.report.violations.append((rule, f"{text}, with {sorted(self.world.entries)}"))
 
 
 def _difference(one, other):

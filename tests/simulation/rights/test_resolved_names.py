@@ -114,6 +114,7 @@ def test_a_subscription_shows_only_the_scheduled_records_that_it_will_deliver(ru
     run(scenario)
 
 
+@pytest.mark.longer
 def test_no_spelling_of_a_reply_address_reaches_or_reveals_a_foreign_queue(run):
     async def scenario(world):
         for name in ("shop.requests", "billing.payouts", "payroll"):

@@ -50,6 +50,10 @@ DEFECTS = {
         *(admission.Admission, "_revocation", lambda *_: None),
         *("amqp", "a revocation shows"),
     ),
+    "deny entries are ignored": (
+        *(Authorizer, "denies", lambda *_: False),
+        *("http", "shows sigma"),
+    ),
     "a right on a subscription is not enough": (
         Authorizer,
         "allows",
@@ -70,14 +74,15 @@ _WITH_HIDDEN_NAMES = {
 DEFECTS |= _WITH_HIDDEN_NAMES
 
 
-@pytest.mark.parametrize("number", tiered(range(100), longer=3))
+@pytest.mark.longer
+@pytest.mark.parametrize("number", tiered(range(100), longer=1))
 def test_a_restricted_user_gets_what_it_is_granted_and_nothing_else(number):
     report = run_seed(number, hides_names=number % 3 == 1)
     assert report.failure() == ""
     assert all(report.facts[f"equal answers of {protocol}"] for protocol in PROTOCOLS)
 
 
-@pytest.mark.parametrize("defect", tiered(DEFECTS, quick=0, longer=1))
+@pytest.mark.parametrize("defect", tiered(DEFECTS, quick=0))
 def test_a_planted_defect_is_found(defect, monkeypatch):
     *replacement, protocol, rule = DEFECTS[defect]
     monkeypatch.setattr(*replacement)

@@ -22,7 +22,7 @@ from quorumq.v1 import schedules_pb2 as schedules
 from quorumq.v1.records_pb2 import Header, Record
 from quorumq.v1.transactions_pb2 import OpenTransactionalProducerRequest
 from tests.simulation.api.secured import Secured, caller, root
-from tests.simulation.groups.harness import coordinator_of
+from tests.simulation.groups.harness import controller_of, coordinator_for
 from tests.simulation.openwire.client import JmsClient
 from tests.simulation.protocol_servers import NO_PORT, server_parts
 from tests.simulation.rights.names import EXISTING, HIDDEN
@@ -45,6 +45,24 @@ _CHANGING_RIGHTS = {
     f"consume default/{PROBE}": 0.4,
     f"consume default/{PROBE} queue": 0.4,
 }
+# The user also has each of these at times. It is listed with the rights that it takes away.
+_DENIES = {
+    "deny consume default/lent.log": (_WHOLE_LOG, _EU),
+    "deny consume consumer-group:e*": (_EU,),
+    "deny read default/lent.j*": _JOBS,
+    "deny produce default/lent.l*": ("produce default/lent.log",),
+    f"deny produce default/{PROBE}": (f"produce default/{PROBE}",),
+    f"deny read default/{PROBE}": (f"consume default/{PROBE}", f"consume default/{PROBE} queue"),
+    "deny admin default/p*": tuple(right for right in _CHANGING_RIGHTS if PROBE in right),
+}
+_DENY_CHANCE, _EVERYBODY_CHANCE, _MASK_CHANCE = 0.12, 0.25, 0.5
+# Together these allow nothing that exists, so only deny entries then protect the other team.
+_MASKED = {
+    ("*", "admin default/b*"),
+    (USER, "deny admin default/bill.*"),
+    (USER, "admin vault/*"),
+    (USER, "deny admin vault/*"),
+}
 # Each marker is the value of some records, and is listed with the rights that may reveal it.
 _MARKERS = {
     b"SECRET": (),
@@ -60,11 +78,13 @@ _REVOCATION_S = 2.0
 
 
 class World(Secured):
-    """`rights` are those that the user holds now, and `ids` those of the other team's objects."""
+    """`rights` are those that the user is allowed and not denied now, and `ids` those of the other
+    team's objects."""
 
     def __init__(self, cluster, folder):
         super().__init__(cluster, folder)
         self.rights = set()
+        self.entries = set()  # These pairs of a principal and a right amount to `rights`.
         self.hides_names = cluster.service_options.security.hides_names
         self.ids = {}
         self.http = {}
@@ -72,7 +92,7 @@ class World(Secured):
 
     @property
     def catalog(self):
-        return self.cluster.nodes[coordinator_of(self.cluster)].broker.catalog
+        return self.cluster.nodes[controller_of(self.cluster)].broker.catalog
 
     async def build(self):
         for node_id, node in self.cluster.nodes.items():
@@ -129,7 +149,7 @@ class World(Secured):
             await self.store(name, b"SECRET")
         await self._schedule(bill, f"{bill}.jobs", b"SECRET")
         offsets = {(f"default/{bill}.log", 0): CommittedOffset(0)}
-        groups = self.cluster.nodes[coordinator_of(self.cluster)].services.api.groups
+        groups = self.cluster.nodes[await coordinator_for(self.cluster, bill)].services.api.groups
         await groups.commit(bill, MemberClaim(""), offsets, root())
         opening = messaging.OpenProducerRequest(name=bill, topics=[f"{bill}.log"])
         await api.open_producer(opening, self._other_team())
@@ -229,10 +249,21 @@ class World(Secured):
         """Returns when revocations have ended the user's calls. `rights` then has both the former
         rights and the new ones, which are the result."""
         wanted = {right for right, chance in _CHANGING_RIGHTS.items() if random.random() < chance}
-        if granted := sorted(wanted - self.rights):
-            await self.grant(USER, *granted)
-        if revoked := sorted(self.rights - wanted):
-            await self.revoke(USER, *revoked)
+        entries = {
+            ("*" if random.random() < _EVERYBODY_CHANCE else USER, one) for one in sorted(wanted)
+        }
+        for deny, lost in _DENIES.items():
+            if random.random() < _DENY_CHANCE:
+                entries.add((USER, deny))
+                wanted.difference_update(lost)
+        if random.random() < _MASK_CHANCE:
+            entries |= _MASKED
+        # In this order, no step allows what is allowed neither before nor afterwards.
+        for principal, right in sorted(entries - self.entries, key=_denies_first):
+            await self.grant(principal, right)
+        for principal, right in sorted(self.entries - entries, key=_denies_first, reverse=True):
+            await self.revoke(principal, right)
+        self.entries = entries
         self.rights |= wanted
         self._has_read_whole_log |= _WHOLE_LOG in wanted
         await asyncio.sleep(_REVOCATION_S)
@@ -278,6 +309,10 @@ class World(Secured):
     def machine_of(self, name):
         group_id = self.catalog.topic_by_name(name).group_ids[0]
         return self.cluster.leader(group_id).store.machine
+
+
+def _denies_first(entry):
+    return not entry[1].startswith("deny "), entry
 
 
 def _progress(machine, row):

@@ -8,7 +8,7 @@ import pytest
 
 from tests.simulation.amqp.harness import AmqpCluster
 from tests.simulation.entries.harness import group_of, leading
-from tests.simulation.groups.harness import coordinator_of
+from tests.simulation.groups.harness import controller_of, coordinator_for
 from tests.simulation.kafka.harness import KafkaCluster
 from tests.simulation.loop import run_simulation
 from tests.simulation.network import NetworkFaults
@@ -23,6 +23,8 @@ PAUSES_S = (0.3, 0.31, 0.345, 0.38)
 
 
 class AllProtocols(AmqpCluster, KafkaCluster):
+    first_encrypted_run = 0
+
     def __init__(self, random):
         super().__init__(random, checkpoint_entries_max=1_000, sync_delay_s=lambda: 0.0001)
         self.nodes = {n: WholeNode(self, n) for n in self.initial_peers}
@@ -67,8 +69,10 @@ async def measure(kind, is_local, random):
     """Returns the most round trips that a message has needed for each of its three stages."""
     cluster = AllProtocols(random)
     await cluster.start()
-    # Kafka's commits go to the controller's leader. For others, that node could hide a call to it.
-    node_id = coordinator_of(cluster) if kind is Kafka else coordinator_of(cluster) % 3 + 1
+    # Kafka's commits go to the coordinator. For others, the controller's leader could hide a call.
+    node_id = (
+        await coordinator_for(cluster, "g") if kind is Kafka else controller_of(cluster) % 3 + 1
+    )
     leader_id, clients = node_id if is_local else node_id % 3 + 1, kind(cluster, node_id)
     await clients.create()
     await cluster.until(

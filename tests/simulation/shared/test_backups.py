@@ -67,6 +67,7 @@ async def in_order(scene, early, late, action):
     )
 
 
+@pytest.mark.longer
 def test_a_whole_backup_restores_small_and_large_queues_into_a_larger_cluster():
     async def scenario(scene):
         routing = scene.client.routing
@@ -97,6 +98,7 @@ def test_a_whole_backup_restores_small_and_large_queues_into_a_larger_cluster():
     play(scenario)
 
 
+@pytest.mark.longer
 def test_the_command_of_an_older_release_saves_shared_queues_as_dedicated_ones(monkeypatch):
     async def as_older_command(request):
         if isinstance(request, pb.ExportCatalogRequest):
@@ -116,6 +118,7 @@ def test_the_command_of_an_older_release_saves_shared_queues_as_dedicated_ones(m
     play(scenario)
 
 
+@pytest.mark.longer
 def test_streams_keep_their_ids_groups_and_deadlines(monkeypatch):
     async def scenario(cluster):
         redis = cluster.connect(1)
@@ -188,6 +191,7 @@ def test_packs_are_reused_pruned_verified_and_compared():
     play(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("step", [pb.ImportInstancesRequest, pb.EndSharedRestoreRequest])
 def test_an_interrupted_restore_is_aborted_or_resumed(step):
     async def scenario(scene):
@@ -246,6 +250,7 @@ def test_a_letter_that_moves_between_two_packs_is_restored(monkeypatch, trouble)
     play(scenario)
 
 
+@pytest.mark.longer
 def test_transactions_that_never_pause_are_restored_whole():
     async def scenario(scene):
         client = scene.client
@@ -297,6 +302,7 @@ def test_aborted_and_settled_records_stay_gone():
     play(scenario)
 
 
+@pytest.mark.longer
 def test_queues_that_are_replaced_or_moved_during_the_backup_are_restored_once():
     async def scenario(scene):
         client = scene.client
@@ -342,6 +348,7 @@ def test_a_queue_that_moves_while_its_capture_is_copied_keeps_its_records(monkey
     play(scenario)
 
 
+@pytest.mark.longer
 def test_a_packed_queue_keeps_its_schedules():
     async def scenario(scene):
         await declare(scene.client, "q")

@@ -47,6 +47,7 @@ def test_concurrent_streams_share_entries_and_leave_the_caches_alone():
     simulate_redis(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("nodes", [3, 5])
 def test_groups_that_are_created_at_once_are_spread_and_keep_their_leaders(monkeypatch, nodes):
     def leaderships(cluster):

@@ -72,6 +72,7 @@ async def owner_of_dead_letters(s, sources):
     return sqs, operator
 
 
+@pytest.mark.longer
 @pytest.mark.usefixtures("crowded")
 @secured
 async def test_a_move_task_needs_no_right_on_the_cluster(s):
@@ -93,6 +94,7 @@ def room_for_one_source(monkeypatch):
     monkeypatch.setattr("node.api.admin.operations.REDRIVE_BYTES_MAX", 50)
 
 
+@pytest.mark.longer
 @pytest.mark.usefixtures("room_for_one_source")
 @secured
 async def test_move_tasks_serve_more_sources_than_one_operation_can_name(s):
@@ -106,6 +108,7 @@ async def test_move_tasks_serve_more_sources_than_one_operation_can_name(s):
         assert bodies(await operator.receive(name)) == [name]
 
 
+@pytest.mark.longer
 @pytest.mark.usefixtures("crowded")
 @secured
 async def test_totals_say_that_they_omit_parked_topics(s):

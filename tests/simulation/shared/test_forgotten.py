@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.cli.nodes import recovery
 from node.store.metadata.shared.commands import BeginMove
@@ -22,6 +24,7 @@ from tests.simulation.shared.harness import (
 from tests.simulation.shared.test_cluster_changes import create_filled
 
 
+@pytest.mark.longer
 def test_they_leave_the_disk_and_the_storage_quota(monkeypatch):
     monkeypatch.setattr(keeper, "_FORGOTTEN_PER_ENTRY", 1)
 
@@ -61,6 +64,7 @@ def test_they_leave_the_disk_and_the_storage_quota(monkeypatch):
     simulate(scenario)
 
 
+@pytest.mark.longer
 def test_a_sealed_topic_moves_again(monkeypatch):
     async def scenario(cluster):
         await create_filled(cluster, "a")

@@ -29,6 +29,7 @@ async def assert_entries(client, count):
         assert await client.call("XRANGE", key, "-", "+") == entries
 
 
+@pytest.mark.longer
 def test_streams_share_groups_and_survive_unloading_and_a_restart():
     async def scenario(cluster):
         await add_to_all(cluster.connect(1), 1)
@@ -42,6 +43,7 @@ def test_streams_share_groups_and_survive_unloading_and_a_restart():
     simulate(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("wipe", [False, pytest.param(True, marks=pytest.mark.longer)])
 def test_a_node_catches_up_with_the_pages_of_the_catalog_and_the_groups(wipe):
     async def scenario(cluster):
@@ -78,6 +80,7 @@ def test_a_node_catches_up_with_the_pages_of_the_catalog_and_the_groups(wipe):
     simulate(scenario, checkpoint_entries_max=5)
 
 
+@pytest.mark.longer
 def test_parked_streams_expire_under_a_new_leader_and_leave_nothing_behind():
     async def scenario(cluster):
         client = cluster.connect()
@@ -100,6 +103,7 @@ def test_parked_streams_expire_under_a_new_leader_and_leave_nothing_behind():
     simulate(scenario)
 
 
+@pytest.mark.longer
 def test_a_parked_queue_dead_letters_its_expired_message_and_then_expires():
     async def scenario(cluster):
         channel = await cluster.channel(1)

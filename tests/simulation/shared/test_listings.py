@@ -165,6 +165,7 @@ async def gauge(readers, name):
     return {sample.labels["topic"]: sample.value for sample in samples}
 
 
+@pytest.mark.longer
 def test_parked_queues_show_their_backlog_and_stay_parked():
     async def scenario(cluster):
         readers = [(broker, InstanceReader(broker.router)) for broker in cluster.brokers()]

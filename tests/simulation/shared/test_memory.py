@@ -7,9 +7,13 @@ from types import FunctionType, ModuleType
 
 import pytest
 
+from node.api.mqtt.client import MqttClient
 from node.delivery.queue.leader.dispatcher import Dispatcher
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.log.produce import publisher
+from node.messaging.live.model import LiveSubscription
+from node.messaging.mqtt.owners.lease import Claim
+from node.messaging.mqtt.sessions.session import PersistentSession
 from node.messaging.queues.replicated import directory
 from node.messaging.routing import router
 from node.partition.machine import PartitionMachine
@@ -19,6 +23,7 @@ from node.store.metadata.topics.model import Topic
 from node.store.replica import shared_store
 from node.store.replica.instance import InstanceStore
 from tests.simulation.amqp.harness import simulate as simulate_amqp
+from tests.simulation.mqtt.harness import simulate as simulate_mqtt
 from tests.simulation.redis.harness import simulate as simulate_redis
 from tests.simulation.shared.harness import shared_replicas, until_parked
 
@@ -36,26 +41,34 @@ def small_caches(monkeypatch):
     monkeypatch.setattr(entry_adding, "_WRITERS_MAX", 2)
 
 
-@pytest.fixture(autouse=True)
-def no_collection():
-    """A node collects its old objects too rarely to rely on that."""
+@pytest.fixture
+def count_alive():
+    """Counts the objects that the test has created, since earlier tests may have left some.
+
+    Collection is off, because a node collects its old objects too rarely to rely on that.
+    """
+    kinds = InstanceStore, PartitionMachine, Dispatcher, QueueLeader
+
+    def objects():
+        return {id(one): one for one in gc.get_objects() if type(one) in kinds}
+
     gc.collect()
     gc.disable()
-    yield
+    earlier = objects()
+    yield lambda: Counter(type(one).__name__ for n, one in objects().items() if n not in earlier)
     gc.enable()
 
 
-async def assert_nothing_is_left(cluster):
+async def assert_nothing_is_left(cluster, count_alive):
     await until_parked(cluster)
     await asyncio.sleep(70)  # Sessions and periodic tasks forget their partitions.
     for broker in cluster.brokers():
         for group in broker.cluster.groups():
             await broker.cluster.checkpoint(group, lambda: None)
     assert all(local.store.loaded_count <= 1 for local in shared_replicas(cluster))
-    objects = gc.get_objects()
-    kinds = InstanceStore, PartitionMachine, Dispatcher, QueueLeader
-    alive = Counter(type(one).__name__ for one in objects if type(one) in kinds)
-    alive["PartitionMachine"] -= len(shared_replicas(cluster))
+    alive = count_alive()
+    stores = [local.store for broker in cluster.brokers() for local in broker.replicas.all()]
+    alive["PartitionMachine"] -= sum(not isinstance(one, InstanceStore) for one in stores)
     assert max(alive.values()) <= CACHED + 4, alive  # Each periodic task still has its last one.
     catalog, keys = cluster.brokers()[0].catalog, set()
     for rows in catalog.shared.rows():
@@ -88,7 +101,8 @@ def holders(cluster, keys):
     return found
 
 
-def test_queues():
+@pytest.mark.longer
+def test_queues(count_alive):
     async def scenario(cluster):
         channels = [await cluster.channel(1), await cluster.channel(2)]
         for number in range(COUNT):
@@ -102,12 +116,13 @@ def test_queues():
                 tag = await channel.consume(name, no_ack=True)
                 await channel.take()
                 await channel.call(m.BasicCancel(consumer_tag=tag))
-        await assert_nothing_is_left(cluster)
+        await assert_nothing_is_left(cluster, count_alive)
 
     simulate_amqp(scenario, nodes=2)
 
 
-def test_streams():
+@pytest.mark.longer
+def test_streams(count_alive):
     async def scenario(cluster):
         client = cluster.connect(1)
         for key in (f"stream-{number}" for number in range(COUNT)):
@@ -117,19 +132,42 @@ def test_streams():
             assert await client.call("XREADGROUP", "GROUP", "g", "c", "STREAMS", key, ">")
             assert await client.call("XACK", key, "g", "1-1") == 1
         client.close()  # A connected consumer keeps its stream loaded.
-        await assert_nothing_is_left(cluster)
+        await assert_nothing_is_left(cluster, count_alive)
 
     simulate_redis(scenario, nodes=2)
 
 
-def test_deleted_streams_do_not_wait_for_a_checkpoint(monkeypatch):
+@pytest.mark.longer
+def test_offline_mqtt_sessions(count_alive):
+    async def scenario(cluster):
+        for number in range(COUNT):
+            client = await cluster.resume(f"device-{number}", 1 + number % 2)
+            await client.subscribe(f"devices/{number}/#")
+            await client.publish(f"devices/{number}/state", b"body", 1 + number % 2)
+            await client.take()
+            await client.disconnect()
+        await (await cluster.connect("sender")).publish("devices/0/state")
+        await assert_nothing_is_left(cluster, count_alive)
+        assert not connected_objects() - earlier - Counter(dict.fromkeys(kinds, 3))
+
+    def connected_objects():
+        gc.collect()  # The parts of a connection refer to each other.
+        return Counter(type(one) for one in gc.get_objects() if type(one) in kinds)
+
+    kinds = MqttClient, PersistentSession, Claim, LiveSubscription
+    earlier = connected_objects()
+    simulate_mqtt(scenario, nodes=2)
+
+
+@pytest.mark.longer
+def test_deleted_streams_do_not_wait_for_a_checkpoint(monkeypatch, count_alive):
     async def scenario(cluster):
         client = cluster.connect(1)
         for key in (f"stream-{number}" for number in range(COUNT)):
             await client.call("XADD", key, "*", "f", "v")
             await client.call("DEL", key)
         await asyncio.sleep(10)
-        assert sum(type(one) is InstanceStore for one in gc.get_objects()) <= 4
+        assert count_alive()["InstanceStore"] <= 4
 
     monkeypatch.setattr(shared_store, "LOADS_PER_CHECKPOINT", 1_000)
     simulate_redis(scenario, nodes=1)

@@ -136,6 +136,7 @@ def test_blocked_readers_stay_with_their_names():
     simulate(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.longer)])
 def test_rotating_a_busy_stream_loses_and_repeats_nothing(seed):
     async def scenario(cluster):

@@ -10,6 +10,7 @@ from node.store.metadata.shared.commands import BeginMove
 from node.store.storage import keys
 from tests.simulation.amqp.harness import simulate as simulate_amqp
 from tests.simulation.damage import instance_keys, instance_of
+from tests.simulation.memory_engine import MemoryEngine
 from tests.simulation.redis.harness import simulate
 from tests.simulation.shared.harness import stored_pages, until_parked
 from tests.tiers import tiered
@@ -168,6 +169,20 @@ def test_lost_pages_of_the_catalog_cost_no_record(kinds):
 
 
 @longer
+def test_a_lost_tree_of_an_encrypted_catalog_costs_no_record(monkeypatch):
+    async def scenario(cluster):
+        await add(cluster, (1, 2))
+        await checkpoint(cluster)
+        tree = keys_in(cluster.nodes[1], CONTROLLER_GROUP_ID, b"p" + bytes(4) + keys.PAGE_TREE)
+        assert len(await salvage(cluster, lost=tree)) == len(KEYS)
+        assert await contents(cluster) == expected([1, 2])
+        assert not any(b"default" in key for key in keys_in(cluster.nodes[1], CONTROLLER_GROUP_ID))
+
+    monkeypatch.setattr(MemoryEngine, "is_encrypted", True)
+    simulate(scenario, nodes=1, checkpoint_entries_max=1_000)
+
+
+@longer
 @pytest.mark.parametrize("kind", [keys.CHECKPOINT_SEGMENT, b""])
 def test_streams_outlive_the_checkpoint_of_the_catalog(kind):
     async def scenario(cluster):
@@ -225,6 +240,7 @@ def test_keys_still_expire_after_a_loss_among_the_pages_of_their_group(kind):
     simulate(scenario, nodes=1)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", tiered(range(150), quick=1, longer=6))
 def test_queues_keep_every_message_that_no_finding_names(seed):
     async def scenario(cluster):

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from tests.simulation.api.secured import root, secured
 from tests.simulation.cluster import SimCluster
 from tests.simulation.loop import run_simulation
@@ -78,6 +80,7 @@ def test_requests_are_refused_until_the_last_node_is_upgraded():
     run_simulation(main, seed=1, until_s=600)
 
 
+@pytest.mark.longer
 @secured
 async def test_rights_and_quotas_apply(setup):
     async def client(name, *rights):

@@ -58,8 +58,8 @@ def decode(data, *, escapes=True):
     return ReceivedFrame(command, headers, bytes(data[start:end])), end + 1
 
 
-class _ServerEnd(asyncio.Transport):
-    """Stands for the socket of a StompConnection."""
+class ServerEnd(asyncio.Transport):
+    """Stands for the socket of a connection at the server."""
 
     def __init__(self, client, connection, peer):
         super().__init__({"peername": peer})
@@ -120,7 +120,7 @@ class StompClient:
         self._numbers = itertools.count(1)
         self._changed = asyncio.Event()
         if server is not None:
-            self.socket = _ServerEnd(self, server.new_connection(), peer)
+            self.socket = ServerEnd(self, server.new_connection(), peer)
             self.socket.connection.connection_made(self.socket)
 
     async def upgrade(self, *, origin=None, host="127.0.0.1:61614", subprotocols=("v12.stomp",)):

@@ -315,6 +315,7 @@ def test_a_cron_schedule_fires_every_minute():
     simulate(scenario)
 
 
+@pytest.mark.longer
 def test_a_queue_with_auto_delete_goes_with_its_last_consumer():
     async def scenario(cluster):
         async def subscribed(queue, node_id):

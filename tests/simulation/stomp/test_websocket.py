@@ -2,10 +2,11 @@
 
 import asyncio
 
+import pytest
 from wsproto import events
 
 from node.protocols.activemq.stomp.connection import UNREAD_BYTES_MAX
-from node.protocols.activemq.stomp.websocket import REQUEST_BYTES_MAX
+from node.protocols.websocket.stream import REQUEST_BYTES_MAX
 from tests.simulation.stomp.client import encode
 from tests.simulation.stomp.harness import simulate
 
@@ -77,6 +78,7 @@ def test_frames_may_span_messages_and_a_binary_body_arrives_as_a_binary_message(
     simulate(scenario)
 
 
+@pytest.mark.longer
 def test_a_violation_closes_the_connection_and_unread_pongs_are_bounded():
     async def scenario(cluster):
         client = await cluster.connect(websocket=True)

@@ -6,7 +6,8 @@ import pytest
 
 from node.base.records.deaths import deaths_of
 from node.delivery.push.source import Disposition
-from node.messaging.queues.transient.forwarding import LINK_BYTES_MAX, ForwardingReceiver
+from node.messaging.live.link import LINK_BYTES_MAX
+from node.messaging.queues.transient.forwarding import ForwardingReceiver
 from node.v1.transient_pb2 import TransientForwardRequest
 from quorumq.v1 import queues_pb2 as pb
 from tests.simulation.api.adapters import api_of, simulated

@@ -6,7 +6,8 @@ from unittest.mock import patch
 import pytest
 
 from cluster import features
-from node.messaging.queues.transient import forwarding, prepared
+from node.messaging.live import link
+from node.messaging.queues.transient import prepared
 from node.protocols.activemq.destinations.destination import parse_destination
 from node.protocols.activemq.destinations.errors import Problem
 from quorumq.v1 import queues_pb2 as pb
@@ -50,7 +51,7 @@ async def test_every_limit_aborts_the_whole_transaction(cluster):
 
     await refuses(1, "maximum length", b"1", b"2", b"3")
     await refuses(2, "maximum length", b"123456", b"789012")
-    with patch.object(forwarding, "LINK_BYTES_MAX", 100):
+    with patch.object(link, "LINK_BYTES_MAX", 100):
         await refuses(3, "on their way", b"1")
     with patch.object(prepared, "PREPARED_BYTES_MAX", 100):
         await refuses(4, "open transactions", b"1")

@@ -10,16 +10,20 @@ from random import Random
 import pytest
 
 from cluster.controller.model import CONTROLLER_GROUP_ID
+from node.base.encryption.keys import Key
+from node.store.storage.engine_sealed import SealedEngine
+from node.store.storage.page_tree import hide_names
 from tests.simulation.amqp.harness import AmqpCluster, AmqpNode
 from tests.simulation.broker_faults import Faults
 from tests.simulation.kafka.harness import KafkaCluster, KafkaNode
+from tests.simulation.mqtt.harness import MqttNode
 from tests.simulation.openwire.harness import OpenWireNode
 from tests.simulation.redis.harness import RedisNode
 from tests.simulation.stomp.harness import StompNode
 from tests.simulation.whole import shared_groups
 
 
-class WholeNode(AmqpNode, KafkaNode, OpenWireNode, RedisNode, StompNode):
+class WholeNode(AmqpNode, KafkaNode, MqttNode, OpenWireNode, RedisNode, StompNode):
     """Serves every protocol."""
 
     def __init__(self, cluster, node_id):
@@ -41,6 +45,28 @@ class WholeNode(AmqpNode, KafkaNode, OpenWireNode, RedisNode, StompNode):
             finally:
                 del self._requests[limit]
 
+    def start(self):
+        with self._opened_disk(self.runs + 1):
+            super().start()
+
+    async def salvage(self):
+        with self._opened_disk(self.runs):
+            return await super().salvage()
+
+    @contextmanager
+    def _opened_disk(self, run):
+        """Lets the broker see an encrypted engine, while faults still reach the disk below it."""
+        disk, first = self.engine, self.cluster.first_encrypted_run
+        if 0 < first <= run:
+            key = Key(self.node_id.to_bytes(32))
+            self.engine = SealedEngine(disk, key, has_clear_text=first > 1)
+            if first > 1:
+                hide_names(self.engine)
+        try:
+            yield
+        finally:
+            self.engine = disk
+
     async def crash(self, **options):
         self._break_requests()
         await super().crash(**options)
@@ -58,6 +84,8 @@ class WholeNode(AmqpNode, KafkaNode, OpenWireNode, RedisNode, StompNode):
 class WholeCluster(AmqpCluster, KafkaCluster):
     def __init__(self, random, *, nodes):
         self.faults = None
+        self.first_encrypted_run = 0  # of each node, or 0 for none
+        self.store_users = []  # These clusters share the remote store.
         super().__init__(
             random,
             nodes=nodes,
@@ -68,6 +96,18 @@ class WholeCluster(AmqpCluster, KafkaCluster):
         host = replace(self.options.host, dead_after_ms=2_000)
         self.options = replace(self.options, host=host, retention_interval_ms=1_000)
         self.service_options = replace(self.service_options, records_history=True)
+
+    def use_store(self, store, users):
+        self.remote, self.store_users = store, users
+        users.append(self)
+        for node in self.nodes.values():
+            node.remote = store
+
+    def take_after(self, other):
+        """Prepares a standby or a restore of the other cluster, with which it shares a store."""
+        self.workers = other.workers
+        self.use_store(other.remote, other.store_users)
+        self.options = replace(self.options, remote_cache_bytes=other.options.remote_cache_bytes)
 
 
 class WholeFaults(Faults):
@@ -80,8 +120,11 @@ class WholeFaults(Faults):
         self._chances = [one for one in self._chances if one[0] != self.move_a_clock]
 
     def _group(self):
-        """Shared groups are also created during the traffic."""
-        known = [*self.group_ids, *shared_groups.group_ids(self.cluster)]
+        """Shared groups are also created during the traffic, as are all groups of a standby."""
+        if (dedicated := self.group_ids) is None:
+            topics = (topic for one in self.cluster.brokers() for topic in one.catalog.topics())
+            dedicated = sorted({n for topic in topics for n in topic.group_ids})
+        known = [*dedicated, *shared_groups.group_ids(self.cluster)]
         return self.random.choice(known or [CONTROLLER_GROUP_ID])
 
 

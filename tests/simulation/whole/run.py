@@ -11,12 +11,15 @@ from tests.node_exceptions import logged_exceptions
 from tests.simulation.loop import MillisecondLoop, VirtualTimeLoop, run_simulation
 from tests.simulation.whole import audit, features, shared_groups
 from tests.simulation.whole.environment import WholeCluster, WholeFaults, repeatable_process
+from tests.simulation.whole.features import tiering
+from tests.simulation.whole.features.mirrors import Mirroring
 from tests.simulation.whole.layout import Layout
 from tests.simulation.whole.ledger import NEVER, WholeLedger, now
 from tests.simulation.whole.world import World
 
 _TRAFFIC_S, _FOCUSED_TRAFFIC_S = 3.0, 10.0
 _CALLS_END_WITHIN_S = 150.0
+_STANDBY_EVERY = 25  # seeds, because a second cluster doubles the cost
 
 
 @dataclass
@@ -36,11 +39,13 @@ class SeedReport:
 
 
 def run_seed(seed, focus=""):
-    """With `focus`, only the feature of that name operates, mostly on several nodes with faults."""
+    """With `focus`, that feature always operates, mostly with faults, and as a rule alone."""
     report = SeedReport(seed)
     loop_type = MillisecondLoop if seed % 2 else VirtualTimeLoop
     with repeatable_process(seed) as patch, logged_exceptions() as exceptions:
         report.context.append(shared_groups.draw_limits(patch, Random(f"limits {seed}")))
+        random = Random(f"tiering limits {seed}")
+        report.context.append(shared_groups.draw_limits(patch, random, tiering.LIMITS))
         try:
             run_simulation(
                 lambda random: _run(random, report, focus), seed, until_s=800, loop_type=loop_type
@@ -55,32 +60,43 @@ def run_seed(seed, focus=""):
 async def _run(random, report, focus):
     layout = Layout(Random(random.random()))
     has_faults = random.random() < (0.9 if focus else 0.6)
-    weights = [1, 6, 3] if focus else [12, 7, 1]
+    alone = "" if focus == "mirrors" else focus  # A standby needs the traffic of the others.
+    if focus == "tiering" and report.seed % 4 >= 2:  # Half of its runs tier the others' topics.
+        alone = ""
+    weights = [1, 6, 3] if alone else [12, 7, 1]
     cluster = WholeCluster(random, nodes=random.choices([1, 3, 4], weights)[0])
-    if focus:
+    if alone:
         layout.queues, layout.routes = [], []
     world = World(cluster, WholeLedger(layout), Random(random.random()), has_faults=has_faults)
     world.facts, world.violations = report.facts, report.violations
-    world.is_focused = bool(focus)
+    world.focus = focus
     report.context += [f"{len(cluster.nodes)} nodes"]
     report.context += [f"{q} -> {[target.name for target in q.targets]}" for q in layout.queues]
     for prepare in features.offering("prepare"):
         prepare(world, world.fork_random())
+    if focus == "mirrors" or (not focus and (report.seed + 1) % _STANDBY_EVERY == 0):
+        world.mirroring = Mirroring(world, world.fork_random())
     try:
         await cluster.start()
-        async with world.connected():
+        async with world.connected(), world.resources:
             await layout.create(cluster, world.client)
-            await _traffic(world, focus)
-            for step in world.before_drain:
-                await step()
+            await _run_steps(world.before_traffic)
+            await _traffic(world, alone)
+            await _run_steps(world.after_traffic)
+            await _run_steps(world.before_drain)
             state = await audit.drain(world)
-            for step in world.after_drain:
-                await step()
+            await _run_steps(world.after_drain)
             audit.judge(world, state)
+            await _run_steps(world.at_end)
             await shared_groups.check(world)
     finally:
-        _summarize(world, report)
+        _summarize(world, cluster, report)
         await cluster.close()
+
+
+async def _run_steps(steps):
+    for step in steps:
+        await step()
 
 
 async def _traffic(world, focus):
@@ -103,6 +119,8 @@ async def _traffic(world, focus):
         for operate in features.offering("operate"):
             if not focus or operate.__module__.endswith(f".{focus}"):
                 tasks.start(operate(world, world.fork_random()), name=operate.__module__)
+        if world.mirroring is not None:
+            tasks.start(world.mirroring.accompany(), name="standby")
         if world.disturb is not None:
             await world.disturb()
         elif world.has_faults:
@@ -120,8 +138,8 @@ async def _take_turns(world, role, place):
         await random.choice(features.offering(role))(world, random, place)
 
 
-def _summarize(world, report):
-    facts, happened = world.facts, getattr(world.cluster.faults, "happened", [])
+def _summarize(world, cluster, report):
+    facts, happened = world.facts, getattr(cluster.faults, "happened", [])
     report.steps = asyncio.get_running_loop().hops
     report.context += [*happened, f"ended at {now():.3f}"]
     facts.update(f"fault: {line.split()[1]}" for line in happened)

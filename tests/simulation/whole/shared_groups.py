@@ -36,11 +36,11 @@ _LIMITS = (
 )
 
 
-def draw_limits(patch, random):
+def draw_limits(patch, random, limits=_LIMITS):
     """Returns the limits as a text."""
-    for module, name, values in _LIMITS:
+    for module, name, values in limits:
         patch.setattr(module, name, random.choice(values))
-    return ", ".join(f"{name} {getattr(module, name)}" for module, name, _ in _LIMITS)
+    return ", ".join(f"{name} {getattr(module, name)}" for module, name, _ in limits)
 
 
 def group_ids(cluster):

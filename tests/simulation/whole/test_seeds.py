@@ -5,7 +5,7 @@ import pytest
 from tests.simulation.whole.run import run_seed
 from tests.tiers import tiered
 
-SEEDS_PER_TEST = 5
+SEEDS_PER_TEST = 2
 
 
 @pytest.mark.parametrize("seeds", tiered(range(0, 40, SEEDS_PER_TEST), longer=3))
@@ -23,6 +23,29 @@ def test_reused_names_lose_and_inherit_nothing(first):
     assert sum(report.facts["redis name deleted"] for report in reports) > 0
 
 
+@pytest.mark.parametrize("seed", tiered(range(20)))
+@pytest.mark.longer
+def test_a_standby_takes_over_and_fails_back(seed):
+    report = run_seed(seed, "mirrors")
+    assert report.failure() == ""
+    assert report.facts["mirror: failbacks"] + report.facts["mirror: forced during a copy"] == 1
+
+
 @pytest.mark.longer
 def test_a_seed_repeats_exactly():
     assert run_seed(1) == run_seed(1)
+
+
+@pytest.mark.parametrize("seed", tiered(range(20), quick=0))
+def test_mqtt_devices_miss_nothing(seed):
+    report = run_seed(seed, "mqtt")
+    assert report.failure() == ""
+    assert report.facts["mqtt-deliver: ok"] > 0
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(20))
+def test_messages_cross_an_mqtt_mapping_once_and_in_order(seed):
+    report = run_seed(seed, "mqtt_mappings")
+    assert report.failure() == ""
+    assert report.facts["mqtt: mapped out"] > 0

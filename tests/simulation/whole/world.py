@@ -3,7 +3,7 @@
 import asyncio
 import itertools
 from collections import Counter
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from random import Random
 
 import quorumq
@@ -34,11 +34,18 @@ class World:
         self.facts = Counter()
         self.violations = []
         self.ends_at = NEVER  # Clients begin nothing after this time.
-        self.before_drain = []  # These are awaited once the faults and the clients have ended.
+        self.before_traffic = []
+        self.after_traffic = []  # These are awaited once the faults and the clients have ended.
+        self.before_drain = []
         self.after_drain = []
+        self.at_end = []  # These follow the judgement, so they may change the cluster freely.
+        self.resources = AsyncExitStack()  # It is closed last.
         self.after_restore = []  # These are awaited with the World of a restored cluster.
         self.client = None
-        self.is_focused = False  # One feature runs alone, and should do more.
+        self.focus = ""  # This feature takes part in every seed, and should do more.
+        self.mirroring = None  # See features/mirrors.py.
+        self.mqtt_devices = None  # See features/mqtt.py.
+        self.becomes_read_only = False  # A standby takes over during the traffic.
         self.evicted_ports = set()  # An operator has begun to close the connections from these.
         self.disturb = None  # A feature may set a coroutine that replaces the random faults.
         self._random = random
@@ -62,9 +69,10 @@ class World:
         async with self.connect() as self.client:
             yield
 
-    def connect(self):
-        servers = [node.client_endpoint for node in self.cluster.nodes.values()]
-        channels, rng = self.cluster.clients.channel, self.fork_random()
+    def connect(self, cluster=None):
+        cluster = cluster or self.cluster
+        servers = [node.client_endpoint for node in cluster.nodes.values()]
+        channels, rng = cluster.clients.channel, self.fork_random()
         return quorumq.connect(servers, channels=channels, rng=rng)
 
     async def some_node(self, random):

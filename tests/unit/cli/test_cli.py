@@ -33,6 +33,7 @@ def run(capsys: Output, *arguments: str) -> tuple[int, str, str]:
 # --- exit codes -----------------------------------------------------------------------------------
 
 UNAVAILABLE = ("NO_LEADER", "NODE_DRAINING", "DISK_FULL", "NOT_LEADER", "THROTTLED")
+UNAVAILABLE += ("REMOTE_UNAVAILABLE",)
 
 
 def test_every_reason_has_its_exit_code() -> None:

@@ -20,6 +20,8 @@ from quorumq.blocking import (
     BlockingAdmin,
     BlockingClient,
     BlockingConsumer,
+    BlockingMirrors,
+    BlockingMqtt,
     BlockingPolicies,
     BlockingProducer,
     BlockingReader,
@@ -61,6 +63,8 @@ def test_every_call_is_there() -> None:
         (BlockingClient, quorumq.Client),
         (BlockingAdmin, quorumq.Admin),
         (BlockingRouting, quorumq.Routing),
+        (BlockingMirrors, quorumq.Mirrors),
+        (BlockingMqtt, quorumq.Mqtt),
         (BlockingPolicies, quorumq.Policies),
         (BlockingProducer, quorumq.Producer),
         (BlockingReader, quorumq.Reader),
@@ -71,6 +75,11 @@ def test_every_call_is_there() -> None:
             is_call = inspect.isfunction(call) or isinstance(call, property)
             if is_call and not name.startswith("_") and (kind, name) not in DONE_BY_OTHERS:
                 assert hasattr(kind, name), f"{kind.__name__}.{name}"
+
+
+def test_the_broker_in_memory_refuses_mirrors(client: BlockingClient) -> None:
+    with pytest.raises(errors.FeatureNotEnabled):
+        client.mirrors.list_mirrors()
 
 
 def test_records_are_read_from_where_the_last_one_was(client: BlockingClient) -> None:

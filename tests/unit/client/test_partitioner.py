@@ -7,11 +7,31 @@ from pathlib import Path
 
 import pytest
 
-from quorumq.partitioner import full_slot_map, partition_of
+from quorumq.partitioner import full_slot_map, kafka_partition_of, partition_of
+from tests.conformance.delivery_backends import in_cluster
 
-VECTORS = json.loads(
+FILE = json.loads(
     (Path(__file__).resolve().parents[3] / "proto/quorumq/v1/partitioner.json").read_text()
-)["vectors"]
+)
+VECTORS = FILE["vectors"]
+
+
+def test_a_producer_can_choose_the_partitions_of_kafka():
+    expected = {}
+    for vector in FILE["kafka_vectors"]:
+        key = bytes.fromhex(vector["key_hex"])
+        assert kafka_partition_of(key, vector["partitions"]) == vector["partition"]
+        expected |= {key: vector["partition"]} if vector["partitions"] == 7 else {}
+
+    async def scenario(backend):
+        async with await backend.connect() as client:
+            await client.admin.create_topic("t", partitions=7)
+            async with client.producer("t", kafka_key_hash=True) as producer:
+                for more in {}, {"headers": {"a": "b"}}, {"dedup_id": "id"}:
+                    sent = {key: producer.send(b"", key=key, **more) for key in expected}
+                    assert {key: (await one).partition for key, one in sent.items()} == expected
+
+    in_cluster(scenario, nodes=1)
 
 
 def test_the_vectors() -> None:

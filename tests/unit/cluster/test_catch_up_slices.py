@@ -10,6 +10,7 @@ from typing import cast
 
 import pytest
 
+from cluster.catch_ups import CatchUps
 from cluster.group import Group
 from cluster.interfaces import CatchUpChunk, CatchUpRequest, CheckpointMeta, Transport
 from cluster.raft.configuration import Configuration
@@ -17,6 +18,7 @@ from cluster.raft.messages import InstallSnapshot
 from cluster.raft.state import RaftOptions
 from cluster.snapshot import CatchUpFetcher, CatchUpServer
 from cluster.tasks import TaskGroup
+from cluster.transfers import Transfers
 from node.partition.commands import Append
 from node.partition.machine import PartitionMachine
 from node.partition.redis_streams.idempotence import IdempotenceWindow, Remembered
@@ -165,6 +167,7 @@ def fetch(group: Group, arrived: Arrived, tasks: TaskGroup, installed: asyncio.E
         group.engine,
         cast("Transport", arrived),
         tasks,
+        CatchUps(Transfers(), {}),
         fetched_max=1,
         has_room=lambda _group_id: True,
         node_of=lambda _replica_id: 1,

@@ -8,12 +8,14 @@ from random import Random
 
 import pytest
 
+from cluster.catch_ups import CatchUps
 from cluster.group import ProposalLost, ProposalOutcomeUnknown
 from cluster.interfaces import CatchUpChunk, CatchUpRequest
 from cluster.raft.errors import NotLeader, RaftRefused
 from cluster.raft.messages import InstallSnapshot
 from cluster.snapshot import CatchUpFetcher
 from cluster.tasks import TaskGroup
+from cluster.transfers import Transfers
 from tests.tiers import tiered
 from tests.unit.group_harness import GroupHarness
 
@@ -137,6 +139,7 @@ async def test_a_replica_need_not_wait_for_the_catch_up_of_the_one_it_replaces()
             harness.groups[1].engine,
             sender,  # type: ignore[arg-type]
             tasks,
+            CatchUps(Transfers(), harness.groups),
             fetched_max=2,
             has_room=lambda _group_id: True,
             node_of=lambda replica_id: replica_id,

@@ -208,6 +208,20 @@ async def test_a_new_group_goes_to_the_consumer_with_credit_that_owns_the_fewest
     assert await owners(range(10, 16), old=100, new=100) == {"old": 2, "new": 4}
 
 
+async def test_idle_groups_keep_their_owners_when_the_backlog_is_indexed_again(tmp_path) -> None:
+    queue = TargetedQueue(tmp_path, message_groups=True)
+    queue.produce([Record(key=b"%d" % n) for n in range(6)])
+    queue.join("owner")
+    await queue.serve(owner=100)
+    await queue.step({}, ack=range(6))
+    queue.join("rival")
+    backlog = queue.scheduler.backlog
+    queue.queue.seeks += 1
+    queue.produce([Record(key=b"%d" % n) for n in range(7)])
+    assert await queue.serve(owner=100, rival=100) == {"owner": [*range(6, 12)], "rival": [12]}
+    assert queue.scheduler.backlog is not backlog
+
+
 async def test_a_record_that_is_too_large_holds_up_only_its_group(tmp_path) -> None:
     queue = TargetedQueue(tmp_path, message_groups=True)
     large = bytes(200_000)

@@ -169,7 +169,7 @@ def test_settings(tmp_path):
 
 @pytest.mark.parametrize("open_files", [1_024, 4_096, 1 << 20])
 def test_http_connections_come_out_of_the_clients_descriptors(open_files):
-    http = listener_connections_max(open_files, 1_024, name="HTTP")
+    http = listener_connections_max(open_files, {"http": 1_024})["http"]
     grpc = client_connections_max(open_files, 0, taken=http)
     assert 0 < http <= grpc
     assert http + grpc == client_connections_max(open_files, 0)

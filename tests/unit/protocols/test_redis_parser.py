@@ -4,10 +4,10 @@ from random import Random
 
 import pytest
 
+from node.base.filters.globs import compile_pattern
 from node.protocols.redis.handlers import CommandError
 from node.protocols.redis.names import KEY_BYTES_MAX, key_of, name_of
 from node.protocols.redis.parser import COMMAND_BYTES_MAX, CommandParser, ProtocolError
-from node.protocols.redis.patterns import compile_pattern
 from tests.fuzz.redis import parse_all
 from tests.simulation.redis.harness import encode_command
 

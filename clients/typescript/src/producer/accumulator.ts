@@ -1,7 +1,7 @@
 import { failure } from "../failures.js";
 import type { TopicMetadata } from "../gen/quorumq/v1/admin_pb.js";
 import type { PreparedRecord } from "../records/outgoing.js";
-import { partitionForKey, type Route } from "../transport/route.js";
+import { kafkaPartition, partitionForKey, type Route } from "../transport/route.js";
 import { Batch, BATCH_OVERHEAD_BYTES, type BatchOwner } from "./batch.js";
 import { PartitionQueue } from "./partition-queue.js";
 import { BatchReceipt, type Receipt } from "./receipt.js";
@@ -65,7 +65,7 @@ export class Accumulator implements BatchOwner {
     // A stable sort keeps the order of each key.
     for (const { batch, hasId } of unsent.sort((a, b) => a.batch.createdAt - b.batch.createdAt)) {
       if (batch.isSettled) continue;
-      for (const piece of batch.reroute((hashed) => partitionForKey(hashed, this.routing))) {
+      for (const piece of batch.reroute((hashed) => this.#partitionOf(hashed, typeof hashed !== "string"))) {
         const queue = hasId ? this.#dedupQueue(piece.partition) : this.#queue(piece.partition);
         queue.batches.push(piece);
         this.listener.onOpened(queue);
@@ -109,9 +109,14 @@ export class Accumulator implements BatchOwner {
     const { key, dedupId } = record.source;
     const hashed = key ?? dedupId;
     let { partition } = record.source;
-    if (hashed !== undefined) partition ??= partitionForKey(hashed, this.routing);
+    if (hashed !== undefined) partition ??= this.#partitionOf(hashed, key !== undefined);
     if (partition === undefined) return this.#stickyQueue(record);
     return dedupId === undefined ? this.#queue(partition) : this.#dedupQueue(partition);
+  }
+
+  #partitionOf(hashed: Uint8Array | string, isKey: boolean): number {
+    const usesKafkaHash = isKey && this.settings.kafkaKeyHash;
+    return usesKafkaHash ? kafkaPartition(hashed, this.routing.partitionCount) : partitionForKey(hashed, this.routing);
   }
 
   #addQueues(): void {

@@ -16,6 +16,8 @@ export interface ProducerOptions extends CallOptions {
   compression?: "none" | "zstd";
   /** The time from accepting a record to its acknowledgement. The default is 120,000. */
   deliveryTimeoutMs?: number;
+  /** Chooses the partition of a key as Kafka's Java client does. The default is `false`. */
+  kafkaKeyHash?: boolean;
 }
 
 /** @internal */
@@ -33,6 +35,7 @@ export function producerSettings(options: ProducerOptions): ProducerSettings {
     inFlightMax: integer("inFlightMax", options.inFlightMax ?? 16, 1, 64),
     bufferBytesMax: integer("bufferBytesMax", bufferBytesMax, batchBytesMax),
     compression,
+    kafkaKeyHash: options.kafkaKeyHash ?? false,
     deliveryTimeoutMs: integer("deliveryTimeoutMs", options.deliveryTimeoutMs ?? 120_000, 1),
   };
 }

@@ -17,6 +17,24 @@ export function partitionForKey(key: Uint8Array | string, topic: Partitioning): 
   return topic.slotMap?.[slot] ?? slot % topic.partitionCount;
 }
 
+const MURMUR_SEED = 0x9747b28c;
+const MURMUR_FACTOR = 0x5bd1e995;
+
+/** @internal Returns the partition that Kafka's Java client chooses for a key, by its murmur2 hash. */
+export function kafkaPartition(key: Uint8Array | string, partitionCount: number): number {
+  const bytes = Buffer.from(key);
+  const restBytes = bytes.length % 4;
+  const wholeBytes = bytes.length - restBytes;
+  let hash = MURMUR_SEED ^ bytes.length;
+  for (let at = 0; at < wholeBytes; at += 4) {
+    const word = Math.imul(bytes.readInt32LE(at), MURMUR_FACTOR);
+    hash = Math.imul(hash, MURMUR_FACTOR) ^ Math.imul(word ^ (word >>> 24), MURMUR_FACTOR);
+  }
+  if (restBytes > 0) hash = Math.imul(hash ^ bytes.readUIntLE(wholeBytes, restBytes), MURMUR_FACTOR);
+  hash = Math.imul(hash ^ (hash >>> 13), MURMUR_FACTOR);
+  return ((hash ^ (hash >>> 15)) & 0x7fffffff) % partitionCount;
+}
+
 /** @internal What is known about a topic's limits and leaders. */
 export class Route {
   readonly #leaders = new Map<number, Leader>();

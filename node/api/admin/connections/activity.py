@@ -29,13 +29,15 @@ POLLER_LISTED_S = 60.0
 class PolledSource:
     """Represents a subscription that a client pulls from, or without one a topic that it reads.
 
-    A `with` block marks a call that is in progress.
+    A `with` block marks a call that is in progress. Only a share fetch has a group and a member.
     """
 
     topic: str
     subscription: str
     used_at: float = 0.0
     calls: int = 0
+    group: str = ""
+    member_id: str = ""
 
     def __enter__(self) -> PolledSource:
         self.calls += 1
@@ -126,13 +128,17 @@ class ClientActivity:
             del self.sources[next(iter(self.sources))]
         return source
 
-    def pulled(self, source: PolledSource, delivery: wire.Delivery) -> None:
+    def pulled(
+        self, source: PolledSource, delivery: wire.Delivery, subscription_id: str = ""
+    ) -> None:
+        """Needs the subscription's id only for a delivery without receipts."""
+        before = self.delivered
         self.sent(delivery)
-        if not (count := len(delivery.receipts)):
+        if not (count := self.delivered - before):
             return
         if self.leases is None:
             self.leases = deque(maxlen=REMEMBERED_MAX)
-        subscription_id = subscription_of(delivery.receipts[0], "receipts")
+        subscription_id = subscription_id or subscription_of(delivery.receipts[0], "receipts")
         self.leases.append(
             PulledLease(source, subscription_id, delivery.partition, delivery.lease_id, count)
         )

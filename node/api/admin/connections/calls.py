@@ -50,7 +50,7 @@ class ConnectionApi:
     async def _list_connections(
         self, request: pb.ListConnectionsRequest, context: RequestContext
     ) -> pb.ListConnectionsResponse:
-        if not (context.has(_SEE_ALL) or _limit_to_own(request.filter, context)):
+        if not (self._sees_all(request.filter, context) or _limit_to_own(request.filter, context)):
             return pb.ListConnectionsResponse()
         response = await self._service.list_connections(request)
         _redact(context, response.connections)
@@ -59,11 +59,9 @@ class ConnectionApi:
     async def _list_consumers(
         self, request: pb.ListConsumersRequest, context: RequestContext
     ) -> pb.ListConsumersResponse:
-        if context.has(_SEE_ALL):
-            return await self._service.list_consumers(request)
-        if not (
-            self._may_describe(request.filter, context) or _limit_to_own(request.filter, context)
-        ):
+        wanted = request.filter
+        is_visible = self._sees_all(wanted, context) or self._may_describe(wanted, context)
+        if not (is_visible or _limit_to_own(wanted, context)):
             return pb.ListConsumersResponse()
         response = await self._service.list_consumers(request)
         _redact(context, (one.connection for one in response.consumers), response.consumers)
@@ -84,6 +82,13 @@ class ConnectionApi:
         by = f"{context.principal.name} at {context.client_host()}"
         return await self._service.close(request, by=by, through=context.client)
 
+    def _sees_all(self, wanted: pb.ConnectionFilter, context: RequestContext) -> bool:
+        """A filter must not reveal who uses a source that a deny entry hides."""
+        if not context.has(_SEE_ALL):
+            return False
+        names_source = wanted.topic or wanted.subscription or wanted.queue
+        return not names_source or context.may_list_all() or self._may_describe(wanted, context)
+
     def _may_describe(self, wanted: pb.ConnectionFilter, context: RequestContext) -> bool:
         """Returns whether the caller has a right on the one source that the filter selects."""
         if wanted.topic:
@@ -102,7 +107,7 @@ def _redact(
 ) -> None:
     """Removes names that the caller may not know. A proxy can send the requests of several users
     through one connection, so even the caller's own may have consumed for others."""
-    if context.has(_SEE_ALL):
+    if context.may_list_all():
         return
     for connection in connections:
         connection.ClearField("sources")

@@ -192,7 +192,7 @@ def _consumers_of(connection: LiveConnection, names: QueueNamer) -> Iterator[Con
 def _source_name(one: ConsumerState) -> str:
     topic = one.topic.removeprefix("default/")
     native = f"{topic}: {one.subscription}" if one.subscription else topic
-    return client_text(one.queue or one.group or native)
+    return client_text(one.queue or one.group or native or one.name)
 
 
 def _consumer_info(one: ConsumerState, connection: pb.ConnectionInfo | None) -> pb.ConsumerInfo:

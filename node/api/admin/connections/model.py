@@ -11,7 +11,7 @@ from node.store.metadata.topics.model import namespace_of
 from node.store.metadata.topics.names import escape
 from quorumq.v1 import connections_pb2 as pb
 
-PROTOCOLS = ("amqp", "grpc", "http", "kafka", "openwire", "redis", "sqs", "stomp")
+PROTOCOLS = ("amqp", "grpc", "http", "kafka", "mqtt", "openwire", "redis", "sqs", "stomp")
 NAME_LENGTH_MAX = 255
 
 
@@ -113,9 +113,11 @@ class LiveConnection:
         for source, held in done.current_sources() if done.sources else ():
             yield ConsumerState(
                 pb.CONSUMER_KIND_POLL if source.subscription else pb.CONSUMER_KIND_READ,
-                namespace=namespace_of(source.topic),
+                source.member_id,
+                namespace_of(source.topic),
                 topic=source.topic,
                 subscription=source.subscription,
+                group=source.group,
                 held_messages=held if source.subscription else None,
             )
 

@@ -13,10 +13,12 @@ from node.base.records.ingest import BYTES_LIMIT
 from node.delivery.dead_letters.provenance import (
     append_of,
     details_of,
+    former_id,
     is_from,
     is_given_up,
     redrive_of,
 )
+from node.delivery.kafka_groups.records import subscription_members
 from node.delivery.queue.coverage import is_excluded, precedes_start
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.redis_groups import views as named
@@ -25,9 +27,9 @@ from node.partition.queues.lease_deadlines import deadline_of
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import DeadLetters, History, Lease, Prepared, Row, Waiting, within
 from node.partition.redis_groups.context import history_of
-from node.store.metadata.catalog import TopicCatalog
-from node.store.metadata.objects.group_records import group_owner
+from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.queues import settings_with_policies
+from node.store.metadata.read_only import id_in
 from node.store.metadata.topics.model import Subscription, SubscriptionKind
 from node.store.metadata.topics.subscription_settings import QueueRules
 from node.store.metadata.topics.topic_settings import settings_of
@@ -62,14 +64,15 @@ class Inspection:
     def __init__(
         self,
         local: LocalReplica,
-        catalog: TopicCatalog,
+        router: PartitionRouter,
         offset: int,
         *,
         now_ms: int,
         find_leader: Callable[[str], QueueLeader | None],
     ) -> None:
         self._local = local
-        self._catalog = catalog
+        self._router = router
+        self._catalog = catalog = router.catalog
         self._offset = offset
         self._now_ms = now_ms
         self._find_leader = find_leader
@@ -79,9 +82,9 @@ class Inspection:
     async def run(self, subscription_ids: list[str]) -> own.InspectResponse:
         """Raises CorruptRow or CorruptEntry."""
         response, machine = own.InspectResponse(), self._local.store.machine
-        if self._offset >= machine.next_offset:
+        if self._offset >= machine.visible_end:
             response.presence = pb.RECORD_PRESENCE_NOT_WRITTEN
-            response.notes.append(f"The partition's next offset is {machine.next_offset}.")
+            response.notes.append(f"The partition's next offset is {machine.visible_end}.")
             return response
         is_aborted = bool(machine.compacted.bits(self._offset, 1)) and not machine.compaction_serial
         stored = None if is_aborted else self._read(response)
@@ -143,7 +146,7 @@ class Inspection:
             producer.sequence = append.producer.base_sequence + produced_place(row, offset)
             if named := self._catalog.producer_by_id(producer.producer_id):
                 producer.name = named.name
-        if (redrive := redrive_of(row)) is not None and not is_given_up(append):
+        if (redrive := redrive_of(store.machine, row)) is not None and not is_given_up(append):
             self._add_redrive(response, *redrive, place)
         elif (letter := details_of(record, append)) is not None:
             self._add_letter(response, *letter)
@@ -157,8 +160,8 @@ class Inspection:
         origin, topic = response.origin, self._catalog.topic(self._local.topic)
         origin.kind, origin.partition = pb.ORIGIN_KIND_REDRIVE, self._local.partition
         origin.topic = topic.name if topic else ""
-        if subscription := self._catalog.subscription_by_id(addressee):
-            origin.subscription = subscription.name
+        machine, rows = self._local.store.machine, self._catalog.queues_of(self._local.topic)
+        origin.subscription = next((r.name for r in rows if id_in(machine, r) == addressee), "")
         if notes.source_offsets and topic is not None:
             details = notes.details[notes.details_indexes[place]]
             if is_from(details, topic):
@@ -183,15 +186,17 @@ class Inspection:
         delivery = inspected.delivery
         if self._is_added and (leader := self._find_leader(row.subscription_id)) is not None:
             await leader.planner.refresh_hold()
-        queue = self._local.store.machine.queues.get(row.subscription_id)
+        member_id = await self._member_with_partition(row)
+        known_id = id_in(self._local.store.machine, row)
+        queue = self._local.store.machine.queues.get(known_id)
         # A trim while the event loop ran makes the record look settled.
         if stored is None or self._local.store.machine.live_offset(self._offset) != self._offset:
             delivery.state = pb.TRACE_STATE_DELETED
             inspected.may_be_given_up = queue is not None and queue.next_dead_letter > 1
-        elif stored.addressee not in ("", row.subscription_id):
+        elif stored.addressee not in ("", known_id):
             delivery.state = pb.TRACE_STATE_NOT_ADDRESSED
         elif row.kind is SubscriptionKind.STREAM:
-            self._inspect_stream(delivery, row.subscription_id)
+            self._inspect_stream(delivery, known_id, member_id)
         elif queue is None:
             delivery.notes.append("The subscription has not started in this partition yet.")
         elif self._offset in queue.cancelled:
@@ -202,13 +207,20 @@ class Inspection:
         elif not _inspect_pending(delivery, queue, self._offset, self._now_ms):
             await self._inspect_unsettled(delivery, row, queue, stored)
 
-    def _inspect_stream(self, delivery: pb.DeliveryTrace, subscription_id: str) -> None:
+    async def _member_with_partition(self, row: Subscription) -> str:
+        topic, partition = self._catalog.topic(row.topic), self._local.partition
+        members = await subscription_members(self._router, topic, row) if topic else []
+        return next((one.member_id for one, assigned in members if partition in assigned), "")
+
+    def _inspect_stream(
+        self, delivery: pb.DeliveryTrace, subscription_id: str, member_id: str
+    ) -> None:
         machine = self._local.store.machine
         known = machine.positions.get(subscription_id)
         delivery.position = machine.first_offset if known is None else known.position
         if (owner := machine.positions.owners.get(subscription_id)) is not None:
             delivery.holder.session_id = owner.session_id
-        elif member_id := group_owner(self._catalog, subscription_id, self._local.partition):
+        elif member_id:
             delivery.holder.session_id = member_id
         if delivery.position > self._offset:
             delivery.state = pb.TRACE_STATE_PASSED
@@ -238,7 +250,7 @@ class Inspection:
         delivery, settings = inspected.delivery, settings_with_policies(self._catalog, row)
         # A restore renumbers log entries and does not keep when a subscription was made or altered.
         topic = self._catalog.topic(self._local.topic)
-        is_restored = topic is not None and bool(topic.restored_by)
+        is_restored = topic is not None and bool(former_id(topic))
         is_comparable = not (queue.seeks or stored.addressee or is_restored)
         if is_comparable and precedes_start(row, queue, stored.row, self._offset):
             delivery.state = pb.TRACE_STATE_BEFORE_START

@@ -6,7 +6,6 @@ Nothing indexes these links, because the hot path would pay for it, so both sear
 from __future__ import annotations
 
 import asyncio
-from itertools import islice
 
 from node.api.admin.scans import BATCH_COST_BYTES
 from node.base.records.batches import records_of
@@ -14,6 +13,9 @@ from node.base.records.ingest import BYTES_LIMIT
 from node.base.rpc.call import Deadline
 from node.delivery.dead_letters.letters import encoded
 from node.delivery.dead_letters.provenance import append_of, details_of, redrive_of
+from node.partition.machine import PartitionMachine
+from node.partition.mirrors.table import Role
+from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
 from node.store.replica.store import StoredBatch
 from node.store.storage.record_index import RecordRow
@@ -45,7 +47,8 @@ async def find_letter(
         mark = DeathOrigin(
             subscription=request.subscription, partition=request.partition, offset=request.offset
         ).SerializeToString()
-    while found := store.read(position, bytes_max=0):
+    fetcher = Fetcher()
+    while found := await fetcher.read(store.read, position, bytes_max=0):
         if size >= LETTER_BYTES_MAX or not within.left_s():
             response.is_partial = True
             break
@@ -75,7 +78,8 @@ def _match_letter(
         found = details_of(records_pb2.Record.FromString(body), append)
         if found is None or found[1] != request.offset or not _is_from(found[0], request):
             continue
-        if found[0].subscription_id not in ("", request.subscription_id):
+        is_former = found[0].topic_id == request.former_topic_id  # So is the subscription's id.
+        if not is_former and found[0].subscription_id not in ("", request.subscription_id):
             continue
         response.details.CopyFrom(found[0])
         response.dead_letter.partition, response.dead_letter.offset = local.partition, offset
@@ -89,7 +93,7 @@ async def find_copy(
     local: LocalReplica, request: own.LinkRequest, within: Deadline
 ) -> own.LinkResponse:
     """Searches the record index, beginning with the batches of the latest redrive."""
-    response, batches = own.LinkResponse(), 0
+    response, batches, fetcher = own.LinkResponse(), 0, Fetcher()
     latest, first = local.store.machine.redrives.last_returned, request.from_offset
     ranges = [(max(first, latest.start), latest.stop), (first, latest.start)]
     if request.is_hinted:
@@ -100,11 +104,11 @@ async def find_copy(
                 response.is_partial = True
                 return response
             row = None
-            for row in islice(local.store.live_rows(position), _BATCHES_PER_TURN):
+            for row in await fetcher.rows(local.store, position, _BATCHES_PER_TURN):
                 position, batches = row.next_offset, batches + 1
                 if row.base_offset >= end:
                     break
-                if _match_copy(request, row, response):
+                if _match_copy(local.store.machine, request, row, response):
                     return response
                 if len(row.columns) > BATCH_COST_BYTES:
                     break  # Large notes use up the turn.
@@ -114,9 +118,13 @@ async def find_copy(
     return response
 
 
-def _match_copy(request: own.LinkRequest, row: RecordRow, response: own.LinkResponse) -> bool:
-    redrive = redrive_of(row)
-    if redrive is None or request.subscription_id not in ("", redrive[0]):
+def _match_copy(
+    machine: PartitionMachine, request: own.LinkRequest, row: RecordRow, response: own.LinkResponse
+) -> bool:
+    redrive = redrive_of(machine, row)
+    # A mirror's copy has the ids of its source, so the names in the notes decide there.
+    wanted = "" if machine.mirror.role == Role.COPY else request.subscription_id
+    if redrive is None or wanted not in ("", redrive[0]):
         return False
     notes = redrive[1]
     response.has_gaps |= not notes.source_offsets

@@ -64,7 +64,7 @@ class TraceOperations:
         if (local := self.router.local(group_id)) is not None:
             inspection = Inspection(
                 local,
-                self.router.catalog,
+                self.router,
                 request.offset,
                 now_ms=self._wall_ms(),
                 find_leader=lambda _: None,
@@ -104,7 +104,7 @@ class TraceOperations:
 
         inspection = Inspection(
             local,
-            self.router.catalog,
+            self.router,
             request.offset,
             now_ms=local.store.stamp().wall_time_ms,
             find_leader=find_leader,
@@ -116,4 +116,8 @@ def unavailable(refused: RequestRefused) -> str:
     """Says why a leader gave no answer, without naming anything that the caller may not see."""
     if refused.reason == "FEATURE_NOT_ENABLED":
         return "it runs an older version without tracing"
+    if refused.reason == "REMOTE_UNAVAILABLE":
+        return "it cannot reach the remote store, which has the record"
+    if refused.reason == "CORRUPT":
+        return "the stored record is damaged"
     return "there is none, or it cannot be reached"

@@ -9,6 +9,7 @@ from node.base.records.batches import records_of
 from node.base.records.ingest import BYTES_LIMIT, FEATURES
 from node.base.rpc.call import Deadline
 from node.partition.machine import PartitionMachine
+from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
 from node.store.replica.store import row_features
 from node.v1 import monitoring_pb2 as own
@@ -28,13 +29,16 @@ async def search(local: LocalReplica, request: own.ScanRequest) -> own.ScanRespo
         if known := machine.dedup.find(request.dedup_id.encode(), machine.settings, now_ms):
             response.offsets.append(known.base_offset)
         return response
-    end = min(request.position or store.machine.next_offset, store.machine.next_offset)
+    end = min(request.position or store.machine.visible_end, store.machine.visible_end)
     scanned.end_offset, yielded_at = end, 0
-    while (last := _last_before(store.machine, end)) is not None and (row := store.find(last)):
+    fetcher = Fetcher()
+    while (last := _last_before(store.machine, end)) is not None:
+        if (row := await fetcher.read(store.find, last)) is None:
+            break
         end = max(row.base_offset, store.machine.first_offset)
         response.scanned_bytes += BATCH_COST_BYTES
         if request.HasField("key") or row_features(row) & FEATURES["dedup_id"]:
-            batch = store.batch(row)
+            batch = await fetcher.read(store.batch, row)
             end = await _search_batch(local, request, response, batch, row.base_offset, end, last)
         scanned.scanned_records += last + 1 - end - store.machine.compacted.count(end, last + 1)
         if (

@@ -133,7 +133,8 @@ class Tracer:
             elif inspected.may_be_given_up:
                 position = await self._find_links(trace, topic, partition, row, inspected)
             if (unknown := delivery.failed_attempts - len(delivery.attempts)) > 0:
-                delivery.notes.append(f"The time and reason of {unknown} failures were not kept.")
+                failures = "1 failure" if unknown == 1 else f"{unknown} failures"
+                delivery.notes.append(f"The time and reason of {failures} were not kept.")
             result.deliveries.append(delivery)
             if position is None:
                 return result

@@ -148,7 +148,7 @@ export function grantAccess() {
         name: "principal",
         label: "Principal",
         required: true,
-        help: "A user, oidc:SUBJECT or group:NAME.",
+        help: "A user, oidc:SUBJECT, group:NAME, or * for everybody who logs in.",
       },
       {
         name: "action",
@@ -165,7 +165,7 @@ export function grantAccess() {
         name: "topic",
         label: "Topics",
         required: true,
-        help: "orders, orders.*, shop/* or */*",
+        help: "orders, orders.*, shop/*, */*, mqtt-topic:default/a/# or redis-channel:default/a*",
         applies,
       },
       { name: "subscription", label: "Subscription", placeholder: "All", applies },
@@ -175,24 +175,35 @@ export function grantAccess() {
         type: "switch",
         help: "Covers nodes, users and all topics.",
       },
+      {
+        name: "deny",
+        label: "Deny",
+        type: "switch",
+        help: "Refuses the action, whatever other entries allow. To deny it on all topics, name */*.",
+      },
     ],
     submit: "Grant",
     async run(entry) {
       entry.topic &&= await findTopic(entry.topic);
       entry.subscription &&= await findSubscription(entry.subscription);
       const { added } = await security("GrantAccess", { entries: [entry] });
-      return added ? "Granted the right." : "The entry already existed.";
+      if (!added) return "The entry already existed.";
+      return entry.deny ? "Denied the right." : "Granted the right.";
     },
   });
 }
 
 /** @param {Api.AclEntry} entry */
 export function revokeAccess(entry) {
+  const right = `${enumLabel(entry.action).toLowerCase()} on ${resourceText(entry)}`;
+  const kind = entry.deny ? "deny entry" : "right";
   openForm({
-    title: `Revoke a right of ${entry.principal}`,
-    explanation: `This removes ${enumLabel(entry.action).toLowerCase()} on ${resourceText(entry)} and ends the streams that depend on it.`,
+    title: `Revoke a ${kind} of ${entry.principal}`,
+    explanation: entry.deny
+      ? `Other entries can then allow ${right}.`
+      : `This removes ${right} and ends the streams that depend on it.`,
     submit: "Revoke",
     danger: true,
-    run: () => security("RevokeAccess", { entries: [entry] }).then(() => "Revoked the right."),
+    run: () => security("RevokeAccess", { entries: [entry] }).then(() => `Revoked the ${kind}.`),
   });
 }

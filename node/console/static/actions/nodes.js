@@ -25,6 +25,26 @@ export function drainNode(node_id) {
   });
 }
 
+/** @param {Api.GetClusterResponse} cluster */
+export function limitTransfers({ transfer_bytes_per_s }) {
+  openForm({
+    title: "Limit transfers",
+    explanation: "This applies to the catch-ups and uploads of each node, also to running ones.",
+    fields: [
+      {
+        name: "bytes_per_s",
+        label: "Size per second",
+        type: "size",
+        placeholder: "The nodes' setting",
+        help: "At least 64 KiB, or 0 for no limit.",
+      },
+    ],
+    initial: { bytes_per_s: transfer_bytes_per_s },
+    submit: "Save",
+    run: (values) => admin("SetTransferLimit", values).then(() => "Saved the limit."),
+  });
+}
+
 /** @param {number} node_id */
 export function resumeNode(node_id) {
   openForm({

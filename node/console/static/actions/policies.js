@@ -46,8 +46,8 @@ const KNOWN_FIELDS = [
 export const POLICY_SETTINGS = [
   "message_ttl_ms length_max length_bytes_max overflow dead_letter_exchange",
   "dead_letter_routing_key delivery_limit retry_delay_ms retry_delay_ms_max ack_timeout_ms",
-  "idle_expiry_ms retention_ms retention_bytes replication_factor alternate_exchange",
-  "placement",
+  "idle_expiry_ms retention_ms retention_bytes local_retention_ms local_retention_bytes",
+  "replication_factor alternate_exchange placement",
 ]
   .flatMap((names) => names.split(" "))
   .map((name) => {
@@ -97,7 +97,7 @@ const FIELDS = [
 export function settingText({ name, type, options }, settings) {
   const value = settings[name];
   if (value === "") return name.endsWith("exchange") ? "The default exchange" : "Empty";
-  if (value === 0 && name.startsWith("retention")) return "No limit";
+  if (value === 0 && name.includes("retention")) return "No limit";
   if (type === "size" || type === "duration") return exactQuantity(value, type);
   return type === "integer" ? count(value) : (options?.[value] ?? value);
 }

@@ -40,6 +40,22 @@ export const TOPIC_FIELDS = [
     help: "The limit for each partition. For example, 10 GiB.",
   },
   {
+    name: "local_retention_ms",
+    label: "Local retention time",
+    type: "duration",
+    placeholder: "No limit",
+    help: "Older records move to the nodes' remote store. For example, 6 h.",
+    advanced: true,
+  },
+  {
+    name: "local_retention_bytes",
+    label: "Local retention size",
+    type: "size",
+    placeholder: "No limit",
+    help: "Beyond this, a partition's oldest records move to the nodes' remote store.",
+    advanced: true,
+  },
+  {
     name: "retention_consumed",
     label: "Delete consumed records",
     type: "switch",

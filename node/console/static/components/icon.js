@@ -6,6 +6,7 @@ const PATHS = {
   overview: "M4 4h7v9H4zM15 4h5v5h-5zM15 13h5v7h-5zM4 17h7v3H4z",
   charts: "M4 4v16h16M8 15l4-5 3 3 5-7",
   nodes: "M4 4h16v6H4zM4 14h16v6H4zM8 7h.01M8 17h.01",
+  mirrors: "M12 3v18M8 7l-5 5 5 5zM16 7l5 5-5 5z",
   protocols: "M9 3v5M15 3v5M6 8h12v4a6 6 0 0 1-12 0zM12 18v3",
   topics: "M12 3l9 5-9 5-9-5zM3 12.5l9 5 9-5M3 17l9 5 9-5",
   subscriptions: "M3 13h5l2 3h4l2-3h5M3 13l3-8h12l3 8v6H3z",
@@ -15,6 +16,7 @@ const PATHS = {
   routing:
     "M3 12h18M9 12c4 0 3-7 7-7h5M9 12c4 0 3 7 7 7h5M19 3l2 2-2 2M19 10l2 2-2 2M19 17l2 2-2 2",
   "dead-letters": "M12 19H3V5h18v7M3 6l9 7 9-7M16 16l5 5M21 16l-5 5",
+  mqtt: "M5 19h.01M5 13a6 6 0 0 1 6 6M5 9a10 10 0 0 1 10 10M5 5a14 14 0 0 1 14 14",
   policies: "M4 7h9M17 7h3M4 17h3M11 17h9M13 5h4v4h-4zM7 15h4v4H7z",
   schedules: `${CIRCLE}M12 7v5l3.5 2`,
   trace: "M6 3v3M6 10v4M6 18v3M4 6h4v4H4zM4 14h4v4H4zM12 8h8M12 16h6",

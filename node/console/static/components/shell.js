@@ -27,7 +27,7 @@ export function Shell({ session, sections, onSignIn }) {
   }));
   const openPalette = () => openDialog(html`<${Palette} views=${views} />`);
   // A change of tab keeps the focus and the state of the page around it.
-  const depth = { subscriptions: 2, queues: 2, access: 0, routing: 0 }[id] ?? 1;
+  const depth = { subscriptions: 2, queues: 2, access: 0, routing: 0, mqtt: 0 }[id] ?? 1;
   const page = [id, ...rest.slice(0, depth)].join("/");
 
   useEffect(() => {

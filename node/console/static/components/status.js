@@ -1,7 +1,7 @@
 // Summarizes the state of a node, topic, subscription or operation in a badge.
 
 import { count, enumLabel, NONE, size } from "../lib/format.js";
-import { DISK_FREE_SHARE_MIN, isWorkerDown } from "../lib/problems.js";
+import { DISK_FREE_SHARE_MIN, isMqttSession, isWorkerDown, MQTT_MAPPING } from "../lib/problems.js";
 import { badge, bar } from "./page.js";
 
 /** @param {Api.NodeInfo} node
@@ -20,6 +20,16 @@ export function workerStatus(worker) {
   if (isWorkerDown(worker)) return badge("critical", "Down");
   if (worker.is_retiring) return badge("info", "Retiring");
   return badge(worker.state === "NODE_STATE_ACTIVE" ? "good" : "info", enumLabel(worker.state));
+}
+
+/** @param {Api.NodeInfo} node */
+export function encryptionStatus({ encryption, disk_total_bytes: hasAnswered }) {
+  if (!encryption) return hasAnswered ? badge("neutral", "Not encrypted") : NONE;
+  if (encryption.is_complete) return badge("good", "Encrypted");
+  if (encryption.converted_percent < 100) {
+    return badge("info", `Encrypting, ${encryption.converted_percent}%`);
+  }
+  return badge("warning", "Clear text remains");
 }
 
 /** @param {Api.NodeInfo} node */
@@ -45,7 +55,8 @@ export function subscriptionStatus(it) {
   if (it.is_unknown) return badge("neutral", "Not reported");
   if (it.is_partial) return badge("neutral", "Partly reported");
   if (it.failing_records) return badge("warning", `${count(it.failing_records)} failing`);
-  if (it.consumers) return badge("good", "Active");
+  if (it.consumers || it.name === MQTT_MAPPING) return badge("good", "Active");
+  if (isMqttSession(it)) return badge("neutral", "Offline");
   if (it.polled_partitions) return badge("good", "Polled");
   const isNeeded = it.backlog_records > it.delayed_records;
   if (isNeeded && it.is_dead_letter_queue) return badge("warning", "Dead letters");

@@ -27,6 +27,7 @@ const collator = new Intl.Collator("en", { numeric: true });
  * @property {Content} [empty] Shown instead of a table without rows.
  * @property {(row: T) => string} [search] Returns the text that the filter field searches.
  * @property {Content} [tools] Shown beside the filter field.
+ * @property {number} [pageRows]
  * @property {string} [prefix] Distinguishes the URL parameters of several tables in one view. */
 
 /** @template T
@@ -52,16 +53,16 @@ export function numeric(label, value, format = count) {
 
 /** Returns the rows that a table shows for the URL's parameters.
  * @template T
- * @param {Pick<TableOptions<T>, "rows" | "columns" | "search" | "prefix">} options
+ * @param {Pick<TableOptions<T>, "rows" | "columns" | "search" | "prefix" | "pageRows">} options
  * @param {Record<string, string>} params */
-export function pageOf({ rows, columns, search, prefix = "" }, params) {
+export function pageOf({ rows, columns, search, prefix = "", pageRows = PAGE_ROWS }, params) {
   const wanted = (params[`${prefix}q`] ?? "").trim().toLowerCase();
   const matching = rows.filter((row) => !search || search(row).toLowerCase().includes(wanted));
   sortRows(matching, columns, params[`${prefix}sort`] ?? "");
-  const pages = Math.max(1, Math.ceil(matching.length / PAGE_ROWS));
+  const pages = Math.max(1, Math.ceil(matching.length / pageRows));
   const page = Math.min(pages, Math.max(1, Number.parseInt(params[`${prefix}page`], 10) || 1));
-  const first = (page - 1) * PAGE_ROWS;
-  const shown = matching.slice(first, first + PAGE_ROWS);
+  const first = (page - 1) * pageRows;
+  const shown = matching.slice(first, first + pageRows);
   return { shown, first, total: matching.length, page, pages };
 }
 
@@ -74,12 +75,13 @@ export function unsortable(columns) {
 
 /** @template T
  * @param {TableOptions<T>} props */
-function Table({ label, rows, columns, id, search, tools, prefix = "", empty: nothing }) {
+function Table(props) {
+  const { label, rows, columns, id, search, tools, prefix = "", empty: nothing } = props;
   const { params } = useRoute();
   const [filterParam, sortParam, pageParam] = ["q", "sort", "page"].map((name) => prefix + name);
   const filter = search ? (params[filterParam] ?? "") : "";
   const order = params[sortParam] ?? "";
-  const { shown, first, total, page, pages } = pageOf({ rows, columns, search, prefix }, params);
+  const { shown, first, total, page, pages } = pageOf(props, params);
 
   /** @param {{currentTarget: HTMLInputElement}} event */
   const onInput = (event) =>

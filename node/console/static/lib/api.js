@@ -126,6 +126,24 @@ export function policies(rpc, body, signal) {
   return request("POST", `policies/${rpc}`, body, signal);
 }
 
+/** @template {keyof Api.MirrorService} K
+ * @param {K} rpc
+ * @param {Sparse<Api.MirrorService[K][0]>} body
+ * @param {AbortSignal} [signal]
+ * @returns {Promise<Api.MirrorService[K][1]>} */
+export function mirrors(rpc, body, signal) {
+  return request("POST", `mirrors/${rpc}`, body, signal);
+}
+
+/** @template {keyof Api.MqttService} K
+ * @param {K} rpc
+ * @param {Sparse<Api.MqttService[K][0]>} body
+ * @param {AbortSignal} [signal]
+ * @returns {Promise<Api.MqttService[K][1]>} */
+export function mqtt(rpc, body, signal) {
+  return request("POST", `mqtt/${rpc}`, body, signal);
+}
+
 /** Fetches the pages of a list until it ends, has at least `limit` items or has taken `pages`.
  * @param {(paging: {page_size: number, page_token: string}) => Promise<any>} fetchPage
  * @param {string} field The field of a page that holds its items.

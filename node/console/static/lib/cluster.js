@@ -1,6 +1,6 @@
-// Loads what several views need to know about nodes and operations.
+// Loads what several views need to know about nodes, mirrors and operations.
 
-import { admin } from "./api.js";
+import { admin, mirrors } from "./api.js";
 import { NORMAL_MS, useQuery } from "./query.js";
 import { can } from "./session.js";
 
@@ -8,6 +8,13 @@ import { can } from "./session.js";
 export function useCluster() {
   const inputs = can("DESCRIBE") ? [] : null;
   return useQuery(inputs, (signal) => admin("GetCluster", {}, signal), NORMAL_MS);
+}
+
+/** @param {boolean} isWanted */
+export function useMirrors(isWanted) {
+  /** @param {AbortSignal} signal */
+  const load = async (signal) => (await mirrors("ListMirrors", {}, signal)).mirrors;
+  return useQuery(isWanted ? [] : null, load, NORMAL_MS);
 }
 
 /** @param {number} newest

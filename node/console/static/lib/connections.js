@@ -8,6 +8,7 @@ export const PROTOCOLS = {
   kafka: "Kafka",
   grpc: "gRPC",
   http: "HTTP",
+  mqtt: "MQTT",
   openwire: "OpenWire",
   redis: "Redis",
   sqs: "SQS",

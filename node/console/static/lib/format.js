@@ -155,6 +155,8 @@ export function protocolLabel(protocol) {
   const labels = {
     amqp: "AMQP",
     kafka: "Kafka",
+    mqtt: "MQTT",
+    mqtt_websocket: "MQTT over WebSocket",
     openwire: "OpenWire",
     redis: "Redis",
     sqs: "Amazon SQS",

@@ -25,6 +25,7 @@ const CLOCK_SKEW_MS_MAX = 500;
 export const DISK_FREE_SHARE_MIN = 0.1;
 const UNSETTLED_MS_MAX = 30 * 60_000;
 const TRANSACTION_MS_MAX = 120_000;
+export const MIRROR_LAG_MS_MAX = 60_000;
 const GROWTH_WINDOW_MS = 60_000;
 const GROWTH_SPAN_MS_MIN = 10_000;
 const GROWTH_RECORDS_MIN = 100;
@@ -33,8 +34,9 @@ const FAILED_OPERATION_AGE_MS_MAX = 3_600_000;
 /** Returns all problems, the critical ones first.
  * @param {Sample[]} samples
  * @param {Api.GetClusterResponse | undefined} cluster
- * @param {Api.Operation[]} operations */
-export function problemsOf(samples, cluster, operations) {
+ * @param {Api.Operation[]} operations
+ * @param {Api.Mirror[]} mirrors */
+export function problemsOf(samples, cluster, operations, mirrors) {
   const sample = latest(samples);
   return [
     ...(cluster ? clusterProblems(cluster, sample) : []),
@@ -44,8 +46,26 @@ export function problemsOf(samples, cluster, operations) {
       ...deadLetterProblems(topic),
     ]),
     ...sample.subscriptions.flatMap((it) => [...subscriptionProblems(it, samples)]),
+    ...mirrors.flatMap((it) => [...mirrorProblems(it)]),
     ...operationProblems(operations, sample.now_ms),
   ].sort((a, b) => Number(b.tone === "critical") - Number(a.tone === "critical"));
+}
+
+/** @param {Api.Mirror} mirror */
+function* mirrorProblems({ name, state, problems: [first], notices, lag_ms }) {
+  const problem = leadingTo("View mirror", href(["mirrors", name]));
+  if (state === "MIRROR_STATE_PAUSED") {
+    yield problem("warning", `Mirror ${name} is paused`, "It copies nothing until it is resumed.");
+  } else if (state === "MIRROR_STATE_HANDED_OVER" && notices.some((it) => it.subject)) {
+    const advice = "The topics that it has copied are read-only here.";
+    yield problem("warning", `The standby ${name} has taken over`, advice);
+  } else if (first) {
+    const cause = first.subject ? `${first.subject}: ${first.message}` : first.message;
+    yield problem("critical", `Mirror ${name} has stopped`, cause);
+  } else if (lag_ms > MIRROR_LAG_MS_MAX) {
+    const advice = "A forced promotion would lose that much.";
+    yield problem("warning", `Mirror ${name} is ${duration(lag_ms)} behind`, advice);
+  }
 }
 
 /** @param {Api.TopicStatistics} topic */
@@ -166,6 +186,7 @@ export function* nodeProblems(node, sample) {
       yield problem("critical", `Worker ${worker.worker} of node ${node.node_id} is down`, advice);
     }
   }
+  yield* storageProblems(node);
   const free = `It has ${size(node.disk_free_bytes)} free. Add space, or lower the retention of the largest topics.`;
   if (node.disk_full) {
     yield problem("critical", `${name} rejects records because its disk is full`, free);
@@ -178,6 +199,31 @@ export function* nodeProblems(node, sample) {
       "warning",
       title,
       "Delays and expiry depend on it. Check its time synchronization.",
+    );
+  }
+}
+
+/** @param {Api.NodeInfo} node */
+function* storageProblems(node) {
+  const { node_id, has_remote_store, remote_store_problem, damaged_remote_objects, encryption } =
+    node;
+  const problem = leadingTo("View node", href(["nodes", node_id]));
+  const name = `Node ${node_id}`;
+  if (remote_store_problem && !has_remote_store) {
+    yield problem("warning", `${name} has no remote store`, `On it, ${remote_store_problem}.`);
+  } else if (remote_store_problem) {
+    const advice = `Tiered topics grow on disk, and their remote records may be unreadable (${remote_store_problem}).`;
+    yield problem("critical", `${name} cannot use the remote store`, advice);
+  }
+  if (damaged_remote_objects.length > 0) {
+    const advice = `Their records cannot be read until they are put back: ${damaged_remote_objects.join(", ")}.`;
+    yield problem("critical", `${name} found remote objects missing or damaged`, advice);
+  }
+  if (encryption?.problems.length) {
+    yield problem(
+      "warning",
+      `${name}'s encryption needs attention`,
+      encryption.problems.join("; "),
     );
   }
 }
@@ -205,6 +251,15 @@ function* replicationProblems({ topics, totals }) {
       "A replica is down or catching up. Do not stop another node until it is in sync.",
     );
   }
+}
+
+// The broker itself reads the subscription of this name.
+export const MQTT_MAPPING = "mqtt-mapping";
+
+/** The backlog of a session is no problem, because it exists to wait for its client.
+ * @param {Api.SubscriptionStatistics} it */
+export function isMqttSession({ topic }) {
+  return topic.includes("/mqtt-session-");
 }
 
 /** @param {Api.TopicStatistics} topic */
@@ -246,10 +301,11 @@ export function* subscriptionProblems(it, samples) {
         : "Check that the queues behind its dead-letter exchange accept messages.",
     );
   }
+  if (isMqttSession(it)) return;
   const backlog = history((old) => old.backlog_records - old.delayed_records);
   const middle = backlog[backlog.length >> 1];
   // Leases prove nothing, because the pending entries of a Redis consumer outlive it.
-  const isConsumed = it.consumers || it.polled_partitions;
+  const isConsumed = it.consumers || it.polled_partitions || it.name === MQTT_MAPPING;
   if (it.is_dead_letter_queue && !isConsumed) {
     // Its dead letters are a problem of their own, and wait for an operator, not for a consumer.
     const topic = latest(samples).topics.find(({ name }) => name === it.topic);

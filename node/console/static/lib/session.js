@@ -48,15 +48,29 @@ rejections.subscribe(() => {
 export function can(action, topic, subscription) {
   const identity = session.value?.identity;
   if (!identity || identity.unrestricted) return Boolean(identity);
+  if (identity.denies.some((entry) => refuses(entry, action, topic, subscription))) return false;
   return identity.acls.some((entry) => {
     const granted = entry.action.replace("ACL_ACTION_", "");
-    // These two do not include DESCRIBE.
-    if (granted === "CREATE" || granted === "IDEMPOTENT_WRITE") return false;
+    // These do not include DESCRIBE.
+    if (["CREATE", "IDEMPOTENT_WRITE", "CLUSTER_ACTION"].includes(granted)) return false;
     if (granted !== action && granted !== "ADMIN" && action !== "DESCRIBE") return false;
     if (entry.cluster || topic === undefined) return entry.cluster;
     if (topic === "*") return true;
     return covers(entry.topic, topic) && ["", subscription].includes(entry.subscription);
   });
+}
+
+/** Returns whether a deny entry certainly applies. The node decides the other cases.
+ * @param {Api.AclEntry} entry
+ * @param {string} action
+ * @param {string} [topic]
+ * @param {string} [subscription] */
+function refuses(entry, action, topic, subscription) {
+  const denied = entry.action.replace("ACL_ACTION_", "").replace(/^READ$/, "CONSUME");
+  if (denied !== action && denied !== "ADMIN") return false;
+  if (entry.cluster || topic === undefined) return entry.cluster && topic === undefined;
+  const isCovered = topic === "*" ? entry.topic === "*/*" : covers(entry.topic, topic);
+  return isCovered && ["", subscription].includes(entry.subscription);
 }
 
 /** @param {string} pattern

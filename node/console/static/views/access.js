@@ -133,20 +133,28 @@ function Tokens() {
   );
 }
 
+/** @param {Api.AclEntry} entry */
+function actionText({ action, deny }) {
+  return deny ? `Deny ${enumLabel(action).toLowerCase()}` : enumLabel(action);
+}
+
 function Acls() {
   /** @type {import("../lib/query.js").Query<Api.AclEntry[]>} */
   const query = useQuery([], async (signal) => {
     const { identity } = await loadSession();
     return can("ADMIN")
-      ? listAll((paging) => security("ListAcls", paging, signal), "entries")
-      : (identity?.acls ?? []);
+      ? listAll(async (paging) => {
+          const page = await security("ListAcls", paging, signal);
+          return { ...page, entries: [...page.entries, ...page.denies] };
+        }, "entries")
+      : [...(identity?.acls ?? []), ...(identity?.denies ?? [])];
   });
   return loaded(query, (rows) =>
     table({
       label: "ACL entries",
       rows,
       id: (it) => JSON.stringify(it),
-      search: (it) => `${it.principal} ${enumLabel(it.action)} ${resourceText(it)}`,
+      search: (it) => `${it.principal} ${actionText(it)} ${resourceText(it)}`,
       empty: empty(
         "access",
         "No ACL entries",
@@ -160,9 +168,11 @@ function Acls() {
         },
         {
           label: "Action",
-          cell: (it) =>
-            badge(it.action === "ACL_ACTION_ADMIN" ? "warning" : "info", enumLabel(it.action)),
-          sort: (it) => it.action,
+          cell: (it) => {
+            const tone = it.action === "ACL_ACTION_ADMIN" ? "warning" : "info";
+            return badge(it.deny ? "critical" : tone, actionText(it));
+          },
+          sort: actionText,
         },
         {
           label: "Resource",

@@ -78,11 +78,16 @@ function sourceCell({ namespace, queue, group, topic, subscription }) {
     const kind = topic ? "Queue" : "Exclusive queue";
     return twoLines(link(queueHref(named), qualifiedName(named)), [kind]);
   }
-  if (group) return twoLines(link(groupHref(group), group), ["Consumer group"]);
+  if (group) return twoLines(link(groupHref(group), group), [shortName(topic) || "Consumer group"]);
   if (!topic) return NONE;
   if (!subscription) return twoLines(link(topicHref(topic), shortName(topic)), ["Topic"]);
   const target = subscriptionHref(topic, subscription, "consumers");
   return twoLines(link(target, readable(subscription)), [shortName(topic)]);
+}
+
+/** @param {Api.ConsumerInfo} it */
+function kindText({ kind, group }) {
+  return kind === "CONSUMER_KIND_POLL" && group ? "Share consumer" : KINDS[kind];
 }
 
 /** @type {Column} */
@@ -90,7 +95,7 @@ const NAME = {
   label: "Consumer",
   cell: (it) =>
     twoLines(it.name || KINDS[it.kind], [
-      it.name && it.kind !== "CONSUMER_KIND_PUSH" && KINDS[it.kind],
+      it.name && it.kind !== "CONSUMER_KIND_PUSH" && kindText(it),
       it.channel && `Channel ${it.channel}`,
       it.is_exclusive && "Exclusive",
       it.priority && `Priority ${it.priority}`,

@@ -14,7 +14,7 @@ import { html } from "../lib/ui.js";
 import { ConsumerTable, stateBadge } from "./connection-consumers.js";
 
 const LIST = href(["connections"]);
-const WITH_HEARTBEATS = ["amqp", "openwire", "stomp"];
+const WITH_HEARTBEATS = ["amqp", "mqtt", "openwire", "stomp"];
 
 /** @param {number | null | undefined} prefetch */
 const limit = (prefetch) => (prefetch ? count(prefetch) : "No limit");

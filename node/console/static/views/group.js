@@ -1,4 +1,4 @@
-// Shows the members of a Kafka consumer group, and its lag in each partition.
+// Shows the members of a Kafka consumer group or share group, and its lag in each partition.
 
 import { seekGroup } from "../actions/seek.js";
 import { countOrUnknown } from "../components/figures.js";
@@ -32,11 +32,12 @@ export function Group({ name }) {
     badges=${group && groupStatus(group)} actions=${group?.topics.length ? seek : undefined}>
     ${loaded(query, (described) => [
       tiles([
+        { label: "Type", value: described.group.type || "classic" },
         { label: "Lag", value: countOrUnknown(described.group.lag_records) },
         { label: "Members", value: countOrUnknown(described.group.member_count) },
         { label: "Topics", value: count(described.topics.length) },
         {
-          label: "Generation",
+          label: ["consumer", "share"].includes(described.group.type) ? "Epoch" : "Generation",
           value: count(described.group.generation),
           note: described.group.protocol && `Assigned by ${described.group.protocol}`,
         },
@@ -52,6 +53,7 @@ function members({ group, members }) {
   /** @param {Api.ConsumerGroupMember} member */
   const assignment = (member) =>
     member.assignment.map((it) => `${shortName(it.topic)}: ${it.partitions.join(", ")}`).join("; ");
+  const kept = group.type === "share" ? "backlog is" : "offsets are";
   return table({
     label: "Members",
     prefix: "member-",
@@ -60,7 +62,7 @@ function members({ group, members }) {
     empty:
       group.member_count === undefined
         ? empty("groups", "Too many members to list", "Kafka's own tools can list them.")
-        : empty("groups", "No members", "Its offsets are kept for a consumer that joins."),
+        : empty("groups", "No members", `Its ${kept} kept for a consumer that joins.`),
     columns: [
       { label: "Client", cell: (it) => it.instance_id || it.client_id, sort: (it) => it.client_id },
       { label: "Host", cell: (it) => it.client_host || NONE, sort: (it) => it.client_host },
@@ -80,6 +82,20 @@ function partitions({ group, members, topics }) {
   /** @param {Place} it */
   const recordsHref = ({ topic, partition, ack_floor: at }) =>
     topicHref(topic, "records", { partition, start: "offset", at });
+  const isShared = group.type === "share";
+  /** @type {import("../components/table.js").Column<Place>} */
+  const holder = isShared
+    ? known("Leased", (it) => it.leased_records)
+    : { label: "Client", cell: (it) => clients.get(it.session_id) || it.session_id || NONE };
+  /** A share group settles records in any order, so the log does not show what is left.
+   * @param {Place} it */
+  const remaining = (it) =>
+    isShared
+      ? it.backlog_records + it.leased_records > 0 &&
+        html`<a class="button small" href=${subscriptionHref(it.topic, group.subscription, "records")}>Unsettled records</a>`
+      : it.backlog_records > 0 &&
+        html`<a class="button small" href=${recordsHref(it)}>Unread records</a>`;
+  const oldest = isShared ? "Oldest unsettled" : "Oldest unread";
   return [
     topics.map(
       (it) => it.error && notice("warning", `${shortName(it.topic)}: ${it.error.message}`),
@@ -97,18 +113,12 @@ function partitions({ group, members, topics }) {
           sort: (it) => it.topic,
         },
         numeric("Partition", (it) => it.partition),
-        known("Lag", (it) => it.backlog_records),
-        known("Position", (it) => it.ack_floor),
+        known(isShared ? "Waiting" : "Lag", (it) => it.backlog_records),
+        known(isShared ? "Start" : "Position", (it) => it.ack_floor),
         known("End", (it) => it.next_offset),
-        numeric("Oldest unread", (it) => it.oldest_unsettled_ms || undefined, duration),
-        { label: "Client", cell: (it) => clients.get(it.session_id) || it.session_id || NONE },
-        {
-          label: "Actions",
-          kind: "actions",
-          cell: (it) =>
-            it.backlog_records > 0 &&
-            html`<a class="button small" href=${recordsHref(it)}>Unread records</a>`,
-        },
+        numeric(oldest, (it) => it.oldest_unsettled_ms || undefined, duration),
+        holder,
+        { label: "Actions", kind: "actions", cell: remaining },
       ],
     }),
   ];

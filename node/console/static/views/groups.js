@@ -19,6 +19,7 @@ const COLUMNS = [
   numeric("Lag", (it) => it.lag_records, countOrUnknown),
   { label: "State", cell: groupStatus },
   numeric("Members", (it) => it.member_count, countOrUnknown),
+  { label: "Type", cell: (it) => it.type || "classic" },
   { label: "Topics", cell: (it) => it.topics.map(shortName).join(", ") || NONE },
 ];
 

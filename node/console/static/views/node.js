@@ -4,8 +4,9 @@ import { overTime } from "../components/history.js";
 import { badge, button, card, link, Page, tiles } from "../components/page.js";
 import { problemList } from "../components/problem-list.js";
 import { denied, empty, loaded } from "../components/states.js";
-import { nodeStatus, workerStatus } from "../components/status.js";
+import { encryptionStatus, nodeStatus, workerStatus } from "../components/status.js";
 import { numeric, pager, table } from "../components/table.js";
+import { limitText, nodeTransfers } from "../components/transfers.js";
 import { admin, listTopics } from "../lib/api.js";
 import { useCluster } from "../lib/cluster.js";
 import { count, duration, NONE, protocolLabel, shortName, size } from "../lib/format.js";
@@ -43,6 +44,7 @@ export function NodeView({ id }) {
   const badges = [
     nodeStatus(node, sample),
     query.data?.controller?.node_id === id && badge("info", "Controller"),
+    node.encryption && encryptionStatus(node),
   ];
   const summary = [
     `Clients ${node.client_endpoint}`,
@@ -50,6 +52,8 @@ export function NodeView({ id }) {
     ...Object.entries(node.protocol_endpoints).map(([name, at]) => `${protocolLabel(name)} ${at}`),
     node.zone && `Zone ${node.zone}`,
     `Version ${node.version}`,
+    node.transfers?.limit_bytes_per_s && `Transfer limit ${limitText(node)}`,
+    node.encryption?.key_ids.map((key) => `Key ${key}`).join(", "),
   ];
   const problems = [...nodeProblems(node, sample)];
   /** @type {import("../components/history.js").Draw} */
@@ -72,6 +76,7 @@ export function NodeView({ id }) {
       },
       { label: "Clock skew", value: duration(node.clock_skew_ms) },
     ])}
+    ${nodeTransfers(node)}
     ${samples && overTime({ node_id: id }, samples, charts)}
     ${node.workers.length > 0 && card("Workers", workerTable(node.workers))}
     ${card("Leaders and replicas", html`<${Placement} id=${id} />`)}

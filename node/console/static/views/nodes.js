@@ -1,7 +1,8 @@
 import { badge, card, code, link, Page, tiles } from "../components/page.js";
 import { denied, loaded } from "../components/states.js";
-import { diskBar, nodeStatus } from "../components/status.js";
+import { diskBar, encryptionStatus, nodeStatus } from "../components/status.js";
 import { numeric, table } from "../components/table.js";
+import { clusterTransfers, limitButton } from "../components/transfers.js";
 import { useCluster } from "../lib/cluster.js";
 import { count, NONE, rate } from "../lib/format.js";
 import { href } from "../lib/router.js";
@@ -12,12 +13,15 @@ import { html } from "../lib/ui.js";
 export const NEEDS_CLUSTER = "Viewing nodes needs the right to describe the cluster.";
 
 const WORKERS = numeric("Workers", (/** @type {Api.NodeInfo} */ node) => node.workers.length || 1);
+const ENCRYPTION = { label: "Encryption", cell: encryptionStatus };
 
 export function Nodes() {
   const query = useCluster();
   const samples = useSamples().data;
   if (!can("DESCRIBE")) return html`<${Page} title="Nodes">${card("", denied(NEEDS_CLUSTER))}<//>`;
-  return html`<${Page} title="Nodes" summary=${query.data && `Cluster ${query.data.cluster_id}`}>
+  return html`<${Page} title="Nodes" summary=${query.data && `Cluster ${query.data.cluster_id}`}
+    actions=${query.data && limitButton(query.data)}>
+    ${query.data && clusterTransfers(query.data)}
     ${loaded(query, ({ nodes, counts, controller }) => [
       tiles([
         {
@@ -67,6 +71,7 @@ export function Nodes() {
               rate,
             ),
             { label: "Disk", cell: diskBar, sort: (node) => node.disk_free_bytes },
+            ...(nodes.some((node) => node.encryption) ? [ENCRYPTION] : []),
             { label: "Version", cell: (node) => node.version },
           ],
         }),

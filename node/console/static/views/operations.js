@@ -3,6 +3,7 @@ import { bar, button, card, link, Page, when } from "../components/page.js";
 import { empty, loaded } from "../components/states.js";
 import { operationStatus } from "../components/status.js";
 import { table } from "../components/table.js";
+import { clusterTransfers } from "../components/transfers.js";
 import { admin } from "../lib/api.js";
 import { useCluster, useOperations } from "../lib/cluster.js";
 import { count, duration, enumLabel, NONE, shortName } from "../lib/format.js";
@@ -65,9 +66,11 @@ function memberLink(id, nodes) {
 }
 
 export function Operations() {
-  const nodes = useCluster().data?.nodes ?? [];
+  const cluster = useCluster().data;
+  const nodes = cluster?.nodes ?? [];
   const query = useOperations(NEWEST, FAST_MS);
   return html`<${Page} title="Operations" summary="The latest ${NEWEST} redrives, replica moves and changes of membership.">
+    ${cluster && clusterTransfers(cluster)}
     ${card(
       "",
       loaded(query, (rows) =>

@@ -8,7 +8,7 @@ import { empty, loaded, notice } from "../components/states.js";
 import { diskBar, nodeStatus, subscriptionStatus } from "../components/status.js";
 import { numeric, table } from "../components/table.js";
 import { reachable } from "../lib/api.js";
-import { useCluster, useOperations } from "../lib/cluster.js";
+import { useCluster, useMirrors, useOperations } from "../lib/cluster.js";
 import { duration, plural, rate, size, subscriptionLabel } from "../lib/format.js";
 import { problemsOf } from "../lib/problems.js";
 import { SLOW_MS } from "../lib/query.js";
@@ -32,7 +32,8 @@ export function Overview() {
   const query = useSamples();
   const cluster = useCluster();
   const operations = useOperations(20, SLOW_MS).data ?? [];
-  const problems = query.data ? problemsOf(query.data, cluster.data, operations) : [];
+  const mirrors = useMirrors(can("DESCRIBE")).data ?? [];
+  const problems = query.data ? problemsOf(query.data, cluster.data, operations, mirrors) : [];
   const totals = query.data && latest(query.data).totals;
   const summary =
     totals &&
@@ -43,6 +44,7 @@ export function Overview() {
       isPartial(totals) && !totals.stored_bytes
         ? "size unknown"
         : `${figure(totals, totals.stored_bytes, size)} stored`,
+      ...(totals.remote_bytes ? [`${size(totals.remote_bytes)} of it remote`] : []),
     ].join(" · ");
   // Health is claimed only when everything that decides it is current.
   const isKnown =

@@ -29,7 +29,7 @@ export function Protocols({ name }) {
       const names = [...new Set(nodes.flatMap((it) => Object.keys(it.protocol_endpoints)))].sort();
       if (!names.length) {
         const hint =
-          "Set amqp_listen, kafka_listen, openwire_listen, redis_listen, sqs_listen or stomp_listen on the nodes to serve those clients.";
+          "Set amqp_listen, kafka_listen, mqtt_listen, openwire_listen, redis_listen, sqs_listen or stomp_listen on the nodes to serve those clients.";
         return card("", empty("protocols", "No protocol listeners", hint));
       }
       const labels = Object.fromEntries(names.map((it) => [it, protocolLabel(it)]));

@@ -119,6 +119,7 @@ function Replicated({ queue, query, tab: wanted }) {
   };
   return html`<${Page} title=${qualifiedName(queue)} parents=${PARENTS} summary=${summary} actions=${actions}
     badges=${sums && subscriptionStatus(sums)}>
+    ${queue.read_only_reason && notice("info", `${queue.read_only_reason}.`)}
     ${withheldNotice(samples.data)}
     ${tabs(REPLICATED_TABS, tab, (id) => queueHref(queue, id))}
     ${loaded({ data: info, error: subscription.error ?? query.error }, (it) => contents[tab]?.(it) ?? subscriptionTab(tab, it))}

@@ -107,7 +107,8 @@ function columnsOf(statistics, partsOf) {
     {
       label: "Queue",
       kind: "wide",
-      cell: (it) => link(queueHref(it), qualifiedName(it)),
+      cell: (it) =>
+        html`${link(queueHref(it), qualifiedName(it))} ${it.read_only_reason && badge("info", "Read-only")}`,
       sort: qualifiedName,
     },
     counted(

@@ -38,10 +38,12 @@ export function Consumers({ subscription }) {
   ];
 }
 
-/** A Redis consumer also loses its node if it stays connected but stops reading.
+/** A Redis consumer also loses its node if it stays connected but stops reading. The session of a
+ * pull, which has no timeout, only holds leases and never has a node.
  * @param {Api.SessionInfo} session */
-function absence({ session_id }) {
-  return session_id.startsWith("redis:") ? "Not reading" : "Disconnected";
+function absence({ session_id, session_timeout_ms }) {
+  if (session_id.startsWith("redis:")) return badge("warning", "Not reading");
+  return session_timeout_ms ? badge("warning", "Disconnected") : NONE;
 }
 
 /** A session outlives its connection, and the AMQP, JMS and STOMP consumers of a node share one.
@@ -90,7 +92,7 @@ function Sessions({ subscription: { topic, name, subscription_id, config } }) {
           { label: "Session", cell: (it) => code(it.session_id) },
           {
             label: "Connected to",
-            cell: (it) => (it.node_id ? `Node ${it.node_id}` : badge("warning", absence(it))),
+            cell: (it) => (it.node_id ? `Node ${it.node_id}` : absence(it)),
           },
           {
             label: "Partitions",

@@ -39,6 +39,27 @@ const KEY_EXPIRES = {
   cell: (it) => (it.expires_at_ms ? when(it.expires_at_ms) : NONE),
 };
 
+/** @param {(it: Api.PartitionDescription) => number} figure
+ * @returns {(it: Api.PartitionDescription) => number | undefined} */
+const known = (figure) => (it) => (it.error ? undefined : figure(it));
+
+const TIERS = [
+  numeric(
+    "First local offset",
+    known((it) => it.local_offset ?? it.earliest_offset),
+  ),
+  numeric(
+    "Local",
+    known((it) => it.stored_bytes - it.remote_bytes),
+    size,
+  ),
+  numeric(
+    "Remote",
+    known((it) => it.remote_bytes),
+    size,
+  ),
+];
+
 /** @param {{topic: string, partitions: number}} props */
 export function TopicPartitions({ topic, partitions: total }) {
   const { partitions, controls } = usePartitionPage(total);
@@ -47,9 +68,6 @@ export function TopicPartitions({ topic, partitions: total }) {
     (signal) => admin("DescribeTopic", { name: topic, partitions }, signal),
     NORMAL_MS,
   );
-  /** @param {(it: Api.PartitionDescription) => number} figure
-   * @returns {(it: Api.PartitionDescription) => number | undefined} */
-  const known = (figure) => (it) => (it.error ? undefined : figure(it));
   return card("", [
     loaded(query, (described) =>
       table({
@@ -90,6 +108,7 @@ export function TopicPartitions({ topic, partitions: total }) {
             known((it) => it.stored_bytes),
             size,
           ),
+          ...(described.partitions.some((it) => it.local_offset) ? TIERS : []),
           {
             label: "Last record",
             cell: (it) => (it.last_append_time_ms ? when(it.last_append_time_ms) : NONE),

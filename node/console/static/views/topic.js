@@ -7,7 +7,7 @@ import { figure } from "../components/figures.js";
 import { overTime } from "../components/history.js";
 import { button, card, knownTab, Page, tabs, tiles } from "../components/page.js";
 import { settingsTable } from "../components/settings.js";
-import { loaded } from "../components/states.js";
+import { loaded, notice } from "../components/states.js";
 import { topicStatus } from "../components/status.js";
 import { withheldNotice } from "../components/withheld.js";
 import { ApiError, admin, listAll, listSubscriptions } from "../lib/api.js";
@@ -82,12 +82,13 @@ export function Topic({ name, tab: wanted }) {
   const effective = useEffectiveSettings(topic && { topic: name }).data?.settings;
   const planned = topic?.pending_replication_factor;
   const pending = planned ? `, ${planned} when the cluster has grown` : "";
+  const timestamps = topic?.uses_append_time ? " · LogAppendTime" : "";
   const summary =
     topic &&
-    `${plural(topic.config.partitions ?? 0, "partition")} · ${plural(topic.config.replication_factor ?? 0, "replica")}${pending} · ${placementText(topic.config)} · Retention ${retentionText({ ...topic.config, ...effective })}`;
+    `${plural(topic.config.partitions ?? 0, "partition")} · ${plural(topic.config.replication_factor ?? 0, "replica")}${pending} · ${placementText(topic.config)} · Retention ${retentionText({ ...topic.config, ...effective })}${timestamps}`;
   return html`<${Page} title=${shortName(name)} parents=${[["Topics", href(["topics"])]]}
     badges=${figures && topicStatus(figures)} summary=${summary} actions=${actions}>
-    ${loaded(query, ({ config }) => {
+    ${loaded(query, ({ config, read_only_reason }) => {
       const props = { topic: name, partitions: config.partitions };
       const content = {
         records: () => html`<${TopicRecords} ...${props} />`,
@@ -99,6 +100,7 @@ export function Topic({ name, tab: wanted }) {
         ],
       }[tab];
       return [
+        read_only_reason && notice("info", `${read_only_reason}.`),
         withheldNotice(samples.data),
         tabs(TABS, tab, (id) => topicHref(name, id)),
         content?.() ?? html`<${Summary} name=${name} query=${samples} />`,
@@ -120,7 +122,13 @@ function Summary({ name, query }) {
     loaded(query, (samples) => [
       tiles([
         { label: "Records", value: figure(sums, sums?.record_count) },
-        { label: "Size of one replica", value: figure(sums, sums?.stored_bytes, size) },
+        {
+          label: "Size of one replica",
+          value: figure(sums, sums?.stored_bytes, size),
+          note: sums?.remote_bytes
+            ? `${size(sums.stored_bytes - sums.remote_bytes)} local, ${size(sums.remote_bytes)} remote`
+            : undefined,
+        },
         { label: "Produced", value: rate(current(samples, appendRate)) },
         { label: "Backlog", value: figure(sums, backlog(latest(samples))) },
       ]),

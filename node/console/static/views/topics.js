@@ -13,14 +13,18 @@ import { can } from "../lib/session.js";
 import { html } from "../lib/ui.js";
 
 /** @param {Api.TopicConfig} config */
-export function retentionText({ retention_ms, retention_bytes, retention_consumed, compaction }) {
+export function retentionText(config) {
+  const { retention_ms, retention_bytes, retention_consumed, compaction } = config;
+  const { local_retention_ms: localMs, local_retention_bytes: localBytes } = config;
+  const local = [localMs && duration(localMs), localBytes && size(localBytes)].filter(Boolean);
   const limits = [
     retention_ms && duration(retention_ms),
     retention_bytes && size(retention_bytes),
     retention_consumed && "until consumed",
     compaction && "latest of each key",
   ];
-  return limits.filter(Boolean).join(", ") || "unlimited";
+  const total = limits.filter(Boolean).join(", ") || "unlimited";
+  return local.length ? `${total} (local ${local.join(", ")})` : total;
 }
 
 /** @param {Api.TopicConfig} config */
@@ -48,8 +52,8 @@ export function Topics() {
     {
       label: "Topic",
       kind: "wide",
-      cell: ({ name }) =>
-        html`${link(topicHref(name), shortName(name))} ${byName.get(name)?.is_dead_letter_topic && badge("neutral", "Dead letters")}`,
+      cell: ({ name, read_only_reason }) =>
+        html`${link(topicHref(name), shortName(name))} ${read_only_reason && badge("info", "Read-only")} ${byName.get(name)?.is_dead_letter_topic && badge("neutral", "Dead letters")}`,
       sort: search,
     },
     {
@@ -66,6 +70,9 @@ export function Topics() {
     numeric("Replicas", (it) => it.config.replication_factor),
     figureColumn("Records", sums, (it) => it.record_count),
     figureColumn("Size", sums, (it) => it.stored_bytes, size),
+    ...(statistics.data?.topics.some((it) => it.remote_bytes)
+      ? [figureColumn("Remote", sums, (it) => it.remote_bytes, size)]
+      : []),
     { label: "Retention", cell: (it) => retentionText(it.config) },
   ];
   const create = button("Create topic", createTopic, {

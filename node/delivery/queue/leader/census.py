@@ -46,6 +46,9 @@ class ConsumerCensus:
         """Consumers before the last seek do not count, because it has ended their sessions."""
         return self._consumed_at == self._queue.seeks
 
+    def forget_past_consumers(self) -> None:
+        self._consumed_at = None
+
     def note_consumer(self) -> None:
         self.arrivals += 1
         self._consumed_at = self._queue.seeks

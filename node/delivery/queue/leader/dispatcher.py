@@ -22,10 +22,12 @@ from typing import NamedTuple
 
 from cluster.api import NotLeader, ProposalLost, ProposalOutcomeUnknown, RaftRefused, RandomSource
 from cluster.interfaces import StorageError
+from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.weak import weakly
 from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import TURN_US
 from node.delivery.queue.leader.idle_mark import QueueIdleMark
+from node.delivery.queue.leader.interruptions import Interruptions
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.leader.tick_requests import TickRequests
 from node.delivery.queue.scheduling.batch_reader import BatchReader
@@ -57,7 +59,10 @@ class DispatcherContext(NamedTuple):
     order: GrowthOrder
     on_dead_letters: Callable[[LocalReplica, QueueLeader], None]  # A queue has some to move.
     on_damage: Callable[[LocalReplica, StorageError], None]  # Stored data must be repaired.
+    fetches: KeyedTasks  # of offloaded records
     stirred: dict[int, None]  # the groups that get the next tick
+    read_only: Callable[[int], RequestRefused | None]  # by topic number
+    interruptions: Interruptions
 
 
 class Dispatcher:
@@ -221,8 +226,8 @@ class Dispatcher:
         for leader in self._busy.values():
             leader.planner.report_damage()
 
-    def end(self) -> None:
-        """Ends all queue leaders, because leadership was lost or the node is stopping."""
+    def end(self, refusal: RequestRefused | None = None) -> None:
+        """Ends all queue leaders, by default because leadership was lost or the node stops."""
         if self.has_ended:
             return
         self.has_ended = True
@@ -234,7 +239,18 @@ class Dispatcher:
             if timer is not None:
                 timer.cancel()
         for leader in self._queues.values():
-            leader.end(NotLeader("leadership was lost"), _not_leader())
+            leader.end(refusal or NotLeader("leadership was lost"), refusal or _not_leader())
+
+    def _end_if_read_only(self) -> bool:
+        """Waits for the command in flight, whose callers must learn its outcome."""
+        if (
+            self._in_flight is not None
+            or (refusal := self._node.read_only(self.local.topic)) is None
+        ):
+            return False
+        self._node.interruptions.note(self.local.group_id, self.local.store.machine)
+        self.end(refusal)
+        return True
 
     def discard(self) -> None:
         """Ends the dispatcher, and breaks the cycles that would keep the partition in memory."""
@@ -327,10 +343,13 @@ class Dispatcher:
             wake_later=partial(self._request_turn, number, later=True),
             on_dead_letters=on_dead_letters,
             on_damage=partial(self._node.on_damage, self.local),
+            fetches=self._node.fetches,
             idle_mark=QueueIdleMark(self.local, number),
             hold=QueueHold(order, self.local, queue, wake) if order.is_added(self.local) else None,
         )
         self._configure(number, settings)
+        if below := self._node.interruptions.sessions_below(self.local.group_id, queue):
+            self._queues[number].close_interrupted(below)
         if queue.dead_letters:
             on_dead_letters()
 
@@ -355,7 +374,7 @@ class Dispatcher:
 
     def _run(self) -> None:
         self._is_run_scheduled = False
-        if self.has_ended or self._is_deposed():
+        if self.has_ended or self._is_deposed() or self._end_if_read_only():
             return
         self._sync_queues()
         if self._has_store_changed:

@@ -54,9 +54,14 @@ class QueueLifetime(LeaderPart):
         self._unused_at_offset = 0
         self._claimed_ms = self._arrivals_at_claim = 0
 
+    def _rules(self) -> QueueRules | None:
+        """An MQTT session is in use without a consumer, so its own keeper lets it expire."""
+        is_session = self._store.machine.mqtt.state.subscription_id == self._queue.subscription_id
+        return None if is_session else self._settings().rules
+
     def _inherited_idle_ms(self) -> int | None:
         """Leaves time for clients that could not reach the queue during the election."""
-        rules, idle_ms = self._settings().rules, self._mark.idle_ms()
+        rules, idle_ms = self._rules(), self._mark.idle_ms()
         if idle_ms is None or rules is None or not rules.idle_expiry_ms:
             return None
         period_ms = rules.idle_expiry_ms
@@ -82,7 +87,7 @@ class QueueLifetime(LeaderPart):
 
     def is_abandoned(self, elapsed_ms: int = 0) -> bool:
         """Returns whether the queue is to be deleted, after this much more time has passed."""
-        rules = self._settings().rules
+        rules = self._rules()
         # The leader cannot see consumers of other partitions.
         if rules is not None and self.usage != Usage.ABANDONED and is_only_partition(self._store):
             self.usage = self._next_usage(rules, elapsed_ms)
@@ -90,7 +95,7 @@ class QueueLifetime(LeaderPart):
 
     def rest(self) -> float:
         """Begins a rest. Returns for how long the queue needs no tick, unless it changes."""
-        rules, self._counts_rest = self._settings().rules, False
+        rules, self._counts_rest = self._rules(), False
         if self.usage == Usage.ABANDONED:
             return 0
         if rules is None or not is_only_partition(self._store):
@@ -109,7 +114,7 @@ class QueueLifetime(LeaderPart):
 
     def time_to_work_ms(self) -> float:
         """Returns for how long the queue needs no leader. The next one knows only the mark."""
-        rules = self._settings().rules
+        rules = self._rules()
         if rules is None or not rules.idle_expiry_ms or self.usage != Usage.IN_USE:
             return self.rest()
         if self._claimed_ms or self._mark.is_outdated or (idle_ms := self._mark.idle_ms()) is None:

@@ -7,14 +7,18 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
+from node.base.background.keyed_tasks import KeyedTasks
+from node.base.background.weak import weakly
 from node.base.records.groups import GROUPED
 from node.base.records.ingest import FEATURES
 from node.base.rpc.errors import refused_of
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.leader.settle_calls import SettlementBatch
+from node.delivery.queue.leader.store_wait import StoreWait
 from node.delivery.queue.leader.supply import SupplyReporter
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.classification import examines_records
+from node.delivery.queue.scheduling.consumers import Supply
 from node.delivery.queue.scheduling.lease_ahead import TICK_S
 from node.delivery.queue.scheduling.reserve import Reserve
 from node.log.partition_growth.order import QueueHold
@@ -23,6 +27,7 @@ from node.partition.commands import ADDRESSED, Append, Stamp
 from node.partition.queues.turn import DUE, QueueTurn
 from node.store.metadata.holding_queues import HOLDING_EXCHANGE
 from node.store.metadata.topics.subscription_settings import QueueSettings
+from node.store.tiering.errors import NotCached
 
 # The reasons of dead letters that outlived their TTL, and that exceeded the queue's length.
 EXPIRED = "expired"
@@ -45,12 +50,15 @@ class LeasePlanner(LeaderPart):
         hold: QueueHold | None,
         on_damage: Callable[[StorageError], None],
         recall_reserves: Callable[[], None],
+        fetches: KeyedTasks,
     ) -> None:
         super().__init__(context)
         self._supply = supply
         self._hold = hold
         self._on_damage = on_damage
         self._recall_reserves = recall_reserves
+        self._needed = StoreWait(fetches, self._wake, weakly(self._report_failure))
+        self._wanted = StoreWait(fetches, self._wake)
         self._recall_at = 0.0
         self._turn_settings = context.settings()
         # The end offset and the withdrawals at the latest turn, unless it could requeue records.
@@ -103,9 +111,13 @@ class LeasePlanner(LeaderPart):
         selector = self._consumers.begin_entry(index, single_active=settings.single_active_consumer)
         try:
             verdict = self._scheduler.admit(selector, append, settings, index=index)
+        except NotCached as miss:
+            self._wanted.start(miss)
+            return False
         except (CorruptRow, CorruptEntry) as error:
             self._on_damage(error)
             return False
+        self._fetch_wanted()
         if verdict is False:
             self._wake()
         return verdict
@@ -183,6 +195,11 @@ class LeasePlanner(LeaderPart):
         plan.leased_rows.update((one.row_id, None) for one in batch.reclaimed if one.row_id)
         if plan.damage is not None:
             self._on_damage(plan.damage)
+        if plan.miss is None:
+            self._needed.failure = None
+        else:
+            self._needed.start(plan.miss)
+        self._fetch_wanted()
         if plan.has_more_work:
             self._wake()
         if self._scheduler.recalls.take():
@@ -195,6 +212,11 @@ class LeasePlanner(LeaderPart):
         turn.sorted, turn.dropped, turn.evicted = tuple(plan.sorted), plan.dropped, plan.evicted
         turn.dropped_reason = EXPIRED if plan.dropped and settings.gives_up_expired else ""
         turn.evicted_reason = _eviction_reason(settings) if plan.evicted else ""
+
+    def _fetch_wanted(self) -> None:
+        if (miss := self._scheduler.wanted) is not None:
+            self._scheduler.wanted = None
+            self._wanted.start(miss)
 
     def _new_pulls(self, settings: QueueSettings) -> AbstractContextManager[None]:
         """Serves them at once, unless a policy that tracks sessions must see them open first."""
@@ -217,7 +239,10 @@ class LeasePlanner(LeaderPart):
         supply, suspects = self._scheduler.supply, self._scheduler.ready_suspects
         if suspects and not supply.records and not self._consumers.has_pooled:
             supply = supply._replace(records=suspects)  # wakes long polls
-        self._supply.update(supply, suspects)
+        awaits_store = self._scheduler.plan.miss is not None
+        if self._needed.failure is not None:
+            supply, suspects, awaits_store = Supply(), 0, False
+        self._supply.update(supply, suspects, awaits_store=awaits_store)
         has_supply = supply.records > 0 or supply.is_partial
         self._consumers.notify_backlog(
             has_supply, self._scheduler.has_oversized_for, has_suspects=suspects > 0
@@ -229,6 +254,19 @@ class LeasePlanner(LeaderPart):
         if (damage := self._scheduler.plan.damage) is not None:
             for consumer in self._consumers:
                 consumer.detach(refused_of(damage))
+
+    def _report_failure(self, failure: NotCached) -> None:
+        """Works like `report_damage`, but lets consumers first receive what they were leased."""
+        if self._scheduler.plan.miss is not None:
+            for consumer in self._consumers:
+                if not (consumer.unsent or consumer.is_in_flight):
+                    consumer.detach(refused_of(failure))
+        self._wake()
+
+    def check_store(self) -> None:
+        """Raises RequestRefused if the remote store has failed to supply the next records."""
+        if self._needed.failure is not None:
+            raise refused_of(self._needed.failure)
 
 
 def _eviction_reason(settings: QueueSettings) -> str:

@@ -17,6 +17,7 @@ from functools import partial
 from cluster import features
 from cluster.api import RandomSource
 from cluster.interfaces import StorageError
+from node.base.background.keyed_tasks import KeyedTasks
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.activity import ActivityMeter
 from node.delivery.queue.leader.consumer_table import ConsumerTable
@@ -29,6 +30,7 @@ from node.delivery.queue.leader.lifetime import QueueLifetime
 from node.delivery.queue.leader.parked_pulls import ParkedPulls
 from node.delivery.queue.leader.planner import LeasePlanner
 from node.delivery.queue.leader.reserves import LeaseReserves
+from node.delivery.queue.leader.session_closings import SessionEnd
 from node.delivery.queue.leader.sessions import QueueSessions
 from node.delivery.queue.leader.settlements import QueueSettlements
 from node.delivery.queue.leader.supply import SupplyReporter
@@ -69,6 +71,7 @@ class QueueLeader:
         wake_later: Callable[[], None],
         on_dead_letters: Callable[[], None],
         on_damage: Callable[[StorageError], None],
+        fetches: KeyedTasks,
         idle_mark: QueueIdleMark,
         hold: QueueHold | None,
     ) -> None:
@@ -97,7 +100,7 @@ class QueueLeader:
         self.sessions = QueueSessions(context, self.lifetime, self.reserves)
         self.settlements = QueueSettlements(context, self.sessions, random)
         self.planner = LeasePlanner(
-            context, self.supply, hold, on_damage, self.reserves.give_back_all
+            context, self.supply, hold, on_damage, self.reserves.give_back_all, fetches
         )
         self.parked = ParkedPulls(context, self.sessions, self.supply, self.settle)
         self._add_rows(sorted((*queue.leases, *queue.dead_letters)))
@@ -153,6 +156,19 @@ class QueueLeader:
         else:
             self.wake()
         return outcomes
+
+    def close_interrupted(self, below: int) -> None:
+        """Closes the sessions that were open when the topic became read-only. Their consumers have
+        neither failed nor left, so no attempt counts and an auto-delete queue stays."""
+        queue = self.queue
+        numbers = [number for number in queue.sessions if number < below]
+        leases = (lease_id for number in numbers for lease_id in queue.leases_of[number])
+        if returned := [value for lease_id in leases for value in (lease_id, 0, 0, 0, 0)]:
+            outcomes = self.settle(pb.SettleRequest(returned=returned, is_interrupted=True))
+            outcomes.add_done_callback(asyncio.Future.exception)
+        self.sessions.closings.pending.update(dict.fromkeys(numbers, SessionEnd.CLOSED))
+        if queue.next_session == below:
+            self.consumers.census.forget_past_consumers()
 
     def admit(self, append: Append, *, index: int) -> Overflow | bool:
         """Decides on an Append that is to be proposed at `index`. False means not yet."""

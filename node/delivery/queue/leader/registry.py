@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
+from functools import partial
 from math import inf
 
 from cluster.api import NotLeader, RandomSource
@@ -24,6 +25,7 @@ from node.base.rpc.peer_channel import PeerCall
 from node.base.work.budget import WorkBudget
 from node.base.work.runners import PacedItems
 from node.delivery.queue.leader.dispatcher import Dispatcher, DispatcherContext, SettingsOf
+from node.delivery.queue.leader.interruptions import Interruptions
 from node.delivery.queue.leader.leader_link import LeaderLink
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.scheduling.batch_reader import BatchCache, BatchReader
@@ -33,6 +35,7 @@ from node.log.queue_opening import due_opening
 from node.partition.commands import Append
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter
 from node.store.metadata.policies.matching import MATCHED_PER_TURN
+from node.store.metadata.read_only import read_only_refusal, require_writable
 from node.store.replica.local import LocalReplica
 from node.v1 import consume_pb2 as pb
 
@@ -69,7 +72,10 @@ class DispatcherRegistry:
             self.growth_order,
             on_dead_letters,
             self._start_repair,
+            KeyedTasks(tasks, "fetch"),
             router.attention.stirred,
+            partial(read_only_refusal, router.catalog),
+            Interruptions(router),
         )
         self._run_ms = 0  # the sum of all ticks
         self._batches = BatchCache()
@@ -77,12 +83,15 @@ class DispatcherRegistry:
         self._repairs = KeyedTasks(tasks, "repair")  # by group and entry, or 0 for derived rows
         router.instances.rests.append(self._time_to_work_ms)
         router.watch_catalog(self._stir_changed)
+        router.watch_read_only(self._wake_read_only)
 
     def dispatcher(self, group_id: int) -> Dispatcher:
-        """Returns a partition's dispatcher. Raises NotLeader unless this node leads it."""
+        """Returns a partition's dispatcher. Raises NotLeader unless this node leads it, and
+        RequestRefused READ_ONLY."""
         local = self._router.led_here(group_id)
         if local is None:
             raise NotLeader(f"node {self._router.node_id} does not lead group {group_id}")
+        require_writable(self._router.catalog, local.topic)
         return self._dispatcher(local)
 
     def queue_leader(self, group_id: int, subscription_id: str) -> tuple[LocalReplica, QueueLeader]:
@@ -102,7 +111,15 @@ class DispatcherRegistry:
 
     def admit(self, local: LocalReplica, append: Append) -> tuple[QueueLeader, Overflow] | bool:
         """Asks the queues of a partition that this node leads. See `Dispatcher.admit`."""
-        return not len(local.store.machine.queues) or self._dispatcher(local).admit(append)
+        return not self._has_served_queues(local) or self._dispatcher(local).admit(append)
+
+    def _has_served_queues(self, local: LocalReplica) -> bool:
+        return len(local.store.machine.queues) > 0 and self._context.read_only(local.topic) is None
+
+    def _wake_read_only(self) -> None:
+        for known in self._dispatchers.values():
+            if self._context.read_only(known.local.topic) is not None:
+                known.wake()
 
     def _refuse_if_opening(self, local: LocalReplica, subscription_id: str) -> None:
         """Raises RequestRefused NO_LEADER if a queue that the partition lacks is yet to open."""
@@ -180,7 +197,7 @@ class DispatcherRegistry:
             per_turn = 1_000 if policy_changes == catalog.policy_changes else MATCHED_PER_TURN
             edits, policy_changes = catalog.edits, catalog.policy_changes
             async for local in PacedItems(due, per_turn):
-                if len(local.store.machine.queues) and local.group.is_leader:
+                if self._has_served_queues(local) and local.group.is_leader:
                     for leader in self._dispatcher(local).tick(elapsed_ms, self._run_ms):
                         on_abandoned(local, leader)
 

@@ -142,10 +142,11 @@ class SupplyReporter(LeaderPart):
         if again_s < inf:
             self._timer = loop.call_later(max(0.001, again_s), self.review_soon)
 
-    def update(self, supply: Supply, suspects: int) -> None:
+    def update(self, supply: Supply, suspects: int, *, awaits_store: bool = False) -> None:
         """Takes the supply and the ready suspects that are left after the grants of a turn."""
         self.current = supply
-        self._updated.set()
+        if not awaits_store:  # The callers would ask for one turn after another meanwhile.
+            self._updated.set()
         records, reported = supply.records, self._report.records
         if not (records or reported or suspects or self._report.suspects):
             return

@@ -93,6 +93,7 @@ class AttachedConsumer:
         self.limits = limits_of(session)
         self.priority = session.priority
         self.selector = session.selector
+        self.batch_records_max = session.batch_records_max
 
         self.phase = NEW
         self.number = 0  # of its session in this partition; 0 until that is open
@@ -155,6 +156,10 @@ class AttachedConsumer:
     @property
     def has_credit(self) -> bool:
         return self._unused()[0] > 0
+
+    @property
+    def was_granted(self) -> bool:
+        return self._state.given_records > 0
 
     @property
     def window_share(self) -> int:

@@ -53,6 +53,7 @@ class DecodedBatch:
     """Holds the parts of a batch that some queue has needed, and their estimated size."""
 
     size_bytes: int = 0
+    data: bytes | None = None  # only of an offloaded batch
     columns: Columns | None = None
     body: RecordBatch | None = None
     cutter: BatchCutter | None = None
@@ -107,7 +108,8 @@ class BatchCache:
 class BatchReader:
     """Reads the batches of one partition and charges the work to the node's budget.
 
-    A place is the position of a record in its batch. Reads raise CorruptRow or CorruptEntry.
+    A place is the position of a record in its batch. Reads raise CorruptRow, which includes
+    NotCached, or CorruptEntry.
     """
 
     def __init__(self, store: PartitionStore, budget: WorkBudget, cache: BatchCache) -> None:
@@ -130,11 +132,28 @@ class BatchReader:
         assert stored is not None, f"record {offset} is unsettled but not stored"
         return stored
 
+    def load(self, stored: RecordRow) -> int:
+        """Keeps an offloaded batch, so that its next reads cannot miss. Returns the bytes read."""
+        if stored.base_offset >= self.store.machine.local_offset:
+            return 0
+        batch = self._cache.get(self._owner, stored.base_offset)
+        if batch.data is not None:
+            return 0
+        batch.data = self.store.batch(stored)
+        self._cache.grow(batch, len(batch.data))
+        return len(batch.data)
+
+    def batch(self, stored: RecordRow) -> bytes:
+        if stored.base_offset >= self.store.machine.local_offset:
+            return self.store.batch(stored)
+        self.load(stored)
+        return self._cache.get(self._owner, stored.base_offset).data or b""
+
     def select(self, stored: RecordRow, places: Sequence[int]) -> bytes:
         """Returns a batch of the records at these ascending places."""
         batch = self._cache.get(self._owner, stored.base_offset)
         if batch.cutter is None:
-            batch.cutter = BatchCutter(self.store.batch(stored), uncompressed_bytes_max=BYTES_LIMIT)
+            batch.cutter = BatchCutter(self.batch(stored), uncompressed_bytes_max=BYTES_LIMIT)
             self._cache.grow(
                 batch, batch.cutter.size_bytes + _CUTTER_RECORD_BYTES * stored.record_count
             )
@@ -260,7 +279,7 @@ class BatchReader:
     def _body(self, stored: RecordRow) -> RecordBatch:
         batch = self._cache.get(self._owner, stored.base_offset)
         if batch.body is None:
-            data = decompressed(self.store.batch(stored))
+            data = decompressed(self.batch(stored))
             batch.body = padded(RecordBatch.FromString(data), stored.record_count)
             self._decoded(batch, len(data) + stored.record_count * _RECORD_OVERHEAD_BYTES)
         return batch.body

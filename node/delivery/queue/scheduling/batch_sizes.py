@@ -9,9 +9,10 @@ from collections.abc import Sequence
 
 from node.base.records.compression import COMPRESSED
 from node.base.records.ingest import parse
+from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.messages import ENVELOPE_BYTES, record_sizes
 from node.log.read.request import ReceiveLimits
-from node.store.replica.store import PartitionStore, row_bytes, row_features
+from node.store.replica.store import row_bytes, row_features
 from node.store.storage.record_index import RecordRow
 from node.v1 import wire_pb2 as wire
 
@@ -19,18 +20,23 @@ from node.v1 import wire_pb2 as wire
 LOOKED_BYTES_MAX = 1 << 20
 _BATCH_COST_BYTES = 4 << 10  # the fixed cost of reading a batch, expressed in bytes
 _KNOWN_MAX = 1_000  # batches
+_COPY_DIVISOR = 4  # Copying a batch costs that much less than looking into it.
 
 
 class BatchSizes:
     """Measures batches for one queue, and counts in `read_bytes` what that has cost. The scheduler
     resets the count, and postpones further leases when it exceeds LOOKED_BYTES_MAX."""
 
-    def __init__(self, store: PartitionStore) -> None:
+    def __init__(self, reader: BatchReader) -> None:
         self.read_bytes = 0
-        self._store = store
+        self._reader = reader
         self._decompressed: dict[int, int] = {}  # bytes, by base offset
         # The base offset and record sizes of one batch, which may become hundreds of leases.
         self._measured: tuple[int, Sequence[int]] = -1, ()
+
+    def load(self, stored: RecordRow) -> None:
+        """Precedes every lease, which would count as an attempt even if the store is down."""
+        self.read_bytes += self._reader.load(stored) // _COPY_DIVISOR
 
     def whole(self, stored: RecordRow, limits: ReceiveLimits) -> int:
         """Returns the size of the batch as this consumer receives it."""
@@ -38,7 +44,7 @@ class BatchSizes:
             return row_bytes(stored)
         size = self._decompressed.get(stored.base_offset)
         if size is None:
-            size = decompressed_bytes(self._store.batch(stored))
+            size = decompressed_bytes(self._reader.batch(stored))
             self.read_bytes += _BATCH_COST_BYTES + row_bytes(stored)
             if len(self._decompressed) >= _KNOWN_MAX:
                 del self._decompressed[next(iter(self._decompressed))]
@@ -53,7 +59,7 @@ class BatchSizes:
     def fitting(self, stored: RecordRow, offset: int, count: int, limits: ReceiveLimits) -> int:
         """Returns how many records from `offset` on, at most `count`, fit into one message."""
         if self._measured[0] != stored.base_offset:
-            sizes = record_sizes(self._store.batch(stored))
+            sizes = record_sizes(self._reader.batch(stored))
             self.read_bytes += sum(sizes)
             self._measured = stored.base_offset, sizes
         left, place = limits.message_bytes_max - ENVELOPE_BYTES, offset - stored.base_offset

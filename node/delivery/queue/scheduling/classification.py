@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -25,6 +25,7 @@ from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting
 from node.partition.queues.turn import RecordGroup, Sorting
 from node.store.metadata.topics.subscription_settings import QueueSettings
+from node.store.replica.fetching import remote_blocks, until_miss
 from node.store.replica.store import row_columns, row_features
 from node.store.storage.record_index import RecordRow
 from node.v1.command_pb2 import Columns
@@ -154,6 +155,8 @@ class Classifier:
         if self._is_always_needed:
             return True
         has_time = self._reader.budget.time_slice()
+        if not self._skip_plain_blocks(has_time):
+            return False
         for stored in self._reader.scan(max(self._scanned_to, self._queue.cursor)):
             self._scanned_to = stored.next_offset
             if (priority := self._shared_priority(stored)) is None:
@@ -163,6 +166,21 @@ class Classifier:
                 self.plain_priority = priority
             if row_features(stored) & ADDRESSED:
                 self._addressed_end = stored.next_offset
+            if not has_time():
+                return False
+        return True
+
+    def _skip_plain_blocks(self, has_time: Callable[[], bool]) -> bool:
+        """Scans offloaded batches by their summaries. Returns False if the time has run out."""
+        offset, store = max(self._scanned_to, self._queue.cursor), self._reader.store
+        for block in remote_blocks(store, offset) if offset < store.machine.local_offset else ():
+            if block.features & (SCHEDULED | ADDRESSED):
+                break
+            if self.plain_priority:
+                self.require(max(offset, block.base_offset))
+                self.plain_priority = 0
+            self._scanned_to = block.next_offset
+            self._reader.budget.spend(ROW_US)
             if not has_time():
                 return False
         return True
@@ -201,6 +219,11 @@ class Classifier:
             self.is_needed_at(queue.cursor) or queue.cursor < self._addressed_end
         )
 
+    @property
+    def has_priorities_ahead(self) -> bool:
+        """Whether scanned batches with priorities are yet to be classified."""
+        return self._queue.cursor < min(self._scheduled_end, self._prioritized_end)
+
     def is_needed_at(self, offset: int) -> bool:
         """Returns whether even a plain batch is classified there, to reach a scheduled one."""
         return offset < self._scheduled_end or self._is_always_needed
@@ -228,9 +251,7 @@ class Classifier:
         self._promised = promised
         position, has_time = self._queue.cursor, self._reader.budget.time_slice()
         found, machine = [Classification(position)], self._reader.store.machine
-        for stored in self._reader.scan(position):
-            if not self.is_needed_for(stored):
-                break
+        for stored in until_miss(self._needed_from(position)):
             position = max(position, stored.base_offset)  # the cursor skips holes too
             while (position := machine.compacted.skip(position)) < stored.next_offset:
                 last, count = found[-1], min(stored.next_offset - position, ROW_OFFSETS_MAX)
@@ -251,6 +272,23 @@ class Classifier:
                     return [self._sorting(one, now_ms) for one in found if one.count]
         return [self._sorting(one, now_ms) for one in found if one.count]
 
+    def _needed_from(self, offset: int) -> Iterator[RecordRow]:
+        """Yields the next batches to classify, each with all that this has to read of it."""
+        settings = self._settings
+        is_filtered = settings.subject_filter or settings.filter or settings.selector
+        for stored in self._reader.scan(offset):
+            if not self.is_needed_for(stored):
+                return
+            if is_filtered or settings.tenant_header:
+                self._reader.load(stored)
+            yield stored
+
+    def _shares(self, row: Waiting, bits: int) -> Iterator[tuple[RecordRow, int]]:
+        for stored, share in self._reader.split(row.base_offset, bits):
+            if self._settings.tenant_header:
+                self._reader.load(stored)
+            yield stored, share
+
     def promote(
         self, row_id: int, bits: int, rest_due_ms: int, now_ms: int, leased_rows: Container[int]
     ) -> Sorting:
@@ -260,7 +298,7 @@ class Classifier:
         """
         row, has_time = self._queue.waiting[row_id], self._reader.budget.time_slice()
         found = Classification(row.base_offset, bits.bit_length())
-        for stored, share in self._reader.split(row.base_offset, bits):
+        for stored, share in until_miss(self._shares(row, bits)):
             if row_features(stored) & _ATTRIBUTES or self._has_own_attributes:
                 self._group(found, stored, share, now_ms)
             else:
@@ -276,7 +314,10 @@ class Classifier:
         """Returns the wanted bits from place `first` on, and how many records were examined."""
         reader, settings, wanted = self._reader, self._settings, run_bits(0, count)
         if row_features(stored) & ADDRESSED:  # a redriven batch bypasses its subscription's filters
-            is_own = reader.columns(stored).subscription_id == self._queue.subscription_id
+            addressee = reader.store.machine.mirror.addressee(
+                reader.columns(stored).subscription_id
+            )
+            is_own = addressee == self._queue.subscription_id
             return wanted if is_own else 0, count
         if settings.subject_filter:
             matches, end = reader.match(stored, settings.subject_filter, first, first + count)

@@ -23,6 +23,7 @@ from node.delivery.queue.scheduling.policy import Invalidate
 from node.partition.offset_bits import bits_at, offsets_of
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting
+from node.store.replica.fetching import until_miss
 
 TICK_MS = 250
 TIMETABLES_MAX = 1_024  # of up to 32 KiB each; further ones are read again when they are needed
@@ -186,7 +187,7 @@ class DelayPolicy:
     def _read(self, timetable: _Timetable, row: Waiting, has_time: Callable[[], bool]) -> bool:
         """Adds the records that the timetable lacks. Returns whether it is complete."""
         end, entries = timetable.end, list[int]()
-        for stored, bits in self._reader.split(row.base_offset, row.bits >> end << end):
+        for stored, bits in until_miss(self._reader.split(row.base_offset, row.bits >> end << end)):
             shift = row.base_offset - stored.base_offset
             places, columns = offsets_of(shift, bits), self._reader.columns(stored)
             times = wall_times_ms(

@@ -24,8 +24,8 @@ class LeaseBuilder:
     """Collects the `granted` and `selected` columns of a QueueTurn for the entry at `index`.
 
     A lease goes to the selector's current consumer and lies within one stored batch. It has at most
-    that consumer's share, by weight, of the `available` records. `capacity` is how many more the
-    queue may lease.
+    that consumer's share, by weight, of the `available` records, unless the consumer takes whole
+    batches. `capacity` is how many more the queue may lease.
     """
 
     def __init__(
@@ -65,7 +65,10 @@ class LeaseBuilder:
     def records_max(self, consumer: AttachedConsumer, batch_bytes: int, batch_records: int) -> int:
         """Returns how many records of such a batch the consumer may receive."""
         by_bytes = max(1, consumer.bytes_left * batch_records // max(1, batch_bytes))
-        return min(consumer.records_left, self.capacity, self._share * consumer.weight, by_bytes)
+        records = min(consumer.records_left, self.capacity, self._share * consumer.weight)
+        if records > 0 and batch_records <= consumer.batch_records_max:
+            records = batch_records
+        return min(records, by_bytes)
 
     def lease_range(self, first: int, count: int, size_bytes: int, terms: LeaseTerms) -> None:
         """Leases records at the cursor that are known to fit."""
@@ -133,6 +136,7 @@ class LeaseBuilder:
         while rest and reserves and self.capacity > AHEAD_RECORDS_MAX and self.count < LEASES_MAX:
             reserve, consumer = reserves[0]
             if reserve not in sizes:
+                self._sizes.load(stored)
                 batch_bytes = self._sizes.whole(stored, consumer.limits)
                 if not fits_whole(batch_bytes, stored.record_count, consumer.limits):
                     reserves.popleft()
@@ -164,6 +168,7 @@ class LeaseBuilder:
     ) -> tuple[int, int]:
         """Returns the lowest bits that the consumer can receive, and their size."""
         limits = consumer.limits
+        self._sizes.load(stored)
         batch_bytes = self._sizes.whole(stored, limits)
         count = self.records_max(consumer, batch_bytes, stored.record_count)
         if fits_whole(batch_bytes, stored.record_count, limits):

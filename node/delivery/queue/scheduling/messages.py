@@ -37,7 +37,7 @@ def leased_batch(
     """Returns the base offset and the batch to send. That is the whole stored batch if at least
     half of its records are leased, and otherwise only the lease's `runs` of offsets."""
     base_offset, is_whole = row.base_offset, 2 * lease.bits.bit_count() >= row.record_count
-    batch = reader.store.batch(row) if is_whole else b""
+    batch = reader.batch(row) if is_whole else b""
     if is_whole and row_features(row) & COMPRESSED and not limits.accepts_zstd:
         batch = decompressed(batch)
     if not (is_whole and fits_whole(len(batch), row.record_count, limits)):

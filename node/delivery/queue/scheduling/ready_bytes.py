@@ -5,6 +5,7 @@ from __future__ import annotations
 from array import array
 from collections import deque
 from collections.abc import Iterator
+from dataclasses import replace
 from itertools import accumulate
 
 from node.base.work.budget import RECORD_US
@@ -98,16 +99,21 @@ class ReadyBytes:
             at = _rank(before, first)
             change -= sum(sizes[at : at + last - first + 1])
             del sizes[at : at + last - first + 1]
-        for stored, share in self._reader.split(row.base_offset, row.bits & ~before):
-            records, shift = self._reader.records(stored), row.base_offset - stored.base_offset
-            for first, last in runs(0, share):
-                added = array("I", (len(records[n + shift].value) for n in range(first, last + 1)))
-                at = _rank(row.bits, first)
-                sizes[at:at] = added
-                change += sum(added)
-        self._reader.budget.spend(RECORD_US * (before ^ row.bits).bit_count())
-        self._rows[row_id] = row, sizes
-        self.in_rows += change
+        unread = row.bits & ~before
+        try:
+            for stored, share in self._reader.split(row.base_offset, unread):
+                records, shift = self._reader.records(stored), row.base_offset - stored.base_offset
+                for first, last in runs(0, share):
+                    places = range(first + shift, last + shift + 1)
+                    added = array("I", (len(records[place].value) for place in places))
+                    at = _rank(row.bits, first)
+                    sizes[at:at] = added
+                    change += sum(added)
+                unread ^= share
+        finally:  # A row may span more offloaded batches than a cache holds.
+            self._reader.budget.spend(RECORD_US * (before ^ row.bits ^ unread).bit_count())
+            self._rows[row_id] = replace(row, bits=row.bits ^ unread) if unread else row, sizes
+            self.in_rows += change
 
 
 class UnstableBytes:

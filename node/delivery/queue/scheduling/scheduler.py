@@ -11,7 +11,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import groupby, islice, starmap
 from operator import itemgetter
@@ -40,12 +40,17 @@ from node.log.read.request import ReceiveLimits
 from node.partition.commands import DEAD_LETTERS_MAX, QUEUE_ROWS_MAX, Append
 from node.partition.offset_bits import first_bit, lowest, run_bits
 from node.partition.queues.queue import Queue
+from node.partition.queues.rows import Waiting, within
 from node.partition.queues.turn import Eviction, GrantsAhead, RecordGroup, Selection, Sorting
 from node.store.metadata.topics.subscription_settings import QueueSettings
+from node.store.tiering.errors import NotCached
+from node.v1.consume_pb2 import Allow
 
 # A node that crashes may have appended records this long after the time that it last saved.
 _UNSAVED_MS_MAX = 30_000
 _INHERITED_LEASES_SAMPLED = 32
+# Leasing waits this long for the search of an offloaded backlog, which may hold urgent records.
+_PRIORITIES_WAIT_MS = 1_000
 
 
 @dataclass(slots=True)
@@ -66,6 +71,7 @@ class TurnPlan:
     is_partial: bool = False  # the next turn may find more records to lease
     has_more_work: bool = False  # another turn must follow, even if this one proposes nothing
     damage: StorageError | None = None  # cut the turn short; the other fields are still valid
+    miss: NotCached | None = None  # the same, until the offloaded records are fetched
 
     @property
     def removes_records(self) -> bool:
@@ -78,6 +84,8 @@ class LeaseScheduler:
     The leader calls `schedule`, proposes the plan and calls `turn_ended`, whether or not the plan
     was applied. The scheduler then reads the outcome from the state machine. `supply` describes
     what further credit could have leased in the last turn. MessageGroups explains `is_owner`.
+
+    The leader fetches a plan's `miss`, and also `wanted`, for which leasing does not wait.
     """
 
     def __init__(
@@ -93,7 +101,10 @@ class LeaseScheduler:
         self.is_classifying_all = False  # until the cursor has reached the end
         self.is_held = False  # nothing is leased until older partitions are finished
         self.holds_groups = False  # the same, but only for records of message groups
-        self.sizes = BatchSizes(reader.store)
+        self.wanted: NotCached | None = None
+        self.sizes = BatchSizes(reader)
+        self._wait_ends_ms = 0  # for the priorities of offloaded records
+        self._has_unread_leases = False  # of an earlier leader
         self._length = LengthLimit(queue, reader)
         # In a queue with rules: unleased records for which a consumer had credit when they arrived.
         self._promised = 0
@@ -178,16 +189,9 @@ class LeaseScheduler:
         records leases none, because the policies have yet to see its effect. `reserves` get what
         the consumers' credit leaves. The entry may requeue the records of `returning` leases.
         """
-        machine, backlog = self._store.machine, self._current_backlog(settings)
-        late_acks, targeting = late_acks or {}, self.targeting
-        targeting.begin_turn()
-        plan = self.plan = TurnPlan(leased_rows=dict.fromkeys(late_acks))
-        self._appends.prune(machine.applied_index, index)
-        self._appends.is_caught_up = False
-        backlog.oversized.offer(consumers)
-        leases, plan.granted_before = None, consumers.granted_records
-        if self._promised:
-            self._promised = consumers.credit_up_to(self._promised)
+        backlog = self._current_backlog(settings)
+        late_acks, targeting, leases = late_acks or {}, self.targeting, None
+        plan = self._begin_turn(consumers, late_acks, index)
         try:
             is_synced = backlog.sync_from_state(
                 now_ms, settled, can_promote=self._can_promote(), returning=returning
@@ -205,10 +209,13 @@ class LeaseScheduler:
                 if targeting.is_selecting:
                     targeting.search()
                 leases = self._lease_builder(consumers, settings, index, self._available_records())
+                self._free_capacity(leases, settings, settled)
                 self._fill_plan(leases, now_ms, settings, late_acks, deque(reserves))
             plan.is_partial |= bool(plan.sorted) or backlog.has_work or is_reclaiming
             plan.is_partial |= self.groups.are_seen and backlog.groups is None
             plan.has_more_work |= plan.is_partial
+        except NotCached as miss:
+            plan.miss, plan.is_partial, plan.has_more_work = miss, True, False
         except (CorruptRow, CorruptEntry) as error:
             plan.damage, plan.is_partial, plan.has_more_work = error, False, False
         if leases is not None:
@@ -218,6 +225,21 @@ class LeaseScheduler:
             targeting.end_turn(is_partial=plan.is_partial, has_capacity=has_capacity)
         self.is_classifying_all &= plan.is_partial
         self.supply = self._supply(settings)
+        return plan
+
+    def _begin_turn(
+        self, consumers: ConsumerSelector, late_acks: Mapping[int, int], index: int
+    ) -> TurnPlan:
+        self.targeting.begin_turn()
+        plan = self.plan = TurnPlan(leased_rows=dict.fromkeys(late_acks))
+        self._appends.prune(self._store.machine.applied_index, index)
+        self._appends.is_caught_up = False
+        self.backlog.oversized.offer(consumers)
+        plan.granted_before = consumers.granted_records
+        if self._promised:
+            self._promised = consumers.credit_up_to(self._promised)
+        if self._has_unread_leases:
+            self._find_inherited_groups()
         return plan
 
     def _reviews_ttl(self, now_ms: int) -> bool:
@@ -234,9 +256,14 @@ class LeaseScheduler:
 
     def _find_inherited_groups(self) -> None:
         """Lets the consumers of an earlier leader keep their groups, even if none is waiting."""
-        with suppress(StorageError):  # A turn finds the damage when it needs the record.
+        self._has_unread_leases = False
+        try:
             for lease in islice(self._queue.leases.values(), _INHERITED_LEASES_SAMPLED):
                 self.groups.are_in(self._reader.find(lease.base_offset + first_bit(lease.bits)))
+        except NotCached as miss:
+            self.wanted, self._has_unread_leases = miss, not self.groups.are_seen
+        except StorageError:
+            pass  # A turn finds the damage when it needs the record.
 
     def _available_records(self) -> int:
         """Returns how many records the consumers have to share."""
@@ -275,7 +302,17 @@ class LeaseScheduler:
         """Decides on an Append for a queue that rejects overflow. See `LengthLimit.admit`."""
         assert settings.rules is not None
         backlog = self._current_backlog(settings)
-        return self._length.sync_from_state(backlog, settings.rules) and self._length.admit(
+        try:
+            if not self._length.sync_from_state(backlog, settings.rules):
+                return False
+        except NotCached as miss:
+            # Producers do not wait for the store while the size of whole batches is in the limit.
+            self.wanted, rules = miss, settings.rules
+            stored_bytes = self._store.stored_bytes(self._queue.done_below) + len(append.batch)
+            if stored_bytes > (rules.length_bytes_max or 0):
+                return False
+            settings = replace(settings, rules=replace(rules, length_bytes_max=None))
+        return self._length.admit(
             append, backlog, settings, consumers, index=index, can_classify=self._will_classify()
         )
 
@@ -373,6 +410,20 @@ class LeaseScheduler:
             available=available,
         )
 
+    def _free_capacity(
+        self, leases: LeaseBuilder, settings: QueueSettings, settled: Sequence[int]
+    ) -> None:
+        """Lets a queue near its limit lease records in place of those that the turn settles."""
+        queue, leaving = self._queue, dict[int, int]()
+        is_paused = queue.is_backpressured or self.is_held
+        if settled and 2 * leases.capacity < settings.leased_records_max and not is_paused:
+            for lease_id, first, count in zip(*[iter(settled)] * 3, strict=True):
+                # Only a range that its lease holds completely is certain to be settled.
+                bits = within(lease, first, count) if (lease := queue.leases.get(lease_id)) else 0
+                if bits.bit_count() == count:
+                    leaving[lease_id] = leaving.get(lease_id, 0) | bits
+            leases.capacity += sum(bits.bit_count() for bits in leaving.values())
+
     def _fill_plan(
         self,
         leases: LeaseBuilder,
@@ -388,15 +439,16 @@ class LeaseScheduler:
         # A single active consumer expects its predecessor's records before newer ones.
         if self._suspects.begin_turn(backlog, now_ms) or settings.single_active_consumer:
             self._lease_suspects(leases, now_ms)
-        is_scanned = self._review_priorities()
-        if self._enforce(settings, leases, late_acks, is_scanned=is_scanned):
+        is_scanned = self._review_priorities(now_ms, is_used=bool(queue.sessions or leases.is_open))
+        may_lease = self._enforce(settings, leases, late_acks, is_scanned=is_scanned)
+        if may_lease and not (leases.is_open and self._awaits_priorities(now_ms, is_scanned)):
             self._lease_ready(leases)
             if reserves and self._may_reserve(leases):
                 self._reserve_ready(leases, reserves)
         self._promote(now_ms)
         position = queue.cursor
         if position < end:
-            plan.has_more_work |= not is_scanned and bool(queue.sessions)
+            plan.has_more_work |= not (is_scanned or self.wanted) and bool(queue.sessions)
             position = self._advance_cursor(leases, now_ms, settings)
             if reserves and plan.plain_records and not backlog.ready and self._may_reserve(leases):
                 position = self._reserve_new(leases, reserves, position)
@@ -408,7 +460,7 @@ class LeaseScheduler:
         if is_at_end and is_drained and queue.row_count < QUEUE_ROWS_MAX:
             plan.ahead = self._appends.lease_ahead(leases, queue.cursor, end)
 
-    def _review_priorities(self) -> bool:
+    def _review_priorities(self, now_ms: int, *, is_used: bool) -> bool:
         """Has the plain records classified if they must overtake rows, which otherwise go first.
         Returns whether the whole backlog has been scanned."""
         classifier, end = self.backlog.classifier, self._store.machine.stable_offset
@@ -417,7 +469,7 @@ class LeaseScheduler:
             self.recalls.offered(max(priorities))
         if self._queue.cursor >= end:
             return True
-        is_scanned = classifier.scan_ahead()
+        is_scanned = self._scan_ahead(now_ms, is_used=is_used or self.is_classifying_all)
         if self.is_classifying_all:
             classifier.require_doubtful()
         if priority := classifier.plain_priority:
@@ -425,6 +477,31 @@ class LeaseScheduler:
             if self.targeting.needs_turns or priority > min(priorities, default=priority):
                 classifier.require(end)
         return is_scanned
+
+    def _scan_ahead(self, now_ms: int, *, is_used: bool) -> bool:
+        try:
+            return self.backlog.classifier.scan_ahead()
+        except NotCached as miss:
+            if is_used:
+                if self._may_wait(now_ms):
+                    raise
+                self.wanted = miss
+            return False
+
+    def _awaits_priorities(self, now_ms: int, is_scanned: bool) -> bool:
+        """Returns whether leasing waits for the classification of an offloaded backlog, which ends
+        at every miss. Urgent records would otherwise be overtaken even in a short one."""
+        if self._queue.done_below >= self._store.machine.local_offset:
+            self._wait_ends_ms = 0
+        elif self.backlog.classifier.has_priorities_ahead:
+            return self._can_classify() and self._may_wait(now_ms)
+        elif is_scanned:
+            self._wait_ends_ms = 0
+        return False
+
+    def _may_wait(self, now_ms: int) -> bool:
+        self._wait_ends_ms = self._wait_ends_ms or now_ms + _PRIORITIES_WAIT_MS
+        return now_ms < self._wait_ends_ms
 
     def _rows_to_drop(self, now_ms: int, settings: QueueSettings) -> tuple[int, ...]:
         store = self._store
@@ -511,9 +588,11 @@ class LeaseScheduler:
             self._lease_in_order(leases, sys.maxsize)
             return
         before = len(leases.taken)
-        has_parked = self.targeting.lease(leases, partial(self._lease_in_order, leases, 1))
-        self.plan.has_more_work |= has_parked
-        self.plan.leased_rows.update((taken.source, None) for taken in leases.taken[before:])
+        try:
+            has_parked = self.targeting.lease(leases, partial(self._lease_in_order, leases, 1))
+            self.plan.has_more_work |= has_parked
+        finally:
+            self.plan.leased_rows.update((taken.source, None) for taken in leases.taken[before:])
 
     def _lease_in_order(self, leases: LeaseBuilder, rounds: int) -> bool:
         """Serves consumers that may receive any record. Returns False if it had to stop early."""
@@ -531,12 +610,21 @@ class LeaseScheduler:
                 if self.groups.are_in(stored):
                     return False  # The next turn keeps track of groups.
             consumer = leases.consumers.current
+            if consumer.session.isolates_last_attempts and self._is_last_attempt(row):
+                # Otherwise a record that crashes its consumer would take others with it.
+                alone = 0 if consumer.was_granted else lowest(bits, 1)
+                if alone and leases.lease_to(consumer, stored, row_id, row, alone):
+                    ready.take(row_id, alone)
+                    self.plan.leased_rows[row_id] = None
+                consumer.allow(Allow())
+                continue
             takes_run = backlog.key_order is not None and consumer.session.key_runs
             offered = lowest(bits, 1 if takes_run else records_max)
             if takes_run and leases.lease_to(consumer, stored, row_id, row, offered):
                 ready.take(row_id, offered)
                 self.plan.leased_rows[row_id] = None
-                self._lease_run(leases, consumer, row_id, offset)
+                with suppress(NotCached):  # The run ends there.
+                    self._lease_run(leases, consumer, row_id, offset)
             elif leased := leases.lease_waiting(stored, row_id, row, offered):
                 ready.take(row_id, leased)
                 self.plan.leased_rows[row_id] = None
@@ -545,6 +633,9 @@ class LeaseScheduler:
                 ready.put(row_id, row, bits ^ 1 << place)
                 self.plan.is_partial = True  # the unused credit may fit other oversized records
         return True
+
+    def _is_last_attempt(self, row: Waiting) -> bool:
+        return 2 < self.groups.settings.failed_attempts_max <= row.history.failed_attempts + 1
 
     def _may_reserve(self, leases: LeaseBuilder) -> bool:
         """Selections are applied after ranges, so they would get higher ids than the reserves."""
@@ -699,6 +790,8 @@ class LeaseScheduler:
         plan, ready = self.plan, self.backlog.ready
         if plan.damage is not None:
             return Supply()
+        if plan.miss is not None:  # Credit stays here for the records that are being fetched.
+            return self.supply._replace(is_partial=True)
         # A tenant's priorities must not attract credit away from the tenants of other partitions.
         plain = self.backlog.classifier.plain_priority if plan.plain_records else 0
         priority = 0 if settings.tenant_header else max((plain, *ready.records_by_priority))

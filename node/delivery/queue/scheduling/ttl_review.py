@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Callable
 
 from node.base.records.ingest import FEATURES
 from node.base.work.budget import RECORD_US, ROW_US
@@ -13,9 +14,11 @@ from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting
 from node.partition.queues.turn import RecordGroup, Sorting
 from node.store.metadata.topics.subscription_settings import QueueSettings
+from node.store.replica.fetching import until_miss
 from node.store.replica.instance import InstanceStore
 from node.store.replica.store import row_features
 from node.store.storage.record_index import RecordRow
+from node.store.tiering.errors import NotCached
 from node.v1.command_pb2 import Columns
 
 _SLACK_MS = 1_000  # for rounding, and for the time that a waiting consumer is granted
@@ -76,28 +79,38 @@ class TtlReview:
             moved = sum(group.bits for group in sorting.groups)
             if (row := waiting.get(sorting.source)) is not None and row.bits & moved:
                 self._pending[sorting.source] = row.bits, is_exact
+        was_urgent = self._is_urgent
         self._planned, self._is_urgent, room = [], False, _GROUPS_MAX
-        while self._pending and room > 0 and has_time():
-            self._reader.budget.spend(ROW_US)
-            row_id, (bits, is_exact) = next(iter(self._pending.items()))
-            groups: dict[int, int] = {}
-            if (row := waiting.get(row_id)) and row_id < self._unloaded_below:
-                is_exact = is_exact or self._may_expire_early(row)
-            if row and (bits := self._reviewed(row, bits, is_exact)):
-                for stored, share in self._reader.split(row.base_offset, bits):
-                    self._add(groups, row, stored, share, now_ms, is_exact=is_exact)
-                    bits ^= share
-                    if len(groups) >= room or not has_time():
-                        break
-                room -= len(groups)
-            if row and groups:
-                self._is_urgent |= any(0 < at_ms <= now_ms for at_ms in groups)
-                self._planned.append((_sorting(row_id, row, groups), is_exact))
-            if row and bits and (room <= 0 or not has_time()):
-                self._pending[row_id] = bits, is_exact
-            else:
-                del self._pending[row_id]
+        try:
+            while self._pending and room > 0 and has_time():
+                room -= self._review_next(now_ms, room, has_time)
+        except NotCached:
+            self._is_urgent |= was_urgent
+            if not self._planned:
+                raise
         return [sorting for sorting, _ in self._planned]
+
+    def _review_next(self, now_ms: int, room: int, has_time: Callable[[], bool]) -> int:
+        """Reviews the first pending row, or a part of it. Returns the number of planned groups."""
+        self._reader.budget.spend(ROW_US)
+        row_id, (bits, is_exact) = next(iter(self._pending.items()))
+        groups: dict[int, int] = {}
+        if (row := self._queue.waiting.get(row_id)) and row_id < self._unloaded_below:
+            is_exact = is_exact or self._may_expire_early(row)
+        if row and (bits := self._reviewed(row, bits, is_exact)):
+            for stored, share in until_miss(self._reader.split(row.base_offset, bits)):
+                self._add(groups, row, stored, share, now_ms, is_exact=is_exact)
+                bits ^= share
+                if len(groups) >= room or not has_time():
+                    break
+        if row and groups:
+            self._is_urgent |= any(0 < at_ms <= now_ms for at_ms in groups)
+            self._planned.append((_sorting(row_id, row, groups), is_exact))
+        if row and bits:
+            self._pending[row_id] = bits, is_exact
+        else:
+            del self._pending[row_id]
+        return len(groups)
 
     def _add_all(self, *, is_exact: bool) -> None:
         self._pending = OrderedDict.fromkeys(self._queue.waiting, (_ALL_BITS, is_exact))

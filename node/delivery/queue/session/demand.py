@@ -118,6 +118,10 @@ class DemandPool:
         """Returns whether the leaders of all these partitions report that they have no records."""
         return all(one in self.reporting and one not in self._supplies for one in partitions)
 
+    def unclaimed(self, partition: int) -> int:
+        """Returns how many records are on offer in a partition that has some."""
+        return self._supplies[partition].unclaimed
+
     def has_supply(self, partition: int, waiter: Waiter) -> bool:
         supply = self._supplies.get(partition)
         return supply is not None and supply.is_for(waiter)

@@ -133,6 +133,23 @@ class PullService:
             changes=True,
             relays=True,
         )
+        self._take_over = router.offer("queue.pull_take_over", self._take_over_here, relays=True)
+
+    async def lease(
+        self, group_id: int, request: own.PullPartitionRequest, deadline: Deadline
+    ) -> own.PullPartitionResponse:
+        """Pulls from one partition, for a caller that does not repeat the request."""
+        try:
+            return await self._router.ask(group_id, self._pull, request, deadline)
+        except (asyncio.CancelledError, RequestRefused):
+            self._start_release(group_id, request.consumer)
+            raise
+
+    async def take_over(
+        self, group_id: int, request: own.PullLookRequest, deadline: Deadline
+    ) -> own.PullLookResponse:
+        """Releases the other leases of the request's caller, if it names one, and then looks."""
+        return await self._router.ask(group_id, self._take_over, request, deadline)
 
     async def pull(
         self,
@@ -249,17 +266,19 @@ class PullService:
 
     def _give_up(self, search: _Search) -> None:
         if search.is_single_attempt and search.leasing_group_id:
-            with contextlib.suppress(TaskGroupClosing):
-                self._tasks.start(self._release_abandoned(search), name="abandoned pull")
+            self._start_release(search.leasing_group_id, search.look)
 
-    async def _release_abandoned(self, search: _Search) -> None:
-        """Returns the records of a pull that nobody will receive. If it fails, they expire."""
+    def _start_release(self, group_id: int, pull: own.PullLookRequest | own.OpenConsumer) -> None:
         request = own.CloseSessionRequest(
-            subscription_id=search.look.subscription_id, session_id=search.look.session_id
+            subscription_id=pull.subscription_id, session_id=pull.session_id
         )
+        with contextlib.suppress(TaskGroupClosing):
+            self._tasks.start(self._release_abandoned(group_id, request), name="abandoned pull")
+
+    async def _release_abandoned(self, group_id: int, request: own.CloseSessionRequest) -> None:
+        """Returns the records of a pull that nobody will receive. If it fails, they expire."""
         with contextlib.suppress(RequestRefused):
-            within = Deadline(HOLD_S)
-            await self._router.ask(search.leasing_group_id, self._abandon, request, within)
+            await self._router.ask(group_id, self._abandon, request, Deadline(HOLD_S))
 
     async def _wait(
         self, search: _Search, poll: LongPoll, request: own.PullPartitionRequest, until: float
@@ -364,6 +383,7 @@ class PullService:
             return await _look_selectively(leader, request)
         if not holds:
             await _refresh_supply(local, leader)
+            leader.planner.check_store()
         if request.wait_ms and not holds:
             leader.lifetime.waiting_pulls += 1
             try:
@@ -397,6 +417,20 @@ class PullService:
             await outcomes
         return await self._look_here(local, request)
 
+    async def _take_over_here(
+        self, local: LocalReplica, request: own.PullLookRequest
+    ) -> own.PullLookResponse:
+        """The consumer has survived whatever ended its earlier sessions, so no attempt fails."""
+        _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
+        queue, settle = leader.queue, own.SettleRequest(is_interrupted=True)
+        for number in leader.consumers.sessions_of(request.caller):
+            if not queue.sessions[number].session_id.startswith(request.session_id):
+                for lease_id in queue.leases_of[number]:
+                    settle.returned.extend((lease_id, 0, 0, 0, 0))
+        if settle.returned:
+            await leader.settle(settle)
+        return await self._look_here(local, request)
+
     async def _pull_here(
         self, local: LocalReplica, request: own.PullPartitionRequest
     ) -> own.PullPartitionResponse:
@@ -417,7 +451,8 @@ class PullService:
                 await _await_grants(consumer, pull.changed)
             else:
                 await _obtain_leases(leader, pull, request, is_repeat=is_repeat)
-            await self._take_deliveries(AttachedPartition(local, leader, consumer), answer)
+            attached = AttachedPartition(local, leader, consumer)
+            await self._take_deliveries(attached, answer, has_receipts=not request.omits_receipts)
             for offset in consumer.skipped:
                 skipped = record_skipped(consumer.limits, local.partition, offset)
                 answer.records_skipped.append(skipped)
@@ -433,6 +468,7 @@ class PullService:
             raise consumer.detached
         if not answer.deliveries:
             await leader.sessions.closings.close(session_id)
+            leader.planner.check_store()
         elif request.expires_at_once:
             await _extend(leader, (one.lease_id for one in answer.deliveries), EXPIRE_NOW)
             for delivery in answer.deliveries:
@@ -447,7 +483,7 @@ class PullService:
         return own.CloseSessionResponse(was_open=await leader.parked.release(request.session_id))
 
     async def _take_deliveries(
-        self, attached: AttachedPartition, answer: own.PullPartitionResponse
+        self, attached: AttachedPartition, answer: own.PullPartitionResponse, *, has_receipts: bool
     ) -> None:
         """Adds the leases that fit into one message, and releases the others. They may not all fit,
         because a partly leased batch may be sent whole."""
@@ -457,7 +493,8 @@ class PullService:
             delivery = await attached.next_delivery(self._router.repair)
             if delivery is None:
                 continue
-            delivery.receipts.extend(receipts_of(leader.queue.subscription_id, delivery))
+            if has_receipts:
+                delivery.receipts.extend(receipts_of(leader.queue.subscription_id, delivery))
             bytes_left -= (size := delivery.ByteSize())
             if bytes_left < 0 and answer.deliveries:
                 await leader.settle(undelivered([delivery.lease_id, *consumer.unsent]))
@@ -549,6 +586,7 @@ async def _may_find_records(
     """Returns whether a new pull is worth a session, which costs log entries."""
     if request.is_direct:
         await _refresh_supply(local, leader)
+        leader.planner.check_store()
         return _has_records(leader)
     return not (leader.sessions.is_reserved() or (request.is_offered and leader.supply.is_taken))
 
@@ -584,6 +622,7 @@ async def _look_selectively(
             pass
         finally:
             leader.lifetime.waiting_pulls -= 1
+        leader.planner.check_store()
         head = scan.matches.head()
         return own.PullLookResponse(has_records=has_records(), priority=-head[0] if head else 0)
 

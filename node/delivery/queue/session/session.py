@@ -52,7 +52,13 @@ _HEARTBEAT_S = 1.0
 _RELAY_TICKS = 2  # of _HEARTBEAT_S; an older heartbeat is not relayed
 _START_S_MAX = 0.25  # the first credit waits this long for all leaders, so that priorities hold
 # A leader that detaches the consumer for one of these reasons ends its session.
-_FINAL_REASONS = ("SESSION_REPLACED", "SESSION_EXPIRED", "SUBSCRIPTION_NOT_FOUND", "QUOTA")
+_FINAL_REASONS = (
+    "SESSION_REPLACED",
+    "SESSION_EXPIRED",
+    "SUBSCRIPTION_NOT_FOUND",
+    "QUOTA",
+    "READ_ONLY",
+)
 _DIRECT = pb.Settle()  # This stands for a request of `settle_directly`.
 
 

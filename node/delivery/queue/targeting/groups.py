@@ -69,7 +69,8 @@ class MessageGroups:
     """Derives the groups of a queue from its rows. See EligibilityPolicy.
 
     `is_owner` says whether a session stands for a consumer, which can keep a group while it holds
-    none of its records. `selected` returns the mask of a session's selector for a row.
+    none of its records. `selected` returns the mask of a session's selector for a row. The rows do
+    not show who keeps such a group, so those owners are taken from the `previous` index.
     """
 
     def __init__(
@@ -82,6 +83,7 @@ class MessageGroups:
         *,
         is_owner: Callable[[int], bool],
         selected: Callable[[int, int], int],
+        previous: MessageGroups | None,
     ) -> None:
         self.lanes: dict[int, Lane] = {}  # by session
         self.parked: dict[int, int] = {}  # bits by row
@@ -101,6 +103,9 @@ class MessageGroups:
         self._parked_bytes = 0
         self._held: dict[int, _Claim] = {}  # by lease or prepared row
         self._retries: dict[int, _Claim] = {}  # by waiting row that is not due
+        self._carried: list[Group] = []  # of the previous index
+        if previous is not None:
+            self._carried = [*previous._carried, *previous._groups.values()]
         self._new_rows = deque(sorted((*queue.leases, *queue.prepared)))
         self._inherited_below = queue.next_id
         self._planned: list[Group] = []  # each with a hold for the latest turn
@@ -113,7 +118,7 @@ class MessageGroups:
 
     @property
     def has_work(self) -> bool:
-        return bool(self._new_rows or self._changed)
+        return bool(self._carried or self._new_rows or self._changed)
 
     @property
     def is_unused(self) -> bool:
@@ -175,6 +180,10 @@ class MessageGroups:
         """
         queue, budget = self._queue, self._reader.budget
         has_time = budget.time_slice()
+        while self._carried:
+            if not has_time():
+                return False
+            self._carry_over(self._carried.pop())
         while self._new_rows:
             if not has_time():
                 return False
@@ -205,6 +214,14 @@ class MessageGroups:
         while self._changed and has_time():
             self._place(self._changed.popitem()[0])
         return not self._changed
+
+    def _carry_over(self, old: Group) -> None:
+        self._reader.budget.spend(RECORD_US)
+        if old.is_sticky:
+            group = self._group(old.key)
+            self._assign(group, old.session)
+            group.is_sticky = True
+            self._changed[group] = None
 
     def _index(self, row_id: int) -> None:
         queue = self._queue

@@ -14,6 +14,7 @@ from node.delivery.queue.targeting.equality_index import IndexedSelector
 from node.delivery.queue.targeting.lane import Head, Lane
 from node.partition.offset_bits import lowest, offsets_of
 from node.partition.queues.rows import Waiting, below
+from node.store.replica.fetching import until_miss
 from quorumq.v1.records_pb2 import Record
 
 _LOOK_AHEAD_RECORDS = 2_048
@@ -28,7 +29,7 @@ def records_from(
     offset: int, available: AvailableRows, reader: BatchReader
 ) -> list[NewRecord] | None:
     """Prepares the few available records from this offset on for many scans. Returns None if they
-    are too large for one time slice."""
+    are too large for one time slice, or offloaded."""
     found, has_time = [], reader.budget.time_slice()
     while offset < available.end:
         end, row_ids = available.block_from(offset)
@@ -36,7 +37,7 @@ def records_from(
             row = available.rows[row_id]
             bits = available.bits[row_id] & below(row, end) & ~below(row, offset)
             for at in offsets_of(row.base_offset, bits):
-                if not has_time():
+                if at < reader.store.machine.local_offset or not has_time():
                     return None
                 stored = reader.find(at)
                 record = reader.records(stored)[at - stored.base_offset]
@@ -138,7 +139,7 @@ class SelectorScan:
             budget.spend(ROW_US)
         examined = found = 0
         offered = lowest(self.unexamined.visible(row_id), _STEP_US // _RECORD_US)
-        for place, record in _records_of(row, offered, reader):
+        for place, record in until_miss(_records_of(row, offered, reader)):
             values = selector_lookup(record, row.history.delivery_count + 1)
             if selector.selects(*available.locate(row.base_offset + place), values):
                 found |= 1 << place

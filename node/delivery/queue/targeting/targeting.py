@@ -103,6 +103,7 @@ class Targeting:
                 backlog.invalidate,
                 is_owner=self._is_owner,
                 selected=self._selected,
+                previous=self.groups,
             )
         if self.is_in_use:
             backlog.publish_to(available, self.groups)

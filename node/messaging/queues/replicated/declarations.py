@@ -104,6 +104,23 @@ class QueueDeclarations:
             raise _no_queue(key)
         return queue
 
+    async def set_attribute(
+        self, queue: NamedQueue, name: str, derive: Callable[[bytes], bytes], call: Call
+    ) -> None:
+        """Stores what `derive` makes of an attribute's current value, unless that is the same."""
+
+        def make(request_id: int) -> o.PutObject | None:
+            current = self.directory.get(queue.key)
+            if current is None or current.subscription_id != queue.subscription_id:
+                raise _no_queue(queue.key)
+            old = current.attributes.get(name, b"")
+            if (value := derive(old)) == old:
+                return None
+            attributes = _checked({**current.attributes, name: value})
+            return _put(current, request_id, attributes=attributes, is_opening=current.is_opening)
+
+        await self._objects.write(make, Deadline.of(call))
+
     async def delete(self, queue: NamedQueue, call: Call) -> None:
         """Deletes what was created for the queue, but no topic that has other subscriptions."""
         topic = self._catalog.topic_by_id(queue.topic_id)

@@ -137,6 +137,9 @@ class ReplicatedQueue:
         row = catalog.subscription_by_id(self._row.subscription_id)
         if row is not None and (policies := policies_of(catalog)):
             policies.matching(queue_subject(catalog, row)).name_in(info)
+        topic = catalog.topic(row.topic) if row is not None and catalog.mirrors else None
+        if topic is not None and (reason := catalog.why_read_only(topic)):
+            info.read_only_reason = reason
         return info
 
     async def count(

@@ -15,13 +15,16 @@ from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.lifetime import Usage, abandoned
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.leader.registry import DispatcherRegistry
+from node.delivery.queue.leader.viewing import view_queue
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.unused import reap
 from node.log.queue_opening import due_opening
 from node.log.read.held_back import await_purge_end, held_back_records
 from node.messaging.queues.replicated.declarations import QueueDeclarations
 from node.partition import commands
+from node.partition.queues.queue import Queue
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter, propose
+from node.store.metadata.read_only import read_only_refusal, require_writable
 from node.store.replica.local import LocalReplica
 from node.store.replica.open_transactions import blocking_transaction
 from node.v1.consume_pb2 import CountQueueRequest
@@ -71,6 +74,7 @@ class QueueViews:
 
     async def _leader(self, local: LocalReplica, subscription_id: str) -> QueueLeader:
         """Returns the queue's leader once its counts are current. Raises RequestRefused."""
+        require_writable(self._router.catalog, local.topic)
         if (opening := due_opening(self._router.catalog, local)) is None:
             await local.group.read_index()
         else:
@@ -95,7 +99,15 @@ class QueueViews:
             raise abandoned()
         return leader
 
+    def _is_read_only(self, local: LocalReplica) -> bool:
+        return read_only_refusal(self._router.catalog, local.topic) is not None
+
     async def _count(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
+        if self._is_read_only(local) and not (request.is_poll or request.session_id):
+            await local.group.read_index()
+            catalog, find = self._router.catalog, self._dispatchers.queue_leader
+            queue, _ = view_queue(catalog, find, local, request.subscription_id)
+            return _stored_counts(local, queue)
         leader = await self._leader(local, request.subscription_id)
         if request.session_id:
             return await _counts_of_session(leader, request.session_id)
@@ -104,6 +116,8 @@ class QueueViews:
         return await _counts(local, leader, renew=request.renew)
 
     async def _claim(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
+        if self._is_read_only(local):
+            return await self._count(local, request)
         leader = await self._leader(local, request.subscription_id)
         leader.lifetime.claim()
         return await _counts(local, leader, renew=request.renew)
@@ -152,14 +166,25 @@ async def _counts(local: LocalReplica, leader: QueueLeader, *, renew: bool) -> p
         leader.lifetime.renew()
         await leader.idle_mark.record_use()
     blocking = blocking_transaction(local)
+    held, connected = local.store.machine.mqtt.use_of(leader.queue)
     return pb.QueueInfo(
         ready_messages=leader.scheduler.ready_records + leader.reserves.records,
-        unacknowledged_messages=leader.queue.leased_records - leader.reserves.records,
+        unacknowledged_messages=leader.queue.leased_records - leader.reserves.records + held,
         delayed_messages=leader.queue.delayed_records - leader.scheduler.backlog.due_retry_records,
-        consumers=leader.consumers.census.consumers,
+        consumers=leader.consumers.census.consumers + connected,
         activity=leader.activity.report(),
         withheld_messages=blocking.withheld_records if blocking else None,
         blocking_transaction_id=blocking.transaction_id if blocking else None,
+    )
+
+
+def _stored_counts(local: LocalReplica, queue: Queue) -> pb.QueueInfo:
+    """Counts a queue without a leader, in which records that have become due are still delayed."""
+    backlog = queue.backlog_records(local.store.machine.stable_offset)
+    return pb.QueueInfo(
+        ready_messages=backlog - queue.delayed_records,
+        unacknowledged_messages=queue.leased_records + local.store.machine.mqtt.use_of(queue)[0],
+        delayed_messages=queue.delayed_records,
     )
 
 

@@ -134,7 +134,7 @@ class Producing:
         is_compressed = encoded[2]
         async with self._link.inflating() if is_compressed else nullcontext():
             try:
-                await self._link.work.run(_filling(message, *encoded))
+                await self._link.work.run(filling(message, *encoded))
             except JmsError as error:
                 self._conclude(head, size, asked, transaction, error)
                 return
@@ -169,7 +169,7 @@ class Producing:
                 set_body(message, content, is_compressed)
         else:
             try:
-                self._link.work.quickly(_filling(message, content, properties, is_compressed))
+                self._link.work.quickly(filling(message, content, properties, is_compressed))
             except NotQuick:
                 return False
             inflated = len(message.body or b"") // BYTES_PER_WORK if is_compressed else 0
@@ -218,7 +218,7 @@ def _and_set(done: SendListener, event: asyncio.Event, failure: DestinationError
     done(failure)
 
 
-def _filling(
+def filling(
     message: Message, content: bytes | None, properties: bytes | None, is_compressed: bool
 ) -> Steps[None]:
     """Decodes the properties and the body. Raises JmsError."""

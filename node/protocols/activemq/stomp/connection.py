@@ -34,6 +34,7 @@ from node.protocols.connection.heartbeats import HeartbeatTimer, enable_keepaliv
 from node.protocols.connection.intake import Parser
 from node.protocols.connection.reservations import LARGE_BODY_BYTES
 from node.protocols.connection.server import ProtocolServer
+from quorumq.channel import CLUSTER_ID_HEADER
 from quorumq.v1.connections_pb2 import ConnectionInfo
 
 LOGIN_S_MAX = 10.0
@@ -311,7 +312,7 @@ class StompConnection(ClientConnection):
         # This frame is not escaped in any version.
         session = client_id or connection_id
         headers = handshake.connected_headers(frame, version, heartbeats, session, node.version)
-        self.send_frame("CONNECTED", headers)
+        self.send_frame("CONNECTED", headers | {CLUSTER_ID_HEADER: node.cluster_id()})
         self._frames.version, self._frames.is_trusted = version, True
         self._begin_heartbeats(heartbeats)
         if self._give_up_at == float("inf"):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 
 from node.protocols.activemq.stomp.frames import FatalError, Frame, Version, quoted
 
@@ -26,9 +27,11 @@ _LENGTH = re.compile(r"\s*\+?([0-9]{1,18})\s*")
 class FrameParser:
     """Examines each byte a bounded number of times, however the input is divided into reads."""
 
-    def __init__(self) -> None:
+    def __init__(self, commands: Mapping[str, str] = _COMMANDS) -> None:
+        self._commands = commands
         self.version = Version.V1_0
         self.is_trusted = False
+        self.body_end = b"\0"  # of a frame without content-length
         self._buffer = bytearray()
         self._scanned = 0  # What is being looked for does not begin before this position.
         self._frame: Frame | None = None  # Its head has left the buffer.
@@ -59,10 +62,10 @@ class FrameParser:
         buffer, end = self._buffer, self.body_length
         if end is None:
             limit = self._body_bytes_max()
-            if (end := buffer.find(0, self._scanned, limit + 1)) < 0:
+            if (end := buffer.find(self.body_end, self._scanned, limit + len(self.body_end))) < 0:
                 if len(buffer) > limit:
                     raise FatalError(f"the body of a frame exceeds the limit of {limit} bytes")
-                self._scanned = len(buffer)
+                self._scanned = max(len(buffer) + 1 - len(self.body_end), 0)
                 return None
         elif len(buffer) <= end:
             return None
@@ -94,7 +97,8 @@ class FrameParser:
         frame.size = end
         del buffer[:end]
         # Some clients copy the headers of a message, and with them its length, into an ACK.
-        if frame.command == "SEND" and (text := frame.headers.get("content-length")) is not None:
+        has_body = frame.command in ("SEND", "MESSAGE")
+        if has_body and (text := frame.headers.get("content-length")) is not None:
             self.body_length = self._parse_length(text)
         self._scanned, self._frame = 0, frame
         return frame
@@ -103,7 +107,7 @@ class FrameParser:
         first, *lines = head.split("\n", HEADERS_MAX + 1)
         if len(lines) > HEADERS_MAX:
             raise FatalError(f"a frame exceeds the limit of {HEADERS_MAX} headers")
-        if (command := _COMMANDS.get(first.rstrip())) is None:
+        if (command := self._commands.get(first.rstrip())) is None:
             raise FatalError(f"Unknown STOMP action: {quoted(first)}")
         version = self.version
         # In 1.1, a carriage return is data, unless the client evidently ends its lines with one.

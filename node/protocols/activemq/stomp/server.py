@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from node.protocols.activemq.destinations.service import Destinations
 from node.protocols.activemq.stomp.connection import LOGIN_S_MAX, StompConnection
-from node.protocols.activemq.stomp.origins import OriginPolicy
 from node.protocols.activemq.stomp.websocket_connection import StompWebSocketConnection
 from node.protocols.connection.budget import MemoryBudget
 from node.protocols.connection.listener import Port
 from node.protocols.connection.server import ProtocolServer, ServerParts
+from node.protocols.websocket.origins import OriginPolicy
 
 RECEIVING_BYTES_MAX = 128 << 20
 _DRAIN_S = 5.0
@@ -35,7 +35,7 @@ class StompWebSocketServer(StompServer):
 
     def __init__(self, node: ServerParts, port: Port) -> None:
         super().__init__(node, port, "stomp_websocket")
-        self._origins = OriginPolicy(node.config)
+        self._origins = OriginPolicy(node.config, self.name)
 
     def new_connection(self) -> StompConnection:
         return StompWebSocketConnection(self, self.destinations, self._origins)

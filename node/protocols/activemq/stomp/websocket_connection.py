@@ -5,9 +5,11 @@ from __future__ import annotations
 from node.base.work.steps import Steps, completed
 from node.protocols.activemq.destinations.service import Destinations
 from node.protocols.activemq.stomp.connection import StompConnection
-from node.protocols.activemq.stomp.origins import OriginPolicy
-from node.protocols.activemq.stomp.websocket import WebSocket, WebSocketClosed
 from node.protocols.connection.server import ProtocolServer
+from node.protocols.websocket.origins import OriginPolicy
+from node.protocols.websocket.stream import Carried, WebSocket, WebSocketClosed
+
+_STOMP = Carried("STOMP", ("v12.stomp", "v11.stomp", "v10.stomp", "stomp"))
 
 
 class StompWebSocketConnection(StompConnection):
@@ -20,7 +22,7 @@ class StompWebSocketConnection(StompConnection):
         super().__init__(server, destinations)
 
     def _new_input(self) -> WebSocket:
-        self._websocket = WebSocket(self._frames, self._origins, self._write)
+        self._websocket = WebSocket(_STOMP, self._frames, self._origins, self._write)
         return self._websocket
 
     def _decode(self) -> bool:

@@ -9,10 +9,12 @@ from node.protocols.http.rabbitmq import listing
 from node.protocols.http.rabbitmq.call import ManagementCall, missing, node_name
 from quorumq.v1 import admin_pb2 as pb
 
-_RENAMED = {"stomp_websocket": "http/web-stomp"}
+_RENAMED = {"mqtt_websocket": "http/web-mqtt", "stomp_websocket": "http/web-stomp"}
 _ENCRYPTED = {
     "amqp": "amqp/ssl",
     "http": "https",
+    "mqtt": "mqtt/ssl",
+    "mqtt_websocket": "https/web-mqtt",
     "stomp": "stomp/ssl",
     "stomp_websocket": "https/web-stomp",
 }

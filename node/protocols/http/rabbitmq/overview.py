@@ -167,7 +167,7 @@ async def _vhosts(call: ManagementCall) -> list[JsonObject]:
 
 def _crowded_namespaces(call: ManagementCall) -> list[str]:
     """Returns the namespaces with shared topics if the caller may describe the cluster."""
-    return call.api.queues.shared_namespaces() if call.context.may_list(None) else []
+    return call.api.queues.shared_namespaces() if call.context.may_list_all() else []
 
 
 def _wants_counts(call: ManagementCall, *fields: str) -> bool:

@@ -56,15 +56,16 @@ class AclRequests(KafkaModule):
 
     async def _create(self, call: KafkaCall, request: Any) -> Any:
         outcomes: dict[int, Outcome] = {}
-        by_principal = defaultdict[str, dict[int, AclRule]](dict)
+        # Denies come first, so that no right of the request is in force without its exceptions.
+        by_principal = defaultdict[tuple[bool, str], dict[int, AclRule]](dict)
         for number, creation in enumerate(request.creations):
             try:
                 rule = rule_of(_binding(creation))
-                by_principal[rule.principal][number] = rule
+                by_principal[not rule.is_deny, rule.principal][number] = rule
             except KafkaRefused as why:
                 outcomes[number] = failure(call, why)
             await call.pace()
-        for principal, rules in by_principal.items():
+        for (_, principal), rules in sorted(by_principal.items(), key=lambda one: one[0][0]):
             for numbers in slices(list(rules), ENTRIES_MAX):
                 grant = pb.GrantAccessRequest(entries=[acl_entry(rules[n]) for n in numbers])
                 try:

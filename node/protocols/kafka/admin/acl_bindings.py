@@ -23,7 +23,7 @@ from node.protocols.kafka.names import kafka_name, topic_name
 
 ANY = 1  # In a filter, this matches every resource type, pattern type, operation or permission.
 MATCH, LITERAL, PREFIXED = 2, 3, 4
-ALLOW = 3
+DENY, ALLOW = 2, 3
 WILDCARD = "*"
 
 _CLUSTER_NAME = "kafka-cluster"
@@ -52,6 +52,10 @@ class Operation(IntEnum):
 
 
 _COMMON = {Operation.ALL: Action.ADMIN, Operation.DESCRIBE: Action.DESCRIBE}
+_CONFIGS = {
+    Operation.DESCRIBE_CONFIGS: Action.DESCRIBE_CONFIGS,
+    Operation.ALTER_CONFIGS: Action.ALTER_CONFIGS,
+}
 _ACTIONS: dict[int, dict[Operation, Action]] = {
     Resource.TOPIC: {
         **_COMMON,
@@ -60,15 +64,21 @@ _ACTIONS: dict[int, dict[Operation, Action]] = {
         Operation.CREATE: Action.CREATE,
         Operation.DELETE: Action.DELETE,
         Operation.ALTER: Action.ALTER,
-        Operation.ALTER_CONFIGS: Action.ALTER_CONFIGS,
-        Operation.DESCRIBE_CONFIGS: Action.DESCRIBE_CONFIGS,
+        **_CONFIGS,
     },
-    Resource.GROUP: {**_COMMON, Operation.READ: Action.CONSUME, Operation.DELETE: Action.DELETE},
+    Resource.GROUP: {
+        **_COMMON,
+        Operation.READ: Action.CONSUME,
+        Operation.DELETE: Action.DELETE,
+        **_CONFIGS,
+    },
     Resource.TRANSACTIONAL_ID: {**_COMMON, Operation.WRITE: Action.PRODUCE},
     Resource.CLUSTER: {
         **_COMMON,
         Operation.CREATE: Action.CREATE,
-        Operation.DESCRIBE_CONFIGS: Action.DESCRIBE_CONFIGS,
+        Operation.ALTER: Action.ALTER,
+        **_CONFIGS,
+        Operation.CLUSTER_ACTION: Action.CLUSTER_ACTION,
         Operation.IDEMPOTENT_WRITE: Action.IDEMPOTENT_WRITE,
     },
 }
@@ -132,8 +142,8 @@ class BindingFilter(NamedTuple):
 
 def rule_of(binding: Binding) -> AclRule:
     """Returns the rule that reads back as this binding. Raises KafkaRefused if there is none."""
-    if binding.permission_type != ALLOW:
-        raise invalid_request("only ALLOW is supported; quorumq denies whatever no ACL allows")
+    if binding.permission_type not in (ALLOW, DENY):
+        raise invalid_request("the permission type of an ACL is ALLOW or DENY")
     if binding.host != WILDCARD:
         raise invalid_request("an ACL cannot be limited to a host; the host must be *")
     if binding.pattern_type not in (LITERAL, PREFIXED) or not binding.resource_name:
@@ -145,11 +155,14 @@ def rule_of(binding: Binding) -> AclRule:
     if binding.operation not in actions:
         kind = Resource(binding.resource_type).name.lower().replace("_", " ")
         names = ", ".join(one.name for one in actions)
-        raise invalid_request(f"the operations that a {kind} ACL can allow are {names}")
+        raise invalid_request(f"the operations that a {kind} ACL can have are {names}")
     try:
         action = actions[Operation(binding.operation)]
         principal, topic = _principal(binding.principal), _pattern(binding)
-        rule = AclRule(principal=principal, action=action, topic=topic, subscription="")
+        is_deny = binding.permission_type == DENY
+        rule = AclRule(
+            principal=principal, action=action, topic=topic, subscription="", is_deny=is_deny
+        )
         acl_rules([acl_entry(rule)])
     except RequestRefused as refused:
         raise invalid_request(refused.error.message) from refused
@@ -182,16 +195,20 @@ def binding_of(rule: AclRule) -> Binding | None:
     is_group = rule.principal.startswith("group:")
     principal = "Group" + rule.principal[5:] if is_group else f"User:{rule.principal}"
     pattern_type, operation = PREFIXED if is_prefix else LITERAL, _OPERATIONS[rule.action]
-    return Binding(kind, name, pattern_type, principal, WILDCARD, operation, ALLOW)
+    permission = DENY if rule.is_deny else ALLOW
+    return Binding(kind, name, pattern_type, principal, WILDCARD, operation, permission)
 
 
 def _principal(principal: str) -> str:
     kind, _, name = principal.partition(":")
     if kind == "Group":
         return f"group:{name}"
-    if kind != "User" or name == WILDCARD or name.startswith("group:"):
+    if kind != "User" or name.startswith("group:"):
+        raise invalid_request("a principal is User:NAME, User:*, User:oidc:SUBJECT or Group:NAME")
+    if "=" in name and not name.startswith("oidc:"):
         raise invalid_request(
-            "a principal is User:NAME, User:oidc:SUBJECT or Group:NAME, without wildcards"
+            "a principal cannot be a distinguished name; a client certificate authenticates as"
+            " User:NAME, where NAME is its common name"
         )
     return name
 

@@ -26,6 +26,8 @@ _TOPIC_DEFAULTS = {
     "log.cleaner.delete.retention.ms": "delete.retention.ms",
     "log.cleaner.min.compaction.lag.ms": "min.compaction.lag.ms",
     "log.cleanup.policy": "cleanup.policy",
+    "log.local.retention.bytes": "local.retention.bytes",
+    "log.local.retention.ms": "local.retention.ms",
     "log.message.timestamp.type": "message.timestamp.type",
     "log.retention.bytes": "retention.bytes",
     "log.retention.ms": "retention.ms",
@@ -45,6 +47,7 @@ def broker_configs(config: NodeConfig, default_factor: int) -> list[ShownConfig]
         "max.connections": config.kafka_connections_max,
         "node.id": config.node_id,
         "num.partitions": config.kafka_default_partitions,
+        "remote.log.storage.system.enable": bool(config.remote_store),
     }
     fixed = {
         "auto.leader.rebalance.enable": True,

@@ -1,4 +1,4 @@
-"""Serves DescribeConfigs, AlterConfigs and IncrementalAlterConfigs."""
+"""Serves DescribeConfigs, AlterConfigs, IncrementalAlterConfigs and ListConfigResources."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Any
 
 from kafka.protocol import admin as wire
 
+from node.api.auth.permissions import Action
 from node.api.topics.topology import REPLICATION_FACTOR, Topic
 from node.base.rpc.errors import RequestRefused
 from node.protocols.kafka.admin.broker_configs import broker_configs, check_broker_change
@@ -19,24 +20,33 @@ from node.protocols.kafka.admin.config_types import (
     list_items,
     topic_config,
 )
+from node.protocols.kafka.admin.group_configs import alter_group, describe_group
+from node.protocols.kafka.admin.tiering_configs import ENABLE
 from node.protocols.kafka.admin.topic_configs import TopicConfigs
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 from node.protocols.kafka.routes import KafkaModule, KafkaRoute
-from node.protocols.kafka.topic_lookup import cluster_failure, find_topic, find_topics, outcomes
+from node.protocols.kafka.topic_lookup import (
+    cluster_failure,
+    find_topic,
+    find_topics,
+    limit_admin_time,
+    outcomes,
+    visible_topics,
+)
 from node.v1 import definitions_pb2 as own
 
-_TOPIC, _BROKER = 2, 4
+_TOPIC, _BROKER, _LOGGER, _CLIENT_METRICS, _GROUP = _RESOURCE_TYPES = 2, 4, 8, 16, 32
 _SET, _DELETE, _APPEND, _SUBTRACT = range(4)
 
 _Described = wire.DescribeConfigsResponse.DescribeConfigsResult
 _Entry = _Described.DescribeConfigsResourceResult
-# This turns the configs of a request into changes, given the present ones. A broker has none.
+# This turns the configs of a request into changes, given those of a topic, if it is one.
 _Changes = Callable[[list[Any], TopicConfigs | None], dict[str, str | None]]
 
 
 class ConfigRequests(KafkaModule):
-    """Shows the configs of topics and brokers, and changes those of topics."""
+    """Shows the configs of topics, groups and brokers, and changes those of the first two."""
 
     def routes(self) -> Iterable[KafkaRoute]:
         replace = partial(self._alter_configs, wire.AlterConfigsResponse, _replacements)
@@ -44,13 +54,37 @@ class ConfigRequests(KafkaModule):
         yield KafkaRoute(wire.DescribeConfigsRequest, 0, 4, self._describe_configs)
         yield KafkaRoute(wire.AlterConfigsRequest, 0, 2, replace)
         yield KafkaRoute(wire.IncrementalAlterConfigsRequest, 0, 1, amend)
+        yield KafkaRoute(wire.ListConfigResourcesRequest, 0, 1, self._list_resources)
+
+    async def _list_resources(self, call: KafkaCall, request: Any) -> Any:
+        """No loggers or client metrics have configs here. Version 0 lists only the latter."""
+        response = wire.ListConfigResourcesResponse
+        types = set(request.resource_types or _RESOURCE_TYPES) if call.version else set()
+        limit_admin_time(call, 30_000)
+        try:
+            names = {_GROUP: await self._api.group_configs.configured_groups(call.context)}
+            if _TOPIC in types:
+                names[_TOPIC] = list(await visible_topics(self._topology, call))
+        except RequestRefused as refused:
+            code = cluster_failure(call, refused)["error_code"]
+            return response(error_code=code, config_resources=[])
+        if not types.issubset(_RESOURCE_TYPES):
+            code = call.fail(KafkaCode.UNSUPPORTED_VERSION)
+            return response(error_code=code, config_resources=[])
+        names[_BROKER] = list(map(str, self._brokers.live()))
+        resources = await call.rows(
+            response.ConfigResource(resource_name=name, resource_type=kind)
+            for kind in sorted(types)
+            for name in names.get(kind, ())
+        )
+        return response(error_code=0, config_resources=resources)
 
     async def _describe_configs(self, call: KafkaCall, request: Any) -> Any:
         # Repeats are dropped, so that the number of topics bounds the size of the response.
         resources = list({_key(resource): resource for resource in request.resources}.values())
         names = (one.resource_name for one in resources if one.resource_type == _TOPIC)
         topics = await find_topics(self._topology, call, names)
-        describe = partial(self._describe, topics, request.include_synonyms)
+        describe = partial(self._describe, call, topics, request.include_synonyms)
         return wire.DescribeConfigsResponse(
             results=[
                 _Described(**_identity(resource), **fields)
@@ -59,15 +93,26 @@ class ConfigRequests(KafkaModule):
         )
 
     async def _describe(
-        self, topics: Mapping[str, Topic | RequestRefused], with_synonyms: bool, asked: Any
+        self,
+        call: KafkaCall,
+        topics: Mapping[str, Topic | RequestRefused],
+        with_synonyms: bool,
+        asked: Any,
     ) -> dict[str, Any]:
         if asked.resource_type == _TOPIC:
             if isinstance(topic := topics[asked.resource_name], RequestRefused):
                 raise topic
+            self._definitions.check_configs_shown(topic.name, call.context)
             configs = TopicConfigs.of(topic, self._definitions.policy_retention(topic))
             shown = configs.shown(topic.replication_factor)
+        elif asked.resource_type == _GROUP:
+            shown = await describe_group(self._api.group_configs, call, asked.resource_name)
         else:
             self._check_broker(asked)
+            try:
+                self._definitions.check_configs_shown(None, call.context)
+            except RequestRefused as refused:
+                return cluster_failure(call, refused)
             factor = max(1, min(REPLICATION_FACTOR, len(self._topology.active_nodes())))
             # The empty name stands for cluster-wide overrides, of which there are none.
             shown = broker_configs(self._config, factor) if asked.resource_name else []
@@ -83,7 +128,7 @@ class ConfigRequests(KafkaModule):
     def _check_broker(self, asked: Any) -> None:
         own_name = str(self._config.node_id)
         if asked.resource_type != _BROKER or asked.resource_name not in ("", own_name):
-            text = f"only topics and broker {own_name} have configs here"
+            text = f"only topics, groups and broker {own_name} have configs here"
             raise KafkaRefused(KafkaCode.INVALID_REQUEST, text)
 
     async def _alter_configs(
@@ -103,6 +148,8 @@ class ConfigRequests(KafkaModule):
     ) -> dict[str, Any] | None:
         if len({config.name: None for config in asked.configs}) < len(asked.configs):
             raise KafkaRefused(KafkaCode.INVALID_REQUEST, "the request names a config twice")
+        if asked.resource_type == _GROUP:
+            return await self._alter_group(call, changes, validate_only, asked)
         if asked.resource_type != _TOPIC:
             return await self._alter_broker(call, changes, asked)
         while True:
@@ -110,9 +157,13 @@ class ConfigRequests(KafkaModule):
             await self._topology.await_current(call.context)
             topic = await find_topic(self._topology, call, asked.resource_name)
             old = TopicConfigs.of(topic, self._definitions.policy_retention(topic))
-            new = old.changed(changes(asked.configs, old), topic.replication_factor)
+            wanted = changes(asked.configs, old)
+            new = old.changed(wanted, topic.replication_factor)
+            if new.enables_tiering and not old.enables_tiering:
+                await self._definitions.require_remote_store(ENABLE)
             request = _configure_request(topic, old, new)
             request.validate_only = validate_only
+            request.deletes_remote = new.deletes_remote(wanted)
             try:
                 await self._definitions.configure_topic(request, call.context)
                 return None
@@ -121,12 +172,31 @@ class ConfigRequests(KafkaModule):
                 if not is_overtaken or not call.context.time_remaining():
                     raise
 
+    async def _alter_group(
+        self, call: KafkaCall, changes: _Changes, validate_only: bool, asked: Any
+    ) -> dict[str, Any] | None:
+        if changes is _amendments:
+            for config in asked.configs:
+                if config.config_operation in (_APPEND, _SUBTRACT):
+                    raise invalid_config(f"{config.name[:200]} is not a list")
+        await alter_group(
+            self._api.group_configs,
+            call,
+            asked.resource_name,
+            changes(asked.configs, None),
+            replaces=changes is _replacements,
+            validate_only=validate_only,
+        )
+        return None
+
     async def _alter_broker(
         self, call: KafkaCall, changes: _Changes, asked: Any
     ) -> dict[str, Any] | None:
         self._check_broker(asked)
         try:
-            await self._definitions.require_cluster_admin("AlterBrokerConfigs", call.context)
+            await self._definitions.require_cluster_admin(
+                "AlterBrokerConfigs", call.context, Action.ALTER_CONFIGS
+            )
         except RequestRefused as refused:
             return cluster_failure(call, refused)
         for name, value in changes(asked.configs, None).items():

@@ -39,6 +39,7 @@ class ConfigSource(IntEnum):
     POLICY = 3  # To Kafka, this is a dynamic default of the whole cluster.
     NODE_SETTING = 4
     DEFAULT = 5
+    GROUP = 8
 
 
 class ShownConfig(NamedTuple):
@@ -82,13 +83,13 @@ def integer(default: int | None, least: int, most: int = LONG_MAX) -> ConfigDefi
     )
 
 
-def _boolean(default: str | None = "false") -> ConfigDefinition:
+def boolean(default: str | None = "false") -> ConfigDefinition:
     return ConfigDefinition(
         ConfigType.BOOLEAN, default, lambda v: v.lower() in ("true", "false"), "true or false"
     )
 
 
-def _choice(default: str, *others: str) -> ConfigDefinition:
+def choice(default: str, *others: str) -> ConfigDefinition:
     choices = (default, *others)
     return ConfigDefinition(ConfigType.STRING, default, choices.__contains__, " or ".join(choices))
 
@@ -116,10 +117,10 @@ TOPIC_CONFIGS: dict[str, ConfigDefinition] = {
     POLICY: _POLICIES,
     "compression.gzip.level": integer(-1, -1, 9),
     "compression.lz4.level": integer(9, 1, 17),
-    "compression.type": _choice("producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"),
+    "compression.type": choice("producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"),
     "compression.zstd.level": integer(3, -131_072, 22),
     "delete.retention.ms": integer(86_400_000, 0),
-    "errors.deadletterqueue.group.enable": _boolean(),
+    "errors.deadletterqueue.group.enable": boolean(),
     "file.delete.delay.ms": integer(60_000, 0),
     "flush.messages": integer(LONG_MAX, 0),
     "flush.ms": integer(LONG_MAX, 0),
@@ -135,25 +136,25 @@ TOPIC_CONFIGS: dict[str, ConfigDefinition] = {
     # Kafka's default is one hour, but no timestamp is refused for being in the future.
     "message.timestamp.after.max.ms": integer(LONG_MAX, 0),
     "message.timestamp.before.max.ms": integer(LONG_MAX, 0),
-    "message.timestamp.type": _choice("CreateTime"),
+    "message.timestamp.type": choice("CreateTime", "LogAppendTime"),
     "min.cleanable.dirty.ratio": _RATIO,
     "min.compaction.lag.ms": integer(0, 0),
     "min.insync.replicas": integer(1, 1, INT_MAX),
-    "preallocate": _boolean(),
+    "preallocate": boolean(),
     "remote.copy.lag.bytes": integer(-1, -1),
     "remote.copy.lag.ms": integer(0, -1),
-    "remote.log.copy.disable": _boolean(),
-    "remote.log.delete.on.disable": _boolean(),
-    "remote.storage.enable": _boolean(),
+    "remote.log.copy.disable": boolean(),
+    "remote.log.delete.on.disable": boolean(),
+    "remote.storage.enable": boolean(),
     "retention.bytes": integer(-1, -LONG_MAX - 1),
     "retention.ms": integer(604_800_000, -1),
     "segment.bytes": integer(1 << 30, 14, INT_MAX),
     "segment.index.bytes": integer(10 << 20, 0, INT_MAX),
     "segment.jitter.ms": integer(0, 0),
     "segment.ms": integer(604_800_000, 1),
-    "unclean.leader.election.enable": _boolean(),
+    "unclean.leader.election.enable": boolean(),
     # Kafka 4 removed these.
-    "message.downconversion.enable": _boolean(None),
+    "message.downconversion.enable": boolean(None),
     "message.format.version": ConfigDefinition(ConfigType.STRING, None, bool, "a version"),
     "message.timestamp.difference.max.ms": integer(None, 0),
 }

@@ -15,20 +15,12 @@ from kafka.protocol.admin.groups import (
     ListGroupsResponse,
 )
 
-from node.api.auth.permissions import Action
-from node.api.topics.groups import GroupDescription, GroupState
-from node.protocols.kafka.admin.acl_bindings import Operation
+from node.api.topics.groups import GroupDescription, GroupState, GroupType
+from node.protocols.kafka.authorized_operations import group_operations
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.group_errors import FAILURES, group_code
 from node.protocols.kafka.routes import KafkaModule, KafkaRoute
-
-_GROUP_TYPE = "classic"
-_OPERATIONS = {
-    Action.CONSUME: Operation.READ,
-    Action.ADMIN: Operation.DELETE,
-    Action.DESCRIBE: Operation.DESCRIBE,
-}
 
 
 class KafkaGroupAdmin(KafkaModule):
@@ -51,11 +43,11 @@ class KafkaGroupAdmin(KafkaModule):
                 group_id=group.name,
                 protocol_type=group.protocol_type,
                 group_state=group.state.value,
-                group_type=_GROUP_TYPE,
+                group_type=group.type.name.lower(),
             )
             for group in groups
             if (not states or group.state.value.lower() in states)
-            and (not types or _GROUP_TYPE in types)
+            and (not types or group.type.name.lower() in types)
         )
         return ListGroupsResponse(error_code=0, groups=listed)
 
@@ -65,7 +57,7 @@ class KafkaGroupAdmin(KafkaModule):
             await asyncio.sleep(0)
             entry = await self._describe_one(call, name)
             if request.include_authorized_operations and not entry.error_code:
-                entry.authorized_operations = await self._operations(call, name)
+                entry.authorized_operations = await group_operations(self._api, call, name)
             described.append(entry)
         return DescribeGroupsResponse(groups=described)
 
@@ -76,18 +68,15 @@ class KafkaGroupAdmin(KafkaModule):
             entry = _described(GroupDescription(name=name, state=GroupState.DEAD))
             entry.error_code, entry.group_state = group_code(call, why), ""
             return entry
-        entry = _described(group)
-        if group.state is GroupState.DEAD and call.version >= 6:
+        is_classic = group.type is GroupType.CLASSIC  # The other types have APIs of their own.
+        if is_classic and group.state is not GroupState.DEAD:
+            return _described(group)
+        entry = _described(GroupDescription(name=name, state=GroupState.DEAD))
+        if call.version >= 6:
             entry.error_code = call.fail(KafkaCode.GROUP_ID_NOT_FOUND)
-            entry.error_message = f"Group {name} not found."
+            problem = "not found" if is_classic else "is not a classic group"
+            entry.error_message = f"Group {name} {problem}."
         return entry
-
-    async def _operations(self, call: KafkaCall, name: str) -> set[int]:
-        try:
-            actions = await self._groups.allowed_actions(name, call.context)
-        except FAILURES:
-            return set()
-        return {_OPERATIONS[action] for action in actions}
 
     async def _delete(self, call: KafkaCall, request: Any) -> Any:
         results = []

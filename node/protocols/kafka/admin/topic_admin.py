@@ -10,6 +10,7 @@ from uuid import UUID
 from kafka.protocol import admin as wire
 
 from node.api.topics.topology import Topic
+from node.protocols.kafka.admin.tiering_configs import ENABLE
 from node.protocols.kafka.admin.topic_configs import TopicConfigs, new_configs
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
@@ -43,6 +44,8 @@ class TopicRequests(KafkaModule):
     async def _create(self, call: KafkaCall, validate_only: bool, asked: Any) -> dict[str, Any]:
         name, assignments = topic_name(asked.name), _new_assignments(asked)
         configs = self._configs_of(asked, assignments)
+        if configs.enables_tiering:
+            await self._definitions.require_remote_store(ENABLE)
         request = own.DefineTopicRequest(
             name=name,
             config=configs.settings,

@@ -24,6 +24,16 @@ from node.protocols.kafka.admin.config_types import (
     list_items,
     topic_config,
 )
+from node.protocols.kafka.admin.tiering_configs import (
+    DELETE_ON_DISABLE,
+    ENABLE,
+    LOCAL_FIELDS,
+    TIERING_CONFIGS,
+    check_tiering,
+    is_set,
+    local_limits,
+    tiering_configs,
+)
 from node.v1.definitions_pb2 import KafkaConfig
 from quorumq.v1 import admin_pb2 as pb
 
@@ -54,9 +64,27 @@ class TopicConfigs:
         settings = pb.TopicConfig.FromString(topic.settings)
         stored = kafka_configs_of(topic.settings)
         given = {name: value for name, value in stored.items() if _agrees(settings, stored, name)}
-        limits = by_policy or {}
+        if local_limits(given) != _local_limits_of(settings):
+            given = {name: value for name, value in given.items() if name not in TIERING_CONFIGS}
+            limits = {name: limit for name, limit in _local_limits_of(settings).items() if limit}
+            given |= {n: v for n, v in tiering_configs(limits).items() if v != DEFAULTS[n]}
+        limits = dict(by_policy or {})
         imposed = {name: str(limits[one] or -1) for name, one in _FIELDS.items() if one in limits}
-        return cls(settings, given, imposed)
+        return cls(settings, given, imposed | tiering_configs(limits))
+
+    @property
+    def enables_tiering(self) -> bool:
+        return is_set(self.given, ENABLE)
+
+    @property
+    def is_tiered(self) -> bool:
+        """Includes the effect of policies."""
+        return self.enables_tiering or is_set(self.imposed, ENABLE)
+
+    def deletes_remote(self, changes: Mapping[str, str | None]) -> bool:
+        """Returns whether the changes that led to these configs delete the remote records. That
+        also holds for their repetition, which completes an interrupted deletion."""
+        return ENABLE in changes and not self.is_tiered and is_set(self.given, DELETE_ON_DISABLE)
 
     def stored(self) -> list[KafkaConfig]:
         return [KafkaConfig(name=name, value=value) for name, value in self.given.items()]
@@ -116,7 +144,15 @@ class TopicConfigs:
             if name in values:
                 _set(settings, name, values[name])
         _set_policies(settings, policies)
-        return TopicConfigs(settings, given)
+        if is_set(self.imposed, ENABLE) and any(local_limits({**given, ENABLE: "true"}).values()):
+            given.setdefault(ENABLE, "true")  # The client sees no need to set it.
+        for name, limit in local_limits(given).items():
+            settings.ClearField(name)
+            if limit:
+                setattr(settings, name, limit)
+        changed = TopicConfigs(settings, given, self.imposed)
+        check_tiering(before, changed.values())
+        return changed
 
 
 def new_configs(
@@ -143,6 +179,10 @@ def _set(settings: pb.TopicConfig, name: str, value: str) -> None:
         settings.batch_bytes_max = max(batch_bytes_max, settings.record_bytes_max)
     elif name not in _RETENTION_MINIMUMS and value == DEFAULTS[name]:
         settings.ClearField(_FIELDS[name])  # Nodes of older releases refuse these fields.
+
+
+def _local_limits_of(settings: pb.TopicConfig) -> dict[str, int]:
+    return {name: getattr(settings, name) for name in LOCAL_FIELDS.values()}
 
 
 def _policies_of(settings: pb.TopicConfig) -> list[str]:

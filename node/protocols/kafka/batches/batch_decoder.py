@@ -55,6 +55,7 @@ _ZSTD_LEVEL = 1
 _CACHED_PREFIXES = 4_096
 _SHORT_BYTES = 512
 _CACHED_NAME_LENGTH_MAX = 200
+_ANY_HEADER = KafkaBatchHeader(0, 0, 0, 0, record_count=1)  # passes the checks of a produced batch
 
 
 class KafkaBatchDecoder:
@@ -63,11 +64,13 @@ class KafkaBatchDecoder:
     Every method raises KafkaRefused for a batch that must not be stored.
     """
 
-    def __init__(self, data: bytes, header: KafkaBatchHeader) -> None:
-        """`header` must come from `parse_header(data)`, which checks size and checksum."""
+    def __init__(self, data: bytes, header: KafkaBatchHeader, *, keeps_times: bool = True) -> None:
+        """`header` must come from `parse_header(data)`, which checks size and checksum. Without
+        `keeps_times`, the records get no timestamps, so that all readers see their append time."""
         _check_header(header)
         self.batch = b""  # This is the result of `steps`. It is compressed if the input was.
         self._data = data
+        self._keeps_times = keeps_times
         self._header = header
         self._body = memoryview(b"")
         self._step_items = 0  # the records and headers of the latest step
@@ -83,14 +86,8 @@ class KafkaBatchDecoder:
                 encoded.append(part)
                 yield len(part) + _ITEM_BYTES * self._step_items if part else RUN_BYTES
         self._body = memoryview(b"")
-        batch = OpaqueRecordBatch(record_count=self._record_count)
-        size = sum(map(len, encoded))
-        if not self._header.attributes & batch_format.CODEC_MASK:
-            self.batch = b"".join((batch.SerializeToString(), _RECORDS[size], *encoded))
-            return
-        batch.compressed = yield from _compressed(encoded, size)
-        batch.codec, batch.uncompressed_bytes = CODEC_ZSTD, size
-        self.batch = batch.SerializeToString()
+        codec = self._header.attributes & batch_format.CODEC_MASK
+        self.batch = yield from stored_batch(encoded, self._record_count, codec)
 
     def decompression(self, bytes_max: int) -> Iterator[int]:
         """Yields the first of the `steps`, which must also precede `examine`."""
@@ -135,17 +132,27 @@ class KafkaBatchDecoder:
 
     def _transcode(self, run: memoryview, count: int) -> Iterator[bytes]:
         """Yields the `RecordList` of the `count` records that follow those decoded so far."""
-        header = batch_format.bare_header(self._header._replace(attributes=0, record_count=count))
-        guarded = b"".join((header, run, _GUARD))
+        for encoded in self._encoded(run, count):
+            yield OpaqueRecordList(records=encoded).SerializeToString() if encoded else b""
+
+    def _encoded(self, run: memoryview, count: int) -> Iterator[list[bytes]]:
+        """Yields the serialized records of each step."""
+        attributes = self._header.attributes & batch_format.LOG_APPEND_TIME
+        header = self._header._replace(attributes=attributes, record_count=count)
+        guarded = b"".join((batch_format.bare_header(header), run, _GUARD))
+        return self._read([guarded], is_large=len(run) > RUN_BYTES)
+
+    def _read(self, guarded: Iterable[bytes], *, is_large: bool) -> Iterator[list[bytes]]:
+        """Takes uncompressed batches, each of which is followed by the guard."""
         try:
-            reader = DefaultRecordBatch(memoryview(guarded)[: -len(_GUARD)])
-            # The reader starts again after its end, which `chain` prevents.
-            records = enumerate(chain(reader), self._record_count)
-            pause = [b""] if len(run) > RUN_BYTES else []  # Each stage copies a large record.
+            readers = (DefaultRecordBatch(memoryview(one)[: -len(_GUARD)]) for one in guarded)
+            # A reader starts again after its end, which `chain` prevents.
+            records = enumerate(chain.from_iterable(readers), self._record_count)
+            pause: list[list[bytes]] = [[]] if is_large else []  # Each stage copies such a record.
             yield from pause
             while encoded := self._encode(islice(records, _STEP_ITEMS)):
                 yield from pause
-                yield OpaqueRecordList(records=encoded).SerializeToString()
+                yield encoded
                 if self._step_items < _STEP_ITEMS:
                     break
         except UnicodeDecodeError as error:
@@ -158,17 +165,17 @@ class KafkaBatchDecoder:
         """Joins the fields of each `Record` by hand, which is much faster than building it. Each
         record is read, checked and encoded in one pass, so that the next one reuses its memory."""
         encoded, headers_before = [], self._header_count
-        is_full = False
+        is_full, keeps_times = False, self._keeps_times
         last_timestamp_ms: object = self
         timestamp = b""
         for offset, record in records:
             if record.offset != offset:
                 raise invalid("the offsets of the records are not consecutive")
-            if record.timestamp != last_timestamp_ms:
+            if record.timestamp != last_timestamp_ms and keeps_times:
                 last_timestamp_ms = record.timestamp
                 timestamp = _timestamp_field(record.timestamp)
             rest = timestamp
-            if record.headers or not timestamp:
+            if record.headers or (not timestamp and keeps_times):
                 rest = self._rest(record.timestamp, timestamp, record.headers)
                 is_full = self._header_count > headers_before + _STEP_ITEMS
             if not offset and (codec := self._header.attributes & batch_format.CODEC_MASK):
@@ -194,7 +201,7 @@ class KafkaBatchDecoder:
         if self._header_count > HEADERS_PER_BATCH_MAX:
             text = f"a batch may have {HEADERS_PER_BATCH_MAX} headers: send smaller batches"
             raise KafkaRefused(KafkaCode.MESSAGE_TOO_LARGE, text)
-        if timestamp and len(headers) <= HEADERS_MAX:
+        if (timestamp or not self._keeps_times) and len(headers) <= HEADERS_MAX:
             parts = [timestamp]
             for name, value in headers:
                 if len(name) > _CACHED_NAME_LENGTH_MAX or not (field := _name_field(name)):
@@ -205,7 +212,54 @@ class KafkaBatchDecoder:
             else:
                 return b"".join(parts)
         known_ms = NO_TIMESTAMP if timestamp_ms is None else timestamp_ms
-        return detailed_record(known_ms, headers).SerializeToString()
+        return detailed_record(known_ms if self._keeps_times else None, headers).SerializeToString()
+
+
+class FetchedBatchDecoder(KafkaBatchDecoder):
+    """Decodes a batch of another broker's log, which may lack records and exceed a stored batch."""
+
+    def __init__(self, data: bytes = b"", header: KafkaBatchHeader = _ANY_HEADER) -> None:
+        super().__init__(data, _ANY_HEADER)
+        self._header = header
+        self._deltas: list[int] = []
+
+    def record_steps(self, bytes_max: int) -> Iterator[tuple[list[int], list[bytes]]]:
+        """Yields the offset deltas and the serialized records of each step, which may have none."""
+        for _ in islice(self.decompression(bytes_max), 1, None):
+            yield [], []
+        header = self._header  # The caller notes the codec, because it chooses the first record.
+        self._header = header._replace(attributes=header.attributes & ~batch_format.CODEC_MASK)
+        for run, count in _runs(self._body, header.record_count):
+            for encoded in self._encoded(run, count):
+                yield self._deltas[: len(encoded)], encoded
+
+    def small_batch_steps(
+        self, batches: Iterable[bytes]
+    ) -> Iterator[tuple[list[int], list[bytes]]]:
+        """Does the same for small uncompressed batches, whose offsets count from 0. Reading them
+        in one pass avoids a fixed cost that is ten times that of a record."""
+        for encoded in self._read((one + _GUARD for one in batches), is_large=False):
+            yield self._deltas, encoded
+
+    def _encode(self, records: Iterable[tuple[int, Any]]) -> list[bytes]:
+        self._header_count, self._deltas = 0, []
+        return super()._encode(self._with_own_deltas(records))
+
+    def _with_own_deltas(self, records: Iterable[tuple[int, Any]]) -> Iterator[tuple[int, Any]]:
+        note = self._deltas.append
+        for _, record in records:
+            note(delta := record.offset)
+            yield delta, record
+
+
+def stored_batch(lists: Sequence[bytes], count: int, codec: int) -> Generator[int, None, bytes]:
+    """Joins serialized `RecordList`s, and compresses them if Kafka's batch was compressed."""
+    batch, size = OpaqueRecordBatch(record_count=count), sum(map(len, lists))
+    if not codec:
+        return b"".join((batch.SerializeToString(), _RECORDS[size], *lists))
+    batch.compressed = yield from _compressed(lists, size)
+    batch.codec, batch.uncompressed_bytes = CODEC_ZSTD, size
+    return batch.SerializeToString()
 
 
 def _compressed(parts: Sequence[bytes], size: int) -> Generator[int, None, bytes]:

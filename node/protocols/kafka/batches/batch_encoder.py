@@ -5,14 +5,16 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice, repeat
+from itertools import groupby, islice, repeat
 from typing import NamedTuple
 
 from aiokafka.record.default_records import DefaultRecordBatchBuilder
 
+from node.api.records import APPEND_TIMED, marks_of
 from node.protocols.kafka.batches.batch_format import (
     CONTROL,
     HEADER_BYTES,
+    LOG_APPEND_TIME,
     MAGIC,
     NO_TIMESTAMP,
     TRANSACTIONAL,
@@ -79,6 +81,9 @@ def encode_steps(delivery: wire.Delivery, *, allows_zstd: bool = True) -> Iterat
         steps = _from_columns(columns, headers, firsts, delivery.append_time_ms)
     else:
         steps = _from_records(pb.RecordBatch.FromString(data), delivery.append_time_ms)
+    if marks := marks_of(data):
+        steps = _by_append_time(steps, delivery.append_time_ms if marks & APPEND_TIMED else None)
+    time_type = LOG_APPEND_TIME if marks else 0
     del data, batch, columns
     yield from pause
     first = 0
@@ -88,7 +93,7 @@ def encode_steps(delivery: wire.Delivery, *, allows_zstd: bool = True) -> Iterat
         next_offset = delivery.next_offset
         if end < count:
             next_offset = delivery.base_offset + deltas[end]
-        yield _build(delivery.base_offset, deltas[first:end], next_offset, step, codec)
+        yield _build(delivery.base_offset, deltas[first:end], next_offset, step, codec, time_type)
         first = end
 
 
@@ -172,8 +177,31 @@ def _from_records(batch: pb.RecordBatch, append_time_ms: int) -> Iterator[_Kafka
         yield _KafkaColumns._make(zip(*rows, strict=True))
 
 
+def _by_append_time(steps: Iterable[_KafkaColumns], time_ms: int | None) -> Iterator[_KafkaColumns]:
+    """Gives all records `time_ms`, or else divides the steps by the records' own times, because a
+    Kafka batch has only one append time."""
+    for step in steps:
+        if time_ms is not None:
+            yield step._replace(timestamps_ms=[time_ms] * len(step.timestamps_ms))
+            continue
+        keys, values, headers = iter(step.keys), iter(step.values), iter(step.headers)
+        for _, equal in groupby(step.timestamps_ms):
+            count = len(times_ms := list(equal))
+            yield _KafkaColumns(
+                times_ms,
+                [*islice(keys, count)],
+                [*islice(values, count)],
+                [*islice(headers, count)],
+            )
+
+
 def _build(
-    origin: int, deltas: Sequence[int], next_offset: int, step: _KafkaColumns, codec: int
+    origin: int,
+    deltas: Sequence[int],
+    next_offset: int,
+    step: _KafkaColumns,
+    codec: int,
+    time_type: int,
 ) -> bytes:
     """Record `i` has the offset `origin + deltas[i]`."""
     base_offset = origin + deltas[0]
@@ -189,5 +217,7 @@ def _build(
     deque(map(builder.append, deltas, timestamps_ms, step.keys, step.values, step.headers), 0)
     last_delta = next_offset - base_offset - 1
     codec, records = recompress(codec, memoryview(builder.build())[HEADER_BYTES:])
-    header = KafkaBatchHeader(codec, last_delta, base_ms, max_ms, record_count=len(deltas))
+    header = KafkaBatchHeader(
+        codec | time_type, last_delta, base_ms, max_ms, record_count=len(deltas)
+    )
     return framed(base_offset, header, records)

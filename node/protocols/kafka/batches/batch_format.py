@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import google_crc32c
@@ -56,6 +57,24 @@ def parse_header(data: bytes) -> KafkaBatchHeader:
     if google_crc32c.value(data[_UNCHECKED.size :]) != checksum:
         raise _corrupt("the checksum of the batch is wrong")
     return KafkaBatchHeader._make(_CHECKED.unpack_from(data, _UNCHECKED.size))
+
+
+def fetched_batches(data: bytes) -> Iterator[tuple[int, int, KafkaBatchHeader, bytes]]:
+    """Yields the base offset, leader epoch, header and bytes of each batch of a fetch response,
+    whose last batch may be cut off. Raises KafkaRefused."""
+    at = 0
+    while at + _UNCHECKED.size <= len(data):
+        base_offset, length, epoch, magic, checksum = _UNCHECKED.unpack_from(data, at)
+        if magic != MAGIC:
+            raise invalid(f"message format {magic} is not supported")
+        start, at = at, at + length + _UNCOUNTED_BYTES
+        if at > len(data):
+            return
+        checked = data[start + _UNCHECKED.size : at]
+        if at - start < HEADER_BYTES or google_crc32c.value(checked) != checksum:
+            raise _corrupt("the checksum of the batch is wrong")
+        header = KafkaBatchHeader._make(_CHECKED.unpack_from(checked))
+        yield base_offset, epoch, header, data[start:at]
 
 
 def framed(base_offset: int, header: KafkaBatchHeader, records: bytes | memoryview) -> bytes:

@@ -32,12 +32,12 @@ _NUMBERS = {
 _BOOLEANS = {b"\x00": b"false", b"\x01": b"true"}
 
 
-def detailed_record(timestamp_ms: int, headers: Sequence[KafkaHeader]) -> pb.Record:
+def detailed_record(timestamp_ms: int | None, headers: Sequence[KafkaHeader]) -> pb.Record:
     """Returns a record without key and value. What the broker would refuse is protocol data."""
     record, details = pb.Record(), KafkaRecordDetails()
-    if timestamp_ms < 0:
+    if timestamp_ms is not None and timestamp_ms < 0:
         details.timestamp_ms = timestamp_ms
-    else:
+    elif timestamp_ms is not None:
         record.timestamp_ms = timestamp_ms
     for position, (name, value) in enumerate(headers):
         if is_ordinary_name(name) and len(record.headers) < HEADERS_MAX:

@@ -17,7 +17,7 @@ from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.store.metadata.objects.access import ObjectStore
 from node.store.metadata.objects.commands import PutObject
-from node.store.metadata.objects.model import NODE_KIND, StoredObject
+from node.store.metadata.objects.model import ALL_NODES, NODE_KIND, REMOTE_STORE_NOTE, StoredObject
 from node.store.metadata.topics.tables import TopicTables
 from node.v1.objects_pb2 import NodeDefinition
 
@@ -80,6 +80,7 @@ def _find_obsolete(catalog: TopicTables, without_listeners: int) -> StoredObject
     names = {
         _object_name(row.node_id) for row in catalog.members() if row.node_id != without_listeners
     }
+    names.update((ALL_NODES, REMOTE_STORE_NOTE))
     return next((row for row in catalog.objects_of(NODE_KIND) if row.name not in names), None)
 
 

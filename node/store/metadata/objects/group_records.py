@@ -11,7 +11,7 @@ from node.store.metadata.catalog_access import FRESH_S, CatalogAccess
 from node.store.metadata.objects.model import GROUP_KIND, OBJECT_BYTES_MAX, StoredObject
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.tables import TopicTables
-from node.v1.groups_pb2 import GroupMemberRecord, GroupRecord
+from node.v1.groups_pb2 import STORED_GROUP_TYPE_SHARE, GroupMemberRecord, GroupRecord
 
 # Group names are not divided into namespaces, because one group can read topics of several.
 _PREFIX = "_groups/"
@@ -62,7 +62,9 @@ def using_group(
     if subscription.kind is not SubscriptionKind.STREAM:
         return None
     record = stored_group(catalog, subscription.name)
-    return record if record is not None and topic.name in record.topics else None
+    if record is None or record.type == STORED_GROUP_TYPE_SHARE:
+        return None
+    return record if topic.name in record.topics else None
 
 
 def active_group(
@@ -80,11 +82,29 @@ def empty_generation(catalog: TopicTables, topic: Topic, subscription: Subscript
     return 0 if record is None or record.active_topics else record.generation
 
 
-def group_members(
-    catalog: TopicTables, topic: Topic, subscription: Subscription
+def has_members(record: GroupRecord) -> bool:
+    """Also covers the members that are stored elsewhere, or did not fit into the object."""
+    return bool(record.has_members or record.members or record.active_topics)
+
+
+def directory_entry(record: GroupRecord) -> GroupRecord:
+    """Returns what the catalog keeps of a group whose members are in a partition."""
+    return GroupRecord(
+        name=record.name,
+        owner=record.owner,
+        cluster_id=record.cluster_id,
+        topics=record.topics,
+        protocol_type=record.protocol_type,
+        active_topics=record.active_topics,
+        type=record.type,
+        has_members=True,
+    )
+
+
+def members_in(
+    record: GroupRecord | None, topic: Topic
 ) -> list[tuple[GroupMemberRecord, list[int]]]:
     """Returns the members that subscribe to the topic, each with its partitions of it."""
-    record = active_group(catalog, topic, subscription)
     return [
         (member, _partitions(member, topic))
         for member in (record.members if record else ())
@@ -92,12 +112,11 @@ def group_members(
     ]
 
 
-def group_owner(catalog: TopicTables, subscription_id: str, partition: int) -> str:
-    """Returns the id of the member that has a partition, or an empty string."""
-    row = catalog.subscription_by_id(subscription_id)
-    topic = row and catalog.topic(row.topic)
-    members = group_members(catalog, topic, row) if row and topic else ()
-    return next((member.member_id for member, assigned in members if partition in assigned), "")
+def group_members(
+    catalog: TopicTables, topic: Topic, subscription: Subscription
+) -> list[tuple[GroupMemberRecord, list[int]]]:
+    """Returns the subscription's members as long as the controller coordinates the groups."""
+    return members_in(active_group(catalog, topic, subscription), topic)
 
 
 async def refuse_active_group(
@@ -128,4 +147,5 @@ def _decode(value: bytes, cluster_id: str) -> GroupRecord:
     if record.cluster_id != cluster_id:
         record.ClearField("members")
         record.ClearField("active_topics")
+        record.ClearField("has_members")
     return record

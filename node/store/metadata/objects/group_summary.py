@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
-from node.store.metadata.objects.group_records import key_of, record_of
+from node.store.metadata.objects.group_records import has_members, key_of, record_of
 from node.store.metadata.objects.model import GROUP_KIND, StoredObject
 from node.store.metadata.topics.model import (
     SUBSCRIPTIONS_PER_TOPIC_MAX,
@@ -26,6 +26,7 @@ class GroupSummary(NamedTuple):
     row: StoredObject
     topics: tuple[str, ...]
     has_members: bool
+    stored_type: int
     has_all_offsets: bool  # The group is known to have offsets in each of its topics.
 
 
@@ -86,6 +87,7 @@ def _summarize(catalog: TopicTables, row: StoredObject) -> GroupSummary:
     return GroupSummary(
         row=row,
         topics=tuple(record.topics),
-        has_members=bool(record.members or record.active_topics),
+        has_members=has_members(record),
+        stored_type=record.type,
         has_all_offsets=record.committed_topics == record.topics,
     )

@@ -13,9 +13,16 @@ ALL_OBJECTS_BYTES_MAX = 64 << 20
 QUEUE_KIND = "queue"
 NODE_KIND = "node"
 GROUP_KIND = "group"
+GROUP_CONFIG_KIND = "group-config"
 SCHEDULE_KIND = "schedule"
 POLICY_KIND = "policy"
 OPERATOR_POLICY_KIND = "operator-policy"
+MQTT_INBOUND_KIND = "mqtt-inbound"
+MQTT_OUTBOUND_KIND = "mqtt-outbound"
+
+# These objects of NODE_KIND belong to no single node.
+ALL_NODES = "_cluster/all"  # It holds the settings of all nodes.
+REMOTE_STORE_NOTE = "_cluster/remote-store"  # It exists once the remote store is in use.
 
 _KIND = re.compile(r"[a-z0-9._-]{1,64}")
 

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from google.protobuf.message import Message
 
 from node.store.metadata.policies.matching import Matched
+from node.store.metadata.topics.topic_settings import TIERING_FIELDS
 from quorumq.v1 import policies_pb2 as pb
 
 DEFAULT, OWN = pb.SETTING_SOURCE_DEFAULT, pb.SETTING_SOURCE_OWN
@@ -20,7 +21,8 @@ _LIMITS = (
     *("retry_delay_ms", "retry_delay_ms_max", "ack_timeout_ms"),
 )
 QUEUE_FIELDS = (*_LIMITS, "overflow", *DEAD_LETTER_FIELDS)
-RETENTION_FIELDS = ("retention_ms", "retention_bytes")  # 0 means no limit.
+RETENTION_FIELDS = ("retention_ms", "retention_bytes")
+TOPIC_LIMITS = (*RETENTION_FIELDS, *TIERING_FIELDS)  # 0 means no limit.
 
 
 class Sourced(NamedTuple):
@@ -69,7 +71,7 @@ def _keeps_own(name: str, own: Any, by_policy: Any, is_quorum: bool) -> bool:
         return bool(own <= by_policy)
     if name == "replication_factor":
         return bool(own > by_policy)
-    return name not in RETENTION_FIELDS and not (name == "overflow" and is_quorum)
+    return name not in TOPIC_LIMITS and not (name == "overflow" and is_quorum)
 
 
 def _is_overruled(name: str, current: Sourced, by_operator: Any, is_quorum: bool) -> bool:
@@ -79,6 +81,6 @@ def _is_overruled(name: str, current: Sourced, by_operator: Any, is_quorum: bool
         return is_quorum or current.source == POLICY
     if name in ("retry_delay_ms", "replication_factor"):
         return bool(by_operator > current.value)
-    if name in RETENTION_FIELDS:
+    if name in TOPIC_LIMITS:
         return bool((by_operator or inf) < (current.value or inf))
     return bool(by_operator < current.value)

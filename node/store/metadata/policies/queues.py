@@ -20,6 +20,7 @@ from node.store.metadata.policies.precedence import (
     with_source,
 )
 from node.store.metadata.policies.subjects import queue_subject
+from node.store.metadata.routing.filter_index import SHARE_SUBSCRIPTION
 from node.store.metadata.topics.model import Subscription
 from node.store.metadata.topics.names import DEAD_LETTER_QUEUE
 from node.store.metadata.topics.subscription_settings import (
@@ -40,6 +41,14 @@ _DELAY_FIELDS = ("retry_delay_ms", "retry_delay_ms_max")
 
 def settings_with_policies(catalog: TopicTables, row: Subscription) -> QueueSettings:
     """Returns the settings of a queue subscription. Leaders call this several times per turn."""
+    settings = _settings_with_policies(catalog, row)
+    if row.name == SHARE_SUBSCRIPTION and settings.rules and catalog.has_persistent_members(row):
+        rules = replace(settings.rules, auto_delete=False, idle_expiry_ms=None)
+        return replace(settings, rules=rules)
+    return settings
+
+
+def _settings_with_policies(catalog: TopicTables, row: Subscription) -> QueueSettings:
     if not (policies := policies_of(catalog)):
         return queue_settings(row.settings)
     if isinstance(known := catalog.policy_results.get(row.subscription_id), QueueSettings):

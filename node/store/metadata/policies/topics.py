@@ -16,6 +16,7 @@ from node.store.metadata.policies.precedence import (
     DEFAULT,
     OWN,
     RETENTION_FIELDS,
+    TOPIC_LIMITS,
     Settings,
     combine,
     values_of,
@@ -25,7 +26,11 @@ from node.store.metadata.policies.subjects import named_subject, topic_subject
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE, StoredExchange
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.tables import TopicTables
-from node.store.metadata.topics.topic_settings import TopicSettings, settings_of_number
+from node.store.metadata.topics.topic_settings import (
+    TIERING_FIELDS,
+    TopicSettings,
+    settings_of,
+)
 from node.v1 import catalog_pb2
 from quorumq.v1.admin_pb2 import TopicConfig
 
@@ -39,12 +44,15 @@ def topic_values(
 
     A queue's topic takes no retention from them, which would delete the backlog unnoticed. Nor
     does a compacted topic without a limit of its own, which would lose the values of old keys.
+    Their local retention skips the topics that cannot be tiered.
     """
     config = TopicConfig.FromString(topic.settings)
-    own = {**values_of(config, RETENTION_FIELDS), _FACTOR: topic.replication_factor}
+    own = {**values_of(config, TOPIC_LIMITS), _FACTOR: topic.replication_factor}
     is_topic = subject is not None and subject.kind is ResourceKind.TOPIC
     is_table = config.compaction and not (config.retention_ms or config.retention_bytes)
-    fields = (_FACTOR, *RETENTION_FIELDS) if is_topic and not is_table else (_FACTOR,)
+    fields = [_FACTOR, *RETENTION_FIELDS] if is_topic and not is_table else [_FACTOR]
+    if not (config.compaction or topic.is_shared):
+        fields += TIERING_FIELDS
     return combine(with_source(own, OWN), matched, fields, own=own)
 
 
@@ -55,16 +63,22 @@ def attainable_values(catalog: TopicTables, topic: Topic, values: Settings) -> S
 
 
 def maintained_settings(catalog: TopicCatalog, number: int) -> TopicSettings | None:
-    """Works like `settings_of_number`, but includes the retention of policies."""
-    settings, policies = settings_of_number(catalog, number), policies_of(catalog)
-    if settings is None or not policies.sets(*RETENTION_FIELDS):
-        return settings
+    """Works like `settings_of_number`, but includes the total and local retention of policies."""
     topic = catalog.topic(number)
-    assert topic is not None
+    return (
+        None if topic is None or catalog.is_passive(number) else effective_settings(catalog, topic)
+    )
+
+
+def effective_settings(catalog: TopicTables, topic: Topic) -> TopicSettings:
+    """Also answers for a topic that a restore or a mirror is filling."""
+    settings, policies = settings_of(topic), policies_of(catalog)
+    if not policies.sets(*TOPIC_LIMITS):
+        return settings
     if not isinstance(known := catalog.policy_results.get(topic.topic_id), TopicSettings):
         subject = topic_subject(catalog, topic)
         values = topic_values(topic, subject, policies.matching(subject))
-        retention = {name: values[name].value for name in RETENTION_FIELDS if name in values}
+        retention = {name: values[name].value for name in TOPIC_LIMITS if name in values}
         known = catalog.policy_results[topic.topic_id] = replace(settings, **retention)
     return known
 

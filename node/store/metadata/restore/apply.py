@@ -148,7 +148,7 @@ def _hidden_page(restored: Topic) -> bytes:
 
 
 def import_rows(tables: SecurityTables, command: r.ImportRows) -> CatalogReply:
-    if (refused := _refuse_rows(tables, command)) is not None:
+    if (refused := refuse_rows(tables, command)) is not None:
         return refused
     if command.next_producer_id > tables.numbers.next_producer_id:
         tables.put(replace(tables.numbers, next_producer_id=command.next_producer_id))
@@ -168,7 +168,9 @@ def import_rows(tables: SecurityTables, command: r.ImportRows) -> CatalogReply:
         if is_restored(token.user) and token.token_id not in tables.tokens:
             tables.put(replace(token, number=tables.take_row_number()))
     for acl in command.acls:
-        if is_restored(acl.rule.principal) and acl.rule not in tables.acls:
+        # An existing user gains the restored rights of `*`, so it gets its deny entries too.
+        is_limit = acl.rule.is_deny and acl.rule.principal in tables.users
+        if (is_limit or is_restored(acl.rule.principal)) and acl.rule not in tables.acls:
             tables.put(replace(acl, number=tables.take_row_number()))
     for quota in command.quotas:
         if is_restored(quota.principal) and (quota.principal, quota.namespace) not in tables.quotas:
@@ -186,7 +188,7 @@ def _import_producer(tables: SecurityTables, producer: NamedProducer) -> None:
         tables.put(replace(known, epoch=producer.epoch))
 
 
-def _refuse_rows(tables: SecurityTables, command: r.ImportRows) -> CatalogRefused | None:
+def refuse_rows(tables: SecurityTables, command: r.ImportRows) -> CatalogRefused | None:
     producers = sum(tables.producer(row.name) is None for row in command.producers)
     users = sum(row.name not in tables.users for row in command.users)
     tokens = sum(row.token_id not in tables.tokens for row in command.tokens)

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Protocol
 
+from cluster import features
 from cluster.controller.table import Table
 from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
+from node.store.metadata.routing.filter_index import FilterIndex
 from node.store.metadata.routing.model import (
     PREDECLARED,
     BindingIdentity,
@@ -29,7 +31,8 @@ class BindingIndex(Protocol):
 
 
 class RoutingTables(SecurityTables):
-    """Extends `drop`, so that no command that deletes a queue can leave its bindings behind."""
+    """Extends `put` and `drop`, so that no command that deletes a queue can leave its bindings
+    behind, and the index of MQTT filters follows every change of a queue."""
 
     def _clear(self) -> None:
         super()._clear()
@@ -56,6 +59,7 @@ class RoutingTables(SecurityTables):
         # the exchange has no bindings left.
         self.binding_indexes: dict[tuple[str, str], BindingIndex] = {}
         bindings.follow(self._binding_changed)
+        self.filters = FilterIndex(self.pages)
 
     def _binding_changed(self, old: StoredBinding | None, new: StoredBinding | None) -> None:
         row = old or new
@@ -90,6 +94,27 @@ class RoutingTables(SecurityTables):
         """Returns the namespaces that have a stored exchange or a binding, in order."""
         return sorted({name for name, _ in (*self._exchange_by_name, *self._by_source)})
 
+    def has_persistent_members(self, row: Subscription) -> bool:
+        stored = self.queue_object_of(row.subscription_id)
+        return stored is not None and self.filters.has_members(stored.name)
+
+    def put(self, row: object) -> None:
+        if not (isinstance(row, StoredObject) and self._may_have_filters(row)):
+            super().put(row)
+            return
+        old = self.objects.get((row.kind, row.name))
+        super().put(row)
+        self._filters_changed(old, row)
+
+    def _may_have_filters(self, row: StoredObject) -> bool:
+        return row.kind == QUEUE_KIND and self.counters.machine_version >= features.MQTT
+
+    def _filters_changed(self, old: StoredObject | None, new: StoredObject | None) -> None:
+        for key in self.filters.replace(old, new):
+            share = self.objects.get((QUEUE_KIND, key))
+            if share is not None and (row := self.subscription_by_id(share.subscription_id)):
+                self.put(row)  # Its leader then reviews whether the queue is still wanted.
+
     def drop(self, row: object) -> None:
         """Also drops the bindings that depend on the row, and the auto-delete exchanges that lose
         their last binding. A chain of those can be too long for recursion."""
@@ -99,6 +124,8 @@ class RoutingTables(SecurityTables):
             if isinstance(row, StoredBinding) and row.number not in self.bindings:
                 continue  # Both of its ends were dropped.
             super().drop(row)
+            if isinstance(row, StoredObject) and self._may_have_filters(row):
+                self._filters_changed(row, None)
             pending += self._dependents(row)
 
     def _dependents(self, row: object) -> Iterable[object]:

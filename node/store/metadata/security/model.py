@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import IntEnum
 
+from cluster import features
+
 USERS_MAX = 10_000
 TOKENS_MAX = 50_000
 TOKENS_PER_USER_MAX = 100
@@ -12,9 +14,11 @@ ACLS_MAX = 50_000
 ACLS_PER_PRINCIPAL_MAX = 1_000
 QUOTAS_MAX = 20_000
 
-DEFAULT_PRINCIPAL = "*"  # Its quota supplies the limits that a principal does not set.
+# Its ACL entries apply to every principal, and its quota supplies the limits that one does not set.
+DEFAULT_PRINCIPAL = "*"
 CONSUMER_GROUP_PREFIX = "consumer-group:"  # No topic pattern has a colon.
 TRANSACTIONAL_ID_PREFIX = "transactional-id:"
+MQTT_TOPIC_PREFIX, REDIS_CHANNEL_PREFIX = CHANNEL_PREFIXES = "mqtt-topic:", "redis-channel:"
 PRINCIPAL_LIMITS = ("produce_bytes_per_s", "consume_bytes_per_s", "connections_max")
 NAMESPACE_LIMITS = ("partitions_max", "stored_bytes_max")
 
@@ -39,6 +43,10 @@ class Action(IntEnum):
     IDEMPOTENT_WRITE = 9
     ALTER = 10
     ALTER_CONFIGS = 11
+    CLUSTER_ACTION = 12  # This needs features.DENY_ENTRIES.
+
+
+CONFIG_ACTIONS = (Action.DESCRIBE_CONFIGS, Action.ALTER_CONFIGS)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,12 +98,13 @@ class StoredToken:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AclRule:
-    """Allows a principal an action. `topic` is a pattern, or empty for the whole cluster."""
+    """Allows or denies a principal an action. `topic` is a pattern, or empty for the cluster."""
 
     principal: str
     action: Action
     topic: str
     subscription: str
+    is_deny: bool = False
 
     @property
     def is_on_groups(self) -> bool:
@@ -104,6 +113,33 @@ class AclRule:
     @property
     def is_on_transactional_ids(self) -> bool:
         return self.topic.startswith(TRANSACTIONAL_ID_PREFIX)
+
+    @property
+    def is_on_channels(self) -> bool:
+        """Returns whether it names MQTT topics or Redis channels."""
+        return self.topic.startswith(CHANNEL_PREFIXES)
+
+    @property
+    def is_on_topics(self) -> bool:
+        """Returns whether it names topics, as one on the cluster does."""
+        return not (self.is_on_groups or self.is_on_transactional_ids or self.is_on_channels)
+
+    @property
+    def machine_version(self) -> int:
+        """Returns the first version whose nodes all give the rule the same meaning."""
+        if self.is_on_channels:
+            return features.MQTT
+        if (
+            self.is_deny
+            or self.principal == DEFAULT_PRINCIPAL
+            or (self.is_on_groups and self.action in CONFIG_ACTIONS)
+            or (not self.topic and self.action >= Action.ALTER)
+        ):
+            return features.DENY_ENTRIES
+        if self.is_on_transactional_ids:
+            return features.TRANSACTIONS
+        is_of_kafka = self.action > Action.ADMIN or self.is_on_groups
+        return features.KAFKA_SECURITY if is_of_kafka else features.SECURITY
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -38,6 +38,7 @@ class SecurityTables(TopicTables):
         )
         self._tokens_by_user = tokens.grouped(lambda row: row.user)
         self._acls_by_principal = acls.grouped(lambda row: row.rule.principal)
+        self._acls_by_effect = acls.grouped(lambda row: row.rule.is_deny)
         self._quotas_by_storage = quotas.grouped(lambda row: row.stored_bytes_max > 0)
 
     def take_row_number(self) -> int:
@@ -49,6 +50,10 @@ class SecurityTables(TopicTables):
 
     def acls_of(self, principal: str) -> list[StoredAcl]:
         return _by_number(self._acls_by_principal.get(principal, {}))
+
+    @property
+    def has_denies(self) -> bool:
+        return bool(self._acls_by_effect.get(True))
 
     def namespace_quota(self, namespace: str) -> StoredQuota | None:
         return self.quotas.get(("", namespace))

@@ -16,7 +16,9 @@ from node.store.metadata.topics.tables import TopicTables
 NOTICES_PER_COMMAND = 2_000
 
 
-def choose_slot(tables: TopicTables, command: CreateTopic) -> int | CatalogRefused:
+def choose_slot(
+    tables: TopicTables, command: CreateTopic, given: int | None = None
+) -> int | CatalogRefused:
     """Returns the shared group for a new topic. Each of the first topics creates one, with the
     command's assignment. This is the last step of a creation that can be refused."""
     counters, pool = tables.shared.counters, tables.shared_groups()
@@ -25,6 +27,8 @@ def choose_slot(tables: TopicTables, command: CreateTopic) -> int | CatalogRefus
     if counters.topics >= SHARED_TOPICS_MAX:
         message = f"the limit shared_topics_max of {SHARED_TOPICS_MAX} is reached"
         return CatalogRefused(reason=CatalogReason.QUOTA, message=message)
+    if given is not None:
+        return given
     factor = command.replication_factor
     if pool is not None and not (missing_groups(tables) and pool.replication_factor == factor):
         return counters.topics_ever // TOPICS_PER_RUN % pool.partitions

@@ -5,7 +5,9 @@
     s  subscription number u64      the number of its topic
     q  queue key                    the number of its topic, unless the key is the topic's name
     c  namespace                    the number of its shared topics
+    f  and g                        see routing/filter_index.py
     h  restore mark                 see restore/apply.py
+    m  mirror number u64            see mirrors/tables.py
     n  slot u8, notice number u64   the number of the topic that it names, or the ends of a range
 
 What the cache holds never affects a result.
@@ -191,8 +193,11 @@ class SharedTopics:
             self._count(topic, 1)
         else:
             del self._by_name[one.topic.name]
-            if one.topic.name != topic.name:  # It was renamed within its namespace.
+            if one.topic.name != topic.name:
                 self._pages.put(b"t" + one.topic.name.encode(), None)
+            if namespace_of(one.topic.name) != namespace_of(topic.name):
+                self._count(one.topic, -1)
+                self._count(topic, 1)
         one.topic = topic
         self._pages.put(b"#" + _u64(topic.number), topic.name.encode())
         self._cached[topic.number] = self._by_name[topic.name] = one

@@ -39,6 +39,7 @@ from node.store.metadata.topics.commands import (
     TopicReason,
 )
 from node.store.metadata.topics.model import (
+    COORDINATOR_VERSIONS,
     EPOCH_MAX,
     NAMED_PRODUCERS_MAX,
     NUMBER_MAX,
@@ -52,7 +53,6 @@ from node.store.metadata.topics.model import (
     SUBSCRIPTIONS_MAX,
     SUBSCRIPTIONS_PER_TOPIC_MAX,
     TOPICS_MAX,
-    TRANSACTIONS_TOPIC,
     DeletedTopic,
     NamedProducer,
     Subscription,
@@ -71,18 +71,22 @@ LONG_SETTINGS = CatalogRefused(
 )
 
 
-def create_topic(tables: SecurityTables, command: CreateTopic) -> CatalogReply:
-    is_internal = (
-        command.name == TRANSACTIONS_TOPIC
-        and tables.counters.machine_version >= features.TRANSACTIONS
-    )
-    existing = tables.transactions_topic() if is_internal else tables.topic_by_name(command.name)
+def create_topic(
+    tables: SecurityTables, command: CreateTopic, given_slot: int | None = None
+) -> CatalogReply:
+    """`given_slot` names an existing shared group for a shared topic."""
+    version = COORDINATOR_VERSIONS.get(command.name)
+    is_internal = version is not None and tables.counters.machine_version >= version
+    existing = (tables.internal_topic if is_internal else tables.topic_by_name)(command.name)
     if existing is not None:
         return _existing_topic(existing, command)
     refused = None if is_internal else _refuse_topic(tables, command)
     if refused is not None:
         return refused
-    slot = choose_slot(tables, command) if command.is_shared else _refuse_groups(tables, command)
+    if command.is_shared:
+        slot: int | CatalogRefused | None = choose_slot(tables, command, given_slot)
+    else:
+        slot = _refuse_groups(tables, command)
     if isinstance(slot, CatalogRefused):
         return slot
     number = tables.take_number("next_topic", of=TopicCounters)

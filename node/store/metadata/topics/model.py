@@ -10,6 +10,7 @@ import re
 from dataclasses import dataclass
 from enum import IntEnum
 
+from cluster import features
 from cluster.controller.model import GroupOwner
 
 REPLICATION_FACTOR = 3  # the default, if the cluster has that many nodes
@@ -27,6 +28,8 @@ QUEUES_PER_TOPIC_MAX = 5_000  # replaces SUBSCRIPTIONS_PER_TOPIC_MAX from featur
 NAMED_PRODUCERS_MAX = 100_000
 DELETED_TOPICS_MAX = 1024  # Beyond this, the oldest is forgotten.
 PRODUCER_IDS_MAX = 1_000_000  # in one block
+# A restored, salvaged or mirrored catalog skips this many ids, which may have been issued since.
+PRODUCER_ID_MARGIN = 1 << 32
 SETTINGS_BYTES_MAX = 16 * 1024
 NUMBER_MAX = 2**53 - 1  # the largest safe integer in JavaScript
 EPOCH_MAX = 2**31 - 1
@@ -37,7 +40,20 @@ GROWTHS_MAX = 64  # of one topic
 TRANSACTIONS_TOPIC = "$internal/transactions"
 # Its partitions are the Raft groups of all shared topics.
 SHARED_TOPIC = "$internal/shared"
-INTERNAL_TOPICS = (TRANSACTIONS_TOPIC, SHARED_TOPIC)
+# Its partitions hold the members of Kafka groups.
+GROUPS_TOPIC = "$internal/groups"
+# Its partitions hold the owners of MQTT client ids, and their wills.
+MQTT_OWNERS_TOPIC = "$internal/mqtt"
+INTERNAL_TOPICS = (TRANSACTIONS_TOPIC, SHARED_TOPIC, GROUPS_TOPIC, MQTT_OWNERS_TOPIC)
+# The machine version from which each topic of coordinators can be created.
+COORDINATOR_VERSIONS = {
+    TRANSACTIONS_TOPIC: features.TRANSACTIONS,
+    GROUPS_TOPIC: features.GROUP_COORDINATORS,
+    MQTT_OWNERS_TOPIC: features.MQTT,
+}
+
+# In each namespace, this ordinary topic holds the retained MQTT messages.
+RETAINED_TOPIC = "mqtt.retained"
 
 _NAME_PART = r"[A-Za-z0-9._-]{1,200}"
 _TOPIC_NAME = re.compile(f"{_NAME_PART}/{_NAME_PART}")
@@ -104,6 +120,9 @@ class Topic(GroupOwner):
     pending_partitions: int = 0  # the count that an unfinished growth will reach
     is_shared: bool = False  # Its only partition is an instance in a shared group.
     founders: tuple[int, ...] = ()  # the replicas that copy that instance, during a move
+    mirror: int = 0  # the number of the mirror that fills it, which makes it read-only
+    source_id: str = ""  # its id at that mirror's source
+    kept_until_ms: int = 0  # It is a copy that the mirror has set aside.
 
     @property
     def is_internal(self) -> bool:
@@ -163,6 +182,7 @@ class Subscription:
     settings_version: int
     start: bytes
     created_at_ms: int
+    source_id: str = ""  # the id under which the partitions of a mirrored topic know it
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -45,9 +45,14 @@ def escape(name: str) -> str:
 
 def unescape(escaped: str) -> str | None:
     """Reverses `escape`. Returns None for a hashed name, and for one that it never returns."""
-    name = escaped
-    if escaped.endswith(_ESCAPED):
-        data = escaped.removesuffix(_ESCAPED).encode()
-        data = _ESCAPED_BYTE.sub(lambda match: bytes.fromhex(match[1].decode()), data)
-        name = data.decode(errors="replace")
+    name = readable_start(escaped) if escaped.endswith(_ESCAPED) else escaped
     return name if name and escape(name) == escaped else None
+
+
+def readable_start(escaped: str) -> str:
+    """Returns the original of an escaped name, or the beginning of it that a hashed name keeps."""
+    if not escaped.endswith((_ESCAPED, _HASHED)):
+        return escaped
+    data = escaped.rsplit(".", 1 if escaped.endswith(_ESCAPED) else 2)[0].encode()
+    data = _ESCAPED_BYTE.sub(lambda match: bytes.fromhex(match[1].decode()), data)
+    return data.decode(errors="replace")

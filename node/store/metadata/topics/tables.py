@@ -169,7 +169,15 @@ class TopicTables(Tables):
         for row in one.subscriptions.values():
             self.policy_results.pop(row.subscription_id, None)
 
+    def note_change(self, row: object) -> None:
+        """Is called before a row is stored or dropped."""
+
+    def has_persistent_members(self, row: Subscription) -> bool:
+        """Returns whether this is the queue of an MQTT share that a persistent session is in."""
+        return False
+
     def put(self, row: object) -> None:
+        self.note_change(row)
         if isinstance(row, StoredObject) and row.kind == QUEUE_KIND:
             old = self.objects.get((row.kind, row.name))
             if old is not None and self._home_of(old) is not self._home_of(row):
@@ -184,6 +192,7 @@ class TopicTables(Tables):
             super().put(row)
 
     def drop(self, row: object) -> None:
+        self.note_change(row)
         if isinstance(row, Topic) and (home := self.shared.numbered(row.number)) is not None:
             self.shared.drop_topic(home)
             self._shared_changed(row)

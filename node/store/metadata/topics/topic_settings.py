@@ -13,8 +13,11 @@ from cluster.controller.model import REPLICATION_FACTOR_MAX
 from node.base.records.ingest import BYTES_LIMIT, FEATURE_LEVELS, BatchLimits, features_at
 from node.partition import commands
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.topics.kafka_configs import uses_append_time
 from node.store.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Topic
+from node.v1.definitions_pb2 import StoredKafkaConfigs
 from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1.policies_pb2 import PolicySettings
 
 FEATURE_LEVEL = len(FEATURE_LEVELS)  # the highest that this node supports
 
@@ -39,12 +42,16 @@ _RANGES: dict[str, tuple[int, int, bool]] = {
     "compaction_lag_ms": (0, 2**53 - 1, False),
     "tombstone_retention_ms": (0, 2**53 - 1, False),
     "placement": (1, 2, True),
+    "local_retention_bytes": (1, 2**53 - 1, True),
+    "local_retention_ms": (1, 2**53 - 1, True),
 }
 _LIMITS, _MACHINE = BatchLimits(), commands.Settings()
 _DEFAULTS: dict[str, int] = {
     "partitions": 1,
     "retention_bytes": 0,
     "retention_ms": 0,
+    "local_retention_bytes": 0,
+    "local_retention_ms": 0,
     "retention_consumed": False,
     "record_bytes_max": _LIMITS.record_bytes_max,
     "dedup_window_count": _MACHINE.dedup_window_count,
@@ -57,6 +64,7 @@ _DEFAULTS: dict[str, int] = {
     "tombstone_retention_ms": commands.DAY_MS,
 }
 FIELDS = tuple(_RANGES)
+TIERING_FIELDS = ("local_retention_bytes", "local_retention_ms")
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +80,17 @@ class TopicSettings:
     compaction: bool
     compaction_lag_ms: int
     tombstone_retention_ms: int
+    local_retention_bytes: int
+    local_retention_ms: int
+    uses_append_time: bool = False
+
+    @property
+    def is_tiered(self) -> bool:
+        return bool(self.local_retention_bytes or self.local_retention_ms)
+
+
+def asks_for_tiering(config: pb.TopicConfig | PolicySettings) -> bool:
+    return bool(config.local_retention_bytes or config.local_retention_ms)
 
 
 def feature_level_of(catalog: TopicCatalog) -> int:
@@ -99,6 +118,19 @@ def violations(config: pb.TopicConfig, *, feature_level_max: int) -> list[tuple[
     if is_refusing and not full.dedup_window_ms:
         why = "must be set with DEDUP_OVERFLOW_REFUSE, or a full window takes no new id ever again"
         found.append(("config.dedup_window_ms", why))
+    return found or _tiering_violations(config)
+
+
+def _tiering_violations(config: pb.TopicConfig) -> list[tuple[str, str]]:
+    found = []
+    for name in TIERING_FIELDS:
+        total_name = name.removeprefix("local_")
+        local, total = getattr(config, name), getattr(config, total_name)
+        if local and config.compaction:
+            found.append((f"config.{name}", "a topic cannot be both tiered and compacted"))
+        elif local > total > 0:
+            why = f"{local} is above {total_name} {total}, which includes the local records"
+            found.append((f"config.{name}", why))
     return found
 
 
@@ -142,6 +174,9 @@ def parse(settings: bytes, version: int) -> TopicSettings:
         compaction=config.compaction,
         compaction_lag_ms=config.compaction_lag_ms,
         tombstone_retention_ms=config.tombstone_retention_ms,
+        local_retention_bytes=config.local_retention_bytes,
+        local_retention_ms=config.local_retention_ms,
+        uses_append_time=uses_append_time(StoredKafkaConfigs.FromString(settings).kafka_configs),
     )
 
 
@@ -150,6 +185,6 @@ def settings_of(topic: Topic) -> TopicSettings:
 
 
 def settings_of_number(catalog: TopicCatalog, number: int) -> TopicSettings | None:
-    """Returns None if the topic was deleted, or is being restored and needs no maintenance yet."""
+    """Returns None if the topic was deleted, or is passive and needs no maintenance."""
     topic = catalog.topic(number)
-    return None if topic is None or topic.is_hidden else settings_of(topic)
+    return None if topic is None or catalog.is_passive(number) else settings_of(topic)

@@ -12,7 +12,6 @@ import org.apache.kafka.clients.admin.NewTopic;
 import org.apache.kafka.clients.consumer.ConsumerRecord;
 import org.apache.kafka.clients.consumer.CooperativeStickyAssignor;
 import org.apache.kafka.clients.consumer.KafkaConsumer;
-import org.apache.kafka.clients.consumer.KafkaShareConsumer;
 import org.apache.kafka.clients.consumer.OffsetAndMetadata;
 import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
@@ -45,7 +44,6 @@ public final class ClientChecks {
       case "records" -> checks.records();
       case "cooperative" -> checks.cooperative();
       case "transactions" -> checks.transactions();
-      case "share" -> checks.share();
       default -> throw new IllegalArgumentException(arguments[0]);
     }
   }
@@ -132,14 +130,6 @@ public final class ClientChecks {
             return consumer.position(partition) == 3;
           });
       expect(List.of("value1"), values);
-    }
-  }
-
-  private void share() {
-    var text = new StringDeserializer();
-    try (var consumer = new KafkaShareConsumer<>(settings(Map.of("group.id", name)), text, text)) {
-      consumer.subscribe(List.of(name));
-      await(() -> !consumer.poll(POLL).isEmpty());
     }
   }
 

@@ -17,7 +17,9 @@ from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1.records_pb2 import Header, Record, RecordBatch
 
 _MESSAGING = "/quorumq.v1.MessagingService/"
-_FOR_OPERATORS = re.compile("Security|Backup|Node|Replica|Leader|Recover|Cluster|CloseConn")
+_FOR_OPERATORS = re.compile(
+    "Security|Backup|Node|Replica|Leader|Recover|Cluster|CloseConn|Mirror|Feed"
+)
 _TOPICS = ("topic", "topics", "dead_letter_topic", "source_topic", "destination_topic")
 _NAMES = ("queue", "source", "exchange", "names", "subject", "additional_routing_keys")
 _FORWARDING = ("dead_letter_exchange", "dead_letter_routing_key", "alternate_exchange")

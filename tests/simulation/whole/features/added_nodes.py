@@ -8,6 +8,7 @@ async def operate(world, random):
     if world.has_faults or len(cluster.nodes) > 1 or random.random() < 0.8:
         return
     await world.some_time(random)
+    world.facts["nodes joining"] += 1
     for node_id in (2, 3):
         node = WholeNode(cluster, node_id)
         node.initial_peers = {**cluster.initial_peers, node_id: node.endpoint}
@@ -24,4 +25,5 @@ async def operate(world, random):
         return all(len(group.observed.voters) == 3 for group in groups)
 
     await cluster.until(is_replicated, "three replicas of every topic")
+    world.facts["nodes joining"] -= 1
     world.facts["nodes added"] += 1

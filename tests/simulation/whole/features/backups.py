@@ -7,20 +7,20 @@ from pathlib import Path
 from cluster.tasks import TaskGroup
 from node.cli.backup.errors import BackupFailed
 from node.cli.backup.packs import packed_topics
-from node.cli.backup.store import FolderStore
 from node.cli.backup.transfer import TransferProgress
 from node.cli.backup.verify import verify
+from node.store.objects.folder import FolderStore
 from quorumq.errors import QuorumqError
 from tests.integration import backups
-from tests.simulation.whole import audit
+from tests.simulation.whole import successors
 from tests.simulation.whole.environment import WholeCluster
-from tests.simulation.whole.features.redrives import redrive_all
 from tests.simulation.whole.ledger import now
 from tests.simulation.whole.world import World
 
 
 async def operate(world, random):
-    if random.random() < 0.3:
+    # A third cluster would make the runs with a standby too slow.
+    if random.random() < (0.9 if world.mirroring else 0.3):
         return
     with tempfile.TemporaryDirectory(prefix="quorumq-simulation-") as name:
         folder, taken = Path(name), None
@@ -57,7 +57,7 @@ async def _create(world, random, folder):
 
 async def _restore(world, random, folder, backup, ledger):
     cluster = WholeCluster(world.fork_random(), nodes=3 if random.random() < 0.1 else 1)
-    cluster.workers = world.cluster.workers
+    cluster.take_after(world.cluster)
     restored = World(cluster, ledger, world.fork_random(), has_faults=random.random() < 0.25)
     try:
         await cluster.start()
@@ -66,24 +66,12 @@ async def _restore(world, random, folder, backup, ledger):
                 if restored.has_faults:
                     tasks.start(_crash(restored, random), name="crash")
                 await backups.restore(restored.client, folder, backup_id=backup.backup_id)
-            # Dead letters must still know their origin.
-            for queue in world.layout.queues:
-                if queue.role == "dead" and random.random() < 0.3:
-                    await redrive_all(restored, random, queue)
-            state = await audit.drain(restored)
-            for check in world.after_restore:
-                await check(restored)
+            state = await successors.drain(world, restored, random)
     finally:
         await cluster.close()
 
     async def judge():
-        """The origin's later deliveries show which records were ready during the backup."""
-        audit.judge(restored, state)
-        when = f"backup from {ledger.complete_until:.3f} to {ledger.known_until:.3f}"
-        world.facts.update({f"restored: {name}": n for name, n in restored.facts.items()})
-        world.violations += [
-            (f"after a restore: {rule}", f"{text}; {when}") for rule, text in restored.violations
-        ]
+        successors.judge(world, restored, state, "a restore")
 
     world.after_drain.append(judge)
 

@@ -11,7 +11,8 @@ async def operate(world, random):
         with world.tolerating(QuorumqError):
             listed = await world.client.admin.list_connections(most_held_first=True)
             for node in listed.unlisted_nodes:
-                world.tolerate(node.message)
+                if not world.facts["nodes joining"]:  # A new member is not yet connected.
+                    world.tolerate(node.message)
             for connection in listed.connections if closes else ():
                 if world.is_running and random.random() < (
                     0.7 if connection.held_messages else 0.3

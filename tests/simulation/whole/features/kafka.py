@@ -103,5 +103,7 @@ async def _fetch_all(world, random, queue):
             elif offset >= found.high_watermark:
                 client.close()
                 return values
+            elif found.records:
+                offset += 1  # An abort marker stands for records that readers do not see.
             else:
-                offset += 1  # Readers do not see records that were redriven to a queue.
+                await asyncio.sleep(0.02)  # The next record is on its way from the remote store.

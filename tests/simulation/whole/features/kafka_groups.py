@@ -6,13 +6,26 @@ from contextlib import suppress
 from node.api.topics.groups import GroupRefused
 from node.base.rpc.errors import RequestRefused
 from quorumq.errors import QuorumqError
-from tests.simulation.groups.harness import SimulatedMember, coordinator_of
+from tests.simulation.groups.harness import SimulatedMember, coordinator_for, coordinator_of
 from tests.simulation.whole.ledger import now
 
 _EXPIRY_S = 12
 
 
 async def operate(world, random):
+    await asyncio.gather(_place(world, random), _abandon(world, random))
+
+
+async def _place(world, random):
+    """Moves the groups from the controller to their partitions, amid the faults."""
+    await world.some_time(random, latest=0.5)
+    with world.tolerating(GroupRefused, RequestRefused, TimeoutError):
+        async with asyncio.timeout(10):
+            await coordinator_for(world.cluster, node_id=(await world.some_node(random)).node_id)
+        world.facts["group coordinators placed"] += 1
+
+
+async def _abandon(world, random):
     # On the other topics, a group would hold back the records that their queue has settled.
     queues = [q for q in world.layout.queues if q.kind == "subscription" and q.role == "work"]
     if not queues or random.random() < 0.6:
@@ -35,7 +48,7 @@ async def operate(world, random):
 
 
 async def _commit(world, member):
-    member.node_id = coordinator_of(world.cluster)
+    member.node_id = coordinator_of(world.cluster, member.group)
     if not member.node_id or not world.cluster.nodes[member.node_id].is_listening:
         return False
     with world.tolerating(GroupRefused, RequestRefused, TimeoutError):
@@ -48,7 +61,7 @@ async def _commit(world, member):
 async def _offsets(member):
     async with asyncio.timeout(30):
         while True:
-            member.node_id = coordinator_of(member.cluster)
+            member.node_id = coordinator_of(member.cluster, member.group)
             with suppress(GroupRefused):
                 if member.node_id:
                     return list((await member.committed()).values())
@@ -56,11 +69,13 @@ async def _offsets(member):
 
 
 async def _check_kept(world, member, _committed_at):
+    member.cluster = world.cluster  # A standby may have taken over.
     if (found := await _offsets(member)) != [7]:
         world.violations.append(("group offset lost", f"{member.topics} has {found}"))
 
 
 async def _check_expiry(world, member, committed_at):
+    member.cluster = world.cluster
     for _ in range(3 * _EXPIRY_S):
         if not await _offsets(member):
             break

@@ -28,11 +28,11 @@ async def _connect(world, random, node_id=0):
     return KafkaCluster.connect(world.cluster, node_id)
 
 
-async def _run(world, random, *steps, to_groups=False, expected=()):
+async def _run(world, random, *steps, group=None, expected=()):
     """Sends each request through a new connection, and some of them twice."""
     for step in steps:
         for _ in range(_ATTEMPTS):
-            client = await _connect(world, random, to_groups and coordinator_of(world.cluster))
+            client = await _connect(world, random, group and coordinator_of(world.cluster, group))
             code = await step.send(client)
             if code == "NONE" and step.is_repeatable and random.random() < 0.2:
                 await step.send(client)
@@ -101,7 +101,7 @@ async def _leave(member):
 
 
 async def _as_member(world, member, call):
-    member.node_id = coordinator_of(world.cluster)
+    member.node_id = coordinator_of(world.cluster, member.group)
     if not member.node_id or not world.cluster.nodes[member.node_id].is_listening:
         raise _GaveUp
     try:
@@ -128,7 +128,7 @@ async def _copy(world, random, pipeline, producer, claim):
             steps = producer.sending(value, topic=name, partition=partition, key=key)
             await _run(world, random, *steps)
     steps = producer.staging(max(found) + 1, group=pipeline.subscription, claim=claim, **where)
-    await _run(world, random, *steps, to_groups=True, expected=_REPLACED)
+    await _run(world, random, *steps, group=pipeline.subscription, expected=_REPLACED)
     await asyncio.sleep(random.choice([0.0, 0.4]))
     commit = random.random() < 0.8
     await _run(world, random, producer.end(commit=commit))
@@ -137,7 +137,7 @@ async def _copy(world, random, pipeline, producer, claim):
 
 async def _unread(world, random, group, *, topic, partition):
     """Returns a few records from the group's stable offset on, or nothing after any failure."""
-    client = await _connect(world, random, coordinator_of(world.cluster))
+    client = await _connect(world, random, coordinator_of(world.cluster, group))
     try:
         offset = await committed_offset(client, topic=topic, partition=partition, group=group)
         if isinstance(offset, str):

@@ -1,5 +1,6 @@
 """Redrives dead letters during the traffic, and checks that a last redrive leaves none behind."""
 
+import asyncio
 from functools import partial
 
 from quorumq.errors import QuorumqError
@@ -21,8 +22,11 @@ async def operate(world, random):
         world.before_drain.append(partial(redrive_all, world, random, queue))
     if random.random() < 0.4:
         await world.some_time(random)
-        with world.tolerating(QuorumqError):
-            await _redrive(world, random, queue, records_per_s_max=random.choice([0, 10]))
+        # A redrive waits while its topic is read-only, and the standby does not continue it.
+        limit_s = 2.0 if world.becomes_read_only else None
+        with world.tolerating(QuorumqError, TimeoutError):
+            async with asyncio.timeout(limit_s):
+                await _redrive(world, random, queue, records_per_s_max=random.choice([0, 10]))
 
 
 async def _redrive(world, random, queue, **options):

@@ -21,10 +21,10 @@ _PATIENCE_S = 60.0
 
 
 async def operate(world, random):
-    if not world.is_focused and random.random() < 0.5:
+    if world.becomes_read_only or (world.focus != "reused_names" and random.random() < 0.5):
         return
     async with TaskGroup("names") as tasks:
-        for number in range(3 if world.is_focused else 1):
+        for number in range(3 if world.focus == "reused_names" else 1):
             for kind in (_RedisKey, _AmqpQueue):
                 owner = kind(world, world.fork_random(), f"reused-{kind.protocol}{number}")
                 tasks.start(owner.run(), name=owner.name)
@@ -48,12 +48,17 @@ class _Name:
             expiry_ms = self.random.choice(_EXPIRIES_MS) if can_expire else 0
             await self._use(expiry_ms)
             if not self.world.is_running and not expiry_ms:
-                self.world.before_drain.append(lambda: self._insist(self.check))
+                self.world.before_drain.append(self._check_at_end)
                 return
             await (self._let_expire(expiry_ms) if expiry_ms else self._insist(self.delete))
             self.world.facts[f"{self.protocol} name {'expired' if expiry_ms else 'deleted'}"] += 1
             self._deleted_version = await self._catalog_version()
             self.kept, self.possible, self.may_expire_at = {}, set(self._undecided), NEVER
+
+    async def _check_at_end(self):
+        if self.world.mirroring:  # A standby may have taken over, whose catalog has other versions.
+            self._deleted_version = await self._catalog_version()
+        await self._insist(self.check)
 
     async def _use(self, expiry_ms):
         await self._insist(self.create, expiry_ms)

@@ -107,7 +107,7 @@ async def operate(world, random):
                 await admin.transfer_leader(_QUEUE, 0)
 
     async def judge():
-        leader = (await admin.describe_topic(_QUEUE)).partitions[0].leader
+        leader = (await world.client.admin.describe_topic(_QUEUE)).partitions[0].leader
         is_calm = not (world.has_faults or world.facts["short clock jump"])
         if is_calm and leader.leader_epoch == epoch:
             _check_owners(run)

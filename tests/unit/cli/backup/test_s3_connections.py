@@ -4,9 +4,9 @@ import os
 
 import pytest
 
-from node.cli.backup import s3_store
-from node.cli.backup.errors import BackupFailed
-from node.cli.backup.locations import open_store
+from node.store.objects import s3 as s3_store
+from node.store.objects.locations import open_store
+from node.store.objects.store import StoreFailed
 from quorumq import __version__
 from tests.unit.flaky_service import flaky_service
 
@@ -41,7 +41,7 @@ def test_downloads_and_listings_are_repeated(tmp_path, monkeypatch):
             assert f"quorumq/{__version__}" in headers["User-Agent"]
             assert "Credential=test-key/" in headers["Authorization"]
         service.breaks = [True] * 5
-        with pytest.raises(BackupFailed, match="s3://bucket/a"):
+        with pytest.raises(StoreFailed, match="s3://bucket/a"):
             store.get("file")
-        with pytest.raises(BackupFailed, match="CERTIFICATE_VERIFY_FAILED"):
+        with pytest.raises(StoreFailed, match="CERTIFICATE_VERIFY_FAILED"):
             open_store("s3://bucket/a", service.url).get("file")

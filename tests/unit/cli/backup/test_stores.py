@@ -14,10 +14,11 @@ import pytest
 
 from node.cli.backup import locks, manifest, reader
 from node.cli.backup.errors import BackupDamaged, BackupFailed
-from node.cli.backup.locations import open_store
 from node.cli.backup.prune import prune
 from node.cli.backup.transfer import TransferProgress
 from node.cli.backup.verify import verify
+from node.store.objects.locations import open_store
+from node.store.objects.store import StoreFailed
 
 FILES = json.loads(Path(__file__).with_name("format_1.json").read_text())
 
@@ -60,7 +61,7 @@ def test_backups_of_several_clusters_need_a_choice(store, backup):
 
 def test_only_the_last_folder_of_a_new_store_is_created(tmp_path):
     open_store(str(tmp_path / "new"), may_be_new=True)
-    with pytest.raises(BackupFailed, match="there is no folder"):
+    with pytest.raises(StoreFailed, match="there is no folder"):
         open_store(str(tmp_path / "unmounted/new"), may_be_new=True)
 
 
@@ -122,6 +123,6 @@ async def test_pruning_excludes_other_writers(store, kinds):
 )
 def test_an_unusable_store_is_explained(monkeypatch, location, endpoint, message):
     monkeypatch.setitem(sys.modules, "boto3", None)
-    monkeypatch.delitem(sys.modules, "node.cli.backup.s3_store", raising=False)
-    with pytest.raises(BackupFailed, match=message):
+    monkeypatch.delitem(sys.modules, "node.store.objects.s3", raising=False)
+    with pytest.raises(StoreFailed, match=message):
         open_store(location, endpoint)

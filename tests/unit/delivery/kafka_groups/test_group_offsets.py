@@ -87,3 +87,21 @@ def test_consumer_metadata_yields_the_topics_before_any_damage():
     parsed = parse_assignment(assignment)
     assert parsed.data == assignment
     assert [(one.topic, one.partitions) for one in parsed.topics] == [("default/a", [0, 3])]
+
+
+def test_a_leader_epoch_stays_with_its_offset(machine):
+    def epochs(of):
+        return {name: at.leader_epoch for name, at in of.positions.items()}
+
+    commits = [PositionCommit(name, 5, None, "é", GroupMark(1, 1, 5, 9)) for name in "abcd"]
+    apply(machine, CommitPositions(UNSTAMPED, tuple(commits)))
+    commit(machine, 6, name="b")
+    commit(machine, 6, epoch=1, sequence=2, name="c")
+    staged = PositionCommit("d", 7, None, "é", GroupMark(2, 1, 7, 0))
+    machine.positions.stage(1, staged, first_offset=0, log_time_ms=0)
+    segments = [one for one in machine.freeze().changed_segments() if one[1] is not None]
+    loaded = PartitionMachine.restored(machine.applied_index, segments)
+    assert epochs(loaded) == {"a": 9, "b": -1, "c": -1, "d": 9}
+    loaded.positions.end_transaction(1, is_committed=True, next_offset=10, log_time_ms=0)
+    Translation([], {name: name * 2 for name in "abcd"}, {}).translate_state(loaded)
+    assert epochs(loaded) == {"aa": 9, "bb": -1, "cc": -1, "dd": 0}

@@ -39,7 +39,7 @@ PARTLY_TWINS: dict[str, tuple[type[Message], tuple[int, ...]]] = {
     "SingleHeaders": (records_pb2.Record, (1, 2, 3, *range(5, 13))),
     "MergedHeaderList": (records_pb2.Record, (1, 2, 3, *range(5, 13))),
     "Schedule": (records_pb2.Record, (*range(1, 7), 12)),
-    "BatchSize": (records_pb2.RecordBatch, (*range(1, 7), *range(8, 13))),
+    "BatchSize": (records_pb2.RecordBatch, (1, 2, 4, 5, 6, *range(8, 13))),
     "ScheduleList": (records_pb2.RecordList, ()),
 }
 TWINS = [

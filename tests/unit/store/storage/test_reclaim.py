@@ -28,6 +28,7 @@ class FakeLog:
     def __init__(self, group_id: int, *, held: int, deleted: int = 0) -> None:
         self.group_id = group_id
         self.log_bytes = held
+        self.staged_bytes = 0
         self.deleted_bytes = deleted
 
 
@@ -91,6 +92,17 @@ async def test_the_group_that_deleted_most_goes_first_until_little_garbage_is_le
     await exhaust(reclaimer)
     assert files.compacted == [3, 2, 1]
     assert [log.deleted_bytes for log in logs] == [0, 0, 0]
+
+
+@pytest.mark.parametrize("is_paged", [False, True])
+async def test_what_a_catch_up_has_staged_is_no_garbage(is_paged: bool) -> None:
+    log, usage = FakeLog(1, held=0), PageUsage()
+    (usage if is_paged else log).staged_bytes = 10 * GIB
+    files = FakeFiles({}, held=10 * GIB)
+    reclaimer = Reclaimer(files, logs=lambda: [log], options=OPTIONS)
+    reclaimer.follow_pages(1, usage)
+    await reclaimer.compact_due()
+    assert (files.compacted, files.is_collecting) == ([], False)
 
 
 async def test_pages_are_live_data_until_they_shrink() -> None:

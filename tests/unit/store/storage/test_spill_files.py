@@ -10,13 +10,16 @@ from tests.simulation.cluster import SimDisk
 LIMITS = FolderLimits(disk_free_bytes_min=0, ballast_bytes=0)
 
 
-async def test_pages_are_checked_and_deleted(tmp_path):
+@pytest.mark.parametrize("is_encrypted", [False, True])
+async def test_pages_are_checked_and_deleted(tmp_path, is_encrypted):
     path = tmp_path / SPILL
-    files = SpillFolder(path, SimDisk(), disk_free_bytes_min=0)
+    files = SpillFolder(path, SimDisk(), disk_free_bytes_min=0, is_encrypted=is_encrypted)
     for number in range(3):
         await files.write(number, b"page %d" % number)
     assert await files.read(1) == b"page 1"
-    for damaged in (b"", (path / "2").read_bytes().replace(b"page", b"cage")):
+    stored = (path / "2").read_bytes()
+    assert (b"page" in stored) != is_encrypted
+    for damaged in (b"", bytes((stored[0] ^ 1,)) + stored[1:]):
         (path / "2").write_bytes(damaged)
         with pytest.raises(OSError, match="checksum"):
             await files.read(2)

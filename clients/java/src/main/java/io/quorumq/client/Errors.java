@@ -114,6 +114,7 @@ final class Errors {
           "NO_LEADER",
           "NODE_DRAINING",
           "DISK_FULL",
+          "REMOTE_UNAVAILABLE",
           "NOT_LEADER",
           "WRONG_CLUSTER",
           "UNREACHABLE",
@@ -137,6 +138,7 @@ final class Errors {
           "NOT_ENOUGH_NODES",
           "TRANSACTION_TIMED_OUT",
           "TRANSACTION_NOT_OPEN",
+          "READ_ONLY",
           "OPERATION_CONFLICT" ->
           new FailedPreconditionException(reason, details);
       case "TRANSACTION_ABORTED" -> new TransactionAbortedException(details);

@@ -1,11 +1,34 @@
 package io.quorumq.client;
 
 import io.quorumq.v1.TopicMetadata;
+import java.nio.ByteBuffer;
+import java.nio.ByteOrder;
 import java.util.zip.CRC32;
 
 /** Maps keys to partitions, by the same rule as every other quorumq client. */
 public final class Partitioner {
+  private static final int MURMUR_SEED = 0x9747b28c;
+  private static final int MURMUR_FACTOR = 0x5bd1e995;
+
   private Partitioner() {}
+
+  /** Returns the partition that Kafka's Java client chooses for a key, by its murmur2 hash. */
+  static int kafkaPartition(byte[] key, int partitions) {
+    ByteBuffer rest = ByteBuffer.wrap(key).order(ByteOrder.LITTLE_ENDIAN);
+    int hash = MURMUR_SEED ^ key.length;
+    while (rest.remaining() >= Integer.BYTES) {
+      int word = rest.getInt() * MURMUR_FACTOR;
+      hash = hash * MURMUR_FACTOR ^ (word ^ word >>> 24) * MURMUR_FACTOR;
+    }
+    if (rest.hasRemaining()) {
+      for (int shift = 0; rest.hasRemaining(); shift += Byte.SIZE) {
+        hash ^= Byte.toUnsignedInt(rest.get()) << shift;
+      }
+      hash *= MURMUR_FACTOR;
+    }
+    hash = (hash ^ hash >>> 13) * MURMUR_FACTOR;
+    return ((hash ^ hash >>> 15) & Integer.MAX_VALUE) % partitions;
+  }
 
   /** Returns the partition of a key in the topic that the metadata describes. */
   public static int partition(byte[] key, TopicMetadata topic) {

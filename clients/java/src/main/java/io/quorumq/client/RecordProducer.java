@@ -31,6 +31,7 @@ public final class RecordProducer implements AutoCloseable {
   private final Sender sender;
   private final long linger;
   private final int batchBytes;
+  private final boolean kafkaKeyHash;
   private final Router router;
   private boolean closing;
 
@@ -39,6 +40,7 @@ public final class RecordProducer implements AutoCloseable {
     resources = options.resources;
     linger = options.linger.toNanos();
     batchBytes = options.batchBytes;
+    kafkaKeyHash = options.kafkaKeyHash;
     buffer = new SendBuffer(options.bufferBytes, options.cluster.loop.workers);
     var settings =
         new Sender.Settings(
@@ -199,12 +201,13 @@ public final class RecordProducer implements AutoCloseable {
   }
 
   /** Returns the record's future, or null if the buffer is full. */
-  private CompletableFuture<SendResult> append(OutgoingRecord record, int size, boolean force) {
+  private CompletableFuture<SendResult> append(OutgoingRecord given, int size, boolean force) {
     if (sender.stopCause() != null || closing) {
       throw sender.stopCause() == null ? closed() : sender.stopCause().withOutcomeKnown(true);
     }
     int bytesMax = Math.min(batchBytes, topic.metadata().getBatchBytesMax());
     sender.reroute();
+    OutgoingRecord record = kafkaKeyHash ? given.withKafkaPartition(router.partitions()) : given;
     PartitionQueue queue = router.route(record, size, bytesMax, sender::offer);
     Batch batch = queue.open();
     boolean fits = batch != null && batch.fits(record, size, bytesMax);
@@ -234,6 +237,7 @@ public final class RecordProducer implements AutoCloseable {
     private int batchesInFlight = 16;
     private long bufferBytes = 32 << 20;
     private Compression compression = Compression.NONE;
+    private boolean kafkaKeyHash;
     private Duration deliveryTimeout = Duration.ofSeconds(120);
 
     Builder(Cluster cluster, Resources resources, String topic) {
@@ -269,6 +273,12 @@ public final class RecordProducer implements AutoCloseable {
     /** Sets the memory for unacknowledged records and their futures. The default is 32 MiB. */
     public Builder bufferBytes(long bytes) {
       bufferBytes = Arguments.within("bufferBytes", bytes, 1, Arguments.NUMBER_MAX);
+      return this;
+    }
+
+    /** Chooses the partition of a key as Kafka's Java client does. The default is false. */
+    public Builder kafkaKeyHash(boolean kafkaKeyHash) {
+      this.kafkaKeyHash = kafkaKeyHash;
       return this;
     }
 

@@ -118,6 +118,14 @@ class RecordsTest {
     String json = Files.readString(Path.of("../../proto/quorumq/v1/partitioner.json"));
     JsonArray vectors = JsonParser.parseString(json).getAsJsonObject().getAsJsonArray("vectors");
     assertTrue(vectors.size() > 100);
+    for (JsonElement element :
+        JsonParser.parseString(json).getAsJsonObject().getAsJsonArray("kafka_vectors")) {
+      JsonObject vector = element.getAsJsonObject();
+      byte[] key = HexFormat.of().parseHex(vector.get("key_hex").getAsString());
+      OutgoingRecord record =
+          OutgoingRecord.of(key, null).withKafkaPartition(vector.get("partitions").getAsInt());
+      assertEquals(vector.get("partition").getAsInt(), record.partition);
+    }
     for (JsonElement element : vectors) {
       JsonObject vector = element.getAsJsonObject();
       TopicMetadata topic =

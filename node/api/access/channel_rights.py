@@ -1,0 +1,85 @@
+"""Checks the rights of one connection on MQTT topics or Redis channels."""
+
+from __future__ import annotations
+
+from node.api.access.admission import AS_REFUSALS, Admission
+from node.api.access.rules import denied
+from node.api.access.ticket import Ticket
+from node.api.auth.permissions import Action, Channel, Permission
+from node.api.context import RequestContext
+from node.base.filters.topic_filters import split_shared
+from node.store.metadata.security.model import MQTT_TOPIC_PREFIX as MQTT_PREFIX
+from node.store.metadata.security.model import REDIS_CHANNEL_PREFIX as REDIS_PREFIX
+
+__all__ = ["MQTT_PREFIX", "REDIS_PREFIX", "ChannelRights"]
+
+
+class ChannelRights:
+    """Keeps no decisions, so a change of the entries applies to the very next message.
+
+    A subscription needs one entry that allows all that it matches. Deny entries may still exclude a
+    part of that, so each delivery is checked too. `context` is that of a login.
+    """
+
+    __slots__ = ("_admission", "_client_id", "_prefix", "context", "namespace")
+
+    def __init__(
+        self,
+        admission: Admission,
+        context: RequestContext,
+        prefix: str,
+        namespace: str,
+        client_id: str = "",
+    ) -> None:
+        self.context = context
+        self.namespace = namespace
+        self._admission = admission
+        self._prefix = prefix
+        self._client_id = client_id
+
+    def may_publish(self, topic: str) -> bool:
+        return self.has(Action.PRODUCE, topic)
+
+    def may_subscribe(self, pattern: str, *, is_glob: bool = False) -> bool:
+        return self.has(Action.CONSUME, pattern, is_glob=is_glob)
+
+    def may_receive(self, topic: str) -> bool:
+        context = self.context
+        if context.authorizer is None:
+            return True
+        channel = Channel(self._prefix, self.namespace, topic, False, self._client_id)
+        return context.has(Permission(Action.CONSUME, channel=channel))
+
+    def has(self, action: Action, name: str, *, is_glob: bool = False) -> bool:
+        context = self.context
+        return context.authorizer is None or context.has(self._permission(action, name, is_glob))
+
+    async def require(
+        self, action: Action, name: str, operation: str, *, is_glob: bool = False
+    ) -> None:
+        """Also sees a right that another node has just granted. Audits and raises a denial."""
+        permission = self._permission(action, name, is_glob)
+        ticket = Ticket(operation, self.context, self.context.origin())
+        with AS_REFUSALS:
+            await self._admission.authorize(ticket, None, lambda *_: (permission,))
+
+    async def require_connect(self, operation: str) -> None:
+        """A connection takes a client id from whoever has it, so it needs some right on MQTT."""
+
+        def check(_request: None, context: RequestContext) -> tuple[Permission, ...]:
+            assert context.authorizer is not None
+            if not context.authorizer.is_mqtt_user_of(context.principal, self.namespace):
+                who = context.principal.name
+                raise denied(f"{who} has no right on the MQTT topics of {self.namespace}")
+            return ()
+
+        with AS_REFUSALS:
+            ticket = Ticket(operation, self.context, self.context.origin())
+            await self._admission.authorize(ticket, None, check)
+
+    def _permission(self, action: Action, name: str, is_glob: bool) -> Permission:
+        group = ""
+        if action is Action.CONSUME and self._prefix == MQTT_PREFIX:
+            group, name = split_shared(name)
+        channel = Channel(self._prefix, self.namespace, name, is_glob, self._client_id, bool(group))
+        return Permission(action, channel=channel)

@@ -1,0 +1,194 @@
+"""Implements SetTransferLimit, and the part of GetCluster that shows catch-ups and uploads."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from heapq import nlargest
+
+from cluster import features
+from cluster.api import Cluster, TransferKind, TransferProgress
+from cluster.controller.model import CatalogGroup, OperationKind
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import bad_request
+from node.base.work.runners import PacedItems
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.objects.access import ObjectStore
+from node.store.metadata.objects.commands import PutObject
+from node.store.metadata.objects.model import ALL_NODES, NODE_KIND
+from node.store.metadata.partition_router import PartitionRouter
+from node.v1.objects_pb2 import NodeDefinition
+from quorumq.v1 import admin_pb2 as pb
+
+# Below this, the sender of a catch-up could take its receiver for dead.
+TRANSFER_BYTES_PER_S_MIN = 64 << 10
+TRANSFERS_SHOWN_MAX = 20
+_BYTES_PER_S_MAX = 1 << 50
+_GROUPS_AT_ONCE = 1_000
+_KINDS = {
+    TransferKind.CATCH_UP: pb.TRANSFER_KIND_CATCH_UP,
+    TransferKind.UPLOAD: pb.TRANSFER_KIND_UPLOAD,
+}
+
+
+class AdminTransfers:
+    """Stores the limit in the catalog, and keeps this node's limit equal to it."""
+
+    def __init__(self, cluster: Cluster, router: PartitionRouter, access: CatalogAccess) -> None:
+        self._cluster = cluster
+        self._router = router
+        self._catalog = access.catalog
+        self._objects = ObjectStore(router, access, cluster.platform.random)
+        cluster.on_change(lambda _changes: self._apply_limit())
+        self._apply_limit()
+
+    async def set_transfer_limit(
+        self, request: pb.SetTransferLimitRequest, call: Call
+    ) -> pb.SetTransferLimitResponse:
+        deadline = Deadline.of(call)
+        limit = request.bytes_per_s if request.HasField("bytes_per_s") else None
+        if limit and not TRANSFER_BYTES_PER_S_MIN <= limit <= _BYTES_PER_S_MAX:
+            raise bad_request("bytes_per_s", f"{limit} is neither 0 nor within 64 KiB to 1 PiB")
+        await self._router.ensure_cluster_version(features.TIERING)
+        value = NodeDefinition(transfer_bytes_per_s=limit).SerializeToString()
+
+        def put(request_id: int) -> PutObject:
+            row = self._catalog.object_by_name(NODE_KIND, ALL_NODES)
+            revision = 0 if row is None else row.revision
+            return PutObject(
+                kind=NODE_KIND,
+                name=ALL_NODES,
+                value=value,
+                revision=revision,
+                request_id=request_id,
+            )
+
+        await self._objects.write(put, deadline)
+        return pb.SetTransferLimitResponse()
+
+    def _stored_limit(self) -> int | None:
+        if (row := self._catalog.object_by_name(NODE_KIND, ALL_NODES)) is None:
+            return None
+        stored = NodeDefinition.FromString(row.value)
+        return stored.transfer_bytes_per_s if stored.HasField("transfer_bytes_per_s") else None
+
+    def _apply_limit(self) -> None:
+        """The workers of a node have equal parts of its limit. There is none during an upgrade: an
+        older leader reports no appends, so a limit below their rate would never let it finish."""
+        catalog, cluster = self._catalog, self._cluster
+        limit = self._stored_limit()
+        if limit is None:
+            limit = cluster.host.options.transfer_bytes_per_s
+        if limit and catalog.counters.machine_version >= features.TIERING:
+            workers = len(catalog.workers_of(catalog.machine_of(cluster.node_id))) or 1
+            cluster.host.transfers.set_limit(max(limit, TRANSFER_BYTES_PER_S_MIN) // workers)
+        else:
+            cluster.host.transfers.set_limit(0)
+
+    async def own_report(self) -> pb.NodeTransfers:
+        transfers = self._cluster.host.transfers
+        report = pb.NodeTransfers(
+            limit_bytes_per_s=transfers.limit_bytes_per_s,
+            catch_ups=_message(transfers.progress(TransferKind.CATCH_UP)),
+            uploads=_message(transfers.progress(TransferKind.UPLOAD)),
+        )
+        fastest = nlargest(
+            TRANSFERS_SHOWN_MAX, transfers.running(), key=lambda one: one.progress().bytes_per_s
+        )
+        for one in fastest:
+            row = self._catalog.group(one.group_id)
+            topic = self._catalog.topic(row.owner) if row else None
+            report.running.add(
+                kind=_KINDS[one.kind],
+                topic=topic.name if topic else "",
+                partition=row.partition if row else 0,
+                progress=_message(one.progress()),
+                is_urgent=one.is_urgent,
+            )
+        if self._catalog.running_operations() and (pending := await self._pending_moves()):
+            report.pending_moves.CopyFrom(pending)
+        return report
+
+    async def _pending_moves(self) -> pb.TransferProgress | None:
+        """The controller begins only a few moves at a time. Which replicas an added node will get
+        is not decided yet, so every partition counts with the same probability."""
+        catalog = self._catalog
+        added = sum(
+            operation.steps_total - operation.steps_done
+            for operation in catalog.running_operations()
+            if operation.kind == OperationKind.ADD_NODE
+        )
+        share = max(0, added - len(catalog.unsettled_groups())) / max(1, catalog.partition_count)
+        count = size = 0.0
+        async for group in PacedItems(self._cluster.groups(), _GROUPS_AT_ONCE):
+            row = catalog.group(group.group_id) if group.is_leader else None
+            if row is not None and (topic := catalog.topic(row.owner)) is not None:
+                moves = max(share, topic.replication_factor - self._staying(row))
+                count += moves
+                size += moves * (group.log.log_bytes + group.snapshots.usage.live_bytes())
+        if not round(count):
+            return None
+        return pb.TransferProgress(total_bytes=round(size), waiting_partitions=round(count))
+
+    def _staying(self, row: CatalogGroup) -> int:
+        members = map(self._catalog.member, row.desired_nodes())
+        return sum(member is not None and member.takes_replicas for member in members)
+
+    def complete(self, response: pb.GetClusterResponse, call: Call) -> None:
+        """Adds what concerns the whole cluster, and removes what the caller may not see."""
+        if (limit := self._stored_limit()) is not None:
+            response.transfer_bytes_per_s = limit
+        reports = [node.transfers for node in response.nodes if node.HasField("transfers")]
+        if parts := _parts(reports, "catch_ups") + _parts(reports, "pending_moves"):
+            response.catch_ups.CopyFrom(_sum(parts))
+        for report in reports:
+            for at in reversed(range(len(report.running))):
+                if not call.may_list(report.running[at].topic or None):
+                    del report.running[at]
+
+
+def add_up_workers(node: pb.NodeInfo, workers: Sequence[pb.NodeInfo]) -> None:
+    reports = [one.transfers for one in workers if one.HasField("transfers")]
+    if not reports:
+        return
+    total = pb.NodeTransfers(
+        limit_bytes_per_s=sum(report.limit_bytes_per_s for report in reports),
+        running=[one for report in reports for one in report.running],
+    )
+    for name in ("catch_ups", "uploads", "pending_moves"):
+        if parts := _parts(reports, name):
+            getattr(total, name).CopyFrom(_sum(parts))
+    node.transfers.CopyFrom(total)
+
+
+def _parts(reports: Sequence[pb.NodeTransfers], name: str) -> list[pb.TransferProgress]:
+    return [value for one in reports for field, value in one.ListFields() if field.name == name]
+
+
+def _sum(parts: Sequence[pb.TransferProgress]) -> pb.TransferProgress:
+    """The parts run side by side. Work that has not begun is shared among those that run."""
+    total = pb.TransferProgress(
+        done_bytes=sum(one.done_bytes for one in parts),
+        total_bytes=sum(one.total_bytes for one in parts),
+        bytes_per_s=sum(one.bytes_per_s for one in parts),
+        running_partitions=sum(one.running_partitions for one in parts),
+        waiting_partitions=sum(one.waiting_partitions for one in parts),
+    )
+    timed = [one for one in parts if one.remaining_ms]
+    if bytes_per_ms := sum((one.total_bytes - one.done_bytes) / one.remaining_ms for one in timed):
+        together_ms = round((total.total_bytes - total.done_bytes) / bytes_per_ms)
+        total.remaining_ms = max(together_ms, *(one.remaining_ms for one in timed))
+    return total
+
+
+def _message(progress: TransferProgress | None) -> pb.TransferProgress | None:
+    if progress is None:
+        return None
+    remaining_s = progress.remaining_s
+    return pb.TransferProgress(
+        done_bytes=progress.done_bytes,
+        total_bytes=progress.total_bytes,
+        bytes_per_s=round(progress.bytes_per_s),
+        remaining_ms=None if remaining_s is None else min(round(remaining_s * 1000), 1 << 53),
+        running_partitions=progress.running,
+        waiting_partitions=progress.waiting,
+    )

@@ -1,0 +1,162 @@
+"""Matches the ACL entries that name MQTT topics or Redis channels.
+
+Such an entry has the resource `mqtt-topic:NAMESPACE/FILTER` or `redis-channel:NAMESPACE/PATTERN`,
+where a pattern is a name, or a prefix and `*`. Both may contain variables.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+
+from node.api.auth.permissions import ALL_TOPICS, Action, Channel
+from node.base.filters.globs import literal_start
+from node.base.filters.topic_filters import (
+    SESSION_QUEUE_PREFIX,
+    SHARE_PREFIX,
+    SHARE_QUEUE_PREFIX,
+    FilterTrie,
+    covers,
+    filter_fault,
+    overlaps,
+)
+from node.store.metadata.security.model import MQTT_TOPIC_PREFIX, AclRule
+from node.store.metadata.topics.model import RETAINED_TOPIC, is_short_name
+
+CHANNEL_BYTES_MAX = 1_024
+
+_USER, _CLIENT_ID = "${user}", "${client_id}"
+_VARIABLE = re.compile(r"\$\{(?:user|client_id)\}")
+# Such a value would change the levels of a filter, or reach the topics that wildcards spare.
+_UNFIT_VALUE = re.compile(r"\A\Z|\A\$|[/+#]")
+
+
+def parts_of(resource: str) -> tuple[str, str, str]:
+    """Returns the prefix, the namespace, and the filter or pattern."""
+    kind, _, rest = resource.partition(":")
+    namespace, _, pattern = rest.partition("/")
+    return f"{kind}:", namespace, pattern
+
+
+def resource_fault(resource: str) -> str:
+    """Returns why an entry cannot have this resource, or an empty string."""
+    prefix, namespace, pattern = parts_of(resource)
+    if not (is_short_name(namespace) and pattern):
+        return f"must have the form {prefix}NAMESPACE/PATTERN"
+    plain = _VARIABLE.sub("x", pattern)
+    if prefix != MQTT_TOPIC_PREFIX:
+        if "${" in plain or _CLIENT_ID in pattern:
+            return f"the only variable of a channel is {_USER}"
+        if len(pattern.encode()) > CHANNEL_BYTES_MAX or "*" in pattern[:-1]:
+            return f"a channel has at most {CHANNEL_BYTES_MAX} bytes, and * only at its end"
+        return ""
+    if "${" in plain:
+        return f"the variables of a topic filter are {_USER} and {_CLIENT_ID}"
+    if pattern.startswith(SHARE_PREFIX):
+        return "a shared subscription needs the right on its filter, without $share/GROUP/"
+    if plain.startswith("$") and _VARIABLE.search(pattern.partition("/")[0]):
+        return "a first level that begins with $ cannot contain a variable"
+    return filter_fault(plain) if len(pattern) <= CHANNEL_BYTES_MAX else "is too long"
+
+
+class ChannelRules:
+    """Holds either the allowing or the denying entries of one principal."""
+
+    def __init__(self, rules: Iterable[AclRule]) -> None:
+        self._on_namespaces: dict[str, list[AclRule]] = {}  # by resource, the cluster included
+        self._on_filters: dict[str, FilterTrie[AclRule, tuple[str, AclRule]]] = {}  # by namespace
+        self._denied_filters: dict[str, list[tuple[str, AclRule]]] = {}  # by namespace
+        self._on_channels: dict[str, list[tuple[str, AclRule]]] = {}  # by namespace
+        for rule in rules:
+            if rule.is_on_channels:
+                self._add(rule)
+            elif not rule.subscription and (not rule.topic or rule.topic.endswith("/*")):
+                self._on_namespaces.setdefault(rule.topic, []).append(rule)
+
+    def _add(self, rule: AclRule) -> None:
+        prefix, namespace, pattern = parts_of(rule.topic)
+        if prefix != MQTT_TOPIC_PREFIX:
+            self._on_channels.setdefault(namespace, []).append((_as_latin(pattern), rule))
+            return
+        levels = ("+" if "${" in level else level for level in pattern.split("/"))
+        trie = self._on_filters.setdefault(namespace, FilterTrie())
+        trie.add("/".join(levels), rule, (pattern, rule))
+        if rule.is_deny:
+            self._denied_filters.setdefault(namespace, []).append((pattern, rule))
+
+    def has_filters(self, namespace: str) -> bool:
+        return namespace in self._on_filters
+
+    def on_namespace(self, namespace: str) -> Iterator[AclRule]:
+        """Yields the entries on all topics of the namespace, which cover its channels too."""
+        if self._on_namespaces:
+            for resource in ("", ALL_TOPICS, f"{namespace}/*"):
+                yield from self._on_namespaces.get(resource, ())
+
+    def covering(self, channel: Channel, user: str) -> Iterator[AclRule]:
+        """Yields the entries that apply to everything that the channel stands for, and the deny
+        entries that apply to any part of a shared one."""
+        yield from self.on_namespace(channel.namespace)
+        if channel.prefix == MQTT_TOPIC_PREFIX:
+            yield from self._covering_topic(channel, user)
+            return
+        name = channel.name
+        if channel.is_glob:
+            name = literal_start(name.encode("latin-1")).decode("latin-1")
+        for pattern, rule in self._on_channels.get(channel.namespace, ()):
+            is_prefix = pattern.endswith("*")
+            text = pattern[:-1] if is_prefix else pattern
+            if _USER in text:
+                text = text.replace(_USER, _as_latin(user))
+            if name.startswith(text) if is_prefix else text == name == channel.name:
+                yield rule
+
+    def _covering_topic(self, channel: Channel, user: str) -> Iterator[AclRule]:
+        if (trie := self._on_filters.get(channel.namespace)) is None:
+            return
+        values = {_USER: user, _CLIENT_ID: channel.client_id}
+        unfit = [variable for variable, value in values.items() if _UNFIT_VALUE.search(value)]
+
+        def expanded(pattern: str) -> str | None:
+            if any(variable in pattern for variable in unfit):
+                return None
+            return _VARIABLE.sub(lambda found: values[found[0]], pattern)
+
+        if unfit or channel.is_shared:
+            for pattern, rule in self._denied_filters.get(channel.namespace, ()):
+                # A client must not escape from a deny entry by its choice of a name.
+                denied = expanded(pattern)
+                if denied is None or (channel.is_shared and overlaps(denied, channel.name)):
+                    yield rule
+        # A filter that covers another one matches a name with any text for its wildcards.
+        for pattern, rule in trie.match(channel.name.replace("+", "\0").replace("#", "\0")):
+            if (own := expanded(pattern)) is not None and covers(own, channel.name):
+                yield rule
+
+
+def on_stored_messages(rules: Iterable[AclRule]) -> Iterator[AclRule]:
+    """Extends deny entries on MQTT topics to the topics and queues that hold MQTT's messages, which
+    would be a way around them."""
+    for rule in rules:
+        prefix, namespace, _ = parts_of(rule.topic)
+        if prefix == MQTT_TOPIC_PREFIX:
+            for name in (RETAINED_TOPIC, f"{SESSION_QUEUE_PREFIX}*", f"{SHARE_QUEUE_PREFIX}*"):
+                yield replace(rule, topic=f"{namespace}/{name}")
+
+
+def grants(rule: AclRule, action: Action) -> bool:
+    """Returns whether an allowing entry includes the action."""
+    if action is Action.DESCRIBE:
+        return rule.action <= Action.ADMIN
+    return rule.action in (action, Action.ADMIN)
+
+
+def refuses(rule: AclRule, action: Action) -> bool:
+    """Returns whether a deny entry includes the action."""
+    is_read = rule.action is Action.READ and action is Action.CONSUME
+    return is_read or rule.action in (action, Action.ADMIN)
+
+
+def _as_latin(text: str) -> str:
+    return text.encode().decode("latin-1")

@@ -1,0 +1,142 @@
+"""Decides whether the deny entries of one principal refuse a permission.
+
+As in Kafka, an entry refuses only the action that it names, and `admin` refuses all. The permission
+`admin` stands for many narrower actions, so a deny of any of them refuses it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+
+from node.api.auth import channel_rules
+from node.api.auth.permissions import ALL_SUBSCRIPTIONS, ALL_TOPICS, Action, Channel, Permission
+from node.api.auth.rule_index import RuleIndex
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.objects.model import QUEUE_KIND
+from node.store.metadata.policies.topics import alternates_of
+from node.store.metadata.routing.model import DEFAULT_EXCHANGE
+from node.store.metadata.security.model import AclRule
+from node.store.metadata.topics.model import is_short_name
+from node.store.metadata.topics.names import escape, readable_start
+
+FORWARDING_BINDINGS_MAX = 1_000
+
+# The actions of the entries that refuse each permission.
+_REFUSING = {action: {action, Action.ADMIN} for action in Action}
+_REFUSING[Action.CONSUME].add(Action.READ)
+_REFUSING[Action.ADMIN] = set(Action) - {
+    Action.DESCRIBE_CONFIGS,
+    Action.IDEMPOTENT_WRITE,
+    Action.CLUSTER_ACTION,
+}
+# A queue and a topic of ActiveMQ can have one name, and one of them is then stored with a suffix.
+_STORAGE_SUFFIX = re.compile(r"__(?:queue|topic|direct)\Z")
+
+
+class DenyRules:
+    """Is valid until the catalog changes."""
+
+    def __init__(self, catalog: TopicCatalog, rules: Sequence[AclRule]) -> None:
+        rules = [*rules, *dict.fromkeys(channel_rules.on_stored_messages(rules))]
+        self._catalog = catalog
+        self._on_cluster = {rule.action for rule in rules if not rule.topic}
+        self._index = RuleIndex([rule for rule in rules if rule.topic])
+        self._on_topics = [
+            (name, rule)
+            for rule in rules
+            if rule.topic and rule.is_on_topics
+            for name in _spellings(rule.topic)
+        ]
+        self._limits_producing = any(
+            rule.action in _REFUSING[Action.PRODUCE] for _, rule in self._on_topics
+        )
+        self._harmless: set[tuple[str, str]] = set()  # These exchanges lead to nothing denied.
+
+    def refuses(self, permission: Permission) -> bool:
+        action, topic = permission.action, permission.topic
+        refusing = _REFUSING[action]
+        if permission.effects:
+            if any(map(self.refuses, permission.effects)):
+                return True
+            if action is Action.ADMIN and topic is not None:
+                refusing = {Action.ADMIN}
+        if (name := permission.transactional_id) is not None:
+            return any(rule.action in refusing for rule in self._index.matching_id(name))
+        if (key := permission.subscription) and not refusing.isdisjoint(self._on_group(key)):
+            return True
+        if topic is None:
+            return not refusing.isdisjoint(self._on_cluster)
+        is_on_all = key == ALL_SUBSCRIPTIONS or (action is Action.ADMIN and not key)
+        return any(
+            rule.action in refusing and (is_on_all or rule.subscription in ("", key))
+            for rule in self._on_topic(topic, permission.alias)
+        ) or (permission.exchange is not None and self._leads_to_denied(*permission.exchange))
+
+    def refuses_channel(self, action: Action, channel: Channel, user: str) -> bool:
+        rules = self._index.channels.covering(channel, user)
+        return any(channel_rules.refuses(rule, action) for rule in rules)
+
+    def refuses_group(self, action: Action, key: str) -> bool:
+        return not _REFUSING[action].isdisjoint(self._on_group(key))
+
+    def refuses_namespace(self, action: Action, namespace: str) -> bool:
+        """Returns whether one entry refuses the action on everything in the namespace."""
+        rules = self._index.matching(f"{namespace}/*")
+        return any(rule.action in _REFUSING[action] and not rule.subscription for rule in rules)
+
+    def _on_group(self, key: str) -> Iterable[Action]:
+        groups = self._index.groups
+        if key == ALL_SUBSCRIPTIONS:
+            return groups.actions
+        return groups.actions_on(key, readable_start)
+
+    def _on_topic(self, topic: str, alias: str) -> Iterator[AclRule]:
+        """A pattern is refused by an entry on any name that it matches."""
+        for name in _spellings(topic) | _spellings(alias) if alias else _spellings(topic):
+            yield from self._index.matching(name)
+        if topic.endswith("*"):
+            start = "" if topic == ALL_TOPICS else topic[:-1]
+            yield from (rule for name, rule in self._on_topics if name.startswith(start))
+
+    def _leads_to_denied(self, namespace: str, first: str) -> bool:
+        """Follows all bindings, whatever their keys. It assumes the worst of too many of them."""
+        if not self._limits_producing or (namespace, first) in self._harmless:
+            return False
+        catalog, names, seen, count = self._catalog, [first], {first}, 0
+        for name in names:  # The list grows.
+            if (namespace, name) in self._harmless:
+                continue
+            resource = f"{namespace}/{'*' if name == DEFAULT_EXCHANGE else escape(name)}"
+            bindings = catalog.bindings_from(namespace, name).values()
+            count += len(bindings) or 1
+            if count > FORWARDING_BINDINGS_MAX or self.refuses(
+                Permission(Action.PRODUCE, resource)
+            ):
+                return True
+            if any(self._refuses_queue(one.queue_key) for one in bindings if one.queue_key):
+                return True
+            following = {one.destination for one in bindings if not one.queue_key}
+            if (exchange := catalog.exchange(namespace, name)) is not None:
+                following.update(alternates_of(catalog, exchange))
+            names += following - seen
+            seen |= following
+        self._harmless.update((namespace, name) for name in names)
+        return False
+
+    def _refuses_queue(self, key: str) -> bool:
+        queue = self._catalog.object_by_name(QUEUE_KIND, key)
+        topic = None if queue is None else self._catalog.topic_by_id(queue.topic_id)
+        return self.refuses(Permission(Action.PRODUCE, topic.name if topic else key, alias=key))
+
+
+def _spellings(resource: str) -> set[str]:
+    """Returns a stored name together with the forms in which clients know it."""
+    namespace, _, stored = resource.partition("/")
+    name = readable_start(stored)
+    spellings = {resource, f"{namespace}/{name}"}
+    if (plain := _STORAGE_SUFFIX.sub("", name)) != name and plain:
+        spellings.add(f"{namespace}/{plain}")
+        if is_short_name(stored):
+            spellings.add(f"{namespace}/{escape(plain)}")
+    return spellings

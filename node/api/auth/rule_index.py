@@ -1,0 +1,65 @@
+"""Finds the ACL entries of one principal that name a resource."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import cached_property
+
+from node.api.auth.channel_rules import ChannelRules
+from node.api.auth.group_rules import GroupRules
+from node.api.auth.permissions import ALL_TOPICS
+from node.store.metadata.security.model import TRANSACTIONAL_ID_PREFIX, AclRule, Action
+from node.store.metadata.topics.model import namespace_of
+
+_USING_ACTIONS = (Action.PRODUCE, Action.CONSUME, Action.READ, Action.ADMIN)
+_OVERSEEING = (Action.ADMIN, Action.DESCRIBE)
+# On the cluster, these mean something else than on a topic, and only let the topics be described.
+_CLUSTER_CHANGES = (Action.ALTER, Action.ALTER_CONFIGS)
+
+
+class RuleIndex:
+    """Finds the rules that match a topic without a scan, which listings would repeat per topic."""
+
+    def __init__(self, rules: Sequence[AclRule]) -> None:
+        self.groups = GroupRules(rule for rule in rules if rule.is_on_groups)
+        self._rules = rules
+        self._on_ids = [rule for rule in rules if rule.is_on_transactional_ids]
+        self._on_cluster = [rule for rule in rules if not rule.topic]
+        self._by_pattern: dict[str, list[AclRule]] = {}
+        self._used_namespaces: set[str] = set()  # `*` stands for all
+        for rule in rules:
+            if not rule.is_on_topics:
+                continue
+            if not rule.topic and rule.action in _CLUSTER_CHANGES:
+                rule = replace(rule, action=Action.DESCRIBE)
+            self._by_pattern.setdefault(rule.topic, []).append(rule)
+            if rule.action in _USING_ACTIONS:
+                self._used_namespaces.add(namespace_of(rule.topic or ALL_TOPICS))
+        self._prefix_lengths = sorted(
+            {len(pattern) - 1 for pattern in self._by_pattern if pattern.endswith("*")}
+        )
+
+    @cached_property
+    def channels(self) -> ChannelRules:
+        return ChannelRules(self._rules)
+
+    def is_user_of(self, namespace: str) -> bool:
+        """Returns whether a rule allows producing or consuming anything in the namespace."""
+        return namespace in self._used_namespaces or "*" in self._used_namespaces
+
+    def matching_id(self, transactional_id: str) -> Iterator[AclRule]:
+        """Of the entries on the cluster, only those for administrators and observers count."""
+        yield from (rule for rule in self._by_pattern.get("", ()) if rule.action in _OVERSEEING)
+        name = TRANSACTIONAL_ID_PREFIX + transactional_id
+        for rule in self._on_ids:
+            is_prefix = rule.topic.endswith("*")
+            if name.startswith(rule.topic[:-1]) if is_prefix else name == rule.topic:
+                yield rule
+
+    def matching(self, topic: str | None) -> Iterator[AclRule]:
+        if topic is None:
+            yield from self._on_cluster
+            return
+        for pattern in ("", topic, ALL_TOPICS, *(topic[:n] + "*" for n in self._prefix_lengths)):
+            yield from self._by_pattern.get(pattern, ())

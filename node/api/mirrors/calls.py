@@ -1,0 +1,48 @@
+"""Lists the calls of MirrorService and FeedService."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+from node.api.access.admission import AS_REFUSALS, Admission
+from node.api.access.rules import ADMIN_CLUSTER, EXPORT_ALL, EXPORT_CATALOG, IMPORT_ALL, AccessRule
+from node.api.auth.permissions import Action
+from node.api.context import RequestContext
+from node.api.mirrors.stream_leader import StreamCopyLeader
+from node.base.rpc.call import Send
+from node.messaging.mirrors.service import MirrorService
+from node.v1.mirror_feed_pb2 import FollowRequest, FollowResponse
+
+# The status of a mirror names its topics.
+_STATUS = AccessRule(Action.DESCRIBE, None, amounts_to=(Action.DESCRIBE,))
+
+
+class MirrorApi:
+    """Offers each RPC as `await api.mirrors.rpc_name(request, context)`."""
+
+    def __init__(self, service: MirrorService, admission: Admission) -> None:
+        self._service = service
+        self._admission = admission
+        query, change, feed = admission.query, admission.change, service.catalog_feed
+        self.create_mirror = change("CreateMirror", service.create, IMPORT_ALL)
+        self.get_mirror = query("GetMirror", service.get, _STATUS)
+        self.list_mirrors = query("ListMirrors", service.list, _STATUS)
+        self.alter_mirror = change("AlterMirror", service.alter, ADMIN_CLUSTER)
+        self.promote_mirror = change("PromoteMirror", service.promote, ADMIN_CLUSTER)
+        self.delete_mirror = change("DeleteMirror", service.delete, ADMIN_CLUSTER)
+        self.attach = change("Attach", feed.attach, ADMIN_CLUSTER)
+        self.read_catalog = query("ReadCatalog", feed.read_catalog, EXPORT_CATALOG)
+        self.describe_forks = query(
+            "DescribeForks", lambda *call: service.extents.describe_forks(*call), ADMIN_CLUSTER
+        )
+        self.copy_stream = StreamCopyLeader(service.tools.context).copy
+
+    async def follow(
+        self,
+        requests: AsyncIterator[FollowRequest],
+        send: Send[FollowResponse],
+        context: RequestContext,
+    ) -> None:
+        with AS_REFUSALS, await self._admission.admit("Follow", context) as ticket:
+            await self._admission.authorize(ticket, FollowRequest(), EXPORT_ALL)
+            await ticket.guard(lambda: self._service.feed.serve(requests, send))

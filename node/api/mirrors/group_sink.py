@@ -1,0 +1,196 @@
+"""Stores the catalog rows of the groups that a mirror copies from a Kafka source."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+from cluster import features
+from node.api.mirrors.log_sink import LogSink, subscription_id
+from node.base.work.runners import WorkPace
+from node.delivery.kafka_groups.configs import config_row, group_settings
+from node.delivery.kafka_groups.model import CONSUMER_PROTOCOL_TYPE, GroupType
+from node.delivery.kafka_groups.offsets import GROUP_SETTINGS
+from node.delivery.kafka_groups.share_queues import queue_config
+from node.messaging.mirrors.run import MirrorRun, mirrored_row
+from node.store.metadata.mirrors import keys
+from node.store.metadata.mirrors.commands import MirroredRow
+from node.store.metadata.objects.group_records import (
+    encode_group,
+    has_members,
+    key_of,
+    object_name,
+    stored_group,
+)
+from node.store.metadata.objects.model import GROUP_CONFIG_KIND, GROUP_KIND, StoredObject
+from node.store.metadata.topics import subscription_settings
+from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.v1.group_configs_pb2 import GroupConfigs
+from node.v1.groups_pb2 import STORED_GROUP_TYPE_SHARE, GroupRecord
+from quorumq.v1.messaging_pb2 import StartPosition
+
+_EARLIEST = StartPosition(earliest={}).SerializeToString()
+_ROW_US, _LOOK_US = 100, 10
+_NOT_UPGRADED = "all nodes of this cluster must be upgraded first"
+
+Place = tuple[str, str]  # a topic's id at the source, and a group's key
+
+
+class CopiedGroup(NamedTuple):
+    """Describes a group of the source. `name` is spelled as clients do."""
+
+    name: str
+    is_shared: bool
+
+
+class GroupSink:
+    """Serves one run of a mirror. A `key` is the escaped name of a group. The `put` methods raise
+    RequestRefused, and do not repeat a row that the catalog has refused."""
+
+    def __init__(self, run: MirrorRun, topics: LogSink) -> None:
+        self._run = run
+        self._catalog = run.context.catalog
+        self._topics = topics
+        self._sent: set[tuple[int, str, bytes]] = set()  # topics, ids and settings of subscriptions
+        self._sent_configs: dict[str, bytes] = {}
+        self._pace = WorkPace()
+
+    def _subscriptions(self) -> dict[Place, Subscription]:
+        return {
+            (topic.source_id, row.name): row
+            for topic in self._topics.copies()
+            for row in self._catalog.subscriptions_of(topic.number)
+        }
+
+    def groups(self) -> dict[Place, bool]:
+        """Returns whether each subscription belongs to a share group."""
+        rows = self._subscriptions().items()
+        return {place: row.kind is SubscriptionKind.QUEUE for place, row in rows}
+
+    def obstacle(self, key: str, *, is_shared: bool) -> str:
+        """Says why a group cannot be copied, or returns an empty string."""
+        catalog = self._catalog
+        if is_shared and catalog.counters.machine_version < features.SHARE_GROUPS:
+            return _NOT_UPGRADED
+        if (known := stored_group(catalog, key)) is None or _is_shared(known) == is_shared:
+            return ""
+        others = (catalog.topic_by_name(t) for t in known.topics if self._topics.is_taken(t))
+        is_used = any(one and catalog.subscription_by_name(one.number, key) for one in others)
+        text = "this cluster has a group of that name and another type"
+        return text if is_used or has_members(known) else ""
+
+    def config_obstacle(self, key: str, configs: GroupConfigs) -> str:
+        """Says why a group's configs cannot be copied, or returns an empty string."""
+        if self._catalog.counters.machine_version < features.SHARE_GROUPS:
+            return _NOT_UPGRADED
+        row = config_row(self._catalog, key)
+        if row is None or self._is_copied(row) or GroupConfigs.FromString(row.value) == configs:
+            return ""
+        return "this cluster has other configs for the group"
+
+    async def put_configs(self, configs: Mapping[str, GroupConfigs], kept: Collection[str]) -> None:
+        """Deletes the copied configs of other groups, unless those are `kept`."""
+        rows, values = [], {}
+        for row in list(self._catalog.objects_of(GROUP_CONFIG_KIND)):
+            if (key := key_of(row)) not in configs and key not in kept and self._is_copied(row):
+                rows.append(MirroredRow(key=mirrored_row(row).key))
+            await self._pace.spend(_LOOK_US)
+        for key, one in configs.items():
+            value = values[key] = one.SerializeToString(deterministic=True)
+            known = config_row(self._catalog, key)
+            if value != (known.value if known else self._sent_configs.get(key)):
+                rows.append(_object_row(GROUP_CONFIG_KIND, key, value))
+            await self._pace.spend(_ROW_US)
+        if rows:
+            await self._run.copy_rows(rows)
+        self._sent_configs = values
+
+    async def put_groups(
+        self, places: Collection[Place], groups: Mapping[str, CopiedGroup]
+    ) -> None:
+        """Leaves exactly these subscriptions, as the Kafka listener would create them with the
+        present configs. Those of other groups than `groups` stay as they are."""
+        known, rows, wanted, sent = self._subscriptions(), [], set(), set()
+        topics = defaultdict[str, set[str]](set)
+        for topic_id, key in sorted(places):
+            old, topic = known.get((topic_id, key)), self._topics.copy_of(topic_id)
+            if topic is None or key not in groups:
+                wanted.add(old.source_id if old else "")
+                continue
+            is_shared = groups[key].is_shared
+            wanted.add(own_id := subscription_id(topic_id, key, is_shared))
+            settings = self._queue_settings(key, topic) if is_shared else GROUP_SETTINGS
+            sent.add(state := (topic.number, own_id, settings))
+            is_stored = old is not None and (old.source_id, old.settings) == (own_id, settings)
+            if not is_stored and state not in self._sent:
+                rows.append(self._subscription_row(topic_id, key, is_shared, settings))
+            topics[key].add(topic.name)
+            await self._pace.spend(_LOOK_US if is_stored and not is_shared else _ROW_US)
+        for key, used in sorted(topics.items()):
+            rows += self._group_rows(key, groups[key], used)
+            await self._pace.spend(_ROW_US)
+        present = {row.source_id for row in known.values()}
+        gone = present.union(self._topics.refused(keys.SUBSCRIPTION)) - wanted
+        rows[:0] = (MirroredRow(key=keys.key(keys.SUBSCRIPTION, one)) for one in sorted(gone))
+        if rows:
+            await self._run.copy_rows(rows)
+        self._sent = sent
+
+    def _is_copied(self, row: StoredObject) -> bool:
+        return self._catalog.is_copied(self._run.row.number, row)
+
+    def _queue_settings(self, key: str, topic: Topic) -> bytes:
+        config = queue_config(group_settings(self._catalog, key), topic.name)
+        return subscription_settings.stored(config)
+
+    def _subscription_row(
+        self, topic_id: str, key: str, is_shared: bool, settings: bytes
+    ) -> MirroredRow:
+        row = Subscription(
+            number=0,
+            subscription_id=subscription_id(topic_id, key, is_shared),
+            topic=0,
+            name=key,
+            kind=SubscriptionKind.QUEUE if is_shared else SubscriptionKind.STREAM,
+            settings=settings,
+            settings_version=1,
+            start=_EARLIEST,
+            created_at_ms=self._run.row.created_at_ms,
+        )
+        return mirrored_row(row, topic_id)
+
+    def _group_rows(self, key: str, group: CopiedGroup, topics: set[str]) -> list[MirroredRow]:
+        """Adds topics to a group's record, by which it is listed. The coordinator deletes unused
+        records, and alone writes that of a group with members here."""
+        known = stored_group(self._catalog, key) or GroupRecord()
+        is_listed = topics.issubset(known.topics) and _is_shared(known) == group.is_shared
+        if has_members(known) or is_listed:
+            return []
+        record = GroupRecord(name=group.name, owner=known.owner, generation=known.generation)
+        record.cluster_id, record.protocol_type = self._catalog.cluster_id, CONSUMER_PROTOCOL_TYPE
+        if group.is_shared:
+            record.type, record.protocol_type = GroupType.SHARE.value, GroupType.SHARE.name.lower()
+        record.topics.extend(sorted(topics.union(known.topics)))
+        record.committed_topics.extend(sorted(topics.union(known.committed_topics)))
+        return [_object_row(GROUP_KIND, key, encode_group(record))]
+
+
+def _is_shared(record: GroupRecord) -> bool:
+    return record.type == STORED_GROUP_TYPE_SHARE
+
+
+def _object_row(kind: str, key: str, value: bytes) -> MirroredRow:
+    row = StoredObject(
+        number=0,
+        kind=kind,
+        name=object_name(key),
+        value=value,
+        revision=0,
+        topic_id="",
+        subscription_id="",
+        created_at_ms=0,
+        modified_at_ms=0,
+        request_id=0,
+    )
+    return mirrored_row(row)

@@ -1,0 +1,282 @@
+"""Stores the topics, records and group offsets that a mirror copies from a partitioned log."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping, Sequence
+from hashlib import blake2b
+from typing import NamedTuple
+
+from cluster import features
+from cluster.controller.model import CONTROLLER_GROUP_ID
+from node.base.records.ingest import BYTES_LIMIT, BatchLimits, BatchRefused, ingest_steps
+from node.base.records.timestamps import SOURCE_TIMED, mark_batch
+from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import WorkPace
+from node.base.work.steps import Steps, slices
+from node.delivery.kafka_groups.model import NO_OFFSET
+from node.log.topics import stored_settings
+from node.messaging.mirrors.run import MirrorRun, mirrored_row
+from node.messaging.mirrors.writer import OWN_STAMP
+from node.partition import commands as c
+from node.partition.commands import Command
+from node.partition.commands.positions import NO_LEADER_EPOCH
+from node.partition.offset_bits import bits_at
+from node.store.metadata.mirrors import keys
+from node.store.metadata.mirrors.commands import MirroredRow
+from node.store.metadata.mirrors.tables import PROBLEM
+from node.store.metadata.topics.kafka_configs import with_kafka_configs
+from node.store.metadata.topics.model import (
+    PARTITIONS_PER_TOPIC_MAX,
+    TOPICS_MAX,
+    Topic,
+)
+from node.store.metadata.topics.topic_settings import feature_level_of
+from node.v1.definitions_pb2 import KafkaConfig
+from node.v1.mirror_feed_pb2 import MirrorWritten
+from node.v1.wire_pb2 import OpaqueRecordBatch
+from quorumq.v1.admin_pb2 import TopicConfig
+
+__all__ = [
+    "PARTITIONS_PER_TOPIC_MAX",
+    "Command",
+    "CopiedBatch",
+    "CopiedOffset",
+    "CopiedTopic",
+    "LogSink",
+    "PartitionSink",
+    "subscription_id",
+]
+
+# The source has accepted the records, perhaps compressed or under other settings.
+_LIMITS = BatchLimits(BYTES_LIMIT, BYTES_LIMIT)
+_COMMITS_PER_COMMAND = 100
+_ROW_US = 100
+
+
+class CopiedTopic(NamedTuple):
+    """Describes a topic of the source. `name` is its full name here."""
+
+    name: str
+    partitions: int
+    settings: TopicConfig
+    kafka_configs: Sequence[KafkaConfig]
+
+
+class CopiedBatch(NamedTuple):
+    """Covers the offsets from `base_offset` to `next_offset`. `offsets` are those of the records in
+    `batch`, and the others are gaps. `time_ms` is its latest timestamp, or negative without one.
+    With `has_append_times`, the source assigned the timestamps."""
+
+    base_offset: int
+    next_offset: int
+    offsets: Sequence[int] = ()
+    batch: bytes = b""
+    time_ms: int = 0
+    has_append_times: bool = False
+
+
+class CopiedOffset(NamedTuple):
+    """Holds what a group has committed in a partition, or the start offset of a share group."""
+
+    offset: int = NO_OFFSET
+    metadata: str = ""
+    leader_epoch: int = NO_LEADER_EPOCH
+    is_shared: bool = False
+
+
+class LogSink:
+    """Changes the topics for one run of a mirror. They are named by their ids at the source. The
+    methods raise RequestRefused."""
+
+    def __init__(self, run: MirrorRun) -> None:
+        self._run = run
+        self._catalog = run.context.catalog
+        self._sent: dict[str, CopiedTopic] = {}
+        self._pace = WorkPace()
+
+    def copy_of(self, topic_id: str) -> Topic | None:
+        return self._catalog.copied_topic(self._run.row.number, topic_id)
+
+    def copies(self) -> list[Topic]:
+        """A dry run has no copies, and the number 0 that all ordinary topics have too."""
+        return self._catalog.dedicated_copies(number) if (number := self._run.row.number) else []
+
+    def is_taken(self, name: str) -> bool:
+        """Returns whether a topic that is not this mirror's has the name."""
+        topic = self._catalog.topic_by_name(name)
+        return topic is not None and not 0 < topic.mirror == self._run.row.number
+
+    def first_refusal(self) -> str:
+        """Says what the catalog has refused, or returns an empty string."""
+        problems = self._catalog.row_problems(self._run.row.number, 1)
+        return f"{problems[0].subject}: {problems[0].message}" if problems else ""
+
+    async def put_topics(self, topics: Mapping[str, CopiedTopic], deleted: Iterable[str]) -> None:
+        """Creates or changes topics, and sets the copies of deleted ones aside."""
+        gone = [*deleted, *(one for one in self.refused(keys.TOPIC) if one not in topics)]
+        rows = []
+        if gone:  # This comes first, because a topic that is copied anew needs new replicas.
+            for topic_id in gone:
+                self._sent.pop(topic_id, None)
+            await self._run.copy_rows([MirroredRow(key=keys.key(keys.TOPIC, one)) for one in gone])
+        changed = {one: topic for one, topic in topics.items() if self._sent.get(one) != topic}
+        for topic_id, topic in changed.items():
+            rows.append(self._topic_row(topic_id, topic))
+            await self._pace.spend(_ROW_US)
+        if rows:
+            await self._run.copy_rows(rows)
+        self._sent = dict(topics)
+
+    def mark(self) -> tuple[int, int]:
+        """Returns an epoch and a sequence for group offsets that are about to be read. Those of a
+        deposed leader of the controller, and late ones of this node, then have no effect."""
+        router = self._run.context.router
+        node_id, term = router.leadership(CONTROLLER_GROUP_ID) or (0, 0)
+        if node_id != router.node_id:
+            raise RequestRefused("OPERATION_CONFLICT", "another node has taken the mirror over")
+        return term, 1 + int(asyncio.get_running_loop().time() * 1e6)
+
+    def refused(self, kind: str) -> list[str]:
+        """Returns the ids of the rows of a kind that the catalog has refused."""
+        pages = self._catalog.mirror_pages(self._run.row.number, PROBLEM, TOPICS_MAX)
+        names = (keys.parts_of(name.decode()) for name, _ in pages)
+        return [parts[1] for parts in names if parts[0] == kind]
+
+    def _topic_row(self, topic_id: str, topic: CopiedTopic) -> MirroredRow:
+        settings = stored_settings(topic.settings, feature_level_of(self._catalog), 0)
+        row = Topic(
+            number=0,
+            name=topic.name,
+            replication_factor=0,
+            group_ids=(),
+            topic_id=topic_id,
+            partitions=topic.partitions,
+            settings=with_kafka_configs(settings, topic.kafka_configs),
+            settings_version=1,
+            created_at_ms=self._run.row.created_at_ms,
+        )
+        return mirrored_row(row)
+
+
+class PartitionSink:
+    """Makes and applies the commands for one partition. Each of them may be repeated.
+
+    `stored` describes the partition after the latest write. Its `lineage` is the driver's own note,
+    and is empty until the first one.
+    """
+
+    def __init__(self, run: MirrorRun, topic: Topic, partition: int) -> None:
+        self.stored = MirrorWritten()
+        self._run = run
+        self.topic = topic
+        self._partition = partition
+        self._committed: dict[tuple[str, bool], CopiedOffset] = {}  # by name and `is_shared`
+
+    async def open(self) -> None:
+        """Learns where the partition ends. Raises RequestRefused."""
+        await self.write(())
+        if not self.stored.lineage:
+            await self.write([c.SetMachineVersion(OWN_STAMP, features.MIRRORS)])
+
+    async def write(self, commands: Sequence[Command]) -> None:
+        """Raises RequestRefused, after which some of the commands may have been applied."""
+        self.stored = await self._run.write(self.topic, self._partition, commands)
+
+    def append(self, copied: CopiedBatch) -> Steps[Command]:
+        """Dates the batch by its records, as Kafka's retention does, but never in the future.
+        Raises RequestRefused."""
+        base_offset, span = copied.base_offset, copied.next_offset - copied.base_offset
+        if not copied.offsets:
+            return c.Append(OWN_STAMP, b"", span, expected_next_offset=base_offset, kept=0)
+        try:
+            append, _ = yield from ingest_steps(copied.batch, _LIMITS, has_producer=False)
+        except BatchRefused as refused:
+            raise RequestRefused(refused.reason, refused.message) from refused
+        if append.record_count < span:
+            places = [offset - base_offset for offset in copied.offsets]
+            append.batch = (
+                copied.batch + OpaqueRecordBatch(offset_deltas=places).SerializeToString()
+            )
+            if append.created_count == append.record_count:
+                append.created_count = span
+            append.record_count, append.kept = span, bits_at(places, span)
+        if copied.has_append_times:
+            mark_batch(append, SOURCE_TIMED)
+        now_ms = self._run.context.now_ms()
+        append.stamp = c.MirroredStamp(
+            0, copied.time_ms if 0 <= copied.time_ms < now_ms else now_ms
+        )
+        append.expected_next_offset = base_offset
+        return append
+
+    def trim(self, first_offset: int) -> Command:
+        return c.Trim(OWN_STAMP, first_offset, is_purge=True)
+
+    def skip(self, next_offset: int, first_offset: int) -> list[Command]:
+        """Empties a partition that ends at `next_offset`, and lets it begin at `first_offset`."""
+        commands = [self.trim(next_offset), c.SkipOffsets(OWN_STAMP, next_offset, first_offset)]
+        for queue in self._run.context.catalog.queues_of(self.topic.number):
+            commands += _start_queue(queue.source_id, first_offset)
+        return commands
+
+    def note(self, lineage: str, cursor_index: int, missed_records: int) -> Command:
+        mirror = self._run.row.number
+        return c.MoveCursor(OWN_STAMP, mirror, cursor_index, lineage, missed_records=missed_records)
+
+    async def commit(
+        self, offsets: Mapping[str, CopiedOffset | None], mark: tuple[int, int]
+    ) -> None:
+        """Stores the offsets of all groups, where None keeps the former one. No offset passes the
+        copied records, or a group would skip new ones after a forced promotion."""
+        topic_id, changed, commits = self.topic.source_id, {}, []
+        commands: list[Command] = []
+        for name, given in offsets.items():
+            one = given and self._storable(given)
+            if one is None or one == self._committed.get((name, one.is_shared)):
+                continue
+            changed[name, one.is_shared] = one
+            key = subscription_id(topic_id, name, one.is_shared)
+            if one.is_shared:
+                commands += _start_queue(key, one.offset)
+            else:
+                position = self.stored.first_offset if one.offset < 0 else one.offset
+                group_mark = c.GroupMark(*mark, one.offset, one.leader_epoch)
+                commits.append(c.PositionCommit(key, position, None, one.metadata, group_mark))
+        for some in slices(commits, _COMMITS_PER_COMMAND):
+            commands.append(c.CommitPositions(OWN_STAMP, tuple(some)))
+        gone = [
+            (name, is_shared)
+            for name, is_shared in self._committed
+            if name not in offsets or (name, not is_shared) in changed
+        ]
+        if gone:
+            ids = tuple(subscription_id(topic_id, *one) for one in gone)
+            commands.append(c.DropPositions(OWN_STAMP, ids))
+        for place in gone:
+            del self._committed[place]
+        self._committed.update(dict.fromkeys(changed, _IN_DOUBT))
+        if commands:
+            await self._run.write(self.topic, self._partition, commands)
+        self._committed.update(changed)
+
+    def _storable(self, given: CopiedOffset) -> CopiedOffset:
+        offset = min(given.offset, self.stored.next_offset)
+        if given.is_shared:
+            offset = max(offset, self.stored.first_offset)
+        if self._run.context.catalog.counters.machine_version < features.COMMITTED_EPOCHS:
+            return given._replace(offset=offset, leader_epoch=NO_LEADER_EPOCH)
+        return given._replace(offset=offset)
+
+
+_IN_DOUBT = CopiedOffset(NO_OFFSET - 1)  # differs from every offset, so it is written again
+
+
+def subscription_id(topic_id: str, name: str, is_shared: bool) -> str:
+    """Makes up the id at the source. A group that changes its type gets other subscriptions."""
+    digest = blake2b(f"{topic_id}/{name}".encode(), digest_size=12).hexdigest()
+    return ("q" if is_shared else "g") + digest
+
+
+def _start_queue(queue_id: str, offset: int) -> list[Command]:
+    return [c.OpenQueue(OWN_STAMP, queue_id, offset), c.SeekQueue(OWN_STAMP, queue_id, offset)]

@@ -1,0 +1,173 @@
+"""Stores the messages that a mirror drains from another broker in an ordinary queue."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+from itertools import count
+
+from node.api.auth.permissions import Principal
+from node.api.broker import BrokerApi
+from node.api.context import DEFAULT_NAMESPACE, RequestContext
+from node.api.queues.calls import Queue
+from node.base.records.batches import batch_of
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.produce_request import ReceivedProduce
+from node.log.produce.overflow import overflow_of
+from node.messaging.mirrors.run import MirrorRun, SourceError
+from node.store.metadata.catalog_access import shown
+from node.store.metadata.policies.queues import settings_with_policies
+from node.store.metadata.topics.subscription_settings import QueueRules
+from node.store.metadata.topics.topic_settings import settings_of
+from node.v1 import wire_pb2 as wire
+from quorumq.v1.admin_pb2 import DescribeSubscriptionRequest
+from quorumq.v1.queues_pb2 import QUEUE_OVERFLOW_REJECT_PUBLISH
+from quorumq.v1.records_pb2 import Record
+
+_BATCH_BYTES_MAX = 1 << 20  # unless one record is larger
+_BAD_CONTENT = ("RECORD_TOO_LARGE", "BATCH_TOO_LARGE", "MALFORMED_BATCH", "FEATURE_NOT_ENABLED")
+_FULL = "the queue here is full, so the rest waits at the source until consumers make room"
+
+
+class UnstorableMessage(Exception):
+    """No retry can move the next message of a queue."""
+
+
+def own_context(run: MirrorRun) -> RequestContext:
+    """Returns the context of a call that the cluster makes for a mirror. It has all rights."""
+    namespace = run.config.target_namespace or DEFAULT_NAMESPACE
+    return RequestContext(Principal(f"mirror:{run.row.name}"), namespace)
+
+
+def refuse_own_cluster(run: MirrorRun, cluster_id: object) -> None:
+    """Takes what the source has said about itself. Raises SourceError."""
+    if cluster_id == shown(run.context.catalog.cluster_id):
+        raise SourceError("the address leads to this cluster, which cannot drain itself")
+
+
+class QueueSink:
+    """Appends to one queue. Its methods raise RequestRefused if a later attempt may succeed, and
+    SourceError if the queue is missing.
+
+    It sends whole batches, which a partition stores or refuses as one. The publisher of the
+    listeners would store the records behind a refused one, and so change their order.
+    """
+
+    def __init__(self, api: BrokerApi, run: MirrorRun, name: str) -> None:
+        self._api = api
+        self._run = run
+        self._name = name
+        self._session, self._numbers = secrets.token_hex(8), count()
+        # No leader reports the bytes of a backlog. This bounds them while nobody else has appended.
+        self._backlog_bytes: int | None = None
+        self._next_offset = 0
+
+    async def has_limit(self) -> bool:
+        return self._rules(await self._queue()).has_length_limit
+
+    async def require_room(self) -> None:
+        await self._room(await self._queue())
+
+    async def fitting(self, records: Sequence[Record]) -> int:
+        """Returns how many of the first records make a batch that pushes nothing out of the queue.
+
+        Raises UnstorableMessage.
+        """
+        queue = await self._queue()
+        room, body_room = await self._room(queue)
+        bytes_max = self._rules(queue).length_bytes_max
+        if bytes_max is not None and len(records[0].value) > bytes_max:
+            raise UnstorableMessage(f"it exceeds the queue's limit of {bytes_max} bytes")
+        fitting, batch_room = 0, min(_BATCH_BYTES_MAX, queue.topic_config.batch_bytes_max)
+        for record in records[:room]:
+            batch_room -= record.ByteSize()
+            body_room -= len(record.value)
+            if body_room < 0 or (fitting and batch_room < 0):
+                break
+            fitting += 1
+        if not fitting:
+            raise RequestRefused("QUOTA", _FULL)
+        return fitting
+
+    async def store(self, records: Sequence[Record]) -> int:
+        """Returns how many of the first records are committed. Raises UnstorableMessage.
+
+        A record without a dedup id gets one, so that a repeated call stores nothing twice.
+        """
+        queue = await self._queue()
+        topic = self._run.context.catalog.topic_by_id(queue.topic_id)
+        takes_ids = topic is None or settings_of(topic).machine.dedup_window_count > 0
+        for record in records:
+            if not takes_ids:
+                record.dedup_id = ""
+            elif not record.dedup_id:
+                record.dedup_id = f"{self._session}-{next(self._numbers)}"
+        while True:
+            try:
+                await self._append(queue, records)
+                return len(records)
+            except RequestRefused as refused:
+                overflow = overflow_of(refused.error)
+                if overflow and not overflow.fitting:
+                    raise RequestRefused("QUOTA", _FULL) from None
+                if not overflow and refused.reason not in _BAD_CONTENT:
+                    raise
+                if len(records) == 1:
+                    raise UnstorableMessage(refused.error.message) from None
+                records = records[: overflow.fitting if overflow else len(records) // 2]
+
+    async def _append(self, queue: Queue, records: Sequence[Record]) -> None:
+        request = wire.ProduceRequest(topic=queue.topic, topic_id=queue.topic_id)
+        batch = batch_of([record.SerializeToString() for record in records])
+        response = await self._api.publish(ReceivedProduce(request, batch), own_context(self._run))
+        if response.HasField("error"):
+            raise RequestRefused.from_error(response.error)
+        for result in response.results:
+            if result.HasField("error"):
+                raise RequestRefused.from_error(result.error)
+        if self._backlog_bytes is not None:
+            self._backlog_bytes += sum(len(record.value) for record in records)
+            self._next_offset += len(records)
+
+    async def _queue(self) -> Queue:
+        if (queue := await self._api.queues.find(self._name, own_context(self._run))) is None:
+            raise SourceError("the queue does not exist here, and could not be created")
+        return queue
+
+    def _rules(self, queue: Queue) -> QueueRules:
+        catalog = self._run.context.catalog
+        row = catalog.subscription_by_id(queue.subscription_id)
+        return (row and settings_with_policies(catalog, row).rules) or QueueRules()
+
+    async def _room(self, queue: Queue) -> tuple[int | None, float]:
+        """Returns the records and the bytes of bodies that fit.
+
+        The leader's refusal would come too late for a queue that drops or dead-letters the excess.
+        """
+        rules, unlimited = self._rules(queue), float("inf")
+        if not rules.has_length_limit:
+            return None, unlimited
+        backlog = await self._backlog(queue)
+        room = None if rules.length_max is None else rules.length_max - backlog
+        body_room = unlimited
+        if rules.length_bytes_max is not None and rules.overflow != QUEUE_OVERFLOW_REJECT_PUBLISH:
+            used = unlimited if self._backlog_bytes is None else self._backlog_bytes
+            body_room = rules.length_bytes_max - used
+        if (room is not None and room <= 0) or body_room < 0:
+            raise RequestRefused("QUOTA", _FULL)
+        return room, body_room
+
+    async def _backlog(self, queue: Queue) -> int:
+        request = DescribeSubscriptionRequest(
+            topic=queue.topic, name=queue.subscription, refresh=True
+        )
+        response = await self._api.admin.describe_subscription(request, own_context(self._run))
+        backlog = next_offset = 0
+        for partition in response.partitions:
+            if partition.HasField("error"):
+                raise RequestRefused.from_error(partition.error)
+            backlog += partition.backlog_records
+            next_offset += partition.next_offset
+        if not backlog or next_offset != self._next_offset:
+            self._backlog_bytes, self._next_offset = None if backlog else 0, next_offset
+        return backlog

@@ -1,0 +1,6 @@
+"""Gives the drivers in node/protocols/ the types with which they copy from other brokers."""
+
+from node.messaging.mirrors.progress import Progress
+from node.messaging.mirrors.run import NOTHING_MATCHES, MirrorRun, SourceDriver, SourceError
+
+__all__ = ["NOTHING_MATCHES", "MirrorRun", "Progress", "SourceDriver", "SourceError"]

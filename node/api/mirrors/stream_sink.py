@@ -1,0 +1,188 @@
+"""Gives the driver of a Redis source the topics, subscriptions and partitions of its copies."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+
+from node.api.mirrors.calls import MirrorApi
+from node.api.redis_streams.keys import key_of_stream
+from node.base.records.ingest import BatchLimits
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.log.placement.choice import is_placed_shared, shared_factors
+from node.messaging.mirrors.run import MirrorRun, mirrored_row
+from node.partition.commands import QUEUES_MAX, SESSIONS_MAX
+from node.partition.redis_groups.group import PENDING_MAX
+from node.store.metadata.mirrors import keys
+from node.store.metadata.mirrors.commands import MirroredRow
+from node.store.metadata.mirrors.tables import COPIED, PROBLEM, RowProblem
+from node.store.metadata.policies.matching import ResourceKind
+from node.store.metadata.policies.subjects import named_subject
+from node.store.metadata.topics import subscription_settings, topic_settings
+from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.v1 import stream_copy_pb2 as pb
+from node.v1.definitions_pb2 import StoredRedisKey
+from quorumq.v1 import admin_pb2 as admin
+from quorumq.v1.messaging_pb2 import StartPosition
+
+__all__ = ["PENDING_MAX", "QUEUES_MAX", "SESSIONS_MAX", "StreamSink", "Topic", "subscription_id"]
+
+_PAGES_AT_ONCE = 200
+_GROUP_SETTINGS = subscription_settings.stored(
+    admin.SubscriptionConfig(leased_records_max=subscription_settings.LEASED_RECORDS_MAX)
+)
+_EARLIEST = StartPosition(earliest={}).SerializeToString()
+_LISTED = b"listed"
+
+
+@dataclass(slots=True)
+class _RowBatch:
+    rows: list[MirroredRow] = field(default_factory=list)
+    is_stored: bool = False
+
+
+def subscription_id(topic: Topic, name: str) -> str:
+    """Returns the id under which the partition of a copy knows a group."""
+    return f"{topic.source_id}/{name}"
+
+
+class StreamSink:
+    """Takes the names that the Redis listener gives to keys and groups, without a namespace. Those
+    of the topics are also their ids at the source. The coroutines raise RequestRefused."""
+
+    def __init__(self, api: MirrorApi, run: MirrorRun, record_bytes_max: int | None) -> None:
+        self._operation = api.copy_stream
+        self._run = run
+        self._catalog = run.context.catalog
+        self._config = admin.TopicConfig(record_bytes_max=record_bytes_max)
+        self._batch = _RowBatch()
+        self._storing = asyncio.Lock()
+        self.namespace = run.config.target_namespace or "default"
+        self.limits: BatchLimits = topic_settings.parse(self._config.SerializeToString(), 0).limits
+
+    @property
+    def is_listed(self) -> bool:
+        """Whether the streams that the source had when the mirror began have their copies."""
+        return self._run.current.position == _LISTED
+
+    async def note_listed(self) -> None:
+        await self._run.copy_rows((), _LISTED)
+
+    def topic(self, name: str) -> Topic | None:
+        return self._catalog.copied_topic(self._run.row.number, name)
+
+    def is_taken(self, name: str) -> bool:
+        """Returns whether a topic that is not this mirror's has the name."""
+        holder = self._catalog.topic_by_name(f"{self.namespace}/{name}")
+        return holder is not None and not (holder.mirror and holder.mirror == self._run.row.number)
+
+    def copied_keys(self) -> Iterator[bytes]:
+        """Yields the keys that have copies. The catalog may change meanwhile."""
+        for kind, source_id in map(keys.parts_of, self._row_keys(COPIED)):
+            topic = self.topic(source_id) if kind == keys.TOPIC else None
+            if topic is not None and (key := key_of_stream(topic)) is not None:
+                yield key
+
+    async def forget_problems(self) -> None:
+        """The source may have deleted their keys while no driver ran. The others return."""
+        for key in self._row_keys(PROBLEM):
+            if not self._catalog.copied_number(self._run.row.number, key):
+                self._batch.rows.append(MirroredRow(key=key))
+        await self._store(())
+
+    def _row_keys(self, kind: bytes) -> Iterator[str]:
+        mirror, after = self._run.row.number, b""
+        while pages := self._catalog.mirror_pages(mirror, kind, _PAGES_AT_ONCE, after):
+            after = pages[-1][0]
+            yield from (name.decode() for name, _ in pages)
+
+    async def create(self, name: str, key: bytes, replaced: Topic | None = None) -> Topic:
+        """Places a stream as XADD would. The copy that it replaces is set aside.
+
+        Another time of creation means another incarnation, so two drivers must choose the same.
+        """
+        catalog, full = self._catalog, f"{self.namespace}/{name}"
+        wish = admin.TopicConfig(replication_factor=self._run.config.replication_factor or None)
+        subject = named_subject(full, ResourceKind.TOPIC)
+        is_shared = is_placed_shared(catalog, wish, subject, by_default=True)
+        config = admin.TopicConfig(feature_level=topic_settings.feature_level_of(catalog))
+        config.MergeFrom(self._config)
+        factor, final = shared_factors(catalog)
+        if final > factor and (is_shared or not wish.replication_factor):
+            config.replication_factor = final  # It is pending until the cluster has more nodes.
+        mark = StoredRedisKey(redis_key=key).SerializeToString()
+        row = Topic(
+            number=0,
+            name=full,
+            replication_factor=0,
+            group_ids=(),
+            topic_id=name,
+            partitions=1,
+            settings=config.SerializeToString(deterministic=True) + mark,
+            settings_version=0,
+            created_at_ms=replaced.created_at_ms + 1 if replaced else self._run.row.created_at_ms,
+            is_shared=is_shared,
+        )
+        await self._store([copied := mirrored_row(row)])
+        if (topic := self.topic(name)) is None or topic.created_at_ms != row.created_at_ms:
+            raise self._not_copied(copied)
+        return topic
+
+    async def set_aside(self, name: str) -> None:
+        await self._store([MirroredRow(key=keys.key(keys.TOPIC, name))])
+
+    async def put_groups(self, topic: Topic, names: Sequence[str]) -> bool:
+        """Gives a topic exactly these subscriptions. Returns whether that is a change."""
+        known = {row.name: row for row in self._catalog.subscriptions_of(topic.number)}
+        added = {name: _group_row(topic, name) for name in names if known.pop(name, None) is None}
+        gone = [MirroredRow(key=keys.key(keys.SUBSCRIPTION, r.source_id)) for r in known.values()]
+        if not (added or gone):
+            return False
+        await self._store([*gone, *added.values()])
+        for name, row in added.items():
+            if self._catalog.subscription_by_name(topic.number, name) is None:
+                refusal = self._not_copied(row)
+                await self._store([MirroredRow(key=row.key)])  # The group may be gone next time.
+                raise refusal
+        return True
+
+    async def copy(self, topic: Topic, request: pb.CopyStreamRequest) -> pb.CopiedStream:
+        request.mirror, request.revision = self._run.row.number, self._run.row.revision
+        router = self._run.context.router
+        return await router.ask(topic.group_ids[0], self._operation, request, Deadline(HOLD_S))
+
+    async def _store(self, rows: Sequence[MirroredRow]) -> None:
+        """The rows of all callers that have had to wait share their commands."""
+        batch = self._batch
+        batch.rows += rows
+        async with self._storing:
+            if batch is self._batch:
+                self._batch = _RowBatch()
+                if batch.rows:
+                    await self._run.copy_rows(batch.rows)
+                batch.is_stored = True
+        if not batch.is_stored:
+            raise RequestRefused("OUTCOME_UNKNOWN", "the catalog could not be changed")
+
+    def _not_copied(self, row: MirroredRow) -> RequestRefused:
+        page = self._catalog.mirror_page(self._run.row.number, PROBLEM, row.key.encode())
+        why = RowProblem(*json.loads(page)).message if page else "the catalog has not stored it"
+        return RequestRefused("BAD_CONFIG", why)
+
+
+def _group_row(topic: Topic, name: str) -> MirroredRow:
+    row = Subscription(
+        number=0,
+        subscription_id=subscription_id(topic, name),
+        topic=0,
+        name=name,
+        kind=SubscriptionKind.QUEUE,
+        settings=_GROUP_SETTINGS,
+        settings_version=0,
+        start=_EARLIEST,
+        created_at_ms=topic.created_at_ms,
+    )
+    return mirrored_row(row, topic.source_id)

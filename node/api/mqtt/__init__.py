@@ -1,0 +1,1 @@
+"""Offers MQTT sessions to the adapter, with their rights and quotas."""

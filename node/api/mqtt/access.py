@@ -1,0 +1,145 @@
+"""Applies the rights and quotas of a user to one MQTT connection."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from node.api.access.admission import Admission
+from node.api.access.channel_rights import MQTT_PREFIX, ChannelRights
+from node.api.access.rules import denied
+from node.api.access.ticket import Ticket
+from node.api.auth.namespace_usage import NamespaceUsage
+from node.api.auth.permissions import Action
+from node.api.auth.quotas import Traffic
+from node.api.context import RequestContext
+from node.api.mqtt.model import ConnectRequest, MqttMessage
+from node.base.rpc.errors import RequestRefused
+from node.messaging.mqtt.message import common_record
+from node.messaging.mqtt.routing.publishing import MqttRouter
+
+
+class MqttAccess:
+    """The synchronous methods run for every message. The coroutines raise RequestRefused."""
+
+    __slots__ = (
+        "_admission",
+        "_quotas",
+        "_rights",
+        "_router",
+        "_usage",
+        "client_id",
+        "context",
+        "namespace",
+    )
+
+    def __init__(
+        self,
+        admission: Admission,
+        usage: NamespaceUsage,
+        router: MqttRouter,
+        context: RequestContext,
+        client_id: str,
+    ) -> None:
+        self.context = context
+        self.namespace = context.namespace
+        self.client_id = client_id
+        self._rights = ChannelRights(admission, context, MQTT_PREFIX, self.namespace, client_id)
+        self._quotas = admission.quotas
+        self._admission = admission
+        self._router = router
+        self._usage = usage
+
+    def renew(self, context: RequestContext) -> None:
+        self.context = self._rights.context = context
+
+    async def check_connect(self, request: ConnectRequest) -> None:
+        """This covers the will, which is published without a caller."""
+        certificate = self.context.origin().certificate if self._admission.is_enabled else None
+        if certificate and certificate.mqtt_client_id not in ("", self.client_id):
+            refused = denied(f"the certificate is for the client id {certificate.mqtt_client_id!r}")
+            self._admission.record_denial("MqttConnect", self.context, refused)
+            raise refused
+        await self._rights.require_connect("MqttConnect")
+        if request.will is not None:
+            await self._require_publishing(request.will.message, "MqttConnect")
+
+    def may_subscribe(self, topic_filter: str) -> bool:
+        return self._rights.may_subscribe(topic_filter)
+
+    def may_receive(self, topic: str) -> bool:
+        return self._rights.may_receive(topic)
+
+    async def check_subscribe(self, topic_filter: str) -> None:
+        await self._rights.require(Action.CONSUME, topic_filter, "MqttSubscribe")
+
+    def admit_quickly(self, message: MqttMessage) -> bool:
+        """Charges a published message. Returns False if only `admit` can decide on it."""
+        if self._storage_refusal(message) is not None:
+            return False
+        if self.context.authorizer is None:
+            return True
+        principal = self.context.principal
+        is_allowed = self._rights.may_publish(message.topic) and not self._directs_reply(message)
+        if not is_allowed or self._quotas.wait_s(principal, Traffic.PRODUCE):
+            return False
+        self._quotas.charge(principal, Traffic.PRODUCE, _size(message))
+        return True
+
+    async def admit(self, message: MqttMessage) -> None:
+        await self._require_publishing(message, "MqttPublish")
+        if (refused := self._storage_refusal(message)) is not None:
+            raise refused
+        for pause_s in self._quotas.pauses(self.context.principal, Traffic.PRODUCE, _size(message)):
+            await asyncio.sleep(pause_s)
+
+    def charge_copies(self, message: MqttMessage, copies: int) -> None:
+        """Charges the stored copies beyond the first, which admission has covered."""
+        if copies > 1:
+            size = (copies - 1) * _size(message)
+            self._quotas.charge(self.context.principal, Traffic.PRODUCE, size)
+
+    async def _require_publishing(self, message: MqttMessage, operation: str) -> None:
+        await self._rights.require(Action.PRODUCE, message.topic, operation)
+        if self.context.authorizer is not None and self._directs_reply(message):
+            address = MqttMessage(message.topic, response_topic=message.response_topic)
+            record = common_record(address).SerializeToString()
+            rule = partial(self._admission.reply_rule.check_record, record)
+            ticket = Ticket(operation, self.context, self.context.origin())
+            await self._admission.authorize(ticket, f"{self.namespace}/", rule)
+
+    def _directs_reply(self, message: MqttMessage) -> bool:
+        """Behind a mapping, a responder of another protocol takes a response topic for the name of
+        a queue or an exchange."""
+        return message.response_topic is not None and self._router.topics.are_needed(
+            self.namespace, message._replace(retain=False)
+        )
+
+    def _storage_refusal(self, message: MqttMessage) -> RequestRefused | None:
+        """A full namespace still takes what it will not store, and what frees space."""
+        namespace, router = self.namespace, self._router
+        try:
+            self._usage.check(f"{namespace}/")
+        except RequestRefused as refused:
+            is_deletion = message.retain and not message.payload
+            may_be_queued = router.matcher.may_match(namespace, message)
+            if not is_deletion and (may_be_queued or router.topics.are_needed(namespace, message)):
+                return refused
+        return None
+
+    def delivery_pause_s(self) -> float:
+        if self.context.authorizer is None:
+            return 0.0
+        return self._quotas.wait_s(self.context.principal, Traffic.CONSUME)
+
+    def charge_delivery(self, message: MqttMessage) -> None:
+        if self.context.authorizer is not None:
+            self._quotas.charge(self.context.principal, Traffic.CONSUME, _size(message))
+
+
+def _size(message: MqttMessage) -> int:
+    properties = sum(len(name) + len(value) for name, value in message.user_properties)
+    texts = (message.content_type, message.response_topic, message.correlation_data)
+    return (
+        len(message.topic) + len(message.payload) + properties + sum(map(len, filter(None, texts)))
+    )

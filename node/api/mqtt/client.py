@@ -1,0 +1,283 @@
+"""Serves the session of one MQTT connection, from its claim of the client id to its end."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import cached_property
+from typing import Any
+
+from cluster.tasks import TaskGroupClosing
+from node.api.admin.connections.model import ConsumerState
+from node.api.auth.permissions import AuthMethod, Principal
+from node.api.context import RequestContext
+from node.api.mqtt.access import MqttAccess
+from node.api.mqtt.inbox import Inbox
+from node.api.mqtt.model import ConnectRequest, Delivery, MqttMessage, Receiver, SubscribeRequest
+from node.api.mqtt.outbox import OWN_IDS, Outbox
+from node.api.mqtt.parts import MqttParts
+from node.api.mqtt.subscriptions import Subscriptions
+from node.base.filters.topic_filters import SHARE_PREFIX
+from node.base.rpc.errors import RequestRefused
+from node.messaging.mqtt.owners.lease import Claim, Loss
+from node.messaging.mqtt.publisher import MqttPublisher
+from node.messaging.mqtt.routing.shares import share_name
+from node.messaging.mqtt.routing.subscriptions import ChangeFence
+from node.messaging.mqtt.sessions.service import ROOT_OWNER
+from node.messaging.mqtt.sessions.session import PersistentSession
+from node.messaging.mqtt.wills import stored_will
+from quorumq.v1.connections_pb2 import CONSUMER_KIND_PUSH
+
+
+def _refusal(loss: Loss) -> RequestRefused:
+    if loss is Loss.TAKEN_OVER:
+        return RequestRefused("SESSION_REPLACED", "another connection has the same client id")
+    return RequestRefused("NO_LEADER", "this node has lost contact with the cluster")
+
+
+def _owner(principal: Principal) -> str:
+    return ROOT_OWNER if principal.method is AuthMethod.ROOT_TOKEN else principal.restricted_name
+
+
+class _SessionOutput:
+    """Implements `SessionReceiver`."""
+
+    def __init__(self, outbox: Outbox, access: MqttAccess, receiver: Receiver) -> None:
+        self.room, self.pubrel, self.lost = outbox.room, outbox.add_release, receiver.lose
+        self._outbox = outbox
+        self._access = access
+
+    def deliver(self, message: MqttMessage, packet_id: int, is_duplicate: bool) -> bool:
+        """Checks the right, because it may have changed since the subscription was made."""
+        if is_allowed := self._access.may_receive(message.topic):
+            self._outbox.add_stored(Delivery(message, packet_id, is_duplicate))
+        return is_allowed
+
+
+class MqttClient:
+    """Comes from `MqttApi.connect`, and must be closed. Its methods raise RequestRefused.
+
+    One coroutine of it runs at a time, and no message is published meanwhile.
+    """
+
+    _claim: Claim
+    _subscriptions: Subscriptions
+
+    def __init__(
+        self, parts: MqttParts, access: MqttAccess, request: ConnectRequest, receiver: Receiver
+    ) -> None:
+        self.client_id = request.client_id
+        self.expiry_s = request.expiry_s
+        self.is_present = False
+        self._parts = parts
+        self._access = access
+        self._receiver = receiver
+        self._will_delay_s = request.will.delay_s if request.will else 0
+        self._outbox = Outbox(receiver, access, request.receive_max, parts)
+        self._session: PersistentSession | None = None
+        self._loss = Loss.CUT_OFF
+
+    async def open(self, request: ConnectRequest) -> None:
+        parts, access, will = self._parts, self._access, request.will
+        self._claim = await parts.owners.claim(
+            access.namespace,
+            self.client_id,
+            self._on_lost,
+            clean_start=request.clean_start,
+            will=stored_will(will.message, will.ttl_ms) if will else b"",
+            will_delay_ms=min(self._will_delay_s, self.expiry_s) * 1000,
+            owner=_owner(access.context.principal),
+        )
+        self._subscriptions = self._new_subscriptions()
+        try:
+            await self._open_session(request.clean_start)
+            self.check_held()
+        except BaseException:
+            # A task of its own closes what was opened, because this one may have been cancelled.
+            self.withdraw_will()
+            self._stop()
+            with suppress(TaskGroupClosing):
+                parts.tasks.start(self.close(), name="mqtt refused")
+            raise
+        self._outbox.on_room = self._on_room
+
+    async def _open_session(self, clean_start: bool) -> None:
+        parts, access, outbox = self._parts, self._access, self._outbox
+        self._session = session = await parts.sessions.open(
+            access.namespace,
+            self.client_id,
+            _SessionOutput(outbox, access, self._receiver),
+            epoch=self._claim.epoch,
+            clean_start=clean_start,
+            expiry_s=self.expiry_s,
+            user=access.context.principal.name,
+            owner=_owner(access.context.principal),
+        )
+        if session is not None:
+            self.is_present = session.is_present
+            self._subscriptions = self._new_subscriptions()
+            await self._subscriptions.resume()
+            session.start()
+
+    def _new_subscriptions(self) -> Subscriptions:
+        session, lose = self._session, self._receiver.lose
+        fence = ChangeFence(self.check_held, 0 if session is None else session.doubtful_epoch)
+        return Subscriptions(self._parts, self._access, self._outbox, session, fence, lose)
+
+    def renew(self, context: RequestContext) -> None:
+        """Continues with newer credentials of the same user."""
+        self._access.renew(context)
+
+    def _on_lost(self, loss: Loss) -> None:
+        self._loss = loss
+        self._receiver.lose(_refusal(loss))
+
+    def check_held(self) -> None:
+        """After a pause of the process, input may precede the timer that ends the claim."""
+        if not self._claim.is_held:
+            raise _refusal(self._loss)
+
+    # --- messages from the client
+
+    @cached_property
+    def _inbox(self) -> Inbox:
+        parts, access = self._parts, self._access
+        user = access.context.principal.restricted_name
+        copies = parts.router.publisher(access.namespace, user=user)
+        on_stored = access.charge_copies if user else None
+        return Inbox(MqttPublisher(copies, parts.live, access.namespace, on_stored), self._session)
+
+    def is_repeat(self, packet_id: int, is_duplicate: bool) -> bool:
+        """A repeat at QoS 2 needs no admission. After a refusal the client would not release its
+        packet id, and its next message with that id would be taken for another repeat."""
+        return self._inbox.is_repeat(packet_id, is_duplicate)
+
+    def admit_quickly(self, message: MqttMessage) -> bool:
+        """Checks the right, the quota and the memory. After False, the caller awaits `admit`."""
+        return self._inbox.publisher.has_room(message.qos) and self._access.admit_quickly(message)
+
+    async def admit(self, message: MqttMessage) -> None:
+        await self._access.admit(message)
+        await self._inbox.publisher.room(message.qos)
+
+    def publish(
+        self, message: MqttMessage, packet_id: int, is_duplicate: bool
+    ) -> asyncio.Future[Any] | None:
+        """Returns what the acknowledgement has to wait for, if anything."""
+        self.check_held()
+        self._access.context.client.published += 1
+        return self._inbox.publish(message, packet_id, is_duplicate)
+
+    def storing(self, packet_id: int) -> asyncio.Future[Any] | None:
+        return self._inbox.storing(packet_id)
+
+    def release(self, packet_id: int) -> asyncio.Future[bool]:
+        """Handles PUBREL, once `storing` returns None. The result is whether the id was known."""
+        return self._inbox.release(packet_id)
+
+    # --- subscriptions
+
+    def listen_early(self, requests: Sequence[SubscribeRequest]) -> None:
+        """Starts what it can of the `subscribe` that follows, so that a message which reaches this
+        node right after the request is not missed."""
+        self._subscriptions.listen_early(requests)
+
+    async def subscribe(self, requests: Sequence[SubscribeRequest]) -> list[int | RequestRefused]:
+        """Returns the granted QoS or the refusal of each, when they apply on all nodes."""
+        await self._flush()
+        return await self._subscriptions.add(requests)
+
+    async def unsubscribe(self, filters: Sequence[str]) -> list[bool]:
+        """Returns whether each subscription existed."""
+        await self._flush()
+        return await self._subscriptions.remove(filters)
+
+    async def _flush(self) -> None:
+        """The client's earlier messages are routed by its earlier subscriptions."""
+        if "_inbox" in self.__dict__:
+            await self._inbox.publisher.flush()
+        self.check_held()
+
+    # --- messages to the client
+
+    def next_delivery(self, now_ms: int) -> Delivery | None:
+        delivery = self._outbox.take(now_ms) if self._claim.is_held else None
+        if delivery is not None and delivery.message is not None:
+            self._access.context.client.delivered += 1
+            self._access.charge_delivery(delivery.message)
+        return delivery
+
+    def acknowledge(self, packet_id: int) -> None:
+        """Handles PUBACK."""
+        self._outbox.settle(packet_id)
+        if self._session is not None and packet_id not in OWN_IDS:
+            self._session.puback(packet_id)
+
+    def mark_received(self, packet_id: int) -> bool:
+        """Handles PUBREC, and returns whether the id is known. PUBREL follows as a delivery."""
+        if packet_id not in OWN_IDS:
+            return self._session is not None and self._session.pubrec(packet_id)
+        if is_known := packet_id in self._outbox.in_flight:
+            self._outbox.add_release(packet_id)
+        return is_known
+
+    def refuse(self, packet_id: int) -> None:
+        """Handles a PUBREC that reports an error."""
+        self._outbox.settle(packet_id)
+        if self._session is not None and packet_id not in OWN_IDS:
+            self._session.pubrec(packet_id, is_refused=True)
+
+    def complete(self, packet_id: int) -> None:
+        """Handles PUBCOMP."""
+        self._outbox.settle(packet_id)
+        if self._session is not None and packet_id not in OWN_IDS:
+            self._session.pubcomp(packet_id)
+
+    def _on_room(self) -> None:
+        if self._session is not None:
+            self._session.wake()
+        for member in self._subscriptions.members():
+            member.wake()
+
+    # --- what operators see
+
+    @property
+    def held_messages(self) -> int:
+        return len(self._outbox.in_flight)
+
+    def consumers(self) -> Iterator[ConsumerState]:
+        """Yields one for each subscription, named after its filter."""
+        own = "" if self._session is None else self._session.queue.name
+        for one in self._subscriptions.by_filter:
+            queue = share_name(one) if one.startswith(SHARE_PREFIX) else own
+            yield ConsumerState(CONSUMER_KIND_PUSH, one, self._access.namespace, queue)
+
+    # --- closing
+
+    def withdraw_will(self) -> None:
+        """Takes effect at once, because a takeover does not wait long for `close`."""
+        self._claim.has_will = False
+
+    def _stop(self) -> None:
+        if "_inbox" in self.__dict__:
+            self._inbox.publisher.withdraw()
+        self._subscriptions.stop()
+        self._outbox.close()
+
+    async def close(self, *, expiry_s: int | None = None) -> None:
+        """`expiry_s` replaces the interval of CONNECT. This never raises."""
+        self._stop()
+        delay_s = min(self._will_delay_s, self.expiry_s if expiry_s is None else expiry_s)
+        is_stored = False
+        try:
+            if self._session is not None and self._subscriptions.fence.is_unsettled:
+                self._session.end(None)  # Without a report, the next connection fences the change.
+            else:
+                is_stored = self._session is None or await self._session.close(expiry_s)
+        finally:
+            self._claim.release(
+                with_will=True, will_delay_ms=delay_s * 1000, is_abandoned=not is_stored
+            )
+        for member in list(self._subscriptions.members()):
+            await member.leave()

@@ -1,0 +1,53 @@
+"""Bounds the memory that the subscriptions of a user's connections take on a node."""
+
+from __future__ import annotations
+
+from node.base.filters.topic_filters import has_wildcards
+from node.base.rpc.errors import RequestRefused
+from node.base.shares import UserShares
+
+USER_BYTES_MAX = 128 << 20
+# So much of each connection is not counted, so that a few greedy ones cannot lock out a fleet.
+FREE_BYTES = 16 << 10
+_SUBSCRIPTION_BYTES, _LEVEL_BYTES = 1_000, 600  # A filter with wildcards is in two tries.
+
+
+def memory_of(topic_filter: str) -> int:
+    levels = topic_filter.count("/") + 1 if has_wildcards(topic_filter) else 0
+    return _SUBSCRIPTION_BYTES + len(topic_filter) + _LEVEL_BYTES * levels
+
+
+class FilterMemory:
+    """Is the part that one connection has of its user's share."""
+
+    __slots__ = ("_held", "_shares", "_user")
+
+    def __init__(self, shares: UserShares, user: str) -> None:
+        self._shares = shares
+        self._user = user
+        self._held = 0
+
+    def fits(self, size: int) -> bool:
+        counted = self._counted(size)
+        return counted <= 0 or self._shares.fits(self._user, counted)
+
+    def take(self, size: int) -> None:
+        """Raises RequestRefused unless it fits."""
+        if not self.fits(size):
+            text = "subscriptions take too much of this node's memory"
+            limit = "mqtt_subscription_bytes", self._shares.user_max
+            raise RequestRefused("QUOTA", text, retriable=False, limit=limit)
+        self._add(size)
+
+    def give(self, size: int) -> None:
+        self._add(-min(size, self._held))
+
+    def clear(self) -> None:
+        self._add(-self._held)
+
+    def _add(self, size: int) -> None:
+        self._shares.add(self._user, self._counted(size))
+        self._held += size
+
+    def _counted(self, size: int) -> int:
+        return max(self._held + size, FREE_BYTES) - max(self._held, FREE_BYTES)

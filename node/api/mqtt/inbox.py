@@ -1,0 +1,68 @@
+"""Publishes the messages of one connection, and those of QoS 2 exactly once."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Any
+
+from node.api.mqtt.model import MqttMessage
+from node.messaging.mqtt.publisher import MqttPublisher
+from node.messaging.mqtt.sessions.session import PersistentSession
+
+
+class Inbox:
+    """A persistent session stores the packet ids of QoS 2. Without one, they are kept here."""
+
+    def __init__(self, publisher: MqttPublisher, session: PersistentSession | None) -> None:
+        self.publisher = publisher
+        self._session = session
+        self._storing: dict[int, asyncio.Future[Any]] = {}  # by packet id
+        self._unreleased = 0  # This has a bit for each packet id, so it takes 8 KiB at most.
+
+    def is_repeat(self, packet_id: int, is_duplicate: bool) -> bool:
+        """Returns whether a message of QoS 2 has been accepted before."""
+        if packet_id in self._storing:
+            return True
+        if self._session is None:
+            return bool(self._unreleased >> packet_id & 1)
+        return self._session.has_received(packet_id, is_duplicate)
+
+    def publish(
+        self, message: MqttMessage, packet_id: int, is_duplicate: bool
+    ) -> asyncio.Future[Any] | None:
+        """Returns None if the message needs nothing more."""
+        if message.qos < 2:
+            result = self.publisher.publish(message)
+            return None if result.done() and result.exception() is None else result
+        if (earlier := self._storing.get(packet_id)) is not None:
+            return earlier
+        if (session := self._session) is None:
+            if self._unreleased >> packet_id & 1:
+                return None
+            result = self.publisher.publish(message)
+        elif session.has_received(packet_id, is_duplicate):
+            return session.receive(packet_id, ())
+        else:
+            result = self.publisher.publish(message, store=partial(session.receive, packet_id))
+        self._storing[packet_id] = result
+        result.add_done_callback(partial(self._stored, packet_id))
+        return result
+
+    def _stored(self, packet_id: int, result: asyncio.Future[None]) -> None:
+        del self._storing[packet_id]
+        if self._session is None and not result.cancelled() and result.exception() is None:
+            self._unreleased |= 1 << packet_id
+
+    def storing(self, packet_id: int) -> asyncio.Future[Any] | None:
+        """Returns what `release` has to wait for, if the client has not waited for PUBREC."""
+        return self._storing.get(packet_id)
+
+    def release(self, packet_id: int) -> asyncio.Future[bool]:
+        """Frees the packet id for another message. The result is whether it was in use."""
+        if self._session is not None:
+            return self._session.release(packet_id)
+        result: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        result.set_result(bool(self._unreleased >> packet_id & 1))
+        self._unreleased &= ~(1 << packet_id)
+        return result

@@ -1,0 +1,230 @@
+"""Orders the deliveries of one connection, and keeps them within the client's Receive Maximum."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from node.api.mqtt.access import MqttAccess
+from node.api.mqtt.model import Delivery, MqttMessage, Receiver
+from node.api.mqtt.parts import MqttParts
+from node.base.rpc.errors import RequestRefused
+from node.messaging.mqtt.routing.shares import ShareMember
+
+IN_FLIGHT_MAX = 1_024  # A client that allows more unacknowledged deliveries still gets so many.
+# These bound the live messages that wait for one connection, and for all those of a node. Retained
+# messages count toward the second.
+WAITING_BYTES_MAX, NODE_WAITING_BYTES_MAX = 32 << 20, 128 << 20
+# Below this, a connection is not affected by the node's bound, and is offered stored messages.
+_SMALL_BYTES = 64 << 10
+_MESSAGE_OVERHEAD_BYTES, _PROPERTY_OVERHEAD_BYTES = 300, 150
+OWN_IDS = range(32_768, 65_536)  # A persistent session has the lower ones.
+
+
+class Lease(NamedTuple):
+    """Stands for a message of a shared subscription until it is acknowledged."""
+
+    member: ShareMember
+    receipt: Any
+
+
+def size_of(message: MqttMessage) -> int:
+    size = _MESSAGE_OVERHEAD_BYTES + len(message.topic) + len(message.payload)
+    if message.response_topic or message.correlation_data or message.content_type:
+        size += len(message.response_topic or "") + len(message.correlation_data or b"")
+        size += len(message.content_type or "")
+    for name, value in message.user_properties:
+        size += _PROPERTY_OVERHEAD_BYTES + len(name) + len(value)
+    return size
+
+
+class Outbox:
+    """Takes messages from three kinds of sources.
+
+    Queues deliver only while there is `room`. Live messages cannot wait anywhere else, so they
+    wait here, within a bound. The retained messages of a new subscription overtake both, so that a
+    later value is never followed by an earlier one.
+    """
+
+    def __init__(
+        self, receiver: Receiver, access: MqttAccess, receive_max: int, parts: MqttParts
+    ) -> None:
+        self.in_flight: dict[int, Lease | None] = {}  # by packet id
+        self.retained: deque[MqttMessage] = deque()
+        self.retained_after = ""  # the topic of the last one that was taken
+        self.awaits_retained = False
+        self.has_asked = False  # The client would have taken a retained message.
+        self.on_room: Callable[[], None] | None = None
+        self._receiver = receiver
+        self._access = access
+        self._parts = parts
+        self._window = min(receive_max, IN_FLIGHT_MAX)
+        # These already have their packet ids. The lease is that of a message of QoS 0.
+        self._ready: deque[tuple[Delivery, int, Lease | None]] = deque()
+        self._live: deque[tuple[MqttMessage, int]] = deque()
+        self._releasing: set[int] = set()  # A PUBREL for each is among the ready ones.
+        self._ready_bytes = self._live_bytes = self._retained_bytes = self._ids_used = 0
+        self._owes_room = True
+        self._is_closed = False
+        self._pause: asyncio.TimerHandle | None = None
+
+    # --- the sources
+
+    def room(self) -> int:
+        """Returns how many messages a queue may add now."""
+        self._owes_room = True
+        return 0 if self.awaits_retained else self.spare_room
+
+    @property
+    def spare_room(self) -> int:
+        if self._is_closed or self._ready_bytes >= _SMALL_BYTES:
+            return 0
+        is_awaited = bool(self._live) and self._live[0][0].qos > 0
+        return max(self._window - len(self.in_flight) - is_awaited, 0)
+
+    def add_stored(self, delivery: Delivery) -> None:
+        """Takes a delivery of the persistent session, which has chosen its packet id."""
+        if delivery.packet_id:
+            self.in_flight[delivery.packet_id] = None
+        self._add_ready(delivery)
+
+    def add_shared(self, message: MqttMessage, lease: Lease) -> None:
+        if message.qos:
+            self._add_ready(Delivery(message, self._new_id(lease)))
+        else:
+            self._add_ready(Delivery(message), lease)
+
+    def add_release(self, packet_id: int) -> None:
+        self.in_flight.setdefault(packet_id)
+        if packet_id not in self._releasing:
+            self._releasing.add(packet_id)
+            self._add_ready(Delivery(None, packet_id))
+
+    def add_live(self, message: MqttMessage) -> bool:
+        """Returns False if too much is waiting. Only a message of QoS 0 is dropped silently."""
+        if self._is_closed:
+            return False
+        parts, held = self._parts, self._live_bytes
+        if self._is_too_much(held) or held >= WAITING_BYTES_MAX:
+            parts.counters.live_dropped_messages += 1
+            if message.qos:
+                text = "the client is too slow for a session that ends with its connection"
+                self._receiver.lose(RequestRefused("QUOTA", text))
+            return False
+        self._live.append((message, size := size_of(message)))
+        self._hold_live(size)
+        self._receiver.wake()
+        return True
+
+    def add_retained(self, message: MqttMessage) -> None:
+        if not self._is_closed:
+            self.retained.append(message)
+            self._hold_retained(size_of(message))
+
+    def shed_retained(self) -> bool:
+        """Drops the retained messages if the node needs their memory. They must be read again."""
+        if is_shed := self._is_too_much(self._retained_bytes):
+            self.retained.clear()
+            self._hold_retained(-self._retained_bytes)
+            self.has_asked = False
+        return is_shed
+
+    def wake(self) -> None:
+        self._receiver.wake()
+
+    def _add_ready(self, delivery: Delivery, lease: Lease | None = None) -> None:
+        size = 0 if delivery.message is None else size_of(delivery.message)
+        self._ready.append((delivery, size, lease))
+        self._ready_bytes += size
+        self._receiver.wake()
+
+    def _is_too_much(self, held: int) -> bool:
+        return held >= _SMALL_BYTES and self._parts.waiting.total >= NODE_WAITING_BYTES_MAX
+
+    def _hold_retained(self, size: int) -> None:
+        self._retained_bytes += size
+        self._parts.waiting.total += size
+
+    def _hold_live(self, size: int) -> None:
+        self._live_bytes += size
+        self._parts.waiting.total += size
+
+    def _new_id(self, lease: Lease | None) -> int:
+        while (packet_id := OWN_IDS[self._ids_used % len(OWN_IDS)]) in self.in_flight:
+            self._ids_used += 1
+        self._ids_used += 1
+        self.in_flight[packet_id] = lease
+        return packet_id
+
+    # --- the connection
+
+    def take(self, now_ms: int) -> Delivery | None:
+        """Returns the next packet to send. After None, the receiver is woken when there is one."""
+        if self._pause is not None:
+            return None
+        if pause_s := self._access.delivery_pause_s():
+            self._pause = asyncio.get_running_loop().call_later(pause_s, self._end_pause)
+            return None
+        if self._ready:
+            delivery, size, lease = self._ready.popleft()
+            self._ready_bytes -= size
+            if delivery.message is None:
+                self._releasing.discard(delivery.packet_id)
+            elif lease is not None:
+                lease.member.acknowledge(lease.receipt)
+            return delivery
+        if (message := self._take_unstored(now_ms)) is not None:
+            return Delivery(message, self._new_id(None) if message.qos else 0)
+        if self._owes_room and self.on_room and self.spare_room and not self.awaits_retained:
+            self._owes_room = False
+            self.on_room()
+        return None
+
+    def _take_unstored(self, now_ms: int) -> MqttMessage | None:
+        has_window = len(self.in_flight) < self._window
+        while self.retained:
+            if self.retained[0].qos and not has_window:
+                return None
+            message = self.retained.popleft()
+            self._hold_retained(-size_of(message))
+            self.retained_after = message.topic
+            if not message.has_expired(now_ms):
+                return message
+        self.has_asked |= has_window
+        while self._live and not self.awaits_retained:
+            if self._live[0][0].qos and not has_window:
+                return None
+            message, size = self._live.popleft()
+            self._hold_live(-size)
+            if not message.has_expired(now_ms):
+                return message
+        return None
+
+    def _end_pause(self) -> None:
+        self._pause = None
+        self._receiver.wake()
+
+    def settle(self, packet_id: int) -> None:
+        """Ends a delivery. An unknown packet id is ignored."""
+        if (lease := self.in_flight.pop(packet_id, None)) is not None:
+            lease.member.acknowledge(lease.receipt)
+        if self._live or self.retained or self._owes_room:
+            self._receiver.wake()
+
+    def close(self) -> None:
+        """Drops what is waiting, and returns the messages of shares to the other members."""
+        self._is_closed = True
+        if self._pause is not None:
+            self._pause.cancel()
+        receipts: dict[ShareMember, list[Any]] = {}
+        for lease in (*self.in_flight.values(), *(lease for _, _, lease in self._ready)):
+            if lease is not None:
+                receipts.setdefault(lease.member, []).append(lease.receipt)
+        for member, some in receipts.items():
+            member.requeue(some)
+        self._hold_live(-self._live_bytes)
+        self._hold_retained(-self._retained_bytes)
+        for held in (self.in_flight, self.retained, self._ready, self._live):
+            held.clear()

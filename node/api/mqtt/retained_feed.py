@@ -1,0 +1,149 @@
+"""Sends a connection the retained messages of its new subscriptions, a page at a time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from functools import partial
+
+from node.api.mqtt.access import MqttAccess
+from node.api.mqtt.model import MqttMessage
+from node.api.mqtt.outbox import Outbox
+from node.api.mqtt.parts import MqttParts
+from node.base.background.timing import backoff_s
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused, refused_of
+from node.messaging.mqtt.retained.service import PAGE_S
+from node.messaging.mqtt.routing.subscriptions import MqttSubscription
+from node.messaging.mqtt.sessions.session import PersistentSession
+
+_FIRST_POLL_S, _LONGEST_POLL_S = 0.002, 1.0
+_PATIENT_POLLS = 5  # A client that reads has its page by then, or at least a part of it.
+_PORTION_US = 4_000
+_CORRECTIONS_MAX = 3  # A topic that changes this often is soon corrected by its next message.
+
+
+class RetainedFeed:
+    """A persistent session stores those above QoS 0, so that they are sent again if necessary."""
+
+    def __init__(
+        self,
+        parts: MqttParts,
+        access: MqttAccess,
+        outbox: Outbox,
+        session: PersistentSession | None,
+        lose: Callable[[RequestRefused], None],
+    ) -> None:
+        self._parts = parts
+        self._access = access
+        self._outbox = outbox
+        self._session = session
+        self._lose = lose
+        self._wanted: dict[str, MqttSubscription] = {}  # by filter; the first is being read
+        self._task: asyncio.Task[None] | None = None
+        self._is_resting = asyncio.Event()
+
+    async def add(self, subscriptions: list[MqttSubscription]) -> None:
+        """Returns when all their messages are on their way, or the client has to catch up."""
+        self._wanted.update((one.filter, one) for one in subscriptions)
+        if self._task is None:
+            self._is_resting.clear()
+            self._outbox.awaits_retained = True
+            self._task = self._parts.tasks.start(self._run(), name="mqtt retained")
+            self._task.add_done_callback(lambda _: self._is_resting.set())
+        await self._is_resting.wait()
+
+    def remove(self, topic_filter: str) -> None:
+        self._wanted.pop(topic_filter, None)
+
+    def close(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _run(self) -> None:
+        try:
+            while self._wanted:
+                await self._send(wanted := next(iter(self._wanted.values())))
+                if self._wanted.get(wanted.filter) is wanted:
+                    self.remove(wanted.filter)
+        except Exception as failure:
+            self._lose(refused_of(failure))
+        finally:
+            self._task, self._outbox.awaits_retained = None, False
+            self._outbox.wake()
+
+    async def _send(self, wanted: MqttSubscription) -> None:
+        read = partial(self._parts.retained.matching, self._access.namespace, wanted.filter)
+        pages, after, stored_until = read(), "", ""
+        while (page := await anext(pages, None)) and self._wanted.get(wanted.filter) is wanted:
+            self._outbox.retained_after = after
+            await self._offer(page, wanted, stored_until)
+            after = page[-1].topic
+            stored_until = max(stored_until, after)
+            del page  # Only the outbox counts what waits for the client.
+            if not await self._caught_up():
+                pages = read(after=(after := self._outbox.retained_after))
+
+    async def _offer(
+        self, page: list[MqttMessage], wanted: MqttSubscription, stored_until: str
+    ) -> None:
+        stored: list[MqttMessage] = []
+        for message in page:
+            if self._access.may_receive(message.topic):
+                copy = _copy(message, wanted)
+                if not (copy.qos and self._session):
+                    self._outbox.add_retained(copy)
+                elif copy.topic > stored_until:
+                    stored.append(copy)
+        if stored:
+            await self._store(stored, wanted, max(stored_until, stored[0].topic[:-1]))
+            self._outbox.awaits_retained = False  # The session's queue now has the order.
+        self._outbox.wake()
+
+    async def _store(
+        self, messages: list[MqttMessage], wanted: MqttSubscription, after: str
+    ) -> None:
+        """Stores a page that follows a topic. A newer message may have reached the session's queue
+        since the page was read, so what has changed is stored again behind it."""
+        assert self._session is not None
+        for _ in range(_CORRECTIONS_MAX + 1):
+            for some in _portions(messages):
+                await self._session.enqueue(some)
+            stored = {one.topic: one for one in messages}
+            page = await self._parts.retained.page(
+                self._access.namespace, wanted.filter, Deadline(PAGE_S), after=after
+            )
+            current = (_copy(one, wanted) for one in page.messages)
+            messages = [one for one in current if stored.get(one.topic, one) != one]
+            if not messages:
+                return
+
+    async def _caught_up(self) -> bool:
+        """Waits until the client has been sent the last page. That is rarely long. Returns False if
+        the node has needed the page's memory, and the client is ready for the rest of it."""
+        polls, outbox, is_shed = 0, self._outbox, False
+        while (
+            outbox.retained
+            or (is_shed and not outbox.has_asked)
+            or (self._session and not outbox.spare_room)
+        ):
+            self._is_resting.set()
+            await asyncio.sleep(backoff_s(polls := polls + 1, _FIRST_POLL_S, _LONGEST_POLL_S))
+            if is_shed := is_shed or (polls >= _PATIENT_POLLS and outbox.shed_retained()):
+                outbox.wake()
+        return not is_shed
+
+
+def _copy(message: MqttMessage, wanted: MqttSubscription) -> MqttMessage:
+    identifiers = (wanted.identifier,) if wanted.identifier else ()
+    return message._replace(qos=min(message.qos, wanted.qos), subscription_ids=identifiers)
+
+
+def _portions(messages: list[MqttMessage]) -> Iterator[list[MqttMessage]]:
+    """Splits a page whose messages have so many properties that one call would take long."""
+    first = spent_us = 0
+    for end, message in enumerate(messages, start=1):
+        spent_us += message.conversion_us
+        if spent_us >= _PORTION_US or end == len(messages):
+            yield messages[first:end]
+            first, spent_us = end, 0

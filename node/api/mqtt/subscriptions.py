@@ -1,0 +1,303 @@
+"""Keeps the subscriptions of one connection, and passes it their live and shared messages."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from node.api.access.rules import denied
+from node.api.mqtt.access import MqttAccess
+from node.api.mqtt.filter_memory import FilterMemory, memory_of
+from node.api.mqtt.model import MqttMessage, SubscribeRequest
+from node.api.mqtt.outbox import Lease, Outbox
+from node.api.mqtt.parts import MqttParts
+from node.api.mqtt.retained_feed import RetainedFeed
+from node.base.filters.topic_filters import SHARE_PREFIX, has_wildcards
+from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import WorkPace
+from node.messaging.live.model import LiveMessage, LiveSubscription
+from node.messaging.mqtt.publisher import live_message, live_space
+from node.messaging.mqtt.routing.shares import SHARE_QOS_MAX, ShareMember
+from node.messaging.mqtt.routing.subscriptions import (
+    SUBSCRIPTIONS_MAX,
+    ChangeFence,
+    MqttSubscription,
+)
+from node.messaging.mqtt.sessions.session import PersistentSession
+
+FILTER_LEVELS_MAX = 10_000  # in all filters of a connection, as each takes memory in a trie
+_LEVEL_US = 5
+_EARLY_LEVELS_MAX = 100
+
+
+class _Share:
+    """Implements `ShareReceiver` for one shared subscription."""
+
+    member: ShareMember
+
+    def __init__(self, owner: Subscriptions, options: MqttSubscription) -> None:
+        self.options = options
+        self.lost = owner.lose
+        self._owner = owner
+
+    def room(self) -> int:
+        return self._owner.outbox.room() if hasattr(self, "member") else 0
+
+    def deliver(self, message: MqttMessage, receipt: Any) -> bool:
+        access = self._owner.access
+        if not access.may_receive(message.topic):
+            if access.may_subscribe(self.options.filter):
+                return False  # It does not match the filter, so it was sent straight to the queue.
+            # The other members must still get it.
+            self.member.detach()
+            loop = asyncio.get_running_loop()
+            loop.call_soon(self.member.requeue, [receipt])
+            loop.call_soon(self.lost, denied("the right to a shared subscription has ended"))
+            return True
+        self._owner.outbox.add_shared(_copy(message, [self.options]), Lease(self.member, receipt))
+        return True
+
+
+class Subscriptions:
+    """Implements `Subscriber`. A persistent session gets live only what has QoS 0 for it."""
+
+    def __init__(
+        self,
+        parts: MqttParts,
+        access: MqttAccess,
+        outbox: Outbox,
+        session: PersistentSession | None,
+        fence: ChangeFence,
+        lose: Callable[[RequestRefused], None],
+    ) -> None:
+        self.access = access
+        self.outbox = outbox
+        self.fence = fence
+        self.lose = lose
+        self.by_filter: dict[str, MqttSubscription] = {}
+        self._parts = parts
+        self._session = session
+        self._levels = 0
+        self._is_stopped = False
+        self._memory = FilterMemory(parts.filter_memory, access.context.principal.name)
+        self._live: dict[tuple[int, str], LiveSubscription] = {}  # by lowest QoS and filter
+        self._shares: dict[str, _Share] = {}
+        self._feed: RetainedFeed | None = None
+        self._hears_all = session is None  # Messages above QoS 0 come to this node too.
+
+    async def resume(self) -> None:
+        """Takes up the stored subscriptions of the session."""
+        assert self._session is not None
+        await self._parts.router.routing.barrier.join()  # Another node may have changed them.
+        pace = WorkPace()
+        for one in self._parts.subscriptions.of(self._session.queue):
+            await pace.spend(_LEVEL_US * _levels(one.filter))
+            self._memory.take(memory_of(one.filter))
+            if _is_shared(one) and self.access.may_subscribe(one.filter):
+                await self._join(one)
+            await self._activate(one)
+        await self._parts.live.announced()
+
+    def listen_early(self, requests: Sequence[SubscribeRequest]) -> None:
+        """Affects only subscriptions that need no write, and that `add` is going to accept."""
+        levels = sum(_levels(one.filter) for one in requests)
+        count = len(self.by_filter) + len(requests)
+        fits = count <= SUBSCRIPTIONS_MAX and self._levels + levels <= FILTER_LEVELS_MAX
+        fits = fits and self._memory.fits(sum(memory_of(one.filter) for one in requests))
+        for one in requests if fits and levels <= _EARLY_LEVELS_MAX and not self._session else ():
+            if not _is_shared(one) and self.access.may_subscribe(one.filter):
+                self._listen(0, options := _options_of(one))
+                self._listen(1, options)
+
+    async def add(self, requests: Sequence[SubscribeRequest]) -> list[int | RequestRefused]:
+        """Returns the granted QoS of each subscription, or why it was refused."""
+        wanted = [_options_of(request) for request in requests]
+        refusals, admitted = await self._admit(wanted)
+        accepted = [place for place, refused in enumerate(refusals) if refused is None]
+        if self._session is not None and accepted:
+            some, context = [wanted[place] for place in accepted], self.access.context
+            queue = self._session.queue
+            outcomes = await self._parts.subscriptions.add(queue, some, self.fence, context)
+            for place, refused in zip(accepted, outcomes, strict=True):
+                refusals[place] = refused
+        unread, pace = [], WorkPace()
+        for request, one, refused in zip(requests, wanted, refusals, strict=True):
+            is_new = one.filter not in self.by_filter
+            if refused is None:
+                if not _is_shared(one) and request.retain_handling < 1 + is_new:
+                    self.outbox.awaits_retained = True
+                    unread.append(one)
+                await self._activate(one)
+                await pace.spend(_LEVEL_US * _levels(one.filter))
+            elif is_new:
+                await self._leave(one.filter)
+        self._memory.give(sum(memory_of(one) for one in admitted if one not in self.by_filter))
+        await self._parts.live.announced()
+        if unread:
+            self._feed = self._feed or RetainedFeed(
+                self._parts, self.access, self.outbox, self._session, self.lose
+            )
+            await self._feed.add(unread)
+        return [refused or one.qos for one, refused in zip(wanted, refusals, strict=True)]
+
+    async def _admit(
+        self, wanted: list[MqttSubscription]
+    ) -> tuple[list[RequestRefused | None], list[str]]:
+        """Checks rights and limits, and joins the shares. Also returns the filters for which it has
+        taken memory."""
+        admitted: list[str] = []
+        refusals: list[RequestRefused | None] = []
+        filters, levels = set(self.by_filter), self._levels
+        for one in wanted:
+            added = 0 if one.filter in filters else _levels(one.filter)
+            try:
+                await self.access.check_subscribe(one.filter)
+                if added:
+                    _check_limits(len(filters) + 1, levels + added)
+                    self._memory.take(memory_of(one.filter))
+                    admitted.append(one.filter)
+                if _is_shared(one):
+                    await self._join(one)
+            except RequestRefused as refused:
+                if refused.error.retriable:
+                    raise
+                refusals.append(refused)
+            else:
+                refusals.append(None)
+                filters.add(one.filter)
+                levels += added
+        return refusals, admitted
+
+    async def _join(self, options: MqttSubscription) -> None:
+        if options.filter not in self._shares:
+            share, access = _Share(self, options), self.access
+            share.member = await self._parts.shares.join(
+                access.namespace, options.filter, share, access.context
+            )
+            self._shares[options.filter] = share
+
+    async def _leave(self, topic_filter: str) -> None:
+        for qos in (0, 1):
+            if (live := self._live.pop((qos, topic_filter), None)) is not None:
+                self._parts.live.unsubscribe(live)
+        if (share := self._shares.pop(topic_filter, None)) is not None:
+            await share.member.leave()
+
+    async def _activate(self, options: MqttSubscription) -> None:
+        if options.filter not in self.by_filter:
+            self._levels += _levels(options.filter)
+        self.by_filter[options.filter] = options
+        if (share := self._shares.get(options.filter)) is not None:
+            share.options = options
+            share.member.wake()
+        if _is_shared(options):
+            return
+        self._listen(0, options)
+        if self._hears_all:
+            self._listen(1, options)
+        elif not options.qos:
+            # All filters must be heard, as a message is stored if any above QoS 0 matches it.
+            self._hears_all, pace = True, WorkPace()
+            for one in sorted(self.by_filter.values(), key=lambda one: -one.qos):
+                if not _is_shared(one):
+                    self._listen(1, one)
+                    await pace.spend(_LEVEL_US * _levels(one.filter))
+
+    def _listen(self, qos: int, options: MqttSubscription) -> None:
+        if (live := self._live.get((qos, text := options.filter))) is None:
+            space = live_space(self.access.namespace, qos)
+            live = self._live[qos, text] = LiveSubscription(space, text, has_wildcards(text), self)
+            self._parts.live.subscribe(live)
+        live.options = options
+        live.on_gap = self._on_gap if qos and options.qos and not self._session else None
+
+    def _on_gap(self) -> None:
+        """Only the end of the session can tell the client that it has missed a message."""
+        if not self._is_stopped:
+            self.lose(RequestRefused("NO_LEADER", "messages from another node have been lost"))
+
+    async def remove(self, filters: Sequence[str]) -> list[bool]:
+        """Returns whether each subscription existed."""
+        # A doubtful connection may have added one since the session was resumed.
+        may_exist = self.fence.doubtful_epoch or any(one in self.by_filter for one in filters)
+        if self._session is not None and may_exist:
+            queue, context = self._session.queue, self.access.context
+            await self._parts.subscriptions.remove(queue, filters, self.fence, context)
+        existed, pace = [], WorkPace()
+        for one in filters:
+            await pace.spend(_LEVEL_US * _levels(one))
+            existed.append(self.by_filter.pop(one, None) is not None)
+            self._levels -= existed[-1] * _levels(one)
+            self._memory.give(existed[-1] * memory_of(one))
+            if self._feed is not None:
+                self._feed.remove(one)
+            await self._leave(one)
+        return existed
+
+    def deliver_live(self, message: LiveMessage, matches: Sequence[LiveSubscription]) -> int:
+        found, access = live_message(message), self.access
+        is_own = found.origin == access.client_id
+        wanted = [one.options for one in matches if not (is_own and one.options.no_local)]
+        if not wanted or not access.may_receive(found.topic):
+            return 0
+        copy = _copy(found, wanted)
+        return 0 if copy.qos and self._session else self.outbox.add_live(copy)
+
+    def members(self) -> Iterator[ShareMember]:
+        return (share.member for share in self._shares.values())
+
+    def stop(self) -> None:
+        """Ends the subscriptions. The caller closes the outbox, and makes the members leave."""
+        self._parts.router.routing.work.start(self._unsubscribing())
+        self._is_stopped = True
+        self._memory.clear()
+        for member in self.members():
+            member.detach()
+        if self._feed is not None:
+            self._feed.close()
+
+    def _unsubscribing(self) -> Iterator[int]:
+        while self._live:
+            self._parts.live.unsubscribe(live := self._live.popitem()[1])
+            yield _LEVEL_US * _levels(live.pattern)
+
+
+def _is_shared(options: MqttSubscription | SubscribeRequest) -> bool:
+    return options.filter.startswith(SHARE_PREFIX)
+
+
+def _levels(topic_filter: str) -> int:
+    return topic_filter.count("/") + 1
+
+
+def _options_of(request: SubscribeRequest) -> MqttSubscription:
+    qos = min(request.qos, SHARE_QOS_MAX) if _is_shared(request) else request.qos
+    return MqttSubscription(
+        request.filter, qos, request.no_local, request.retain_as_published, request.identifier
+    )
+
+
+def _check_limits(count: int, levels: int) -> None:
+    if count > SUBSCRIPTIONS_MAX:
+        text = f"a session can have at most {SUBSCRIPTIONS_MAX} subscriptions"
+        raise RequestRefused("QUOTA", text, retriable=False)
+    if levels > FILTER_LEVELS_MAX:
+        text = f"the filters of a session can have at most {FILTER_LEVELS_MAX} levels together"
+        raise RequestRefused("QUOTA", text, retriable=False)
+
+
+def _copy(message: MqttMessage, wanted: Sequence[MqttSubscription]) -> MqttMessage:
+    """Returns the one copy that serves all these subscriptions."""
+    qos, retain, identifiers = 0, False, []
+    for one in wanted:
+        qos, retain = max(qos, one.qos), retain or one.retain_as_published
+        if one.identifier:
+            identifiers.append(one.identifier)
+    if qos >= message.qos and not (message.retain or identifiers or message.subscription_ids):
+        return message
+    return message._replace(
+        qos=min(qos, message.qos),
+        retain=message.retain and retain,
+        subscription_ids=tuple(sorted(set(identifiers))),
+    )

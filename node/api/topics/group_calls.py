@@ -1,0 +1,137 @@
+"""Admits the calls on a Kafka group, checks their rights, and audits them."""
+
+from __future__ import annotations
+
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterable,
+    Sequence,
+)
+from contextlib import asynccontextmanager
+from typing import TypeVar
+
+from node.api.access.admission import Admission
+from node.api.access.group_rights import (
+    may_use,
+    topic_rights,
+)
+from node.api.access.rules import denied, missing_right
+from node.api.auth.permissions import Action, Permission
+from node.api.context import RequestContext
+from node.base.rpc.errors import RequestRefused
+from node.delivery.kafka_groups.commits import Failures
+from node.delivery.kafka_groups.coordinator import GroupCoordinator
+from node.delivery.kafka_groups.hosted import HostedGroup
+from node.delivery.kafka_groups.model import (
+    GroupError,
+    GroupRefused,
+    MemberClaim,
+    PartitionName,
+)
+from node.delivery.kafka_groups.term import CoordinatorTerm
+from node.store.metadata.objects.model import GROUP_KIND
+from node.store.metadata.topics.names import escape
+from node.v1.objects_pb2 import AuditedObject
+
+T = TypeVar("T")
+
+# A group with members serves these without the controller.
+_ROUTINE = ("Heartbeat", "SyncGroup", "LeaveGroup")
+
+
+class GroupCalls:
+    """Is the base of the APIs whose calls run on a group's coordinator."""
+
+    def __init__(self, coordinator: GroupCoordinator, admission: Admission) -> None:
+        self._coordinator = coordinator
+        self._admission = admission
+
+    @asynccontextmanager
+    async def _open(
+        self,
+        operation: str,
+        name: str,
+        context: RequestContext,
+        action: Action | None = Action.CONSUME,
+        claims: Sequence[MemberClaim] = (),
+        commits: Collection[PartitionName] = (),
+    ) -> AsyncIterator[tuple[CoordinatorTerm, HostedGroup]]:
+        """Admits the call, and checks `action` on the group unless it is None.
+
+        Nothing is awaited between the check and the block, so the group cannot gain a topic in
+        between."""
+        with await self._admission.admit(operation, context):
+            try:
+                key = escape(name)
+            except RequestRefused as refused:
+                raise GroupRefused(GroupError.INVALID_GROUP_ID, str(refused)) from refused
+            term = await self._coordinator.term_of(key)
+            is_routine = (
+                action is not None and operation.endswith(_ROUTINE) and term.has_members(key)
+            )
+            if not is_routine and not (commits and self._may_commit(key, commits, context)):
+                await self._coordinator.catch_up()
+            await term.load(key)
+            with term.open(key, name) as group:
+                if action is not None:
+                    self._require(operation, context, may_use(action, group, context, claims))
+                yield term, group
+
+    def _may_commit(
+        self, key: str, partitions: Collection[PartitionName], context: RequestContext
+    ) -> bool:
+        """Returns whether this node's catalog already has all that a commit needs."""
+        rights = (
+            Permission(Action.CONSUME, topic, key) for topic in {name for name, _ in partitions}
+        )
+        return self._coordinator.has_subscriptions(key, partitions) and all(
+            map(context.has, rights)
+        )
+
+    async def _audited(
+        self,
+        operation: str,
+        group: HostedGroup,
+        context: RequestContext,
+        run: Callable[[], Awaitable[T]],
+    ) -> T:
+        async def translated() -> T:
+            try:
+                return await run()
+            except GroupRefused as refused:
+                raise RequestRefused("OPERATION_CONFLICT", str(refused)) from refused
+
+        audited = AuditedObject(kind=GROUP_KIND, name=group.key)
+        try:
+            return await self._admission.run_change(operation, context, audited, tuple, translated)
+        except RequestRefused as refused:
+            if isinstance(refused.__cause__, GroupRefused):
+                raise refused.__cause__ from None
+            raise
+
+    def _require(self, operation: str, context: RequestContext, is_allowed: bool) -> None:
+        if not is_allowed:
+            # The denial does not name the topic, which the caller may not know.
+            text = f"{context.principal.name} lacks a right on the consumer group or on its topics"
+            self._admission.record_denial(operation, context, refused := denied(text))
+            raise refused
+
+    def _denied_partitions(
+        self,
+        operation: str,
+        context: RequestContext,
+        action: Action,
+        group: HostedGroup,
+        partitions: Iterable[PartitionName],
+    ) -> Failures:
+        partitions = list(partitions)
+        rights = topic_rights(action, group, dict.fromkeys(topic for topic, _ in partitions))
+        lacking = [right for right in rights if not context.has(right)]
+        if lacking:
+            self._admission.record_denial(operation, context, missing_right(context, lacking[0]))
+        topics = {right.topic for right in lacking}
+        refused = GroupRefused(GroupError.TOPIC_AUTHORIZATION_FAILED)
+        return {name: refused for name in partitions if name[0] in topics}

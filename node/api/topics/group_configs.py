@@ -1,0 +1,108 @@
+"""Defines the calls on the configs of Kafka groups, which any node serves."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+
+from cluster import features
+from node.api.access.admission import Admission
+from node.api.access.rules import denied, missing_right
+from node.api.auth.permissions import ALL_TOPICS, Action, Permission
+from node.api.context import RequestContext
+from node.base.rpc.call import Deadline
+from node.base.work.runners import PacedItems
+from node.delivery.kafka_groups.config_changes import ConfigEdit, GroupConfigChanges
+from node.delivery.kafka_groups.configs import (
+    DEAD_LETTER_CONFIG,
+    DEFAULT_SETTINGS,
+    reset_age_ms,
+    stored_configs,
+)
+from node.store.metadata.objects.group_records import stored_group
+from node.store.metadata.objects.model import GROUP_CONFIG_KIND
+from node.store.metadata.topics.names import escape
+from node.v1.group_configs_pb2 import GroupConfigs
+from node.v1.objects_pb2 import AuditedObject
+
+__all__ = ["DEAD_LETTER_CONFIG", "DEFAULT_SETTINGS", "GroupConfigApi", "reset_age_ms"]
+
+_GROUPS_PER_TURN = 500
+
+
+class GroupConfigApi:
+    """Admits an ACL entry on the group, a right on the cluster, or `admin` on all subscriptions
+    that the group has. The calls raise RequestRefused."""
+
+    def __init__(self, changes: GroupConfigChanges, admission: Admission) -> None:
+        self._changes = changes
+        self._admission = admission
+        self._catalog = admission.catalog
+
+    @property
+    def is_available(self) -> bool:
+        """Whether all nodes support group configs, and the group types of Kafka 4."""
+        return self._catalog.counters.machine_version >= features.SHARE_GROUPS
+
+    async def describe(self, name: str, context: RequestContext) -> Mapping[str, str]:
+        """Returns the configs that have been set."""
+        with await self._admission.admit("DescribeGroupConfigs", context):
+            await self._changes.refresh(Deadline.of(context))
+            self._require("DescribeGroupConfigs", Action.DESCRIBE_CONFIGS, name, context)
+            return dict(stored_configs(self._catalog, escape(name)).values)
+
+    async def configured_groups(self, context: RequestContext) -> list[str]:
+        with await self._admission.admit("ListConfigResources", context):
+            await self._changes.refresh(Deadline.of(context))
+            if not context.has(needed := Permission(Action.DESCRIBE_CONFIGS)):
+                refused = missing_right(context, needed)
+                self._admission.record_denial("ListConfigResources", context, refused)
+                raise refused
+            rows = PacedItems(list(self._catalog.objects_of(GROUP_CONFIG_KIND)), _GROUPS_PER_TURN)
+            return sorted([GroupConfigs.FromString(row.value).name async for row in rows])
+
+    async def alter(
+        self,
+        name: str,
+        edit: ConfigEdit,
+        names: Collection[str],
+        context: RequestContext,
+        *,
+        validate_only: bool,
+    ) -> None:
+        """`names` are the configs that `edit` sets or removes."""
+        key, deadline = escape(name), Deadline.of(context)
+        with await self._admission.admit("AlterGroupConfigs", context):
+            await self._changes.refresh(deadline)
+            self._require("AlterGroupConfigs", Action.ALTER_CONFIGS, name, context)
+            target = (await self._changes.check(key, edit)).dead_letter_topic
+
+        def needs() -> Iterator[Permission]:
+            if target and DEAD_LETTER_CONFIG in names:
+                # The target will get records of whichever topics the group subscribes to.
+                effects = (Permission(Action.CONSUME, ALL_TOPICS, key),)
+                yield Permission(Action.PRODUCE, target, effects=effects)
+
+        async def run() -> None:
+            if not validate_only:
+                await self._changes.change(key, edit, names, deadline)
+
+        audited = AuditedObject(kind=GROUP_CONFIG_KIND, name=key)
+        await self._admission.run_change("AlterGroupConfigs", context, audited, needs, run)
+
+    def allows(self, action: Action, name: str, context: RequestContext) -> bool:
+        """`action` is DESCRIBE_CONFIGS or ALTER_CONFIGS."""
+        key, authorizer = escape(name), context.authorizer
+        if context.is_denied_group(action, key):
+            return False
+        if authorizer is None or authorizer.allows_group(context.principal, action, key):
+            return True
+        record = stored_group(self._catalog, key)
+        rights = [Permission(Action.ADMIN, one, key) for one in (record.topics if record else ())]
+        on_cluster = Permission(Action.ADMIN if action is Action.ALTER_CONFIGS else action)
+        return context.has(on_cluster) or (bool(rights) and all(map(context.has, rights)))
+
+    def _require(self, operation: str, action: Action, name: str, context: RequestContext) -> None:
+        if not self.allows(action, name, context):
+            text = f"{context.principal.name} lacks a right on the group or on its topics"
+            self._admission.record_denial(operation, context, refused := denied(text))
+            raise refused

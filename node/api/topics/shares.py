@@ -1,0 +1,170 @@
+"""Admits the members of share groups to the queues of their group's name."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+
+from node.api.access.admission import AS_REFUSALS, Admission
+from node.api.access.rules import CONSUME
+from node.api.access.sessions import own_session
+from node.api.access.ticket import Ticket
+from node.api.auth.permissions import Action, Permission
+from node.api.auth.quotas import Traffic
+from node.api.context import RequestContext
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import PacedItems
+from node.delivery.kafka_groups.configs import GroupSettings, group_settings
+from node.delivery.queue.session.fetcher import FetchLimits, FetchSource, Leased, QueueFetcher
+from node.delivery.queue.session.held_runs import Disposal, OffsetSettlement
+from node.delivery.service import ConsumeService
+from node.store.metadata.objects.group_records import stored_group
+from node.store.metadata.partition_router import no_partition
+from node.store.metadata.policies.queues import settings_with_policies
+from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.names import escape
+from quorumq.v1 import messaging_pb2 as pb
+
+__all__ = [
+    "Disposal",
+    "FetchLimits",
+    "FetchSource",
+    "Leased",
+    "OffsetSettlement",
+    "ShareApi",
+    "ShareConsumer",
+    "Sources",
+]
+
+_CATCH_UP_S = 1.0
+_TOPICS_PER_TURN = 100
+
+Sources = dict[int, FetchSource | RequestRefused]  # by partition
+
+
+class ShareApi:
+    def __init__(self, service: ConsumeService, admission: Admission) -> None:
+        self._service = service
+        self._admission = admission
+
+    async def open(
+        self, group: str, member_id: str, client_id: str, context: RequestContext
+    ) -> ShareConsumer:
+        """Returns the member's consumer for one connection. Raises RequestRefused."""
+        named = pb.PullRequest(session_id=member_id)
+        with AS_REFUSALS, await self._admission.admit("ShareFetch", context) as ticket:
+            await self._admission.authorize(ticket, named, own_session)
+            fetcher = await self._service.fetcher(named.session_id, client_id)
+        return ShareConsumer(self._service, self._admission, fetcher, group, member_id)
+
+
+class ShareConsumer:
+    """Needs the right to consume the group's subscription of each topic, in every request.
+
+    It does not ask the group's coordinator. Leases keep consumers apart, whoever is a member.
+    """
+
+    def __init__(
+        self,
+        service: ConsumeService,
+        admission: Admission,
+        fetcher: QueueFetcher,
+        group: str,
+        member_id: str,
+    ) -> None:
+        self._service = service
+        self._admission = admission
+        self._catalog = admission.catalog
+        self._fetcher = fetcher
+        self._key = escape(group)
+        self._member = group, member_id
+        self._sources: dict[tuple[str, int], FetchSource] = {}  # by subscription id and partition
+        self.settle = fetcher.settle
+        self.leader_of = fetcher.leader_of
+        self.stop_waiting = fetcher.stop_waiting
+        self.close = fetcher.close
+
+    @property
+    def settings(self) -> GroupSettings:
+        return group_settings(self._catalog, self._key)
+
+    def group_topics(self) -> list[Topic]:
+        """Returns the topics that the group is known to use. They must not be shown to clients."""
+        record = stored_group(self._catalog, self._key)
+        return list(filter(None, map(self._catalog.topic_by_name, record.topics if record else ())))
+
+    async def sources(
+        self, asked: Mapping[str, Collection[int]], context: RequestContext
+    ) -> dict[str, Sources]:
+        """Takes partitions by the full names of their topics. Raises RequestRefused only if the
+        whole call is refused."""
+        found: dict[str, Sources] = {}
+        with AS_REFUSALS, await self._admission.admit("ShareFetch", context) as ticket:
+            deadline = Deadline(_CATCH_UP_S)
+            async for name in PacedItems(asked, _TOPICS_PER_TURN):
+                try:
+                    found[name] = await self._sources_of(name, asked[name], ticket, deadline)
+                except RequestRefused as refused:
+                    found[name] = dict.fromkeys(asked[name], refused.with_traceback(None))
+        return found
+
+    async def _sources_of(
+        self, name: str, partitions: Collection[int], ticket: Ticket, deadline: Deadline
+    ) -> Sources:
+        highest = max((0, *partitions))
+        request = pb.PullRequest(topic=name, subscription=self._key, partitions=[highest])
+        await self._admission.authorize(ticket, request, CONSUME)
+        topic, row = await self._service.pulled_queue(request, deadline)
+        settings = settings_with_policies(self._catalog, row)
+        lease_ms = settings.lease_ms or self.settings.share_record_lock_duration_ms
+        lease_ms = min(lease_ms, settings.ack_timeout_ms or lease_ms)
+        found, missing = Sources(), None
+        for partition in partitions:
+            if not 0 <= partition < topic.partitions:
+                found[partition] = missing = missing or no_partition(topic, highest)
+            elif source := self._sources.get((row.subscription_id, partition)):
+                found[partition], source.topic, source.lease_ms = source, topic, lease_ms
+            else:
+                found[partition] = FetchSource(topic, row.subscription_id, partition, lease_ms)
+        return found
+
+    async def fetch(
+        self,
+        sources: Sequence[FetchSource],
+        limits: FetchLimits,
+        wait_s: float,
+        send: Callable[[Leased], Awaitable[int]],
+        context: RequestContext,
+    ) -> None:
+        """Passes the leased records to `send`, which returns their size for the caller's quota.
+        Raises RequestRefused if the caller loses all access."""
+        self._keep(sources)
+
+        def may_lease(source: FetchSource) -> bool:  # The right may have ended during the wait.
+            return context.has(Permission(Action.CONSUME, source.topic.name, self._key))
+
+        async def serve() -> None:
+            async with self._fetcher.fetch(sources, limits, wait_s, may_lease) as leased:
+                size = await send(leased)
+            for source, deliveries in leased.items():
+                polled = context.client.poll(source.topic.name, self._key)
+                for delivery in deliveries:
+                    context.client.pulled(polled, delivery, source.subscription_id)
+            if context.authorizer is not None:
+                self._admission.quotas.charge(context.principal, Traffic.CONSUME, size)
+
+        with AS_REFUSALS, await self._admission.admit("ShareFetch", context) as ticket:
+            for name in {source.topic.name: None for source in sources}:
+                ticket.depends_on(Permission(Action.CONSUME, name, self._key))
+                polled = context.client.poll(name, self._key)
+                polled.group, polled.member_id = self._member
+            await ticket.guard(serve)
+
+    def _keep(self, fetched: Sequence[FetchSource]) -> None:
+        """Forgets the other sources once they hold nothing. The member may fetch them through
+        another node meanwhile."""
+        kept = {(source.subscription_id, source.partition): source for source in fetched}
+        for key, source in self._sources.items():
+            if key not in kept and source.held:
+                kept[key], source.is_taken_over, source.look_at = source, False, 0
+        self._sources = kept

@@ -1,0 +1,1 @@
+"""Provides the keys and the cipher with which data is encrypted at rest."""

@@ -1,0 +1,127 @@
+"""Reads the operator's keys from a file, or from the output of a command.
+
+Both have one key per line, with the current key first. Empty lines and lines that begin with `#`
+are ignored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import codecs
+import contextlib
+import os
+import signal
+import subprocess
+import tempfile
+import threading
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO
+
+from node.base.encryption.keys import Key, Keyring
+from node.base.startup import KeyCommandFailed, WrongKey
+
+KEY_COMMAND_TIMEOUT_S = 30.0
+_TEXT_BYTES_MAX = 64 << 10
+_POLL_S = 0.01
+_OUTPUT = "the output of the key command"
+
+
+@dataclass(frozen=True, slots=True)
+class KeySource:
+    """Names either a key file or a shell command."""
+
+    file: Path | None = None
+    command: str = ""
+    timeout_s: float = KEY_COMMAND_TIMEOUT_S
+
+    @classmethod
+    def of(cls, file: Path | None, command: str | None) -> KeySource | None:
+        """Returns None if neither is given."""
+        return cls(file, command or "") if file or command else None
+
+    async def fetch(self) -> Keyring:
+        """Works like `read`, in a thread. Cancelling it ends the command."""
+        cancelled = threading.Event()
+        try:
+            return await asyncio.to_thread(self.read, cancelled)
+        finally:
+            cancelled.set()
+
+    def read(self, cancelled: threading.Event | None = None) -> Keyring:
+        """Raises WrongKey or KeyCommandFailed. Blocks for up to `timeout_s`."""
+        if self.file is None:
+            try:
+                return _parse(self._run(cancelled or threading.Event()), _OUTPUT)
+            except ValueError as error:
+                raise KeyCommandFailed(str(error)) from None
+            except OSError as error:
+                raise KeyCommandFailed(f"cannot run the key command: {error}") from None
+        try:
+            with self.file.open("rb") as file:
+                return _parse(file.read(_TEXT_BYTES_MAX), str(self.file))
+        except ValueError as error:
+            raise WrongKey(f"{error}; `quorumq key generate` creates one") from None
+        except OSError as error:
+            raise WrongKey(f"cannot read the key file {self.file}: {error.strerror}") from None
+
+    def _run(self, cancelled: threading.Event) -> bytes:
+        # Unlike pipes, files need no reader, and a daemon that inherits them delays nothing.
+        with _memory_file() as output, _memory_file() as errors:
+            process = subprocess.Popen(
+                self.command,
+                shell=True,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=errors,
+                start_new_session=True,
+            )
+            ends_at = time.monotonic() + self.timeout_s
+            try:
+                while (status := process.poll()) is None:
+                    if cancelled.wait(_POLL_S) or time.monotonic() > ends_at:
+                        message = f"the key command did not finish within {self.timeout_s:g} s"
+                        raise KeyCommandFailed(message)
+            finally:
+                if process.returncode is None:
+                    with contextlib.suppress(ProcessLookupError):
+                        os.killpg(process.pid, signal.SIGKILL)
+                    process.wait()
+            if status:
+                said = _content(errors).decode(errors="replace").strip().rpartition("\n")[2][:200]
+                raise KeyCommandFailed(
+                    f"the key command failed with status {status}{said and f': {said}'}"
+                )
+            return _content(output)
+
+
+def _memory_file() -> IO[bytes]:
+    """Returns a file that is on no disk, where the system has such files."""
+    if hasattr(os, "memfd_create"):
+        return open(os.memfd_create("key"), "w+b")
+    return tempfile.TemporaryFile()
+
+
+def _content(file: IO[bytes]) -> bytes:
+    return os.pread(file.fileno(), _TEXT_BYTES_MAX, 0)
+
+
+def decoded(text: bytes) -> str:
+    """Decodes UTF-8, or the UTF-16 that Windows PowerShell writes. A comment may hold any bytes."""
+    is_utf16 = text.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    return text.decode("utf-16" if is_utf16 else "utf-8-sig", "replace")
+
+
+def _parse(text: bytes, origin: str) -> Keyring:
+    """Raises ValueError."""
+    keys = []
+    for number, line in enumerate(decoded(text).splitlines(), start=1):
+        if (word := line.strip()) and not word.startswith("#"):
+            try:
+                keys.append(Key.parse(word))
+            except ValueError as error:
+                raise ValueError(f"line {number} of {origin} {error}") from None
+    if not keys:
+        raise ValueError(f"{origin} contains no key")
+    return Keyring(tuple(keys), origin)

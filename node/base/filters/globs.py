@@ -1,0 +1,76 @@
+"""Compiles Redis's glob patterns, and matches a name against many of them."""
+
+from __future__ import annotations
+
+import re
+
+from node.base.rpc.errors import RequestRefused
+from node.base.work.steps import STEP_US, Steps
+
+PATTERN_BYTES_MAX = 1_024
+# As in Redis, a class that is not closed extends to the end of the pattern.
+_TOKEN = re.compile(rb"\*+|\[(\^?)((?:\\.|[^\]]-.|[^\]])*+)\]?|\\.|.", re.DOTALL)
+_MEMBER = re.compile(rb"\\(.)|(.)-(.)|(.)", re.DOTALL)
+
+
+def compile_pattern(pattern: bytes) -> re.Pattern[bytes]:
+    """Returns an expression for `fullmatch`. Its atomic groups keep many stars from causing
+    exponential backtracking."""
+    if len(pattern) > PATTERN_BYTES_MAX:
+        text = f"a pattern may have {PATTERN_BYTES_MAX} bytes at most"
+        raise RequestRefused("BAD_REQUEST", text)
+    between_stars = [b""]
+    for token in _TOKEN.finditer(pattern):
+        if token[0].startswith(b"*"):
+            between_stars.append(b"")
+        elif token[2] is not None:
+            between_stars[-1] += _class(token[2], is_negated=bool(token[1]))
+        else:
+            between_stars[-1] += b"." if token[0] == b"?" else re.escape(token[0][-1:])
+    first, *others = between_stars
+    middle = b"".join(b"(?>.*?%b)" % part for part in others[:-1])
+    return re.compile(first + middle + (b".*" + others[-1] if others else b""), re.DOTALL)
+
+
+def literal_start(pattern: bytes) -> bytes:
+    """Returns a beginning of everything that the pattern matches."""
+    return re.split(rb"[*?\[\\]", pattern, maxsplit=1)[0]
+
+
+def match_cost_us(pattern_bytes: int, name_bytes: int) -> int:
+    """At worst, each byte of a pattern is compared with each byte of the name."""
+    return 1 + pattern_bytes * name_bytes // 200
+
+
+class GlobSet:
+    """Holds patterns as Latin-1 text, as are the names. Like Redis, it tries each pattern."""
+
+    def __init__(self) -> None:
+        self._compiled: dict[str, re.Pattern[bytes]] = {}
+
+    def add(self, pattern: str) -> None:
+        self._compiled[pattern] = compile_pattern(pattern.encode("latin-1"))
+
+    def remove(self, pattern: str) -> None:
+        del self._compiled[pattern]
+
+    def matching(self, name: str) -> Steps[list[str]]:
+        found, data, spent_us = [], name.encode("latin-1"), 0
+        for pattern in list(self._compiled):
+            if (compiled := self._compiled.get(pattern)) and compiled.fullmatch(data):
+                found.append(pattern)
+            if (spent_us := spent_us + match_cost_us(len(pattern), len(data))) >= STEP_US:
+                yield spent_us
+                spent_us = 0
+        yield spent_us
+        return found
+
+
+def _class(members: bytes, *, is_negated: bool) -> bytes:
+    ranges = b""
+    for escaped, first, last, single in _MEMBER.findall(members):
+        ends = first + last or (escaped or single) * 2
+        ranges += b"\\x%02x-\\x%02x" % (min(ends), max(ends))
+    if not ranges:
+        return b"." if is_negated else b"(?!)"
+    return (b"[^%b]" if is_negated else b"[%b]") % ranges

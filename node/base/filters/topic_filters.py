@@ -1,0 +1,185 @@
+"""Defines MQTT's topic names and topic filters, and matches a name against many filters at once.
+
+Slashes separate levels, which may be empty. `+` matches one level. `#` comes last and matches zero
+or more, so `a/#` matches `a`. A wildcard in the first level does not match a leading `$`.
+"""
+
+from __future__ import annotations
+
+from typing import Generic, TypeVar
+
+from node.base.records.ingest import SUBJECT_BYTES_MAX
+from node.base.work.steps import STEP_US, Steps, completed
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+TOPIC_BYTES_MAX = SUBJECT_BYTES_MAX  # A topic name becomes the subject of a record.
+TOPIC_LEVELS_MAX = 128
+SHARE_PREFIX = "$share/"
+# These begin the names of the queues of persistent sessions and of shared subscriptions.
+SESSION_QUEUE_PREFIX, SHARE_QUEUE_PREFIX = "mqtt-session-", "mqtt-share-"
+
+
+def name_fault(name: str) -> str:
+    """Returns why a text is no topic name, or an empty string if it is one."""
+    if "+" in name or "#" in name:
+        return "a topic name cannot contain + or #"
+    return _text_fault(name)
+
+
+def filter_fault(topic_filter: str) -> str:
+    """Returns why a text is no topic filter, or an empty string. It may be a shared one."""
+    if fault := _text_fault(topic_filter):
+        return fault
+    if topic_filter.startswith(SHARE_PREFIX):
+        group, topic_filter = split_shared(topic_filter)
+        if not (group and topic_filter) or has_wildcards(group):
+            return "a shared subscription has the form $share/GROUP/FILTER"
+    levels = topic_filter.split("/")
+    if "#" in levels[:-1] or any(len(level) > 1 and has_wildcards(level) for level in levels):
+        return "a wildcard must be a whole level, and # must be the last"
+    return ""
+
+
+def _text_fault(text: str) -> str:
+    if not text or "\0" in text:
+        return "a topic cannot be empty or contain U+0000"
+    if len(text) * 4 > TOPIC_BYTES_MAX and len(text.encode(errors="replace")) > TOPIC_BYTES_MAX:
+        return f"a topic can have at most {TOPIC_BYTES_MAX} bytes"
+    if text.count("/") >= TOPIC_LEVELS_MAX:
+        return f"a topic can have at most {TOPIC_LEVELS_MAX} levels"
+    return ""
+
+
+def split_shared(topic_filter: str) -> tuple[str, str]:
+    """Returns the group of `$share/GROUP/FILTER`, or an empty string, and the filter itself."""
+    if not topic_filter.startswith(SHARE_PREFIX):
+        return "", topic_filter
+    group, _, rest = topic_filter.removeprefix(SHARE_PREFIX).partition("/")
+    return group, rest
+
+
+def has_wildcards(topic_filter: str) -> bool:
+    return "+" in topic_filter or "#" in topic_filter
+
+
+def literal_levels(topic_filter: str) -> list[str]:
+    """Returns the levels before the first wildcard, with which every matching name begins."""
+    levels = topic_filter.split("/")
+    wildcards = (place for place, level in enumerate(levels) if level in ("+", "#"))
+    return levels[: next(wildcards, len(levels))]
+
+
+def matches_topic(topic_filter: str, name: str) -> bool:
+    return covers(topic_filter, name)
+
+
+def covers(outer: str, inner: str) -> bool:
+    """Returns whether the outer filter matches every name that the inner one matches."""
+    if _hides_dollar(outer, inner):
+        return False
+    # No name is without levels, so these two are the same filter.
+    levels = ("+/#" if inner == "#" else inner).split("/")
+    patterns = outer.split("/")
+    for place, pattern in enumerate(patterns):
+        if pattern == "#":
+            return True
+        if place == len(levels) or levels[place] == "#" or pattern not in ("+", levels[place]):
+            return False
+    return len(patterns) == len(levels)
+
+
+def overlaps(first: str, second: str) -> bool:
+    """Returns whether some name matches both filters."""
+    if _hides_dollar(first, second) or _hides_dollar(second, first):
+        return False
+    shorter, longer = sorted((first.split("/"), second.split("/")), key=len)
+    for one, other in zip(shorter, longer, strict=False):
+        if "#" in (one, other):
+            return True
+        if one != other and "+" not in (one, other):
+            return False
+    return longer[len(shorter) :] in ([], ["#"])
+
+
+def _hides_dollar(topic_filter: str, other: str) -> bool:
+    return other.startswith("$") and topic_filter.startswith(("+", "#"))
+
+
+class _Node(Generic[K, V]):
+    __slots__ = ("children", "values")
+
+    def __init__(self) -> None:
+        self.children: dict[str, _Node[K, V]] = {}
+        self.values: dict[K, V] = {}
+
+
+class FilterTrie(Generic[K, V]):
+    """Stores values under valid topic filters. A key distinguishes the values of one filter."""
+
+    __slots__ = ("_count", "_root")
+
+    def __init__(self) -> None:
+        self._root: _Node[K, V] = _Node()
+        self._count = 0
+
+    def __len__(self) -> int:
+        return self._count
+
+    def add(self, topic_filter: str, key: K, value: V) -> None:
+        """Replaces the value that the filter has under this key, if any."""
+        node = self._root
+        for level in topic_filter.split("/"):
+            if level not in node.children:
+                node.children[level] = _Node()
+            node = node.children[level]
+        self._count += key not in node.values
+        node.values[key] = value
+
+    def remove(self, topic_filter: str, key: K) -> bool:
+        """Returns whether the filter had a value under this key."""
+        levels, path = topic_filter.split("/"), [self._root]
+        for level in levels:
+            if (child := path[-1].children.get(level)) is None:
+                return False
+            path.append(child)
+        if key not in path[-1].values:
+            return False
+        del path[-1].values[key]
+        self._count -= 1
+        while levels and not (path[-1].values or path[-1].children):
+            path.pop()
+            del path[-1].children[levels.pop()]
+        return True
+
+    def match(self, name: str) -> list[V]:
+        """Returns the values of all filters that match a valid name. It visits no node twice."""
+        return completed(self.matching(name))
+
+    def matching(self, name: str) -> Steps[list[V]]:
+        """Does the same in steps. An ordinary match takes none."""
+        found: list[V] = []
+        nodes, visits, takes_wildcards = [self._root], 0, not name.startswith("$")
+        for level in name.split("/"):
+            reached = []
+            for node in nodes:
+                children = node.children
+                if level in children:
+                    reached.append(children[level])
+                if takes_wildcards:
+                    if "+" in children:
+                        reached.append(children["+"])
+                    if "#" in children:
+                        found += children["#"].values.values()
+            if not reached:
+                return found
+            if (visits := visits + len(nodes)) >= STEP_US:
+                yield visits
+                visits = 0
+            nodes, takes_wildcards = reached, True
+        for node in nodes:
+            found += node.values.values()
+            if "#" in node.children:
+                found += node.children["#"].values.values()
+        return found

@@ -1,0 +1,128 @@
+"""Turns the configuration and the secrets of a mirror into the TLS and login of its connections.
+
+No error quotes a secret. On Linux, the private key never reaches a file system.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import ssl
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import NoReturn
+
+from node.base.rpc.errors import bad_request
+from quorumq.channel import CallFailed
+from quorumq.channel_security import ChannelSecurity, Presented
+from quorumq.security_options import ConnectOptions
+from quorumq.tls_files import ClientTls
+from quorumq.v1.mirrors_pb2 import MirrorConfig, MirrorSecrets
+
+_CLIENT_OPTION = re.compile(r"(\w+) \(QUORUMQ_\w+\)")
+_FIELDS = {"ca_file": "ca_pem", "cert_file": "certificate_pem"}
+_SERVER_NAME_ADVICE = re.compile(r", or set server_name to one")
+
+
+def uses_tls(config: MirrorConfig) -> bool:
+    """As in the client library, a certificate implies TLS."""
+    return bool(config.tls or config.ca_pem or config.certificate_pem)
+
+
+def tls_context(config: MirrorConfig, secrets: MirrorSecrets) -> ssl.SSLContext | None:
+    """Returns None for plaintext. Raises RequestRefused with the field that cannot be used."""
+    if bool(config.certificate_pem) != bool(secrets.key_pem):
+        raise bad_request("config.certificate_pem", "and secrets.key_pem must be given together")
+    if not uses_tls(config):
+        return None
+    context = _trusting("config.ca_pem", config.ca_pem)
+    if config.certificate_pem:
+        _trusting("config.certificate_pem", config.certificate_pem)
+        try:
+            with _private_file(f"{config.certificate_pem}\n{secrets.key_pem}") as path:
+                context.load_cert_chain(path, password=_refuse_passphrase)
+        except ssl.SSLError:
+            text = "is not the private key of config.certificate_pem in PEM format"
+            raise bad_request("secrets.key_pem", text) from None
+    return context
+
+
+def _trusting(field: str, pem: str) -> ssl.SSLContext:
+    if "PRIVATE KEY" in pem:
+        raise bad_request(field, "is not secret, so it must not contain a private key")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    try:
+        if pem:
+            context.load_verify_locations(cadata=pem.encode("ascii", "ignore").decode())
+        else:
+            context.load_default_certs()
+    except (ssl.SSLError, ValueError):
+        raise bad_request(field, "does not hold certificates in PEM format") from None
+    return context
+
+
+def _refuse_passphrase() -> NoReturn:
+    raise bad_request("secrets.key_pem", "is encrypted; decrypt it with `openssl pkey`")
+
+
+@contextmanager
+def _private_file(text: str) -> Iterator[str]:
+    """Yields a path, since the ssl module reads a key only from one."""
+    if hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
+        with open(os.memfd_create("key"), "wb", buffering=0) as memory:
+            memory.write(text.encode())
+            yield f"/proc/self/fd/{memory.fileno()}"
+    else:
+        with tempfile.NamedTemporaryFile(buffering=0) as file:  # Only its owner can read it.
+            file.write(text.encode())
+            yield file.name
+
+
+class SourceSecurity(ChannelSecurity):
+    """Serves the channels to a quorumq source. Raises RequestRefused."""
+
+    def __init__(self, config: MirrorConfig, secrets: MirrorSecrets) -> None:
+        login = ConnectOptions(
+            tls=False,  # The base class would read files.
+            user=config.user or None,
+            password=secrets.password or None,
+            token=secrets.token or None,
+        )
+        try:
+            super().__init__(login)
+        except ValueError as error:
+            text = in_mirror_terms(str(error)).replace(" or password_file", "")
+            raise bad_request("secrets", f"cannot be used: {text}") from None
+        # Diagnoses name these instead of files.
+        self.options = replace(
+            login, ca_file="ca_pem" if config.ca_pem else None, cert_file="certificate_pem"
+        )
+        self._tls: ClientTls | None = None
+        if context := tls_context(config, secrets):
+            context.set_alpn_protocols(["h2"])
+            pems = config.ca_pem, config.certificate_pem, secrets.key_pem
+            ca, certificate, key = (pem.encode("ascii", "ignore") or None for pem in pems)
+            self._tls = ClientTls(ca or _system_authorities(), certificate, key, context)
+
+    def material(self) -> ClientTls | None:
+        return self._tls
+
+    def explain(self, failure: CallFailed, sent: Presented, *, was_accepted: bool) -> CallFailed:
+        """The remedies of a client do not apply to a mirror."""
+        return failure
+
+
+def _system_authorities() -> bytes | None:
+    """gRPC would otherwise use a bundle of its own."""
+    path = ssl.get_default_verify_paths().cafile
+    return Path(path).read_bytes() if path else None
+
+
+def in_mirror_terms(text: str) -> str:
+    """Replaces the options in an error of the client library with the fields of a mirror."""
+    text = _CLIENT_OPTION.sub(lambda found: _FIELDS.get(found[1], found[1]), text)
+    return _SERVER_NAME_ADVICE.sub("", text)

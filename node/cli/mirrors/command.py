@@ -1,0 +1,287 @@
+"""`quorumq mirror`."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from contextlib import suppress
+from typing import Any
+
+import click
+
+from node.cli.completion import complete_mirror
+from node.cli.framework import failures
+from node.cli.framework.groups import CommandGroup
+from node.cli.framework.namespaces import given_namespace
+from node.cli.framework.numbers import ByteSize, Milliseconds, Seconds
+from node.cli.framework.session import (
+    confirm,
+    current_output,
+    options,
+    pairs_option,
+    parse_pairs,
+    run,
+    yes_option,
+)
+from node.cli.mirrors.display import progress_line, show_list, show_mirror, show_plan
+from node.cli.mirrors.source import given_secrets, secret_options, source_arguments, source_options
+from quorumq import Client
+from quorumq.errors import ConnectionLost, NotFound, RequestTimeout, Unavailable
+from quorumq.v1 import mirrors_pb2 as pb
+
+_POLL_S = 0.25
+
+_name_argument = click.argument("name", shell_complete=complete_mirror)
+_rate_option = click.option(
+    "--rate",
+    "bytes_per_s",
+    type=ByteSize(0, (1 << 63) - 1),
+    help="Limit in bytes per second, such as 20MB. 0 means no limit.",
+)
+_wait_options = options(
+    click.option(
+        "--wait/--no-wait",
+        default=True,
+        show_default=True,
+        help="Wait for the end. Ctrl-C stops waiting but does not cancel it.",
+    ),
+    click.option(
+        "--wait-max",
+        "wait_s",
+        type=Seconds(min=0, min_open=True),
+        default=300,
+        help="How long to wait, in seconds or with a unit. Default: 5m.",
+    ),
+)
+
+
+@click.group("mirror", cls=CommandGroup)
+def command() -> None:
+    """Copy another cluster or broker into this one, and take over from it.
+
+    Run these commands against the destination. The copied topics are read-only until the mirror is
+    promoted.
+    """
+
+
+@command.command("create")
+@click.argument("name")
+@click.option(
+    "--from",
+    "url",
+    required=True,
+    metavar="URL",
+    help="The source, as SCHEME://HOST:PORT. The scheme is quorumq, kafka, redis, amqp, openwire,"
+    " stomp or sqs. Schemes such as amqps, rediss and stomp+ssl imply TLS.",
+)
+@click.option(
+    "--namespace",
+    "namespaces",
+    multiple=True,
+    callback=lambda ctx, option, names: [given_namespace(ctx, option, name) for name in names],
+    help="Copy only this namespace of a quorumq source. Can be repeated.",
+)
+@click.option(
+    "--pattern",
+    default="",
+    metavar="REGEX",
+    help="Copy only the topics, queues or keys in whose names this regular expression occurs.",
+)
+@click.option(
+    "--include-users",
+    "include_security",
+    is_flag=True,
+    help="Also copy the users, tokens, ACL entries and quotas of a quorumq source.",
+)
+@click.option(
+    "--drain",
+    is_flag=True,
+    help="Allow removing messages from the source. Required for amqp, openwire, stomp and sqs.",
+)
+@click.option(
+    "--into",
+    "target_namespace",
+    metavar="NAMESPACE",
+    callback=given_namespace,
+    help="The namespace for the data of another kind of broker. Default: default.",
+)
+@_rate_option
+@click.option(
+    "--replication-factor",
+    type=click.IntRange(1, (1 << 32) - 1),
+    help="Replicas of the copied topics. Default: the cluster's default.",
+)
+@click.option(
+    "--keep-deleted",
+    "keep_deleted_ms",
+    type=Milliseconds(0, (1 << 63) - 1),
+    help="How long to keep the copy of a topic that the source has deleted. Default: 1d.",
+)
+@pairs_option("--option", "pairs", help="A setting of this kind of source. Can be repeated.")
+@source_options
+@click.option("--dry-run", is_flag=True, help="List what would be copied, but change nothing.")
+def create(name: str, url: str, pairs: tuple[str, ...], **given: Any) -> None:
+    """Create a mirror, after checking that its source can be used."""
+    source = source_arguments(url, given)
+    arguments = {key: value for key, value in given.items() if value is not None} | source
+    arguments["options"] = dict(parse_pairs(pairs, option="--option"))
+    response = run(
+        lambda client: client.mirrors.create_mirror(name, **arguments), changes=not given["dry_run"]
+    )
+    if given["dry_run"]:
+        show_plan(response, current_output())
+    else:
+        show_mirror(response.mirror, current_output())
+
+
+@command.command("list")
+def list_mirrors() -> None:
+    """List mirrors, including those with which other clusters copy this one."""
+    show_list(run(lambda client: client.mirrors.list_mirrors()), current_output())
+
+
+@command.command("status")
+@_name_argument
+def status(name: str) -> None:
+    """Show a mirror's lag, its problems, and the parts that are furthest behind."""
+    show_mirror(run(lambda client: client.mirrors.get_mirror(name)), current_output())
+
+
+@command.command("pause")
+@_name_argument
+def pause(name: str) -> None:
+    """Stop copying until the mirror is resumed."""
+    mirror = run(lambda client: client.mirrors.pause_mirror(name), changes=True)
+    show_mirror(mirror, current_output())
+
+
+@command.command("resume")
+@_name_argument
+@click.option(
+    "--replace",
+    is_flag=True,
+    help="Move the topics that conflict with the source's to the namespace set-aside, and copy"
+    " them anew. Delete the definitions that the status lists as conflicts.",
+)
+@yes_option
+def resume(name: str, replace: bool, yes: bool) -> None:
+    """Continue copying, retry what has a problem, or cancel a promotion that is still draining."""
+    if replace:
+        question = f"Set aside the topics, and delete the definitions, that conflict with {name}?"
+        confirm(yes, "replacing topics", question)
+    mirror = run(
+        lambda client: client.mirrors.resume_mirror(name, replace_conflicts=replace), changes=True
+    )
+    show_mirror(mirror, current_output())
+
+
+@command.command("alter")
+@_name_argument
+@_rate_option
+@click.option(
+    "--secrets",
+    "replaces",
+    is_flag=True,
+    help="Replace all secrets with those in the environment. Any of the next options implies it.",
+)
+@secret_options
+def alter(name: str, bytes_per_s: int | None, replaces: bool, **files: Any) -> None:
+    """Change a mirror's rate limit, or replace its secrets."""
+    secrets = given_secrets(files) if replaces or any(files.values()) else {}
+    if secrets and not any(secrets.values()):
+        raise click.UsageError("neither QUORUMQ_SOURCE_PASSWORD nor QUORUMQ_SOURCE_TOKEN is set")
+    if bytes_per_s is None and not secrets:
+        raise click.UsageError("nothing to change")
+    mirror = run(
+        lambda client: client.mirrors.alter_mirror(name, bytes_per_s=bytes_per_s, **secrets),
+        changes=True,
+    )
+    show_mirror(mirror, current_output())
+
+
+@command.command("promote")
+@_name_argument
+@click.option(
+    "--force", is_flag=True, help="Do not wait for the source, and give up what has not arrived."
+)
+@_wait_options
+@yes_option
+def promote(name: str, force: bool, wait: bool, wait_s: float, yes: bool) -> None:
+    """End a mirror, and make its topics writable.
+
+    A planned promotion first copies the rest, and makes a quorumq source read-only. Stop the
+    clients of any other source yourself.
+    """
+    effect = "lose what has not arrived" if force else "take over from its source"
+    confirm(yes, "promoting a mirror", f"Promote mirror {name} and {effect}?")
+
+    async def work(client: Client) -> pb.Mirror | None:
+        mirror = await client.mirrors.promote_mirror(name, force=force)
+        passing = pb.MIRROR_STATE_DRAINING, pb.MIRROR_STATE_PROMOTING
+        return await _watch(client, mirror, passing, wait_s) if wait else mirror
+
+    if (mirror := run(work, changes=True)) is None:
+        raise failures.CommandFailed("MIRROR_NOT_FOUND", f"mirror {name} was deleted meanwhile")
+    show_mirror(mirror, current_output())
+    if not wait or mirror.state == pb.MIRROR_STATE_PROMOTED:
+        return
+    if mirror.state not in (pb.MIRROR_STATE_DRAINING, pb.MIRROR_STATE_PROMOTING):
+        raise failures.CommandFailed("CANCELLED", "another request ended the promotion")
+    text = "the promotion continues. Repeat this command to wait for it"
+    if mirror.state == pb.MIRROR_STATE_DRAINING:
+        text += (
+            ", add --force to give up what has not arrived, or cancel it with"
+            f" `quorumq mirror resume {name}`"
+        )
+    raise failures.CommandFailed("TIMEOUT", text, exit_code=failures.OUTCOME_UNKNOWN)
+
+
+@command.command("delete")
+@_name_argument
+@click.option("--delete-topics", is_flag=True, help="Also delete its read-only topics.")
+@_wait_options
+@yes_option
+def delete(name: str, delete_topics: bool, wait: bool, wait_s: float, yes: bool) -> None:
+    """Delete a mirror, with the read-only copies that it has set aside.
+
+    Promoted topics stay, and so do set-aside topics with records of their own. At a source that has
+    handed over, this makes the topics writable again.
+    """
+    mirror = run(lambda client: client.mirrors.get_mirror(name))
+    question = f"Delete mirror {name}?"
+    if mirror.state == pb.MIRROR_STATE_HANDED_OVER:
+        question = f"Another cluster has taken over. Delete {name}, so that both accept writes?"
+    elif doomed := mirror.set_aside_topics + (mirror.topics if delete_topics else 0):
+        question = f"Delete mirror {name} and {doomed:,} read-only topics?"
+    confirm(yes, "deleting a mirror", question)
+
+    async def work(client: Client) -> pb.Mirror | None:
+        await client.mirrors.delete_mirror(name, delete_topics=delete_topics)
+        deleting = pb.Mirror(name=name, state=pb.MIRROR_STATE_DELETING)
+        return await _watch(client, deleting, (deleting.state,), wait_s) if wait else None
+
+    if (left := run(work, changes=True)) and left.state == pb.MIRROR_STATE_DELETING:
+        text = "the deletion continues. Repeat this command to wait for it"
+        raise failures.CommandFailed("TIMEOUT", text, exit_code=failures.OUTCOME_UNKNOWN)
+    if wait and current_output().form == "table":
+        print(f"Deleted mirror {name}.")
+
+
+async def _watch(
+    client: Client, mirror: pb.Mirror, passing: tuple[int, ...], wait_s: float
+) -> pb.Mirror | None:
+    """Prints progress while the state is in `passing`. Returns the last status, or None if gone."""
+    said = ""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(wait_s):
+            while mirror.state in passing:
+                if (line := progress_line(mirror)) != said:
+                    print(said := line, file=sys.stderr)
+                await asyncio.sleep(_POLL_S)
+                try:
+                    mirror = await client.mirrors.get_mirror(mirror.name)
+                except NotFound:
+                    return None
+                except (Unavailable, ConnectionLost, RequestTimeout) as error:
+                    failures.warn(f"cannot get the status: {error.message}")
+    return mirror

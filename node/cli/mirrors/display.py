@@ -1,0 +1,148 @@
+"""Prints mirrors, their plans and the results of their promotions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from node.cli.framework import failures
+from node.cli.framework.output import Output, as_dict, enum_name, shown, shown_name, shown_time
+from node.cli.framework.quantities import shown_duration
+from quorumq.v1 import mirrors_pb2 as pb
+
+_COLUMNS = (
+    ("mirror", "name"),
+    ("source", "source"),
+    ("state", "state"),
+    ("topics", "topics"),
+    ("lag", "lag"),
+    ("behind", "behind"),
+    ("problems", "problems"),
+)
+_PART_COLUMNS = (
+    ("part", "subject"),
+    ("next offset", "next_offset"),
+    ("lag", "lag_records"),
+    ("behind", "behind"),
+)
+_PLAN_COLUMNS = (
+    ("kind", "kind"),
+    ("name", "name"),
+    ("detail", "detail"),
+    ("cannot be copied because", "obstacle"),
+)
+_DATA_KINDS = "topic", "queue", "stream"
+_SHARED_GROUP = "shared group "
+_COPYING_STATES = pb.MIRROR_STATE_RUNNING, pb.MIRROR_STATE_PAUSED, pb.MIRROR_STATE_DRAINING
+
+
+def show_list(mirrors: Sequence[pb.Mirror], output: Output) -> None:
+    if output.form != "table":
+        output.items([as_dict(one) for one in mirrors], _COLUMNS)
+        return
+    rows = [_summary(one) | {"problems": len(one.problems)} for one in mirrors]
+    output.items(rows, _COLUMNS)
+
+
+def show_mirror(mirror: pb.Mirror, output: Output) -> None:
+    if output.form != "table":
+        output.one(as_dict(mirror))
+        return
+    settings = as_dict(mirror.config)
+    for name in ("ca", "certificate"):
+        settings[f"has_{name}"] = bool(settings.pop(f"{name}_pem"))
+    fields = {
+        "peer_cluster_id": mirror.peer_cluster_id,
+        "set_aside_topics": mirror.set_aside_topics,
+        "created_at_ms": mirror.created_at_ms,
+        **settings,
+    }
+    output.one(_summary(mirror) | {name: value for name, value in fields.items() if value})
+    _print_notes("Problems", mirror.problems)
+    _print_notes("Notices", mirror.notices)
+    if mirror.state == pb.MIRROR_STATE_PROMOTED:
+        _print_promotion(mirror.promotion)
+    else:
+        _print_parts(mirror.parts)
+
+
+def show_plan(response: pb.CreateMirrorResponse, output: Output) -> None:
+    if output.form != "table":
+        output.one({"dry_run": True, **as_dict(response)})
+        return
+    output.items([as_dict(item) for item in response.plan], _PLAN_COLUMNS)
+    blocked = sum(bool(item.obstacle) for item in response.plan)
+    print(f"Would be copied: {len(response.plan) - blocked:,}. Cannot be copied: {blocked:,}.")
+    if not (response.is_plan_partial or any(item.kind in _DATA_KINDS for item in response.plan)):
+        print("Nothing at the source matches, so the mirror would have no topic or queue to copy.")
+    print("This was a dry run. Nothing was changed.")
+    if response.is_plan_partial:
+        failures.warn(f"the source has more than these {len(response.plan):,} items")
+
+
+def progress_line(mirror: pb.Mirror) -> str:
+    text = _state(mirror)
+    if mirror.state == pb.MIRROR_STATE_DRAINING:
+        text += f": about {mirror.lag_records:,} changes to go"
+    return "; ".join([text, *map(shown_note, mirror.problems[:1])])
+
+
+def _state(mirror: pb.Mirror) -> str:
+    text = enum_name(pb.MirrorState.DESCRIPTOR, mirror.state).lower().replace("_", " ")
+    return f"{text} (copying)" if mirror.is_copying and mirror.state in _COPYING_STATES else text
+
+
+def _summary(mirror: pb.Mirror) -> dict[str, Any]:
+    row: dict[str, Any] = {
+        "name": mirror.name,
+        "source": mirror.config.source,
+        "state": _state(mirror),
+    }
+    if mirror.state in _COPYING_STATES:
+        row |= {
+            "topics": mirror.topics,
+            "lag": mirror.lag_records,
+            "behind": shown_duration(mirror.lag_ms),
+        }
+    return row
+
+
+def _print_promotion(promotion: pb.MirrorPromotion) -> None:
+    ended = shown_time(promotion.ended_at_ms)
+    if not promotion.is_forced:
+        print(f"\nPromoted at {ended}, after everything had arrived.")
+        _print_notes("At that time", promotion.notes)
+        return
+    print(f"\nPromoted by force at {ended}.")
+    if promotion.complete_until_ms:
+        until = shown_time(promotion.complete_until_ms)
+        print(f"It has everything that the source had acknowledged before {until}.")
+    else:
+        print("The copy was not known to be complete at any time.")
+    print(f"Changes known to be missing: about {promotion.missing_records:,}. There may be more.")
+    _print_notes("At that time", promotion.notes)
+    _print_parts(promotion.parts)
+
+
+def shown_note(note: pb.MirrorNote) -> str:
+    return shown_name(": ".join(shown(text) for text in (note.subject, note.message) if text))
+
+
+def _print_notes(title: str, notes: Sequence[pb.MirrorNote]) -> None:
+    if notes:
+        print(f"\n{title}:", *map(shown_note, notes), sep="\n  ")
+
+
+def _print_parts(parts: Iterable[pb.MirrorPart]) -> None:
+    rows = [
+        as_dict(part) | {"subject": shown_name(part.subject), "behind": shown_duration(part.lag_ms)}
+        for part in parts
+    ]
+    shared = [row for row in rows if row["subject"].startswith(_SHARED_GROUP)]
+    for row in shared:
+        row["next_offset"] = None
+    if rows:
+        Output("table").items(rows, _PART_COLUMNS)
+    if shared:
+        print("A shared group holds many small queues and streams. Its lag counts changes, such as")
+        print("a batch of records or of acknowledgements. The lag of other parts counts records.")

@@ -1,0 +1,243 @@
+"""Implements `quorumq mqtt`."""
+
+from __future__ import annotations
+
+import codecs
+from contextlib import suppress
+from typing import Any
+
+import click
+
+from node.cli.completion import complete_exchange, complete_topic
+from node.cli.framework import failures
+from node.cli.framework.groups import CommandGroup
+from node.cli.framework.listings import limit_option, limited
+from node.cli.framework.namespaces import listed_namespace_option, namespace_option
+from node.cli.framework.output import Output, as_dict
+from node.cli.framework.session import confirm, current_output, options, run
+from quorumq.mqtt import MQTT_DIRECTIONS
+from quorumq.v1 import mqtt_pb2 as pb
+
+_PREVIEW_BYTES = 60
+_SESSION_COLUMNS = (
+    ("client id", "client_id"),
+    ("state", "state"),
+    ("user", "user"),
+    ("ready", "ready_messages"),
+    ("unacked", "unacknowledged_messages"),
+    ("dropped", "dropped_messages"),
+    ("expired", "expired_messages"),
+    ("expires", "expires_at_ms"),
+    ("subscriptions", "filters"),
+)
+_SUBSCRIPTION_COLUMNS = (
+    ("filter", "topic_filter"),
+    ("qos", "qos"),
+    ("no local", "no_local"),
+    ("retain as published", "retain_as_published"),
+    ("identifier", "subscription_identifier"),
+)
+_RETAINED_COLUMNS = (
+    ("topic", "topic"),
+    ("qos", "qos"),
+    ("client id", "client_id"),
+    ("size", "payload_bytes"),
+    ("expires", "expires_at_ms"),
+    ("payload", "payload"),
+)
+_MAPPING_COLUMNS = (
+    ("namespace", "namespace"),
+    ("filter", "topic_filter"),
+    ("target", "target"),
+    ("direction", "direction"),
+    ("qos out", "qos"),
+    ("swap dots", "swap_dots"),
+)
+
+_filter_argument = click.argument("topic_filter", metavar="FILTER")
+_target = options(
+    click.option("--topic", shell_complete=complete_topic, help="The topic to map to."),
+    click.option("--exchange", shell_complete=complete_exchange, help="The exchange to map to."),
+    namespace_option,
+)
+_yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+_if_exists_option = click.option("--if-exists", is_flag=True, help="Succeed if there is none.")
+
+
+@click.group("mqtt", cls=CommandGroup)
+def command() -> None:
+    """Manage MQTT sessions, retained messages and mappings."""
+
+
+@command.command("sessions")
+@namespace_option
+@click.option("--prefix", default="", help="List only client ids with this prefix.")
+@click.option(
+    "--limit",
+    type=click.IntRange(1),
+    default=1_000,  # Unlike a listing of names, this one loads each session.
+    show_default=True,
+    help="List at most this many, and warn if there are more.",
+)
+def list_sessions(namespace: str, prefix: str, limit: int) -> None:
+    """List the persistent sessions, with their backlogs and subscriptions."""
+    output = current_output()
+    found = run(
+        lambda client: client.mqtt.list_sessions(
+            namespace=namespace, prefix=prefix, limit=limit + 1
+        )
+    )
+    output.items([_shown_session(one, output) for one in limited(found, limit)], _SESSION_COLUMNS)
+
+
+@command.command("session")
+@click.argument("client_id")
+@namespace_option
+def describe_session(client_id: str, namespace: str) -> None:
+    """Show one persistent session with all its subscriptions."""
+    output = current_output()
+    session = run(lambda client: client.mqtt.describe_session(client_id, namespace=namespace))
+    row = _shown_session(session, output)
+    if output.form != "table":
+        output.one(row)
+        return
+    output.one({name: row[name] for name in row if name not in ("subscriptions", "filters")})
+    output.items(row["subscriptions"], _SUBSCRIPTION_COLUMNS)
+
+
+@command.command("delete-session")
+@click.argument("client_id")
+@namespace_option
+@_yes_option
+@_if_exists_option
+def delete_session(client_id: str, namespace: str, yes: bool, if_exists: bool) -> None:
+    """Delete a session with its backlog and subscriptions, and disconnect its client."""
+    confirm(yes, "deleting a session", f"Delete the session of {client_id!r} and its backlog?")
+    existed = run(
+        lambda client: client.mqtt.delete_session(client_id, namespace=namespace), changes=True
+    )
+    if not existed and not if_exists:
+        text = f"namespace {namespace} has no persistent session of {client_id!r}"
+        raise failures.CommandFailed("SESSION_NOT_FOUND", text)
+    current_output().one({"client_id": client_id, "existed": existed})
+
+
+@command.command("retained")
+@click.argument("topic_filter", metavar="[FILTER]", default="")
+@namespace_option
+@limit_option
+def list_retained(topic_filter: str, namespace: str, limit: int) -> None:
+    """List the retained messages. A table shows only the beginning of each payload."""
+    output = current_output()
+    cut = _PREVIEW_BYTES if output.form == "table" else None
+    found = run(
+        lambda client: client.mqtt.list_retained(
+            topic_filter, namespace=namespace, payload_bytes_max=cut, limit=limit + 1
+        )
+    )
+    output.items([_shown_retained(one) for one in limited(found, limit)], _RETAINED_COLUMNS)
+
+
+@command.command("delete-retained")
+@_filter_argument
+@namespace_option
+@_yes_option
+def delete_retained(topic_filter: str, namespace: str, yes: bool) -> None:
+    """Delete the retained message of a topic, or all that a filter matches."""
+    question = f"Delete the retained messages that match {topic_filter!r}?"
+    confirm(yes, "deleting retained messages", question)
+    count = run(
+        lambda client: client.mqtt.delete_retained(topic_filter, namespace=namespace), changes=True
+    )
+    current_output().one({"topic_filter": topic_filter, "deleted_count": count})
+
+
+@command.command("map")
+@_filter_argument
+@_target
+@click.option(
+    "--direction",
+    type=click.Choice(list(MQTT_DIRECTIONS)),
+    default="both",
+    help="From MQTT clients (in), to them (out), or both. Default: both.",
+)
+@click.option(
+    "--swap-dots", is_flag=True, help="Give a/b the routing key or subject a.b, as RabbitMQ does."
+)
+@click.option(
+    "--qos", type=click.IntRange(0, 2), default=1, help="QoS of outgoing messages. Default: 1."
+)
+def set_mapping(topic_filter: str, **given: Any) -> None:
+    """Connect the MQTT topics that FILTER matches to a topic or an exchange."""
+    _check_target(given)
+    mapping = run(lambda client: client.mqtt.set_mapping(topic_filter, **given), changes=True)
+    output = current_output()
+    row = _shown_mapping(mapping, output)
+    is_table = output.form == "table"
+    output.one({name: row.get(name) for _, name in _MAPPING_COLUMNS} if is_table else row)
+
+
+@command.command("unmap")
+@_filter_argument
+@_target
+@_if_exists_option
+def delete_mapping(topic_filter: str, if_exists: bool, **given: Any) -> None:
+    """Delete a mapping. The messages that have crossed it stay."""
+    _check_target(given)
+    existed = run(lambda client: client.mqtt.delete_mapping(topic_filter, **given), changes=True)
+    if not existed and not if_exists:
+        text = f"{topic_filter!r} is not mapped to {given['topic'] or given['exchange']}"
+        raise failures.CommandFailed("MAPPING_NOT_FOUND", text)
+    current_output().one({"topic_filter": topic_filter, "existed": existed})
+
+
+@command.command("mappings")
+@listed_namespace_option
+def list_mappings(namespace: str | None) -> None:
+    """List the mappings."""
+    output = current_output()
+    found = run(lambda client: client.mqtt.list_mappings(namespace=namespace))
+    output.items([_shown_mapping(one, output) for one in found], _MAPPING_COLUMNS)
+
+
+def _check_target(given: dict[str, Any]) -> None:
+    if (given["topic"] is None) == (given["exchange"] is None):
+        raise click.UsageError("give exactly one of --topic and --exchange")
+    if given["namespace"] == "default":
+        given["namespace"] = ""  # A topic's full name may choose another one.
+
+
+def _shown_session(session: pb.MqttSession, output: Output) -> dict[str, Any]:
+    row = as_dict(session)
+    if output.form != "table":
+        return row
+    filters = [one.topic_filter for one in session.subscriptions]
+    if more := session.subscription_count - len(filters):
+        filters.append(f"{more:,} more")
+    row["filters"] = filters
+    row["state"] = f"on node {session.node_id}" if session.node_id else "offline"
+    del row["node_id"]
+    if session.HasField("error"):
+        row = {name: value for name, value in row.items() if not name.endswith("_messages")}
+        row["state"], row["error"] = "unknown", session.error.message
+    return row
+
+
+def _shown_retained(message: pb.RetainedMessage) -> dict[str, Any]:
+    row = as_dict(message)
+    if len(message.payload) < message.payload_bytes:
+        with suppress(UnicodeDecodeError):  # This decoder accepts a last character that was cut.
+            row["payload"] = codecs.getincrementaldecoder("utf-8")().decode(message.payload) + "…"
+    return row
+
+
+def _shown_mapping(mapping: pb.MqttMapping, output: Output) -> dict[str, Any]:
+    row = as_dict(mapping)
+    if output.form == "table":
+        row["direction"] = row["direction"].lower()
+        row["target"] = f"topic {mapping.topic.partition('/')[2]}"
+        if mapping.exchange:
+            row["target"] = (
+                f"exchange {mapping.exchange}" + " (deleted)" * mapping.is_target_missing
+            )
+    return row

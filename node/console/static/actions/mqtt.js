@@ -1,0 +1,85 @@
+// Creates MQTT mappings, and deletes them, sessions and retained messages.
+
+import { openForm } from "../components/form.js";
+import { mqtt } from "../lib/api.js";
+import { plural } from "../lib/format.js";
+
+/** @param {Api.MqttSession} session */
+export function deleteSession({ namespace, client_id, ready_messages }) {
+  openForm({
+    title: `Delete the session of ${client_id}`,
+    explanation: `This discards its subscriptions and ${plural(ready_messages, "waiting message")}, and disconnects the client.`,
+    submit: "Delete session",
+    danger: true,
+    async run() {
+      await mqtt("DeleteMqttSession", { namespace, client_id });
+      return `Deleted the session of ${client_id}.`;
+    },
+  });
+}
+
+/** @param {string} namespace
+ * @param {string} topic */
+export function deleteRetained(namespace, topic) {
+  openForm({
+    title: `Delete the retained message of ${topic}`,
+    explanation: "New subscribers no longer receive it. The present ones are not told.",
+    submit: "Delete message",
+    danger: true,
+    async run() {
+      await mqtt("DeleteRetainedMessages", { namespace, topic_filter: topic });
+      return `Deleted the retained message of ${topic}.`;
+    },
+  });
+}
+
+/** @type {import("../components/form.js").Field[]} */
+const MAPPING_FIELDS = [
+  { name: "topic_filter", label: "Topic filter", placeholder: "devices/#", required: true },
+  { name: "kind", label: "Target", options: { topic: "A topic", exchange: "An exchange" } },
+  { name: "target", label: "Name of the target", required: true },
+  {
+    name: "direction",
+    label: "Direction",
+    options: {
+      MQTT_DIRECTION_BOTH: "Both ways",
+      MQTT_DIRECTION_IN: "From clients",
+      MQTT_DIRECTION_OUT: "To clients",
+    },
+  },
+  {
+    name: "swap_dots",
+    label: "Swap slashes and dots",
+    type: "switch",
+    help: "The MQTT topic a/b gets the routing key a.b, as in RabbitMQ.",
+  },
+  { name: "qos", label: "QoS of outgoing messages", type: "integer", advanced: true },
+  { name: "namespace", label: "Namespace", placeholder: "default", advanced: true },
+];
+
+export function createMapping() {
+  openForm({
+    title: "Create mapping",
+    fields: MAPPING_FIELDS,
+    initial: { kind: "topic", direction: "MQTT_DIRECTION_BOTH", qos: 1 },
+    submit: "Create mapping",
+    async run({ kind, target, ...mapping }) {
+      await mqtt("SetMqttMapping", { mapping: { ...mapping, [kind]: target } });
+      return `Mapped ${mapping.topic_filter} to ${target}.`;
+    },
+  });
+}
+
+/** @param {Api.MqttMapping} mapping */
+export function deleteMapping({ namespace, topic_filter, topic, exchange }) {
+  openForm({
+    title: `Delete the mapping of ${topic_filter}`,
+    explanation: "Messages no longer cross it. Those that wait to go out to clients are skipped.",
+    submit: "Delete mapping",
+    danger: true,
+    async run() {
+      await mqtt("DeleteMqttMapping", { mapping: { namespace, topic_filter, topic, exchange } });
+      return `Deleted the mapping of ${topic_filter}.`;
+    },
+  });
+}

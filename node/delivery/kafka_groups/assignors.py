@@ -1,0 +1,197 @@
+"""Computes which member of a group should read which partitions, in steps of bounded cost."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from node.base.work.steps import STEP_US, Steps
+
+# Members with different subscriptions may need several passes. Equal ones need a single pass.
+_BALANCING_PASSES_MAX = 10
+
+
+class TopicRef(NamedTuple):
+    """Has the full name of a topic, and the id that tells it from a successor."""
+
+    name: str
+    topic_id: str
+
+
+class TopicShape(NamedTuple):
+    ref: TopicRef
+    partitions: int
+
+
+# No topic maps to an empty set, so equal assignments compare as equal.
+Assignment = Mapping[TopicRef, frozenset[int]]
+
+
+class Subscriber(NamedTuple):
+    """Describes a member to an assignor. `order` survives the restart of a static member."""
+
+    member_id: str
+    order: tuple[bool, str]
+    topics: tuple[str, ...]
+    previous: Assignment
+
+
+# Takes the members and the topics that exist, and returns the assignments by member id.
+Assignor = Callable[[Sequence[Subscriber], Mapping[str, TopicShape]], Steps[dict[str, Assignment]]]
+
+_Partition = tuple[int, TopicRef]
+
+
+class _Meter:
+    """Adds up estimated microseconds, so that a small group needs no pause."""
+
+    def __init__(self) -> None:
+        self._spent_us = 0
+
+    def spend(self, cost_us: int) -> Steps[None]:
+        self._spent_us += cost_us
+        if self._spent_us >= STEP_US:
+            spent_us, self._spent_us = self._spent_us, 0
+            yield spent_us
+
+
+@dataclass(slots=True)
+class _Pool:
+    """Has the topics that have the same subscribers. Members are indexes into the sorted list."""
+
+    members: list[int]
+    topics: list[TopicShape] = field(default_factory=list)
+    owned: dict[int, list[_Partition]] = field(default_factory=dict)
+
+
+def assign_range(
+    subscribers: Sequence[Subscriber], topics: Mapping[str, TopicShape]
+) -> Steps[dict[str, Assignment]]:
+    """Divides each topic into consecutive ranges. Topics with the same subscribers and as many
+    partitions are divided alike, so that a member can join their records by key."""
+    members, meter = sorted(subscribers, key=lambda one: one.order), _Meter()
+    result: list[dict[TopicRef, frozenset[int]]] = [{} for _ in members]
+    for pool in (yield from _pools(members, topics, meter)):
+        for ref, count in pool.topics:
+            (share, extra), start = divmod(count, len(pool.members)), 0
+            for rank, index in enumerate(pool.members[:count]):
+                end = start + share + (rank < extra)
+                result[index][ref], start = frozenset(range(start, end)), end
+            yield from meter.spend(2 + count)
+    return {member.member_id: given for member, given in zip(members, result, strict=True)}
+
+
+def assign_uniform(
+    subscribers: Sequence[Subscriber], topics: Mapping[str, TopicShape]
+) -> Steps[dict[str, Assignment]]:
+    """Evens out the members' numbers of partitions. If all have the same topics, the numbers
+    differ by one at most, and no such assignment moves fewer partitions."""
+    members, meter = sorted(subscribers, key=lambda one: one.order), _Meter()
+    pools = yield from _pools(members, topics, meter)
+    loads = [0] * len(members)
+    taken = yield from _keep_previous(members, pools, loads, meter)
+    # Topics with few subscribers come first, because the others can make up for them.
+    pools.sort(key=lambda pool: len(pool.members))
+    for pool in pools:
+        yield from _give_free(pool, taken, loads, meter)
+    for _ in range(_BALANCING_PASSES_MAX):
+        moves = 0
+        for pool in pools:
+            moves += yield from _balance(pool, loads, meter)
+        if not moves or len(pools) == 1:
+            break
+    lists: list[dict[TopicRef, list[int]]] = [{} for _ in members]
+    for pool in pools:
+        for index, owned in pool.owned.items():
+            for number, ref in owned:
+                lists[index].setdefault(ref, []).append(number)
+            yield from meter.spend(1 + len(owned) // 2)
+    result: dict[str, Assignment] = {}
+    for member, given in zip(members, lists, strict=True):
+        result[member.member_id] = {ref: frozenset(numbers) for ref, numbers in given.items()}
+        yield from meter.spend(2 + len(given))
+    return result
+
+
+ASSIGNORS: Mapping[str, Assignor] = {"uniform": assign_uniform, "range": assign_range}
+DEFAULT_ASSIGNOR = "uniform"
+
+
+def _pools(
+    members: Sequence[Subscriber], topics: Mapping[str, TopicShape], meter: _Meter
+) -> Steps[list[_Pool]]:
+    readers: dict[str, list[int]] = {name: [] for name in sorted(topics)}
+    for index, member in enumerate(members):
+        for name in member.topics:
+            if name in readers:
+                readers[name].append(index)
+        yield from meter.spend(1 + len(member.topics) // 4)
+    pools: dict[tuple[int, ...], _Pool] = {}
+    for name, indexes in readers.items():
+        if indexes:
+            pools.setdefault(tuple(indexes), _Pool(indexes)).topics.append(topics[name])
+        yield from meter.spend(2 + len(indexes) // 20)
+    return list(pools.values())
+
+
+def _keep_previous(
+    members: Sequence[Subscriber], pools: Sequence[_Pool], loads: list[int], meter: _Meter
+) -> Steps[dict[TopicRef, set[int]]]:
+    """Leaves each member the partitions that it may still have, and returns those."""
+    places = {ref: (pool, count) for pool in pools for ref, count in pool.topics}
+    taken: dict[TopicRef, set[int]] = {ref: set() for ref in places}
+    for index, member in enumerate(members):
+        names = set(member.topics)
+        for ref, numbers in member.previous.items():
+            if ref in places and ref.name in names:
+                pool, count = places[ref]
+                kept = [n for n in numbers if n < count and n not in taken[ref]]
+                taken[ref].update(kept)
+                pool.owned.setdefault(index, []).extend((n, ref) for n in kept)
+                loads[index] += len(kept)
+            yield from meter.spend(3 + len(numbers) // 3)
+        yield from meter.spend(1 + len(names) // 20)
+    return taken
+
+
+def _give_free(
+    pool: _Pool, taken: Mapping[TopicRef, set[int]], loads: list[int], meter: _Meter
+) -> Steps[None]:
+    lightest = sorted((loads[index], index) for index in pool.members)
+    yield from meter.spend(1 + len(lightest) // 2)
+    for ref, count in pool.topics:
+        free = [number for number in range(count) if number not in taken[ref]]
+        for number in free:
+            index = lightest[0][1]
+            pool.owned.setdefault(index, []).append((number, ref))
+            loads[index] += 1
+            heapq.heapreplace(lightest, (loads[index], index))
+        yield from meter.spend(2 + count // 10 + len(free))
+
+
+def _balance(pool: _Pool, loads: list[int], meter: _Meter) -> Steps[int]:
+    """Moves partitions from the busiest members to the idlest, and returns how many."""
+    lightest = sorted((loads[index], index) for index in pool.members)
+    heaviest = sorted((-loads[index], index) for index, owned in pool.owned.items() if owned)
+    yield from meter.spend(1 + len(lightest))
+    moves, givers = 0, set[int]()
+    # A member that has given never has to take in the same pass, so stale entries do no harm.
+    while heaviest and loads[giver := heaviest[0][1]] - loads[taker := lightest[0][1]] > 1:
+        owned = pool.owned[giver]
+        if giver not in givers:
+            givers.add(giver)
+            owned.sort()  # It then gives up some of each topic, and not one topic as a whole.
+            yield from meter.spend(len(owned) // 2)
+        pool.owned.setdefault(taker, []).append(owned.pop())
+        loads[giver] -= 1
+        loads[taker] += 1
+        heapq.heapreplace(lightest, (loads[taker], taker))
+        if owned:
+            heapq.heapreplace(heaviest, (-loads[giver], giver))
+        else:
+            heapq.heappop(heaviest)
+        moves += 1
+        yield from meter.spend(3)
+    return moves

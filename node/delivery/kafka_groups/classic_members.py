@@ -1,0 +1,230 @@
+"""Lets a group change its protocol while it has members, as in a rolling restart.
+
+The first member of KIP-848 turns a classic group into a consumer group, and the departure of the
+last one turns it back. In between, the coordinator assigns partitions to the classic members too.
+Each of them runs a rebalance of its own for every step toward its target.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from node.base.work.steps import Steps, weighed
+from node.delivery.kafka_groups.assignors import TopicShape
+from node.delivery.kafka_groups.consumer_group import ConsumerGroupMachine
+from node.delivery.kafka_groups.epoch_group import ShapeOf
+from node.delivery.kafka_groups.epoch_member import EpochMember, MemberProfile, OwnedPartitions
+from node.delivery.kafka_groups.group import GroupMachine
+from node.delivery.kafka_groups.member import GroupMember, JoinReply, SyncReply
+from node.delivery.kafka_groups.model import (
+    CONSUMER_PROTOCOL_TYPE,
+    GroupError,
+    GroupJoin,
+    GroupJoined,
+    GroupRefused,
+    GroupSync,
+    GroupSynced,
+    MemberClaim,
+)
+from node.v1.groups_pb2 import GroupAssignment, GroupRecord
+
+# Their user data serves only the assignor, so nothing is lost without it.
+_STANDARD_PROTOCOLS = ("range", "roundrobin", "sticky", "cooperative-sticky")
+_UPGRADE_FACTOR = 4  # A member costs this many times as much to convert as to load.
+
+
+class ClassicMembers:
+    """Offers the calls of GroupMachine on a consumer group. A generation is a member's epoch."""
+
+    def __init__(self, group: ConsumerGroupMachine) -> None:
+        self._group = group
+
+    def admit(self, request: GroupJoin, new_id: str, now_ms: int, room: int) -> EpochMember | None:
+        group = self._group
+        is_shared = (group.supporters[name] == group.classic_members for name in request.protocols)
+        if request.protocol_type != CONSUMER_PROTOCOL_TYPE or not any(is_shared):
+            raise GroupRefused(GroupError.INCONSISTENT_GROUP_PROTOCOL)
+        if not request.member_id:
+            known = group.static_member(request.instance_id)
+        elif request.instance_id is not None or request.member_id in group.members:
+            known = self._member(request.member_id, request.instance_id)
+        else:
+            known = None  # Nobody waits for an id that has been handed out, so none is recorded.
+        if known is None:
+            group.check_vacancy()
+            if request.requires_member_id and not request.member_id and request.instance_id is None:
+                raise GroupRefused(GroupError.MEMBER_ID_REQUIRED, member_id=new_id)
+        return known
+
+    def join(
+        self, request: GroupJoin, new_id: str, reply: JoinReply, now_ms: int, room: int
+    ) -> None:
+        """Replies when the group's `assignment_steps` have run."""
+        group, member_id = self._group, request.member_id or new_id
+        known = self.admit(request, new_id, now_ms, room)
+        instance_id = known.profile.instance_id if known else request.instance_id
+        profile = _profile(request, instance_id)
+        member = group.put(known, member_id, profile, request.topics, now_ms, room)
+        member.heard_at_ms, member.deadline_ms = now_ms, None
+
+        def answer(error: GroupError | None) -> None:
+            if member.member_id != member_id:
+                error = GroupError.FENCED_INSTANCE_ID
+            if error is not None:
+                return reply(GroupRefused(error))
+            group.reconcile(member, OwnedPartitions(dict(request.owned.items())), now_ms)
+            self._expect(member, now_ms)
+            joined = GroupJoined(
+                member_id=member_id,
+                generation=member.epoch,
+                protocol_type=CONSUMER_PROTOCOL_TYPE,
+                protocol=next(iter(request.protocols)),
+                leader_id="",
+            )
+            reply(joined)
+
+        if (earlier := group.waiting.pop(member, None)) is not None:
+            earlier(GroupError.REBALANCE_IN_PROGRESS)
+        group.waiting[member] = answer
+
+    def sync(self, request: GroupSync, reply: SyncReply, now_ms: int, room: int) -> None:
+        member = self._current_member(request.claim, now_ms)
+        protocol = next(iter(member.profile.protocols))
+        is_known = request.protocol is None or request.protocol in member.profile.protocols
+        if request.protocol_type not in (None, CONSUMER_PROTOCOL_TYPE) or not is_known:
+            raise GroupRefused(GroupError.INCONSISTENT_GROUP_PROTOCOL)
+        member.deadline_ms = None
+        if member.epoch < self._group.generation and not member.is_revoking:
+            self._expect(member, now_ms)
+            raise GroupRefused(GroupError.REBALANCE_IN_PROGRESS)
+        synced = GroupSynced(
+            protocol_type=CONSUMER_PROTOCOL_TYPE,
+            protocol=request.protocol or protocol,
+            assignment=b"",
+            partitions={ref.name: numbers for ref, numbers in member.assigned.items()},
+        )
+        reply(synced)
+
+    def heartbeat(self, claim: MemberClaim, now_ms: int) -> None:
+        group, member = self._group, self._current_member(claim, now_ms)
+        if member.epoch < group.generation or member.is_revoking or group.can_gain(member):
+            self._expect(member, now_ms)
+            raise GroupRefused(GroupError.REBALANCE_IN_PROGRESS)
+
+    def _expect(self, member: EpochMember, now_ms: int) -> None:
+        """Gives the member its rebalance timeout for its next JoinGroup or SyncGroup."""
+        if member.deadline_ms is None:
+            member.deadline_ms = now_ms + member.profile.rebalance_timeout_ms
+        self._group.due_ms = min(self._group.due_ms, member.deadline_ms)
+
+    def _member(self, member_id: str, instance_id: str | None) -> EpochMember:
+        if not (member := self._group.member(member_id, instance_id)).is_classic:
+            raise GroupRefused(GroupError.UNKNOWN_MEMBER_ID, "it does not use the classic protocol")
+        return member
+
+    def _current_member(self, claim: MemberClaim, now_ms: int) -> EpochMember:
+        member = self._member(claim.member_id, claim.instance_id)
+        if claim.generation != member.epoch:
+            raise GroupRefused(GroupError.ILLEGAL_GENERATION)
+        member.heard_at_ms = now_ms
+        return member
+
+
+def check_upgrade(classic: GroupMachine) -> None:
+    """Raises GroupRefused unless the coordinator can assign in the place of the group's leader."""
+    if classic.protocol_type != CONSUMER_PROTOCOL_TYPE:
+        raise GroupRefused(GroupError.GROUP_ID_NOT_FOUND, "the group is not one of consumers")
+    for member in classic.members.values():
+        is_standard = any(name in _STANDARD_PROTOCOLS for name in member.request.protocols)
+        if member.assignment.is_unread or (member.assignment.has_user_data and not is_standard):
+            text = "the classic members have a custom assignor or over 1 MiB of assignments"
+            raise GroupRefused(GroupError.GROUP_ID_NOT_FOUND, f"{text}; stop them first")
+
+
+def upgrade_steps(
+    classic: GroupMachine, shape_of: ShapeOf, now_ms: int
+) -> Steps[ConsumerGroupMachine | None]:
+    """Returns a consumer group with the members, which keep their partitions and generation.
+    Returns None if they have changed between the steps."""
+    check_upgrade(classic)
+    group = ConsumerGroupMachine(GroupRecord(generation=classic.generation), now_ms)
+    shapes = {name: shape for name in classic.active_topics() if (shape := shape_of(name))}
+
+    def adopt(old: GroupMember) -> None:
+        group.adopt(_upgraded(old, classic.generation, shapes), now_ms)
+
+    members = list(classic.members.values())
+    steps = weighed(adopt, members, lambda one: _UPGRADE_FACTOR * one.coding_us())
+    if not (yield from _while_same(steps, lambda: (classic.edits, classic.generation))):
+        return None
+    classic.refuse_waiting(GroupError.REBALANCE_IN_PROGRESS, now_ms)
+    for old in members:
+        group.members[old.member_id].heard_at_ms = old.heard_at_ms
+    return group
+
+
+def downgrade_steps(group: ConsumerGroupMachine, now_ms: int) -> Steps[GroupMachine | None]:
+    """Returns a classic group that rebalances. Until then, each member keeps its own epoch.
+    Returns None if the members have changed between the steps."""
+    members: list[GroupMember] = []
+
+    def add(old: EpochMember) -> None:
+        members.append(_downgraded(old, now_ms))
+
+    steps = weighed(add, list(group.members.values()), EpochMember.coding_us)
+    if not (yield from _while_same(steps, lambda: group.changes)):
+        return None
+    group.refuse_waiting(GroupError.REBALANCE_IN_PROGRESS, now_ms)
+    for member in members:
+        member.heard_at_ms = group.members[member.member_id].heard_at_ms
+    record = GroupRecord(generation=group.generation, protocol_type=CONSUMER_PROTOCOL_TYPE)
+    return GroupMachine(record, now_ms, members)
+
+
+def _while_same(steps: Steps[object], state: Callable[[], object]) -> Steps[bool]:
+    """Returns whether the steps have ended before the state changed."""
+    before = state()
+    for cost_us in steps:
+        yield cost_us
+        if state() != before:
+            return False
+    return True
+
+
+def _upgraded(old: GroupMember, generation: int, shapes: Mapping[str, TopicShape]) -> EpochMember:
+    profile = _profile(old.request, old.request.instance_id)
+    member = EpochMember(old.member_id, profile, old.heard_at_ms, old.request.topics)
+    member.epoch = generation if old.carried_epoch is None else old.carried_epoch
+    given = {row.topic: frozenset(row.partitions) for row in old.assignment.topics}
+    member.assigned = member.target = {
+        shapes[name].ref: numbers for name, numbers in given.items() if numbers and name in shapes
+    }
+    # A cooperative member may still be giving up what it reported in its last join.
+    owned = {name: old.request.owned.get(name, frozenset()) for name in old.request.topics}
+    member.held = {
+        shapes[name].ref: dict.fromkeys(numbers, 0)
+        for name in sorted(shapes.keys() & {*given, *owned})
+        if (numbers := given.get(name, frozenset()) | owned.get(name, frozenset()))
+    }
+    return member
+
+
+def _downgraded(old: EpochMember, now_ms: int) -> GroupMember:
+    member = GroupMember.from_record(old.to_record(), CONSUMER_PROTOCOL_TYPE, now_ms)
+    member.carried_epoch, member.assignment = old.epoch, GroupAssignment()
+    for ref, since in sorted(old.held.items()):
+        member.assignment.topics.add(topic=ref.name, partitions=sorted(since))
+    _ = member.request.size  # It is cached, and would otherwise be computed for all in one step.
+    return member
+
+
+def _profile(request: GroupJoin, instance_id: str | None) -> MemberProfile:
+    return MemberProfile(
+        instance_id=instance_id,
+        client_id=request.client_id,
+        client_host=request.client_host,
+        session_timeout_ms=request.session_timeout_ms,
+        rebalance_timeout_ms=request.rebalance_timeout_ms,
+        names=request.topics,
+        protocols=request.protocols,
+    )

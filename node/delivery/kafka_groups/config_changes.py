@@ -1,0 +1,75 @@
+"""Stores the configs of groups, and passes them on to the queues of share groups."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+
+from cluster import features
+from cluster.controller.commands import CatalogCommand
+from node.base.rpc.call import Deadline
+from node.base.rpc.fan_out import ask_each
+from node.delivery.kafka_groups.configs import config_row, stored_configs
+from node.delivery.kafka_groups.share_queues import QUEUE_CONFIGS, ShareQueues
+from node.store.metadata.objects.access import ObjectStore
+from node.store.metadata.objects.commands import PutObject
+from node.store.metadata.objects.group_records import object_name, stored_group
+from node.store.metadata.objects.model import GROUP_CONFIG_KIND, StoredObject
+from node.store.metadata.partition_router import PartitionRouter
+from node.v1.group_configs_pb2 import GroupConfigs
+from node.v1.groups_pb2 import STORED_GROUP_TYPE_SHARE
+
+# This edits the present configs in place, and raises an exception if the result is invalid.
+ConfigEdit = Callable[[GroupConfigs], None]
+
+
+class GroupConfigChanges:
+    """Works on any node, without the group's coordinator."""
+
+    def __init__(self, router: PartitionRouter, objects: ObjectStore, queues: ShareQueues) -> None:
+        self._router = router
+        self._objects = objects
+        self._catalog = objects.catalog
+        self._queues = queues
+
+    async def refresh(self, deadline: Deadline) -> None:
+        await self._objects.refresh(deadline)
+
+    async def check(self, key: str, edit: ConfigEdit) -> GroupConfigs:
+        """Returns what the configs would become."""
+        await self._router.ensure_cluster_version(features.SHARE_GROUPS)
+        return self._edited(key, edit)
+
+    async def change(
+        self, key: str, edit: ConfigEdit, names: Collection[str], deadline: Deadline
+    ) -> None:
+        """The queues receive the configs in `names` even if their values stay the same, so that a
+        retry completes a change that was interrupted."""
+
+        def put(request_id: int) -> CatalogCommand | None:
+            configs, row = self._edited(key, edit), config_row(self._catalog, key)
+            if not configs.values or configs == stored_configs(self._catalog, key):
+                return None
+            return PutObject(
+                kind=GROUP_CONFIG_KIND,
+                name=object_name(key),
+                value=configs.SerializeToString(deterministic=True),
+                revision=0 if row is None else row.revision,
+                request_id=request_id,
+            )
+
+        def emptied() -> StoredObject | None:
+            return None if self._edited(key, edit).values else config_row(self._catalog, key)
+
+        await self._router.ensure_cluster_version(features.SHARE_GROUPS)
+        if await self._objects.write(put, deadline) is None:
+            await self._objects.delete(emptied, deadline)
+        record = stored_group(self._catalog, key)
+        passed = [name for name in QUEUE_CONFIGS if name in names]
+        if passed and record is not None and record.type == STORED_GROUP_TYPE_SHARE:
+            await ask_each(
+                record.topics, lambda topic: self._queues.configure(key, topic, passed, deadline)
+            )
+
+    def _edited(self, key: str, edit: ConfigEdit) -> GroupConfigs:
+        edit(configs := stored_configs(self._catalog, key))
+        return configs

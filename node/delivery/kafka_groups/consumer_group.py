@@ -1,0 +1,282 @@
+"""Implements a consumer group of KIP-848 as a state machine without I/O.
+
+A partition moves in two steps. Its holder is told to give it up, and keeps its epoch until it
+reports that it has. Only then does the next heartbeat of the new owner get the partition.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+
+from node.base.work.steps import Steps
+from node.delivery.kafka_groups.assignors import DEFAULT_ASSIGNOR, Assignment, TopicRef
+from node.delivery.kafka_groups.epoch_group import EpochGroup
+from node.delivery.kafka_groups.epoch_member import (
+    AWAY_EPOCH,
+    JOIN_EPOCH,
+    EpochMember,
+    GroupHeartbeat,
+    OwnedPartitions,
+)
+from node.delivery.kafka_groups.model import (
+    GroupError,
+    GroupRefused,
+    GroupState,
+    GroupType,
+    MemberClaim,
+    PartitionName,
+)
+from node.v1.groups_pb2 import GroupRecord
+
+_NOTHING: frozenset[int] = frozenset()
+_NO_HOLDERS: Counter[int] = Counter()
+
+
+class ConsumerGroupMachine(EpochGroup):
+    """Adds exclusive partitions, static members and the fencing of offsets.
+
+    `waiting` has the classic members whose joins are answered after the next assignment, each with
+    a function that takes None for that, or else an error.
+    """
+
+    group_type = GroupType.CONSUMER
+
+    def __init__(self, record: GroupRecord, now_ms: int) -> None:
+        self.waiting: dict[EpochMember, Callable[[GroupError | None], None]] = {}
+        self.supporters: Counter[str] = Counter()  # of each classic protocol
+        self.classic_members = 0
+        self._static: dict[str, EpochMember] = {}
+        self._votes: Counter[str] = Counter()
+        self._holders: dict[TopicRef, Counter[int]] = {}
+        super().__init__(record, now_ms)
+
+    def assignor_name(self) -> str:
+        return max(sorted(+self._votes), key=self._votes.__getitem__, default=DEFAULT_ASSIGNOR)
+
+    @property
+    def state(self) -> GroupState:
+        if not self.members:
+            return GroupState.EMPTY
+        if self.generation != self.assignment_epoch:
+            return GroupState.ASSIGNING
+        is_stable = all(map(self._is_reconciled, self.members.values()))
+        return GroupState.STABLE if is_stable else GroupState.RECONCILING
+
+    @property
+    def has_only_classic_members(self) -> bool:
+        return 0 < self.classic_members == len(self.members)
+
+    def assignment_steps(self) -> Steps[None]:
+        yield from super().assignment_steps()
+        if not self._is_assigning:
+            self._end_waiting(list(self.waiting), None)
+
+    def refuse_waiting(self, error: GroupError, now_ms: int) -> None:
+        self._end_waiting(list(self.waiting), error)
+
+    def depart(self, request: GroupHeartbeat, now_ms: int) -> None:
+        member = self.member(request.member_id, request.instance_id)
+        if request.epoch != AWAY_EPOCH:
+            return self.remove(member)
+        # Its successor starts anew, and may commit whatever it is given.
+        held = {ref: dict.fromkeys(numbers, 0) for ref, numbers in member.assigned.items()}
+        member.epoch, member.heard_at_ms = AWAY_EPOCH, now_ms
+        self._hold(member, held, member.assigned, now_ms)
+        self.touch(member)
+
+    def leave(self, claim: MemberClaim, now_ms: int) -> None:
+        """An instance id alone suffices to name a static member."""
+        static = None if claim.member_id else self.static_member(claim.instance_id)
+        self.remove(static or self.member(claim.member_id, claim.instance_id))
+
+    def check_commit(self, claim: MemberClaim, now_ms: int) -> None:
+        """An earlier epoch passes here, and is left to `check_partitions`."""
+        if claim.generation < 0 and not self.members:
+            return
+        member = self.member(claim.member_id, None)
+        if claim.generation > member.epoch or claim.generation < 0:
+            raise _stale(member, claim)
+
+    def check_staging(self, claim: MemberClaim, now_ms: int) -> None:
+        if claim != MemberClaim():
+            self.check_commit(claim, now_ms)
+
+    def check_partitions(self, claim: MemberClaim, names: Iterable[PartitionName]) -> None:
+        """Accepts an earlier epoch for partitions that the member has had ever since (KIP-1251).
+        Otherwise a rebalance would abort the transactions of members that it does not affect."""
+        member = self.members.get(claim.member_id)
+        if member is not None and claim.generation != member.epoch:
+            held = {ref.name: since for ref, since in member.held.items()}
+            for topic, number in names:
+                if held.get(topic, {}).get(number, member.epoch) > claim.generation:
+                    raise _stale(member, claim)
+
+    def check_fetch(self, claim: MemberClaim) -> None:
+        if claim.member_id or claim.generation >= 0:
+            member = self.member(claim.member_id, None)
+            if claim.generation != member.epoch:
+                raise _stale(member, claim)
+
+    def adopt(self, member: EpochMember, now_ms: int) -> None:
+        super().adopt(member, now_ms)
+        held, member.held = member.held, {}
+        self._hold(member, held, member.assigned, now_ms)
+
+    def static_member(self, instance_id: str | None) -> EpochMember | None:
+        return None if instance_id is None else self._static.get(instance_id)
+
+    def member(self, member_id: str, instance_id: str | None) -> EpochMember:
+        if instance_id is None:
+            return super().member(member_id, None)
+        if (member := self._static.get(instance_id)) is None:
+            raise GroupRefused(GroupError.UNKNOWN_MEMBER_ID, "the group has no such instance id")
+        if member.member_id != member_id:
+            raise GroupRefused(GroupError.FENCED_INSTANCE_ID, "another member has the instance id")
+        return member
+
+    def remove(self, member: EpochMember) -> None:
+        self._end_waiting([member], GroupError.UNKNOWN_MEMBER_ID)
+        self._hold(member, {}, {}, 0)
+        super().remove(member)
+
+    def reconcile(self, member: EpochMember, owned: OwnedPartitions | None, now_ms: int) -> None:
+        """Takes the member's next step. Without `owned`, it may still read all that it holds."""
+        if self._is_reconciled(member):
+            return
+        if member.is_revoking and _owns_more(member, owned, member.assigned):
+            return
+        target, held = member.target, member.held
+        kept = _without_empty({r: n & target.get(r, _NOTHING) for r, n in member.assigned.items()})
+        if kept != member.assigned and _owns_more(member, owned, kept):
+            if member.is_revoking and member.epoch + 1 < self.assignment_epoch:
+                # This fences late commits for the partitions that it has just given up.
+                member.previous_epoch, member.epoch = member.epoch, member.epoch + 1
+            self._hold(member, _restricted(held, member.assigned), kept, now_ms)
+            return self.touch(member)
+        self._advance(member)
+        grown = _restricted(held, kept)
+        for ref, numbers in target.items():
+            # The target may have returned to a partition that the member has just given up.
+            taken, own = self._holders.get(ref, _NO_HOLDERS), held.get(ref, {})
+            wanted = numbers - kept.get(ref, _NOTHING)
+            if free := [number for number in wanted if taken[number] == (number in own)]:
+                grown.setdefault(ref, {}).update(dict.fromkeys(free, member.epoch))
+        if grown != held or member.is_revoking:
+            self._hold(member, grown, {r: frozenset(n) for r, n in grown.items()}, now_ms)
+            self.touch(member)
+
+    def can_gain(self, member: EpochMember) -> bool:
+        """Returns whether a partition of the member's target has no holder."""
+        return member.assigned != member.target and any(
+            number not in self._holders.get(ref, ())
+            for ref, numbers in member.target.items()
+            for number in numbers
+        )
+
+    def _find(self, request: GroupHeartbeat) -> EpochMember | None:
+        member = super()._find(request)
+        if request.epoch != JOIN_EPOCH:
+            if member is not None and member.is_classic:
+                raise GroupRefused(GroupError.UNKNOWN_MEMBER_ID, "it uses the classic protocol")
+            return member
+        static = self.static_member(request.instance_id)
+        if static is None or static is member:
+            return member
+        if member is not None or not (static.is_classic or static.epoch == AWAY_EPOCH):
+            text = "a member that has not left has the instance id"
+            raise GroupRefused(GroupError.UNRELEASED_INSTANCE_ID, text)
+        return static
+
+    def _lags(self, member: EpochMember, request: GroupHeartbeat) -> bool:
+        if (owned := request.owned) is None or not super()._lags(member, request):
+            return False
+        known = (owned.of(ref).intersection(since) for ref, since in member.held.items())
+        return sum(map(len, known)) == owned.count()
+
+    def _is_full(self, request: GroupHeartbeat) -> bool:
+        has_topics = request.names is not None or request.regex is not None
+        return has_topics and None not in (request.rebalance_timeout_ms, request.owned)
+
+    def _reconcile(self, member: EpochMember, request: GroupHeartbeat, now_ms: int) -> None:
+        if request.epoch == JOIN_EPOCH and not member.is_revoking:
+            member.deadline_ms = None  # It may have replaced a classic member.
+        self.reconcile(member, request.owned, now_ms)
+
+    def _is_reconciled(self, member: EpochMember) -> bool:
+        is_current = member.epoch == self.assignment_epoch and not member.is_revoking
+        return is_current and member.assigned == member.target
+
+    def _hold(
+        self,
+        member: EpochMember,
+        held: Mapping[TopicRef, Mapping[int, int]],
+        assigned: Assignment,
+        now_ms: int,
+    ) -> None:
+        """Holders are counted, because a classic leader may have given a partition to two."""
+        for ref, since in member.held.items():
+            holders = self._holders[ref]
+            for number in since.keys() - held.get(ref, {}).keys():
+                holders[number] -= 1
+                if not holders[number]:
+                    del holders[number]
+            if not holders:
+                del self._holders[ref]
+        for ref, since in held.items():
+            if gained := since.keys() - member.held.get(ref, {}).keys():
+                self._holders.setdefault(ref, Counter()).update(gained)
+        member.held, member.assigned = held, assigned
+        member.is_revoking = sum(map(len, held.values())) > sum(map(len, assigned.values()))
+        timeout_ms = member.profile.rebalance_timeout_ms
+        member.deadline_ms = now_ms + timeout_ms if member.is_revoking else None
+        self.due_ms = min(self.due_ms, member.expires_at_ms)
+
+    def _end_waiting(self, members: Iterable[EpochMember], error: GroupError | None) -> None:
+        for member in members:
+            if (end := self.waiting.pop(member, None)) is not None:
+                end(error)
+
+    def _count(self, member: EpochMember) -> None:
+        super()._count(member)
+        if member.profile.instance_id is not None:
+            self._static[member.profile.instance_id] = member
+        self._tally(member, 1)
+
+    def _discount(self, member: EpochMember) -> None:
+        super()._discount(member)
+        if member.profile.instance_id is not None:
+            self._static.pop(member.profile.instance_id, None)
+        self._tally(member, -1)
+
+    def _tally(self, member: EpochMember, change: int) -> None:
+        if member.profile.assignor:
+            self._votes[member.profile.assignor] += change
+        self.classic_members += change * member.is_classic
+        for name in member.profile.protocols:
+            self.supporters[name] += change
+            if not self.supporters[name]:
+                del self.supporters[name]
+
+
+def _owns_more(member: EpochMember, owned: OwnedPartitions | None, kept: Assignment) -> bool:
+    """Returns whether the member may still read a partition that it holds but cannot keep."""
+    return owned is None or any(
+        owned.of(ref).intersection(since) - kept.get(ref, _NOTHING)
+        for ref, since in member.held.items()
+    )
+
+
+def _without_empty(assignment: Assignment) -> Assignment:
+    return {ref: numbers for ref, numbers in assignment.items() if numbers}
+
+
+def _restricted(
+    held: Mapping[TopicRef, Mapping[int, int]], kept: Assignment
+) -> dict[TopicRef, dict[int, int]]:
+    return {ref: {n: held[ref][n] for n in numbers} for ref, numbers in kept.items()}
+
+
+def _stale(member: EpochMember, claim: MemberClaim) -> GroupRefused:
+    error = GroupError.ILLEGAL_GENERATION if member.is_classic else GroupError.STALE_MEMBER_EPOCH
+    return GroupRefused(error, f"the member has epoch {member.epoch}, not {claim.generation}")

@@ -1,0 +1,244 @@
+"""Defines the members of groups whose coordinator assigns the partitions, and their requests."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+
+from node.delivery.kafka_groups.assignors import Assignment, Subscriber, TopicRef
+from node.delivery.kafka_groups.model import MEMBER_OVERHEAD_BYTES, GroupState
+from node.v1.group_members_pb2 import EpochMemberDetails, MemberPartitions
+from node.v1.groups_pb2 import GroupMemberRecord, GroupProtocol
+
+JOIN_EPOCH, LEAVE_EPOCH = 0, -1
+AWAY_EPOCH = -2  # A static member has stopped, and keeps its partitions for its session timeout.
+
+DEFAULT_SESSION_TIMEOUT_MS = 45_000
+
+_NAME_OVERHEAD_BYTES = 64
+_MEMBER_US, _ASSIGNED_TOPIC_US = 40, 20
+
+
+@dataclass(frozen=True, slots=True)
+class OwnedPartitions:
+    """Has the partitions that a member says it reads. `key` returns how it names a topic."""
+
+    by_topic: Mapping[Hashable, frozenset[int]]
+    key: Callable[[TopicRef], Hashable] = lambda topic: topic.name
+
+    def of(self, topic: TopicRef) -> frozenset[int]:
+        return self.by_topic.get(self.key(topic), frozenset())
+
+    def count(self) -> int:
+        return sum(map(len, self.by_topic.values()))
+
+
+@dataclass(frozen=True, kw_only=True)
+class MemberProfile:
+    """Has what a member has said about itself. Only a classic member has `protocols`.
+    Members with the same `principal` have the same rights."""
+
+    instance_id: str | None = None
+    rack_id: str | None = None
+    client_id: str = ""
+    client_host: str = ""
+    principal: str = ""
+    session_timeout_ms: int = DEFAULT_SESSION_TIMEOUT_MS
+    rebalance_timeout_ms: int = 0
+    names: tuple[str, ...] = ()
+    regex: str = ""
+    assignor: str = ""
+    protocols: Mapping[str, bytes] = field(default_factory=dict)
+
+    @cached_property
+    def subscription(self) -> tuple[tuple[str, ...], str, str]:
+        """Members for which this is equal read the same topics."""
+        return self.names, self.regex, self.principal
+
+    def size(self, topics: Iterable[str]) -> int:
+        texts = (
+            self.instance_id or "",
+            self.rack_id or "",
+            self.client_id,
+            self.regex,
+            self.principal,
+        )
+        names = (*texts, *self.protocols, *{*self.names, *topics})
+        name_bytes = sum(map(len, names)) + _NAME_OVERHEAD_BYTES * len(names)
+        return MEMBER_OVERHEAD_BYTES + name_bytes + sum(map(len, self.protocols.values()))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GroupHeartbeat:
+    """Joins, stays in or leaves a group. None means that a field has not changed. `names` are
+    sorted full names without repeats."""
+
+    member_id: str
+    epoch: int
+    instance_id: str | None = None
+    rack_id: str | None = None
+    client_id: str = ""
+    client_host: str = ""
+    principal: str = ""
+    session_timeout_ms: int = DEFAULT_SESSION_TIMEOUT_MS
+    rebalance_timeout_ms: int | None = None
+    names: tuple[str, ...] | None = None
+    regex: str | None = None
+    assignor: str | None = None
+    owned: OwnedPartitions | None = None
+
+    def applied_to(self, profile: MemberProfile) -> MemberProfile:
+        """Returns the same object if nothing changes."""
+        given = {name: getattr(self, name) for name in _PROFILE_FIELDS}
+        changed = {k: v for k, v in given.items() if v is not None and v != getattr(profile, k)}
+        return (
+            replace(profile, **changed, protocols={}) if changed or profile.protocols else profile
+        )
+
+
+_PROFILE_FIELDS = tuple(name for name in MemberProfile.__dataclass_fields__ if name != "protocols")
+
+
+@dataclass(frozen=True, slots=True)
+class HeartbeatAnswer:
+    """Has no assignment if the member knows it. One that `is_waiting` should ask again soon."""
+
+    member_id: str
+    epoch: int
+    assignment: Assignment | None = None
+    is_waiting: bool = False
+
+
+@dataclass(slots=True, eq=False)
+class EpochMember:
+    """Moves from `assigned`, which it has been told, to `target`, which is not saved.
+
+    In a consumer group, `held` has the partitions that no other member can get, each with the
+    epoch at which this one got it. Those that are not also assigned are being revoked. These
+    mappings are replaced and never modified.
+    """
+
+    member_id: str
+    profile: MemberProfile
+    heard_at_ms: int
+    topics: tuple[str, ...] = ()  # those of its subscription that it may read
+    epoch: int = JOIN_EPOCH
+    previous_epoch: int = JOIN_EPOCH
+    assigned: Assignment = field(default_factory=dict)
+    target: Assignment = field(default_factory=dict)
+    held: Mapping[TopicRef, Mapping[int, int]] = field(default_factory=dict)
+    is_revoking: bool = False
+    deadline_ms: int | None = None  # for its next step in a rebalance
+    checked_version: int | None = None  # of the catalog from which `topics` were derived
+    size: int = 0
+    record: GroupMemberRecord | None = None  # caches `to_record` until the member changes
+
+    @classmethod
+    def from_record(cls, record: GroupMemberRecord, now_ms: int) -> EpochMember:
+        details = EpochMemberDetails.FromString(record.details)
+        topics = tuple(record.topics)
+        profile = MemberProfile(
+            instance_id=record.instance_id if record.HasField("instance_id") else None,
+            rack_id=details.rack_id if details.HasField("rack_id") else None,
+            client_id=record.client_id,
+            client_host=record.client_host,
+            principal=details.principal,
+            session_timeout_ms=record.session_timeout_ms,
+            rebalance_timeout_ms=record.rebalance_timeout_ms,
+            names=topics if details.names_are_topics else tuple(details.names),
+            regex=details.regex,
+            assignor=details.assignor,
+            protocols={protocol.name: protocol.metadata for protocol in record.protocols},
+        )
+        member = cls(record.member_id, profile, now_ms, topics, record=record)
+        member.epoch, member.previous_epoch = details.epoch, details.previous_epoch
+        member.assigned = member.target = {
+            TopicRef(row.topic, row.topic_id): frozenset(row.partitions) for row in details.assigned
+        }
+        member.held = {
+            TopicRef(row.topic, row.topic_id): dict(zip(row.partitions, row.epochs, strict=True))
+            for row in details.held
+        }
+        return member
+
+    def to_record(self) -> GroupMemberRecord:
+        if self.record is None:
+            profile = self.profile
+            self.record = GroupMemberRecord(
+                member_id=self.member_id,
+                instance_id=profile.instance_id,
+                client_id=profile.client_id,
+                client_host=profile.client_host,
+                session_timeout_ms=profile.session_timeout_ms,
+                rebalance_timeout_ms=profile.rebalance_timeout_ms,
+                protocols=[GroupProtocol(name=n, metadata=m) for n, m in profile.protocols.items()],
+                topics=self.topics,
+                details=self._details().SerializeToString(),
+            )
+            for ref, numbers in sorted(self.assigned.items()):
+                self.record.assignment.topics.add(topic=ref.name, partitions=sorted(numbers))
+        return self.record
+
+    def coding_us(self) -> int:
+        """Estimates the cost of `from_record` or `to_record`."""
+        assigned_us = sum(_ASSIGNED_TOPIC_US + len(numbers) for numbers in self.assigned.values())
+        return _MEMBER_US + len(self.topics) + assigned_us
+
+    def replace_topics(self, topics: tuple[str, ...]) -> None:
+        """Keeps the encoded partitions if it can, because all members of a group may change."""
+        old, self.record = self.record, None
+        if old is not None and self.profile.names not in (self.topics, topics):
+            self.record = GroupMemberRecord()
+            self.record.CopyFrom(old)
+            self.record.topics[:] = topics
+        self.topics = topics
+
+    def subscriber(self) -> Subscriber:
+        instance_id = self.profile.instance_id
+        order = instance_id is None, instance_id or self.member_id
+        return Subscriber(self.member_id, order, self.topics, self.target)
+
+    @property
+    def is_classic(self) -> bool:
+        return bool(self.profile.protocols)
+
+    @property
+    def expires_at_ms(self) -> int:
+        silent_at_ms = self.heard_at_ms + self.profile.session_timeout_ms
+        return silent_at_ms if self.deadline_ms is None else min(silent_at_ms, self.deadline_ms)
+
+    def _details(self) -> EpochMemberDetails:
+        profile = self.profile
+        return EpochMemberDetails(
+            epoch=self.epoch,
+            previous_epoch=self.previous_epoch,
+            rack_id=profile.rack_id,
+            principal=profile.principal,
+            names=() if profile.names == self.topics else profile.names,
+            names_are_topics=profile.names == self.topics,
+            regex=profile.regex,
+            assignor=profile.assignor,
+            assigned=[_row(ref, numbers) for ref, numbers in sorted(self.assigned.items())],
+            held=[
+                _row(ref, since, [since[number] for number in sorted(since)])
+                for ref, since in sorted(self.held.items())
+            ],
+        )
+
+
+def _row(ref: TopicRef, numbers: Iterable[int], epochs: Sequence[int] = ()) -> MemberPartitions:
+    return MemberPartitions(
+        topic=ref.name, topic_id=ref.topic_id, partitions=sorted(numbers), epochs=epochs
+    )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EpochGroupDescription:
+    """Has copies of the members, which the group's later changes do not affect."""
+
+    state: GroupState
+    epoch: int
+    assignment_epoch: int
+    assignor: str
+    members: Sequence[EpochMember]

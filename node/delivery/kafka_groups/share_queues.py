@@ -1,0 +1,147 @@
+"""Maps a share group and a topic to a queue subscription. `key` is the escaped name of a group,
+and `name` the full name of a topic."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection
+from typing import Protocol
+
+from cluster import features
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused, ignoring
+from node.delivery.kafka_groups.configs import (
+    DEAD_LETTER_CONFIG,
+    GroupSettings,
+    group_settings,
+    reset_age_ms,
+)
+from node.delivery.kafka_groups.model import GroupError, GroupRefused
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.topics import commands as t
+from node.store.metadata.topics import subscription_settings
+from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.store.metadata.topics.tables import TopicTables
+from quorumq.v1 import admin_pb2 as admin
+from quorumq.v1.messaging_pb2 import StartPosition
+
+logger = logging.getLogger(__name__)
+
+# Each of these group configs decides a setting of the group's queues.
+QUEUE_CONFIGS = {
+    "share.record.lock.duration.ms": "lease_ms",
+    "share.delivery.count.limit": "failed_attempts_max",
+    "share.partition.max.record.locks": "leased_records_max",
+    DEAD_LETTER_CONFIG: "dead_letter_topic",
+}
+
+
+class QueueAdmin(Protocol):
+    """Has what share groups need of AdminSubscriptions, which itself depends on this package."""
+
+    async def begin(self, topic: Topic, row: Subscription, deadline: Deadline) -> None: ...
+
+    def alter_command(
+        self, subscription_id: str, request: admin.AlterSubscriptionRequest
+    ) -> t.AlterSubscription: ...
+
+    async def seek(self, request: admin.SeekRequest, call: Call) -> admin.SeekResponse: ...
+
+    async def describe_subscription(
+        self, request: admin.DescribeSubscriptionRequest, call: Call
+    ) -> admin.DescribeSubscriptionResponse: ...
+
+
+def share_queue(catalog: TopicTables, key: str, name: str) -> tuple[Topic, Subscription] | None:
+    """Returns the group's queue on a topic, as far as this node's catalog knows it."""
+    topic = catalog.topic_by_name(name)
+    row = topic and catalog.subscription_by_name(topic.number, key)
+    return (topic, row) if topic and row and row.kind is SubscriptionKind.QUEUE else None
+
+
+class ShareQueues:
+    """Creates and configures the queues. A queue that exists already keeps its own settings, until
+    a group config changes them."""
+
+    def __init__(
+        self, access: CatalogAccess, subscriptions: QueueAdmin, wall_ms: Callable[[], int]
+    ) -> None:
+        self._access = access
+        self._catalog = access.catalog
+        self._subscriptions = subscriptions
+        self._wall_ms = wall_ms
+
+    def require_available(self) -> None:
+        if self._catalog.counters.machine_version < features.SHARE_GROUPS:
+            text = "share groups need all nodes of the cluster to be upgraded"
+            raise GroupRefused(GroupError.UNSUPPORTED_VERSION, text)
+
+    async def ensure(self, key: str, name: str, deadline: Deadline) -> tuple[Topic, Subscription]:
+        """Creates the queue if it is missing. Raises GroupRefused if a stream has its name."""
+        topic = self._access.topic_here(name, None)
+        if self._catalog.subscription_by_name(topic.number, key) is None:
+            await self._create(key, topic, deadline)
+        if (found := share_queue(self._catalog, key, name)) is None:
+            text = f"subscription {key} of {name} is a stream, and a share group needs a queue"
+            raise GroupRefused(GroupError.INCONSISTENT_GROUP_PROTOCOL, text)
+        return found
+
+    async def begin(self, topic: Topic, row: Subscription, deadline: Deadline) -> None:
+        """Opens the queue in each partition that lacks it. Raises RequestRefused."""
+        await self._subscriptions.begin(topic, row, deadline)
+
+    async def configure(
+        self, key: str, name: str, configs: Collection[str], deadline: Deadline
+    ) -> None:
+        """Gives the queue, if there is one, the present values of these group configs."""
+
+        def make() -> t.AlterSubscription:
+            if (found := share_queue(self._catalog, key, name)) is None:
+                raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"{name} has no queue {key}")
+            config = queue_config(group_settings(self._catalog, key), name)
+            request = admin.AlterSubscriptionRequest(topic=name, config=config)
+            request.update_mask.paths.extend(QUEUE_CONFIGS[one] for one in configs)
+            return self._subscriptions.alter_command(found[1].subscription_id, request)
+
+        with ignoring("SUBSCRIPTION_NOT_FOUND"):
+            await self._access.command(make, t.SubscriptionAltered, deadline)
+
+    async def _create(self, key: str, topic: Topic, deadline: Deadline) -> None:
+        used: list[GroupSettings] = []
+
+        def make() -> t.CreateSubscription:
+            used.append(settings := group_settings(self._catalog, key))
+            return t.CreateSubscription(
+                topic_id=topic.topic_id,
+                name=key,
+                kind=SubscriptionKind.QUEUE,
+                settings=subscription_settings.stored(queue_config(settings, topic.name)),
+                start=self._start(settings.share_auto_offset_reset).SerializeToString(),
+            )
+
+        with ignoring("ALREADY_EXISTS"):
+            await self._access.command(make, t.SubscriptionCreated, deadline)
+            logger.info("created subscription %s of %s for a share group", key, topic.name)
+            if used[-1] != group_settings(self._catalog, key):  # The change found no queue yet.
+                await self.configure(key, topic.name, QUEUE_CONFIGS, deadline)
+
+    def _start(self, strategy: str) -> StartPosition:
+        if (age_ms := reset_age_ms(strategy)) is not None:
+            return StartPosition(time_ms=max(0, self._wall_ms() - age_ms))
+        return StartPosition(earliest={}) if strategy == "earliest" else StartPosition(latest={})
+
+
+def queue_config(settings: GroupSettings, name: str) -> admin.SubscriptionConfig:
+    """As in Kafka, every delivery counts, and a released record is available at once."""
+    config = admin.SubscriptionConfig(
+        kind=admin.SUBSCRIPTION_KIND_QUEUE,
+        lease_ms=settings.share_record_lock_duration_ms,
+        failed_attempts_max=settings.share_delivery_count_limit,
+        leased_records_max=settings.share_partition_max_record_locks,
+        count_every_delivery=True,
+        retry_delay_ms=0,
+    )
+    # A group that reads its own dead letters must not receive them forever.
+    if settings.errors_deadletterqueue_topic_name not in ("", name):
+        config.dead_letter_topic = settings.errors_deadletterqueue_topic_name
+    return config

@@ -1,0 +1,113 @@
+"""Finds the leases of records that a consumer names only by their offsets."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
+from enum import Enum, auto
+from math import inf
+from operator import itemgetter
+from typing import NamedTuple
+
+from node.base.work.steps import Steps
+
+_RUNS_PER_STEP, _RUN_US = 1_000, 3
+_FIRST, _LAST = itemgetter(0), itemgetter(1)
+
+
+class Disposal(Enum):
+    """Specifies what a consumer does with records."""
+
+    ACCEPT = auto()
+    SKIP = auto()  # It has found no records at these offsets, and need not hold them.
+    RELEASE = auto()
+    REJECT = auto()
+    RENEW = auto()
+
+
+class OffsetSettlement(NamedTuple):
+    first: int
+    last: int
+    disposal: Disposal
+
+
+class HeldRun(NamedTuple):
+    """Describes consecutive records of one lease, which has certainly ended at loop time `until`.
+    Only the leader knows whether it has ended earlier."""
+
+    first: int
+    last: int
+    lease_id: int
+    until: float
+
+
+Taken = list[tuple[HeldRun, Disposal]]
+
+
+class HeldRuns:
+    """Holds what one consumer has received from a partition and not settled.
+
+    The runs are sorted and disjoint. Calls must not overlap, except that `restore` may follow
+    `take` at any time.
+    """
+
+    __slots__ = ("_earliest", "_runs")
+
+    def __init__(self) -> None:
+        self._runs: list[HeldRun] = []
+        self._earliest = inf  # No run ends before this time.
+
+    def __len__(self) -> int:
+        return len(self._runs)
+
+    def __iter__(self) -> Iterator[HeldRun]:
+        return iter(self._runs)
+
+    def add(self, run: HeldRun) -> None:
+        """Adds a run in place of any earlier leases of its records."""
+        start, end = self._span(run.first, run.last)
+        runs, added = self._runs, [run]
+        if start < end and runs[start].first < run.first:
+            added.insert(0, runs[start]._replace(last=run.first - 1))
+        if start < end and runs[end - 1].last > run.last:
+            added.append(runs[end - 1]._replace(first=run.last + 1))
+        runs[start:end] = added
+        self._earliest = min(self._earliest, run.until)
+
+    def restore(self, run: HeldRun) -> None:
+        """Adds a run that was taken, unless a newer lease has some of its records."""
+        start, end = self._span(run.first, run.last)
+        if start == end:
+            self.add(run)
+
+    def expire(self, now: float) -> None:
+        if now >= self._earliest:
+            self._runs = [run for run in self._runs if run.until > now]
+            self._earliest = min((run.until for run in self._runs), default=inf)
+
+    def take(self, settlements: Sequence[OffsetSettlement]) -> Steps[Taken | None]:
+        """Removes and returns the runs of ascending, disjoint settlements. If a record is not
+        held, it removes nothing and returns None."""
+        start, end = self._span(settlements[0].first, settlements[-1].last)
+        pending, kept, taken = self._runs[start:end][::-1], list[HeldRun](), Taken()
+        for count, (first, last, disposal) in enumerate(settlements, 1):
+            missing = last - first + 1
+            while pending and pending[-1].first <= last:
+                begin, stop, lease_id, until = pending.pop()
+                if begin < first:
+                    kept.append(HeldRun(begin, min(stop, first - 1), lease_id, until))
+                if stop > last:
+                    pending.append(HeldRun(last + 1, stop, lease_id, until))
+                if (begin := max(begin, first)) <= (stop := min(stop, last)):
+                    taken.append((HeldRun(begin, stop, lease_id, until), disposal))
+                    missing -= stop - begin + 1
+            if missing and disposal is not Disposal.SKIP:
+                return None
+            if count % _RUNS_PER_STEP == 0:
+                yield _RUNS_PER_STEP * _RUN_US
+        self._runs[start:end] = kept + pending[::-1]
+        return taken
+
+    def _span(self, first: int, last: int) -> tuple[int, int]:
+        """Returns the slice of the runs that have some of these offsets."""
+        return bisect_left(self._runs, first, key=_LAST), bisect_right(self._runs, last, key=_FIRST)

@@ -1,0 +1,56 @@
+"""Decides whether a topic's settings may change, given where its records are or would be stored."""
+
+from __future__ import annotations
+
+from cluster import features
+from node.base.rpc.call import Deadline
+from node.log.read.offsets import Offsets
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.subscription_settings import bad_config
+from node.store.metadata.topics.topic_settings import TIERING_FIELDS
+from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1.policies_pb2 import PolicySettings
+
+_Settings = pb.TopicConfig | PolicySettings
+
+
+class TieringChecks:
+    """Takes this node's `remote_store` for that of all nodes. Its methods raise RequestRefused."""
+
+    def __init__(self, router: PartitionRouter, offsets: Offsets, *, has_store: bool) -> None:
+        self._router = router
+        self._offsets = offsets
+        self._has_store = has_store
+
+    async def require_store(self, field: str) -> None:
+        if not self._has_store:
+            raise bad_config(field, "tiered storage needs the setting remote_store on all nodes")
+        await self._router.ensure_cluster_version(features.TIERING)
+
+    async def check_limits(self, old: _Settings | None, new: _Settings, message: str) -> None:
+        """Accepts unchanged limits, which a restore may have brought to nodes without a store."""
+        for name in TIERING_FIELDS:
+            if getattr(new, name) not in (0, getattr(old, name, 0)):
+                await self.require_store(f"{message}.{name}")
+
+    async def check_change(self, topic: Topic, settings: bytes, deadline: Deadline) -> None:
+        old, new = map(pb.TopicConfig.FromString, (topic.settings, settings))
+        await self.check_limits(old, new, "config")
+        if new.compaction and not old.compaction and (ends := await self.ends(topic, deadline)):
+            raise bad_config(
+                "config.compaction",
+                f"partition {ends[0].partition} has records in the remote store, which cannot be"
+                f" compacted. Delete those before offset {ends[0].offset}, or let them expire",
+            )
+
+    async def ends(self, topic: Topic, deadline: Deadline) -> list[pb.PartitionOffset]:
+        """Returns the first local offset of each partition that has remote records."""
+        if not self._has_store or topic.is_shared:
+            return []
+        queries = [pb.OffsetQuery(partition=number) for number in range(topic.partitions)]
+        return [
+            pb.PartitionOffset(partition=one.partition, offset=one.local_offset)
+            for one in await self._offsets.resolve(topic, queries, deadline)
+            if one.local_offset
+        ]

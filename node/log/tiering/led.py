@@ -1,0 +1,60 @@
+"""Represents one term in which this node leads a partition, for the duties of tiered storage."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from cluster.api import NotLeader
+from node.store.metadata.topics.topic_settings import TopicSettings
+from node.store.replica.local import LocalReplica, LocalReplicas
+
+
+class LocalLimits(NamedTuple):
+    """A limit of 0 is disabled."""
+
+    size_bytes: int = 0
+    age_ms: int = 0
+
+
+def local_limits(settings: TopicSettings) -> LocalLimits:
+    """Leaves out a limit at which retention deletes the records anyway."""
+    if settings.compaction:
+        return LocalLimits()
+    size_bytes, age_ms = settings.local_retention_bytes, settings.local_retention_ms
+    expires = 0 < settings.retention_ms <= age_ms and not settings.retention_keeps_backlog
+    return LocalLimits(
+        0 if 0 < settings.retention_bytes <= size_bytes else size_bytes, 0 if expires else age_ms
+    )
+
+
+class LedPartition:
+    """Exists from the time at which the leader has applied the entries of all earlier terms."""
+
+    def __init__(self, replicas: LocalReplicas, local: LocalReplica) -> None:
+        self.local = local
+        self.term = local.store.leader_term
+        self.limits = LocalLimits()
+        self.offloaded_bytes = 0
+        self._replicas = replicas
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the term lasts, as far as this node knows."""
+        local = self.local
+        is_in_term = local.store.leader_term == self.term == local.group.term
+        return is_in_term and self._replicas.get(local.group_id) is local
+
+    def require_current(self) -> None:
+        if not self.is_current:
+            raise NotLeader("leadership was lost meanwhile")
+
+    def excess_bytes(self, offset: int = 0) -> int:
+        """Returns how much exceeds the local retention from the offset on. Raises NotLeader or
+        CorruptRow."""
+        self.require_current()
+        store, (size_bytes, age_ms) = self.local.store, self.limits
+        kept_bytes = local_bytes = store.stored_bytes(max(offset, store.machine.local_offset))
+        if age_ms:
+            young = store.index.find_by_time(store.confirmed_ms() - age_ms)
+            kept_bytes = store.stored_bytes(young.base_offset) if young else 0
+        return max(0, local_bytes - min(kept_bytes, size_bytes or kept_bytes))

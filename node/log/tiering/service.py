@@ -1,0 +1,264 @@
+"""Runs the duties of tiered storage on one node, and reports how they fare."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from math import inf
+
+from google.protobuf.empty_pb2 import Empty
+
+from cluster.api import Changes, Cluster, peer_method
+from cluster.controller.model import CONTROLLER_GROUP_ID
+from cluster.interfaces import CorruptRow, StorageError
+from cluster.tasks import TaskGroup
+from node.base.background.keyed_tasks import KeyedTasks
+from node.base.background.timing import every
+from node.base.counters import NodeCounters
+from node.base.work.runners import PacedItems
+from node.log.tiering.agreement import NO_STORE, StoreAgreement
+from node.log.tiering.collector import ObjectCollector
+from node.log.tiering.health import DamagedObjects, StoreProblems, retry_pause_s
+from node.log.tiering.led import LedPartition, LocalLimits, local_limits
+from node.log.tiering.status import KEEPS_ALL_RECORDS, TieringStatus
+from node.log.tiering.uploader import Uploader
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.policies.topics import effective_settings
+from node.store.objects.store import StoreFailed
+from node.store.replica.local import LocalReplica, LocalReplicas
+from node.store.replica.offloads import first_movable
+from node.store.tiering.cache import RemoteCache
+from node.store.tiering.errors import RemoteDamaged, RemoteFailure
+from node.store.tiering.remote import RemoteStore
+from node.store.tiering.segment import PieceRef
+from quorumq.v1.admin_pb2 import NodeInfo
+
+REPORT = peer_method("tiering.report", Empty, NodeInfo)  # It fills the fields about the store.
+RECHECK_DAMAGE_S = 60.0
+_RECHECKED_PIECES_MAX = _REPORTED_OBJECTS_MAX = 16
+_PARTITIONS_PER_YIELD = 64
+_READING = "reading"
+
+
+class _Watch:
+    """Spares a partition the searches for work while their result cannot change."""
+
+    __slots__ = ("applied_index", "led", "quiet_until_ms", "removed")
+
+    def __init__(self, led: LedPartition) -> None:
+        self.led = led
+        self.applied_index = 0
+        self.quiet_until_ms = 0.0
+        self.removed: tuple[str, int] | None = None  # See `_removal_state`.
+
+
+class TieringService:
+    """Decides which partitions upload and which are swept. Without a `store` it only reports.
+
+    `damaged` starts the repair of a replica, and `repair` waits for its outcome.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        catalog: TopicCatalog,
+        replicas: LocalReplicas,
+        counters: NodeCounters,
+        tasks: TaskGroup,
+        *,
+        store: RemoteStore | None,
+        cache: RemoteCache,
+        damaged: Callable[[LocalReplica, StorageError], None],
+        repair: Callable[[LocalReplica, StorageError], Awaitable[bool]],
+        interval_ms: int,
+    ) -> None:
+        self._cluster = cluster
+        self._catalog = catalog
+        self._replicas = replicas
+        self._counters = counters
+        self._tasks = tasks
+        self._cache = cache
+        self._interval_s = interval_ms / 1000
+        self._duties = KeyedTasks(tasks, "tiering")
+        self._agreement = agreement = StoreAgreement(cluster, catalog, store)
+        self._problems = problems = StoreProblems()
+        self._damaged = DamagedObjects(catalog, replicas)
+        self._led: dict[int, _Watch] = {}  # by group
+        self._tiered: list[_Watch] = []  # those with a local retention or with remote records
+        self._surveyed: tuple[int, ...] = ()
+        self._has_store = store is not None
+        cluster.calls.serve(REPORT, self._report)
+        if store is None:
+            return
+        self._collector = collector = ObjectCollector(
+            cluster, catalog, replicas, store, agreement, problems, led=self._find, damaged=damaged
+        )
+        self._uploader = Uploader(
+            cluster,
+            store,
+            agreement,
+            collector,
+            problems,
+            is_tiered=self._is_tiered,
+            repair=repair,
+            interval_s=self._interval_s,
+        )
+        cache.on_fetch, cache.check_store = self._fetched, agreement.check_own
+        cluster.on_change(self._catalog_changed)
+        cluster.watch_leaders(self._leader_changed)
+
+    def start(self) -> None:
+        """Is called once the node belongs to a cluster."""
+        self._tasks.start(self._run(), name="tiering")
+        if self._has_store:
+            self._tasks.start(self._collector.sweep(), name="sweep objects")
+            self._tasks.start(self._collector.delete(), name="delete objects")
+
+    def status(self) -> TieringStatus:
+        if not self._has_store:
+            if self._agreement.is_in_use:
+                return TieringStatus(problem=f"offloaded records cannot be read: {NO_STORE}")
+            return TieringStatus(problem=KEEPS_ALL_RECORDS if self._tiered else "")
+        self._damaged.pieces()
+        return TieringStatus(
+            has_store=True,
+            problem=self._problems.oldest,
+            damaged_objects=tuple(self._damaged.names()),
+            offloaded_objects=self._uploader.offloaded_objects,
+            offloaded_bytes=self._uploader.offloaded_bytes,
+            upload_failures=self._uploader.failures,
+            deleted_objects=self._collector.deleted_objects,
+            reads=self._cache.requests,
+            read_bytes=self._cache.fetched_bytes,
+            read_failures=self._cache.failures,
+            cached_bytes=self._cache.cached_bytes,
+        )
+
+    async def _report(self, _request: Empty) -> NodeInfo:
+        status = self.status()
+        return NodeInfo(
+            has_remote_store=status.has_store,
+            remote_store_problem=status.problem,
+            damaged_remote_objects=status.damaged_objects[:_REPORTED_OBJECTS_MAX],
+        )
+
+    # --- partitions ------------------------------------------------------------------------------
+
+    async def _run(self) -> None:
+        was_in_use: bool | None = None
+        async for _ in every(self._interval_s, at_once=True):
+            await self._survey()
+            if not self._has_store:
+                continue
+            if was_in_use != self._agreement.is_in_use:
+                was_in_use = self._agreement.is_in_use
+                self._duties.start(_READING, self._check_store)
+            async for watch in PacedItems(self._tiered, _PARTITIONS_PER_YIELD):
+                if watch.led.is_current:
+                    self._look_at(watch)
+
+    async def _survey(self) -> None:
+        """Follows elections and changes of the settings."""
+        catalog, counters = self._catalog, self._counters
+        state = catalog.edits, counters.elections_won, counters.elections_lost
+        if state == self._surveyed:
+            return
+        self._surveyed, led, tiered = state, {}, []
+        partitions = [local for local in self._replicas.led() if local.store.can_offload]
+        async for local in PacedItems(partitions, _PARTITIONS_PER_YIELD):
+            if not local.store.leader_term or (limits := self._limits_of(local)) is None:
+                continue
+            if self._has_store or any(limits):
+                watch = led[local.group_id] = self._watch_of(local)
+                watch.led.limits, watch.applied_index = limits, 0
+                if any(limits) or local.store.remote or watch.led in self._duties.running:
+                    tiered.append(watch)
+        self._led, self._tiered = led, tiered
+
+    def _limits_of(self, local: LocalReplica) -> LocalLimits | None:
+        """Returns None if the topic is deleted."""
+        topic = self._catalog.topic(local.topic)
+        return None if topic is None else local_limits(effective_settings(self._catalog, topic))
+
+    def _is_tiered(self, local: LocalReplica) -> bool:
+        return any(self._limits_of(local) or ())
+
+    def _watch_of(self, local: LocalReplica) -> _Watch:
+        if (watch := self._led.get(local.group_id)) is not None and watch.led.is_current:
+            return watch
+        if self._has_store:  # A former leader may have left objects behind.
+            self._collector.request_sweep(local.group_id)
+        return _Watch(LedPartition(self._replicas, local))
+
+    def _find(self, group_id: int) -> LedPartition | None:
+        watch = self._led.get(group_id)
+        return watch.led if watch is not None and watch.led.is_current else None
+
+    def _look_at(self, watch: _Watch) -> None:
+        led, store = watch.led, watch.led.local.store
+        machine, now_ms = store.machine, self._cluster.time.now_ms()
+        if watch.applied_index == machine.applied_index and now_ms < watch.quiet_until_ms:
+            return
+        watch.applied_index, watch.quiet_until_ms = machine.applied_index, 0
+        if self._uploader.has_work(led):
+            self._duties.start(led, self._uploader.run, led)
+        with suppress(CorruptRow):  # Retention has it repaired.
+            if store.remote and watch.removed != (removed := _removal_state(led.local)):
+                watch.removed = removed
+                self._collector.request_sweep(store.group_id)
+            if led not in self._duties.running:
+                watch.quiet_until_ms = _aged_at_ms(led)
+
+    def _catalog_changed(self, changes: Changes) -> None:
+        if changes.everything or any(map(self._catalog.is_group_deleted, changes.groups)):
+            self._collector.request_sweep(CONTROLLER_GROUP_ID)
+
+    def _leader_changed(self, group_id: int) -> None:
+        if group_id == CONTROLLER_GROUP_ID:
+            self._collector.request_sweep(group_id)
+
+    # --- reads -----------------------------------------------------------------------------------
+
+    def _fetched(self, ref: PieceRef, failure: RemoteFailure | None) -> None:
+        if failure is None or isinstance(failure, RemoteDamaged):
+            self._damaged.note(ref, failure)
+        if isinstance(failure, RemoteDamaged):
+            self._duties.start("damage", self._recheck_damage)
+        if failure is not None:
+            self._duties.start(_READING, self._check_store)
+
+    async def _check_store(self) -> None:
+        """Reports the store until it works, even if no client tries to read any more."""
+        failures = 0
+        while True:
+            try:
+                await self._agreement.check_own()
+            except StoreFailed as error:
+                self._problems.report(_READING, f"offloaded records cannot be read: {error}")
+                await asyncio.sleep(retry_pause_s(failures := failures + 1))
+            else:
+                self._problems.clear(_READING)
+                return
+
+    async def _recheck_damage(self) -> None:
+        """Notices when an operator has put an object back."""
+        async for _ in every(RECHECK_DAMAGE_S):
+            if not (pieces := self._damaged.pieces()):
+                return
+            for ref in pieces[:_RECHECKED_PIECES_MAX]:
+                self._cache.request(ref)  # A prefetch would be skipped after an outage.
+
+
+def _removal_state(local: LocalReplica) -> tuple[str, int]:
+    """Returns a value that changes whenever a segment may have lost its last record."""
+    machine, first = local.store.machine, next(local.store.remote_segments(), None)
+    hole_bytes = machine.holes.stored_bytes - machine.holes.above(machine.remote.end_offset)[1]
+    return first.name if first else f"below {machine.remote.end_offset}", hole_bytes
+
+
+def _aged_at_ms(led: LedPartition) -> float:
+    """Returns when the next batch to offload exceeds the local retention. Raises CorruptRow."""
+    age_ms = led.limits.age_ms
+    first = first_movable(led.local.store) if age_ms else None
+    return inf if first is None else first.append_time_ms + age_ms

@@ -1,0 +1,254 @@
+"""Uploads the batches that exceed the local retention of a partition, and proposes their Offload.
+
+A partition builds its next segment while earlier ones are on their way, and proposes them in order.
+After any failure it begins again at the replicated boundary.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+
+from cluster import features
+from cluster.api import (
+    Cluster,
+    ProposalLost,
+    ProposalOutcomeUnknown,
+    RaftRefused,
+    Throttled,
+    Transfer,
+    TransferKind,
+)
+from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
+from cluster.tasks import TaskGroup
+from node.base.background.timing import RETRY_S, SLOW_RETRY_S, poll_until, retry
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.log.tiering.agreement import StoreAgreement
+from node.log.tiering.collector import ObjectCollector
+from node.log.tiering.health import StoreProblems, retry_pause_s
+from node.log.tiering.led import LedPartition
+from node.log.tiering.names import Upload, group_folder, segment_name
+from node.partition.commands import UNSTAMPED, Offload, RemoteSegment
+from node.partition.mirrors.table import Role
+from node.store.metadata.partition_router import propose
+from node.store.objects.store import StoreFailed
+from node.store.replica import offloads
+from node.store.replica.local import LocalReplica
+from node.store.replica.offloads import SegmentDraft, due_segment
+from node.store.tiering.remote import RemoteStore
+
+SEGMENTS_IN_MEMORY_MAX = 3  # per node
+_UNCOMMITTED_SEGMENTS_MAX = 4  # per partition
+_PUT_RETRY_S = 2.0  # For so long a put is repeated, which is cheaper than building it again.
+_BULK_BYTES = 1 << 20  # A partition that uploads less at a time waits for the next interval.
+_HARMLESS_FAILURES_MAX = 5  # Trims and elections also make attempts fail.
+_NOT_PROPOSED = (RaftRefused, ProposalLost, ProposalOutcomeUnknown, RequestRefused)
+
+
+@dataclass(slots=True)
+class _Outgoing:
+    """Holds a built segment. `data` is dropped once it is in the store."""
+
+    segment: RemoteSegment
+    data: bytes | None
+
+
+def _fills_segment(led: LedPartition) -> bool:
+    """Also returns True if waiting is pointless."""
+    try:
+        return not led.is_current or led.excess_bytes() >= offloads.SEGMENT_BYTES
+    except CorruptRow:
+        return True
+
+
+class Uploader:
+    """Serves all partitions of a node. They take turns, segment by segment."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        store: RemoteStore,
+        agreement: StoreAgreement,
+        collector: ObjectCollector,
+        problems: StoreProblems,
+        *,
+        is_tiered: Callable[[LocalReplica], bool],
+        repair: Callable[[LocalReplica, StorageError], Awaitable[bool]],
+        interval_s: float,
+    ) -> None:
+        self.offloaded_objects = self.offloaded_bytes = self.failures = 0
+        self._cluster = cluster
+        self._store = store
+        self._agreement = agreement
+        self._collector = collector
+        self._problems = problems
+        self._is_tiered = is_tiered
+        self._repair = repair
+        self._interval_s = interval_s
+        self._memory = asyncio.Semaphore(SEGMENTS_IN_MEMORY_MAX)
+
+    def has_work(self, led: LedPartition) -> bool:
+        try:
+            return self._draft(led) is not None
+        except CorruptRow:
+            return True  # `run` has it repaired.
+
+    async def run(self, led: LedPartition) -> None:
+        """Returns when nothing is due, or the term ends. A busy partition is followed closely, so
+        that it exceeds its local retention by little more than a segment. It waits for that much,
+        because each object costs five requests, however small it is."""
+        while True:
+            before = led.offloaded_bytes
+            await self._upload_with_retries(led)
+            if led.offloaded_bytes - before < _BULK_BYTES:
+                return
+            await poll_until(partial(_fills_segment, led), RETRY_S, Deadline(self._interval_s))
+
+    async def _upload_with_retries(self, led: LedPartition) -> None:
+        group_id, failures = led.local.group_id, 0
+        with self._cluster.host.transfers.track(TransferKind.UPLOAD, group_id) as transfer:
+            try:
+                while self.has_work(led):
+                    before, done = led.offloaded_bytes, transfer.done_bytes
+                    if (problem := await self._attempt(led, transfer, failures > 0)) is None:
+                        break
+                    done += led.offloaded_bytes - before
+                    transfer.take_back(max(0, transfer.done_bytes - done))
+                    failures = 1 if led.offloaded_bytes > before else failures + 1
+                    if not problem and failures > _HARMLESS_FAILURES_MAX:
+                        problem = f"group {group_id} does not commit its uploads"
+                    if problem and led.is_current:
+                        self.failures += 1
+                        self._problems.report(led, f"records cannot be offloaded: {problem}")
+                    await asyncio.sleep(retry_pause_s(failures))
+            finally:
+                self._problems.clear(led)
+
+    async def _attempt(self, led: LedPartition, transfer: Transfer, has_failed: bool) -> str | None:
+        """Returns None after a success, or else the problem, which is empty if it is harmless."""
+        try:
+            transfer.total_bytes = transfer.done_bytes + led.excess_bytes()
+            if has_failed or not self._agreement.is_in_use:
+                await self._prepare(led)
+            await self._upload_backlog(led, transfer)
+        except StoreFailed as error:
+            return str(error)
+        except (CorruptEntry, CorruptRow) as error:
+            is_repaired = not led.is_current or await self._repair(led.local, error)
+            return "" if is_repaired else f"group {led.local.group_id}: {error}"
+        except _NOT_PROPOSED:
+            return ""
+        return None
+
+    async def _prepare(self, led: LedPartition) -> None:
+        """A failure keeps its turn a while, which bounds the requests of many partitions."""
+        async with self._memory:
+            led.require_current()
+            try:
+                await self._agreement.prepare(led.local.raft)
+            except StoreFailed:
+                await asyncio.sleep(SLOW_RETRY_S / 4)
+                raise
+
+    async def _upload_backlog(self, led: LedPartition, transfer: Transfer) -> None:
+        """Records that arrive meanwhile are included only while they fill large segments."""
+        goal, after, is_bulk = led.local.store.machine.next_offset, 0, False
+        started: list[asyncio.Task[None]] = []
+        async with TaskGroup("upload") as tasks:
+            while (after < goal or is_bulk) and self._draft(led, after):
+                if len(started) == _UNCOMMITTED_SEGMENTS_MAX:
+                    await asyncio.wait([started.pop(0)])
+                await self._memory.acquire()
+                try:
+                    if (outgoing := await self._build(led, after, transfer)) is None:
+                        self._memory.release()
+                        return
+                    work = self._offload(led, outgoing, started[-1:])
+                    started.append(tasks.start(work, name="segment"))
+                except BaseException:
+                    self._memory.release()
+                    raise
+                started[-1].add_done_callback(partial(self._release, outgoing))
+                after = outgoing.segment.next_offset
+                is_bulk = outgoing.segment.object_bytes >= _BULK_BYTES
+
+    def _release(self, outgoing: _Outgoing, _task: object = None) -> None:
+        if outgoing.data is not None:
+            outgoing.data = None
+            self._memory.release()
+
+    def _draft(self, led: LedPartition, after: int = 0) -> SegmentDraft | None:
+        """Raises CorruptRow."""
+        store, (local_bytes, local_ms) = led.local.store, led.limits
+        if not led.is_current or not (local_bytes or local_ms):
+            return None
+        is_copy = store.machine.mirror.role == Role.COPY  # It has the version of its source.
+        versioned = self._cluster.catalog.counters if is_copy else store.machine
+        if versioned.machine_version < features.TIERING:
+            return None
+        return due_segment(store, local_bytes=local_bytes, local_ms=local_ms, after=after)
+
+    async def _build(self, led: LedPartition, after: int, transfer: Transfer) -> _Outgoing | None:
+        if (draft := self._draft(led, after)) is None:
+            return None
+        total, is_complete = transfer.done_bytes + led.excess_bytes(after), False
+        transfer.advance(0, added_bytes=max(0, total - transfer.total_bytes))
+        transfer.total_bytes = total
+        while not is_complete:
+            size, is_complete = draft.size, draft.fill()
+            await self._pace(led, transfer, draft.size - size)
+            await asyncio.sleep(0)
+            led.require_current()
+        folder = group_folder(self._cluster.catalog.cluster_id, led.local.group_id)
+        upload = Upload(draft.next_offset, led.term)
+        bits = self._cluster.platform.random.randrange(0, 1 << 64)
+        built = draft.finish(segment_name(folder, draft.base_offset, upload, bits))
+        return None if built is None else _Outgoing(*built)
+
+    async def _pace(self, led: LedPartition, transfer: Transfer, size: int) -> None:
+        """Advances in slices, since a block can take many seconds under a low limit."""
+        while size > 0 and led.is_current:
+            part = min(size, self._cluster.host.transfers.slice_bytes or size)
+            await transfer.pace(part, unless=lambda: not led.is_current)
+            transfer.advance(part)
+            size -= part
+
+    async def _offload(
+        self, led: LedPartition, outgoing: _Outgoing, earlier: list[asyncio.Task[None]]
+    ) -> None:
+        segment, may_commit = outgoing.segment, False
+        try:
+            await self._put(outgoing)
+            await self._agreement.confirm(led.local.raft, segment.name)
+            if earlier:
+                await asyncio.wait(earlier)
+                earlier.pop().result()
+            may_commit = True
+            try:
+                await retry(partial(self._propose, led, segment), Deadline(HOLD_S), on=Throttled)
+            except (RaftRefused, RequestRefused):
+                may_commit = False
+                raise
+        finally:
+            if not may_commit:
+                self._collector.abandon(segment.name)
+        self._problems.clear(led)
+        self.offloaded_objects += 1
+        self.offloaded_bytes += segment.object_bytes
+        led.offloaded_bytes += segment.object_bytes
+
+    async def _put(self, outgoing: _Outgoing) -> None:
+        assert outgoing.data is not None
+        put = partial(self._store.put, outgoing.segment.name, outgoing.data)
+        await retry(put, Deadline(_PUT_RETRY_S), on=StoreFailed, pause_s=_PUT_RETRY_S / 4)
+        self._release(outgoing)
+
+    async def _propose(self, led: LedPartition, segment: RemoteSegment) -> None:
+        """The collector relies on an object being proposed only in the term that it names."""
+        led.require_current()
+        if not self._is_tiered(led.local):  # Remote records would hold up a compaction.
+            raise RequestRefused("OPERATION_CONFLICT", "the topic is no longer tiered")
+        await propose(led.local, Offload(UNSTAMPED, segment))

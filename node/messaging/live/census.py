@@ -1,0 +1,81 @@
+"""Counts the live subscriptions of the whole cluster, by topic or by pattern."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from cluster.api import Cluster, peer_method
+from node.base.filters.globs import compile_pattern, match_cost_us
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.fan_out import ask_each
+from node.base.work.runners import PacedWork
+from node.base.work.steps import STEP_US, Steps, mapped
+from node.messaging.live.model import Space, SpaceKind
+from node.messaging.live.service import LiveFanOut
+from node.v1 import live_pb2 as pb
+
+_CENSUS = peer_method("live.census", pb.LiveCensusRequest, pb.LiveCensusResponse)
+
+CENSUS_BYTES_MAX = 4 << 20  # of the names on one node, each with 8 bytes more
+_ANSWER_S = 2.0
+
+
+class LiveCensus:
+    """Asks each node that is alive. One that does not answer counts as having no subscribers."""
+
+    def __init__(self, cluster: Cluster, live: LiveFanOut, work: PacedWork) -> None:
+        self._cluster = cluster
+        self._live = live
+        self._work = work
+        cluster.calls.serve(_CENSUS, self._serve)
+
+    async def topics(self, space: Space, glob: str) -> dict[str, int]:
+        """Returns the subscriptions of each topic that has some and matches the glob."""
+        compile_pattern(glob.encode("latin-1"))  # This refuses a long one.
+        return await self._ask(space, pb.LiveCensusRequest(glob=glob))
+
+    async def named(self, space: Space, topics: Iterable[str]) -> dict[str, int]:
+        return await self._ask(space, pb.LiveCensusRequest(only=pb.LiveNames(names=topics)))
+
+    async def patterns(self, space: Space) -> dict[str, int]:
+        return await self._ask(space, pb.LiveCensusRequest(of_patterns=True, glob="*"))
+
+    async def _ask(self, space: Space, request: pb.LiveCensusRequest) -> dict[str, int]:
+        cluster, totals = self._cluster, dict[str, int]()
+        request.kind, request.namespace = space
+
+        def add(counted: tuple[str, int]) -> None:
+            totals[counted[0]] = totals.get(counted[0], 0) + counted[1]
+
+        async def ask(node_id: int) -> None:
+            if answer := await cluster.calls.try_ask(node_id, _CENSUS, request, _ANSWER_S):
+                if answer.is_too_large:
+                    text = f"the names on one node exceed {CENSUS_BYTES_MAX} bytes"
+                    raise RequestRefused("QUOTA", text, retriable=False)
+                await self._work.run(mapped(add, zip(answer.names, answer.counts, strict=True), 1))
+
+        await ask_each([cluster.node_id, *filter(cluster.is_alive, cluster.peers)], ask)
+        return totals
+
+    async def _serve(self, request: pb.LiveCensusRequest) -> pb.LiveCensusResponse:
+        return await self._work.run(self._counting(request))
+
+    def _counting(self, request: pb.LiveCensusRequest) -> Steps[pb.LiveCensusResponse]:
+        response = pb.LiveCensusResponse()
+        subscribers = self._live.subscribers(Space(SpaceKind(request.kind), request.namespace))
+        if subscribers is None:
+            return response
+        table = subscribers.by_pattern if request.of_patterns else subscribers.by_topic
+        is_named = request.HasField("only")
+        glob = b"*" if is_named else request.glob.encode("latin-1")
+        matches, size, spent_us = compile_pattern(glob).fullmatch, 0, 0
+        for name in dict.fromkeys(request.only.names) if is_named else list(table):
+            if (found := table.get(name)) and matches(name.encode("latin-1")):
+                if (size := size + len(name) + 8) > CENSUS_BYTES_MAX:
+                    return pb.LiveCensusResponse(is_too_large=True)
+                response.names.append(name)
+                response.counts.append(len(found))
+            if (spent_us := spent_us + 1 + match_cost_us(len(glob), len(name))) >= STEP_US:
+                yield spent_us
+                spent_us = 0
+        return response

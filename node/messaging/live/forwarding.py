@@ -1,0 +1,123 @@
+"""Sends live messages to one other node, unless that node has no subscribers in their space."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from cluster.api import Cluster, PeerError, peer_method
+from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.counters import NodeCounters
+from node.messaging.live.gaps import GapReporter
+from node.messaging.live.link import OrderedLink, Parcel
+from node.messaging.live.model import Counted, LiveMessage, Space
+from node.messaging.live.subscribers import size_of
+from node.v1 import live_pb2 as pb
+
+FORWARD = peer_method("live.forward", pb.LiveForwardRequest, pb.LiveForwardResponse)
+
+# A node that reports a space as empty gets none of its messages for so long, unless it announces
+# a subscriber. All nodes must agree on this.
+QUIET_S = 1.0
+# Messages wait so long for a node that does not answer. Their publishers do not.
+SILENCE_S_MAX = 5.0
+
+
+@dataclass(slots=True, eq=False)
+class _Forwarded(Parcel):
+    message: LiveMessage
+    done: Counted | None  # None once it has been called
+
+
+class LiveLink(OrderedLink[_Forwarded, pb.LiveForwardRequest, pb.LiveForwardResponse]):
+    def __init__(
+        self, node_id: int, cluster: Cluster, counters: NodeCounters, tasks: TaskGroup
+    ) -> None:
+        super().__init__(node_id, cluster, tasks, FORWARD, SILENCE_S_MAX)
+        self._cluster = cluster
+        self._counters = counters
+        self._gaps = GapReporter(node_id, cluster, tasks)
+        self._quiet_until: dict[Space, float] = {}
+        # It is 0 if an announcement has overtaken the answer to the request in flight.
+        self._answer_counts_until = 0.0
+
+    def accepts(self, message: LiveMessage) -> bool:
+        """Returns whether to submit a message. If the node has long been silent, it misses it."""
+        if self._quiet_until.get(message.space, 0.0) > (now := self._now()):
+            return False
+        if is_silent := self._cluster.silence_ms(self._node_id) >= SILENCE_S_MAX * 1000:
+            self._gaps.note(message, now)
+        return not is_silent
+
+    def subscriber_announced(self) -> None:
+        self._quiet_until.clear()
+        self._answer_counts_until = 0.0
+
+    def submit(self, message: LiveMessage, done: Counted | None) -> None:
+        parcel = _Forwarded(size_of(message), self._now(), False, message, done)
+        try:
+            if not self._fits(parcel):
+                return self._drop(parcel)
+            self._waiting[self._node_id].append(parcel)
+        except TaskGroupClosing:
+            return self._drop(parcel)
+        if not (self.is_answered and self._cluster.is_alive(self._node_id)):
+            _report(parcel, 0)
+        return None
+
+    def _request(
+        self, batch: Sequence[_Forwarded], token: bytes, sequence: int
+    ) -> pb.LiveForwardRequest:
+        self._answer_counts_until = self._now() + QUIET_S
+        request = pb.LiveForwardRequest(
+            sender_token=token, sequence=sequence, node_id=self._cluster.node_id
+        )
+        space = None
+        for parcel in batch:
+            message = parcel.message
+            if message.space != space:
+                space = message.space
+                run = request.runs.add(kind=space.kind, namespace=space.namespace)
+            run.topics.append(message.topic)
+            run.data.append(message.data)
+        return request
+
+    def _answered(self, batch: Sequence[_Forwarded], response: pb.LiveForwardResponse) -> None:
+        self._counters.live_forwarded_messages += len(batch)
+        self._keep_quiet([batch[position] for position in response.in_empty_space])
+        for parcel, count in zip(batch, response.counts, strict=True):
+            self._end(parcel)
+            _report(parcel, count)
+
+    def _unanswered(self, parcels: Sequence[_Forwarded], error: PeerError) -> None:
+        is_older_release = error.code == "UNIMPLEMENTED"
+        if is_older_release:
+            self._keep_quiet(parcels)
+        for parcel in parcels:
+            if is_older_release:
+                self._end(parcel)
+            elif self._is_overdue(parcel):
+                self._drop(parcel)
+            _report(parcel, 0)
+
+    def _stopped(self, parcel: _Forwarded) -> None:
+        self._drop(parcel)
+
+    def _keep_quiet(self, parcels: Sequence[_Forwarded]) -> None:
+        if parcels:
+            now = self._now()
+            self._quiet_until = {one: at for one, at in self._quiet_until.items() if at > now}
+            for parcel in parcels:
+                self._quiet_until[parcel.message.space] = self._answer_counts_until
+
+    def _drop(self, parcel: _Forwarded) -> None:
+        if self._end(parcel):
+            self._counters.live_dropped_messages += 1
+            self._gaps.note(parcel.message, parcel.queued_at)
+        _report(parcel, 0)
+
+
+def _report(parcel: _Forwarded, count: int) -> None:
+    if (done := parcel.done) is not None:
+        parcel.done = None
+        done(count)

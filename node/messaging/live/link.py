@@ -1,0 +1,169 @@
+"""Carries messages that are only in memory to another node: batched, in order, and at most once.
+
+Live messages and those of transient queues travel this way.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+from cluster.api import Cluster, PeerError, PeerMethod
+from cluster.tasks import TaskGroup
+from node.base.background.coalescer import Coalescer
+from node.base.background.timing import RETRY_S
+
+LINK_BYTES_MAX = 32 << 20
+
+_BATCH_BYTES = 512 << 10
+_ATTEMPT_S = 1.0
+_SENDERS_MAX = 1_000
+
+
+@dataclass(slots=True, eq=False)
+class Parcel:
+    """Is one message on a link."""
+
+    size: int
+    queued_at: float
+    is_ended: bool
+
+
+P = TypeVar("P", bound=Parcel)
+Q = TypeVar("Q")  # a request
+R = TypeVar("R")  # a response
+
+
+class OrderedLink(ABC, Generic[P, Q, R]):
+    """Sends to one node, with one numbered request in flight. It repeats the request until it is
+    answered, or until the subclass has ended all its parcels."""
+
+    def __init__(
+        self,
+        node_id: int,
+        cluster: Cluster,
+        tasks: TaskGroup,
+        method: PeerMethod[Q, R],
+        hold_s: float,
+    ) -> None:
+        self.used_bytes = 0
+        self.is_answered = True  # the latest attempt
+        self._node_id = node_id
+        self._calls = cluster.calls
+        self._method = method
+        self._hold_s = hold_s
+        self._now = asyncio.get_running_loop().time
+        self._token = secrets.token_bytes(12)
+        self._sequence = 0
+        self._waiting = Coalescer(tasks, f"{method.name} {node_id}", self._send_next, self._stopped)
+        self._attempt_ended = asyncio.Event()
+
+    @property
+    def is_congested(self) -> bool:
+        """Returns whether all senders should wait. A silent node must not hold up everybody."""
+        return self.is_answered and self.used_bytes >= LINK_BYTES_MAX // 4
+
+    async def room(self) -> None:
+        while self.is_congested:
+            self._attempt_ended.clear()
+            await self._attempt_ended.wait()
+
+    @abstractmethod
+    def _request(self, batch: Sequence[P], token: bytes, sequence: int) -> Q: ...
+
+    @abstractmethod
+    def _answered(self, batch: Sequence[P], response: R) -> None:
+        """Must end every parcel of the batch."""
+
+    @abstractmethod
+    def _unanswered(self, parcels: Sequence[P], error: PeerError) -> None:
+        """Gets all parcels after a failed attempt, and ends those that shall wait no longer."""
+
+    @abstractmethod
+    def _stopped(self, parcel: P) -> None:
+        """Ends a parcel because this node stops."""
+
+    def _belongs_with(self, _parcel: P, _previous: P, /) -> bool:
+        """Returns whether two consecutive parcels must be in one batch."""
+        return False
+
+    def _fits(self, parcel: P) -> bool:
+        """Counts a new parcel. If it does not fit, the caller must end it."""
+        self.used_bytes += parcel.size
+        return self.used_bytes <= LINK_BYTES_MAX
+
+    def _is_overdue(self, parcel: P) -> bool:
+        return parcel.queued_at + self._hold_s <= self._now()
+
+    def _end(self, parcel: P) -> bool:
+        """Returns False if the parcel has ended before."""
+        if parcel.is_ended:
+            return False
+        parcel.is_ended = True
+        self.used_bytes -= parcel.size
+        return True
+
+    async def _send_next(self, _node_id: int, waiting: deque[P]) -> None:
+        batch: list[P] = []
+        size = 0
+        while waiting and (size < _BATCH_BYTES or self._belongs_with(waiting[0], batch[-1])):
+            batch.append(waiting.popleft())
+            size += batch[-1].size
+        try:
+            await self._send(batch, waiting)
+        except asyncio.CancelledError:
+            for parcel in batch:
+                self._stopped(parcel)
+            self._end_attempt(is_answered=False)
+            raise
+
+    async def _send(self, batch: list[P], waiting: deque[P]) -> None:
+        self._sequence += 1
+        request = self._request(batch, self._token, self._sequence)
+        while True:
+            # The timeout grows with the wait so far, so that a slow node gets the time it needs.
+            timeout_s = max(_ATTEMPT_S, min(self._hold_s / 4, self._now() - batch[0].queued_at))
+            try:
+                response = await self._calls.ask(
+                    self._node_id, self._method, request, timeout_s=timeout_s
+                )
+            except PeerError as error:
+                self._end_attempt(is_answered=False)
+                await asyncio.sleep(RETRY_S)
+                self._unanswered([one for one in (*batch, *waiting) if not one.is_ended], error)
+                remaining = [parcel for parcel in waiting if not parcel.is_ended]
+                waiting.clear()
+                waiting.extend(remaining)
+                if all(parcel.is_ended for parcel in batch):
+                    return
+            else:
+                self._end_attempt(is_answered=True)
+                return self._answered(batch, response)
+
+    def _end_attempt(self, *, is_answered: bool) -> None:
+        self.is_answered = is_answered
+        self._attempt_ended.set()
+
+
+class LatestAnswers(Generic[R]):
+    """Lets the receiver of links give a repeated request its first answer again."""
+
+    def __init__(self) -> None:
+        self._latest: dict[bytes, tuple[int, R]] = {}  # by sender
+
+    def repeated(self, token: bytes, sequence: int) -> R | None:
+        """Returns None for a new request. Nobody waits for the answer to one that is older than the
+        latest, which would break the order."""
+        latest = self._latest.get(token)
+        return latest[1] if latest is not None and sequence <= latest[0] else None
+
+    def remember(self, token: bytes, sequence: int, answer: R) -> None:
+        self._latest.pop(token, None)
+        self._latest[token] = sequence, answer
+        if len(self._latest) > _SENDERS_MAX:
+            del self._latest[next(iter(self._latest))]

@@ -1,0 +1,64 @@
+"""Defines what publishers and subscribers of live messages exchange."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import Any, NamedTuple, Protocol
+
+# It gets the number of deliveries on all nodes that have answered.
+Counted = Callable[[int], None]
+
+
+class SpaceKind(IntEnum):
+    """Nodes exchange these numbers. MQTT has two kinds, so that a message at QoS 1 or 2 does not
+    travel to a node whose sessions all get it from their queues."""
+
+    CHANNELS = 1
+    SHARD_CHANNELS = 2
+    MQTT_QOS_0 = 3
+    MQTT_QOS_1_2 = 4
+    TEMPORARY_TOPIC = 5  # Its space exists on one node, and has an id for a namespace.
+
+
+class Space(NamedTuple):
+    """Contains topics. A message reaches only the subscribers of its own space."""
+
+    kind: SpaceKind
+    namespace: str
+
+
+@dataclass(slots=True, eq=False)
+class LiveMessage:
+    """All subscribers of a node get the same object. They may keep what they derive from `data`
+    in `derived`, so that it is parsed or encoded once. One that does costly work adds that to
+    `spent_us`."""
+
+    space: Space
+    topic: str
+    data: bytes
+    derived: Any = None
+    spent_us: int = 0
+
+
+class Subscriber(Protocol):
+    def deliver_live(self, message: LiveMessage, matches: Sequence[LiveSubscription], /) -> int:
+        """Takes a message once, with all its subscriptions that match, and returns the number of
+        deliveries. It must not wait or raise, and bounds what it keeps."""
+
+
+@dataclass(slots=True, eq=False)
+class LiveSubscription:
+    """`pattern` is a topic, unless `has_wildcards`. It is then a topic filter in MQTT's spaces, and
+    a glob of Latin-1 characters in the others. `options` belong to the subscriber.
+    `on_gap` is called if another node reports that a matching message has not arrived."""
+
+    space: Space
+    pattern: str
+    has_wildcards: bool
+    subscriber: Subscriber
+    options: Any = None
+    is_active: bool = False
+    on_gap: Callable[[], None] | None = None
+    active_since: float = 0.0  # loop time

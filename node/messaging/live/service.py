@@ -1,0 +1,213 @@
+"""Publishes live messages to the subscribers of all nodes, and keeps those of this node.
+
+A message goes to every node that may have subscribers in its space, and each node matches it
+against its own. Subscriptions therefore never leave their node. A node that has reported a space as
+empty announces its first subscriber there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+
+from google.protobuf.empty_pb2 import Empty
+
+from cluster.api import Cluster, PeerError, peer_method
+from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.background.timing import QUICK_RETRY_S, poll_until, retry, wait_at_most
+from node.base.counters import NodeCounters
+from node.base.work.runners import PacedWork
+from node.messaging.live.forwarding import FORWARD, QUIET_S, LiveLink
+from node.messaging.live.gaps import ATTEMPT_S, GAPS
+from node.messaging.live.link import LINK_BYTES_MAX, LatestAnswers
+from node.messaging.live.model import Counted, LiveMessage, LiveSubscription, Space, SpaceKind
+from node.messaging.live.subscribers import SpaceSubscribers, size_of
+from node.v1 import live_pb2 as pb
+
+_ANNOUNCE = peer_method("live.announce", pb.LiveAnnouncement, Empty)
+
+# A node counts a report as valid for longer than its holder, because clocks run at different rates.
+_REPORTED_S = QUIET_S + 0.1
+_ROOM_POLL_S = 0.005
+
+
+class LiveFanOut:
+    """Messages that are published through one node keep their order within a space, and arrive at
+    most once. They are lost only if a node is silent for seconds, or `has_room` is ignored."""
+
+    def __init__(
+        self, cluster: Cluster, work: PacedWork, counters: NodeCounters, tasks: TaskGroup
+    ) -> None:
+        self.counters = counters
+        self._cluster = cluster
+        self._work = work
+        self._tasks = tasks
+        self._now = asyncio.get_running_loop().time
+        self._spaces: dict[Space, SpaceSubscribers] = {}
+        self._links: dict[int, LiveLink] = {}
+        self._answers = LatestAnswers[asyncio.Future[pb.LiveForwardResponse]]()
+        self._reported_until: dict[int, float] = {}  # by node, which may skip some space so long
+        self._earlier_run_until = self._now() + _REPORTED_S
+        self._announcements: dict[asyncio.Task[None], None] = {}
+        cluster.calls.serve(FORWARD, self._serve_forward)
+        cluster.calls.serve(_ANNOUNCE, self._serve_announcement)
+        cluster.calls.serve(GAPS, self._serve_gaps)
+
+    # --- subscribing
+
+    def subscribe(self, subscription: LiveSubscription) -> None:
+        """Takes effect on this node at once, and on the others when `announced` returns."""
+        space = subscription.space
+        if (subscribers := self._spaces.get(space)) is None:
+            subscribers = self._spaces[space] = SpaceSubscribers(space.kind)
+            if space.kind is not SpaceKind.TEMPORARY_TOPIC:
+                self._announce()
+        subscription.active_since = self._now()
+        subscribers.add(subscription)
+        self.counters.live_subscriptions_now += 1
+
+    def unsubscribe(self, subscription: LiveSubscription) -> None:
+        """Nothing is delivered for it afterwards. A second call does nothing."""
+        if subscription.is_active:
+            subscribers = self._spaces[subscription.space]
+            subscribers.remove(subscription)
+            self.counters.live_subscriptions_now -= 1
+            if not subscribers:
+                del self._spaces[subscription.space]
+
+    @property
+    def is_announced(self) -> bool:
+        return not self._announcements
+
+    async def announced(self) -> None:
+        """Returns when all nodes send here what the present subscriptions match. It waits only
+        after the first one of a space, and for about QUIET_S if a node is silent."""
+        if self._announcements:
+            await asyncio.wait(list(self._announcements))
+
+    def subscribers(self, space: Space) -> SpaceSubscribers | None:
+        return self._spaces.get(space)
+
+    def _announce(self) -> None:
+        reported, self._reported_until, now = self._reported_until, {}, self._now()
+        for node_id in dict.fromkeys((*reported, *self._cluster.peers)):
+            if (left_s := max(reported.get(node_id, 0.0), self._earlier_run_until) - now) > 0:
+                with suppress(TaskGroupClosing):
+                    task = self._tasks.start(self._tell(node_id, left_s), name="live announcement")
+                    self._announcements[task] = None
+                    task.add_done_callback(self._announcements.pop)
+
+    async def _tell(self, node_id: int, within_s: float) -> None:
+        request = pb.LiveAnnouncement(node_id=self._cluster.node_id)
+        ask = partial(self._cluster.calls.ask, node_id, _ANNOUNCE, request, timeout_s=within_s)
+        await wait_at_most(within_s, retry(ask, on=PeerError, pause_s=QUICK_RETRY_S))
+
+    async def _serve_announcement(self, request: pb.LiveAnnouncement) -> Empty:
+        if (link := self._links.get(request.node_id)) is not None:
+            link.subscriber_announced()
+        return Empty()
+
+    async def _serve_gaps(self, request: pb.LiveGaps) -> Empty:
+        cluster, now = self._cluster, self._now()
+        if request.node_id != cluster.node_id:
+            if not cluster.is_alive(request.node_id):
+                raise PeerError("RETRY", f"node {request.node_id} is silent")
+            return await cluster.calls.ask(request.node_id, GAPS, request, timeout_s=ATTEMPT_S)
+        for gap in request.gaps:
+            if subscribers := self._spaces.get(Space(SpaceKind.MQTT_QOS_1_2, gap.namespace)):
+                await self._work.run(subscribers.reporting_gap(gap.topic, now - gap.age_ms / 1000))
+        return Empty()
+
+    # --- publishing
+
+    def publish(self, message: LiveMessage, done: Counted | None = None) -> None:
+        """`done` is called once, possibly before this returns, when the subscribers of all nodes
+        have the message. It waits about a second for a node that falls silent, and then no more."""
+        self.counters.live_published_messages += 1
+        links = [link for link in self._peer_links() if link.accepts(message)]
+        if links and done is not None:
+            done = _Sum(len(links) + 1, done).add
+        for link in links:
+            link.submit(message, done)
+        self.deliver(message, done)
+
+    def deliver(self, message: LiveMessage, done: Counted | None = None) -> None:
+        """Does the same for the subscribers of this node alone."""
+        subscribers = self._spaces.get(message.space)
+        if subscribers is not None:
+            if subscribers.waiting_bytes + size_of(message) <= LINK_BYTES_MAX:
+                if subscribers.enqueue(message, done):
+                    self._work.start(subscribers.delivering())
+                return
+            self.counters.live_dropped_messages += 1
+        if done is not None:
+            done(0)
+
+    def has_room(self, space: Space) -> bool:
+        """Returns whether this node and those that answer keep up. Publishers wait if not."""
+        subscribers = self._spaces.get(space)
+        if subscribers is not None and subscribers.waiting_bytes >= LINK_BYTES_MAX // 4:
+            return False
+        return not any(link.is_congested for link in self._links.values())
+
+    async def room(self, space: Space) -> None:
+        await poll_until(partial(self.has_room, space), _ROOM_POLL_S)
+
+    def _peer_links(self) -> list[LiveLink]:
+        links, peers = self._links, self._cluster.peers
+        for node_id in peers:
+            if node_id not in links:
+                links[node_id] = LiveLink(node_id, self._cluster, self.counters, self._tasks)
+        return [links[node_id] for node_id in peers]
+
+    async def _serve_forward(self, request: pb.LiveForwardRequest) -> pb.LiveForwardResponse:
+        if (answer := self._answers.repeated(request.sender_token, request.sequence)) is None:
+            answer = self._accept(request)
+            self._answers.remember(request.sender_token, request.sequence, answer)
+        return answer.result() if answer.done() else await asyncio.shield(answer)
+
+    def _accept(self, request: pb.LiveForwardRequest) -> asyncio.Future[pb.LiveForwardResponse]:
+        answer = _Answer(sum(len(run.topics) for run in request.runs))
+        position = 0
+        for run in request.runs:
+            space = Space(SpaceKind(run.kind), run.namespace)
+            if space not in self._spaces:
+                answer.response.in_empty_space.append(position)
+                self._reported_until[request.node_id] = self._now() + _REPORTED_S
+            for topic, data in zip(run.topics, run.data, strict=True):
+                self.deliver(LiveMessage(space, topic, data), partial(answer.count, position))
+                position += 1
+        return answer.future
+
+
+class _Sum:
+    """Adds up the counts of several nodes."""
+
+    __slots__ = ("_done", "_missing", "_total")
+
+    def __init__(self, parts: int, done: Counted) -> None:
+        self._missing, self._done, self._total = parts, done, 0
+
+    def add(self, count: int) -> None:
+        self._total += count
+        self._missing -= 1
+        if not self._missing:
+            self._done(self._total)
+
+
+class _Answer:
+    """Collects the counts of a request's messages."""
+
+    def __init__(self, messages: int) -> None:
+        self.response = pb.LiveForwardResponse(counts=[0] * messages)
+        self.future: asyncio.Future[pb.LiveForwardResponse]
+        self.future = asyncio.get_running_loop().create_future()
+        self._missing = messages
+
+    def count(self, position: int, count: int) -> None:
+        if count:
+            self.response.counts[position] = count
+        self._missing -= 1
+        if not self._missing:
+            self.future.set_result(self.response)

@@ -1,0 +1,1 @@
+"""Runs the mirrors of this cluster, and serves those that copy it."""

@@ -1,0 +1,74 @@
+"""Holds the collaborators that the parts of the mirror service share."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from cluster.api import Cluster
+from cluster.controller.commands import Done
+from cluster.tasks import TaskGroup
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.messaging.mirrors.waiting import until
+from node.partition.commands import UNSTAMPED, RequireCatalog
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.mirrors.commands import PutMirror
+from node.store.metadata.mirrors.model import StoredMirror
+from node.store.metadata.partition_router import PartitionRouter, propose
+from node.store.replica.local import LocalReplica
+from node.store.storage.disk_watch import DiskRoom
+
+
+@dataclass(eq=False)
+class MirrorContext:
+    """`catalog_listeners` are called after each change of the catalog, and may only wake tasks.
+    At a hand-over, each of `handed_over` records in the catalog what read-only topics have stored.
+    """
+
+    cluster: Cluster
+    router: PartitionRouter
+    access: CatalogAccess
+    disk: DiskRoom
+    tasks: TaskGroup
+    catalog_listeners: list[Callable[[], None]] = field(default_factory=list)
+    handed_over: list[Callable[[Deadline], Awaitable[None]]] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        self.router.watch_catalog(self._catalog_changed)
+
+    def _catalog_changed(self) -> None:
+        for listener in self.catalog_listeners:
+            listener()
+
+    @property
+    def catalog(self) -> TopicCatalog:
+        return self.router.catalog
+
+    def now_ms(self) -> int:
+        return self.cluster.time.now_ms()
+
+    async def until(self, condition: Callable[[], object], timeout_s: float | None = None) -> bool:
+        """Waits for a condition on the catalog. Returns False at the timeout."""
+        return await until(self.catalog_listeners, condition, timeout_s)
+
+    async def change(self, row: StoredMirror, **values: Any) -> None:
+        """Changes a mirror, unless somebody else has meanwhile. Raises RequestRefused."""
+
+        def make() -> PutMirror:
+            if (known := self.catalog.mirrors.get(row.number)) and known.revision == row.revision:
+                return PutMirror(mirror=replace(row, **values))
+            text = f"mirror {row.name} has changed meanwhile"
+            raise RequestRefused("OPERATION_CONFLICT", text, retriable=True)
+
+        await self.access.submit(make, Done, Deadline(HOLD_S))
+
+    async def require_catalog(self, host: LocalReplica, version: int) -> None:
+        """Returns once a Raft group that is led here has applied all that it ever accepts under an
+        older catalog. Raises the errors of `propose`."""
+        if self.catalog.version < version:
+            await self.access.current(Deadline(HOLD_S))
+        if host.store.machine.mirror.catalog_version != version:
+            await propose(host, RequireCatalog(UNSTAMPED, version))

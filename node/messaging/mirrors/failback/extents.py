@@ -1,0 +1,140 @@
+"""Finds out which records of a local topic the source of a mirror does not have."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import zip_longest
+
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused, bad_request
+from node.base.rpc.fan_out import ask_each
+from node.base.rpc.feed_methods import DESCRIBE_FORKS
+from node.base.work.steps import slices
+from node.messaging.mirrors.context import MirrorContext
+from node.messaging.mirrors.standby.link import SourceLink, SourceRefused
+from node.partition.commands import UNSTAMPED, MoveCursor
+from node.store.metadata.mirrors.model import OUTGOING_PHASES
+from node.store.metadata.partition_router import propose
+from node.store.metadata.topics.model import Topic
+from node.store.replica.local import LocalReplica
+from node.store.replica.shared_store import SharedStore
+from node.v1 import mirror_feed_pb2 as pb
+
+NOTHING_OWN = "the source has all its records"
+_NAMES_MAX = 64
+_SHOWN_PARTITIONS_MAX = 20
+_ASK_S = 3.0
+
+
+class Extents:
+    """Asks the leaders of this cluster's partitions, for its own mirrors and those of others."""
+
+    def __init__(self, context: MirrorContext) -> None:
+        self._context = context
+        self._catalog = context.catalog
+        self._query = context.router.offer("mirror.extent", self._answer)
+
+    async def of_group(
+        self, group_id: int, mirror: int = 0, *, resets_cursor: bool = False
+    ) -> pb.PartitionExtent:
+        """Raises RequestRefused."""
+        query = pb.ExtentQuery(mirror=mirror, resets_cursor=resets_cursor)
+        return await self._context.router.ask(group_id, self._query, query, Deadline(_ASK_S))
+
+    async def _answer(self, local: LocalReplica, query: pb.ExtentQuery) -> pb.PartitionExtent:
+        await local.group.read_index()
+        if query.resets_cursor and query.mirror in local.store.machine.mirror.cursors:
+            await propose(local, MoveCursor(UNSTAMPED, query.mirror))
+        machine, table = local.store.machine, local.store.machine.mirror
+        extent = pb.PartitionExtent(
+            first_offset=machine.first_offset,
+            next_offset=machine.next_offset,
+            forked_topic_id=table.forked_topic_id,
+            forked_offset=table.forked_offset,
+            lineage=table.lineage,
+        )
+        if isinstance(local.store, SharedStore) and (cursor := table.cursors.get(query.mirror)):
+            extent.lineage, extent.source_index = cursor.lineage, cursor.index
+        elif table.lineage and not table.copy_index:
+            extent.source_index = table.source_index
+        return extent
+
+    async def _of_topic(self, topic: Topic | None) -> pb.TopicExtents:
+        group_ids, router = topic.group_ids if topic else (), self._context.router
+        answers = await router.ask_all(group_ids, self._query, pb.ExtentQuery(), Deadline(_ASK_S))
+        return pb.TopicExtents(
+            partitions=(
+                pb.PartitionExtent(error=one.error.message)
+                if isinstance(one, RequestRefused)
+                else one
+                for one in answers
+            )
+        )
+
+    async def describe_forks(
+        self, request: pb.DescribeForksRequest, call: Call
+    ) -> pb.DescribeForksResponse:
+        if len(request.names) > _NAMES_MAX:
+            raise bad_request("names", f"at most {_NAMES_MAX} are allowed")
+        await self._context.access.current(Deadline.of(call))
+        topics = list(map(self._catalog.topic_by_name, request.names))
+        return pb.DescribeForksResponse(topics=await ask_each(topics, self._of_topic))
+
+    async def own_records(
+        self, link: SourceLink, source_id: str, names: Mapping[str, str]
+    ) -> dict[str, str]:
+        """Takes the ids of local topics, with their names at the source. Describes for each what
+        only this cluster has, which is empty if that is certainly nothing. Raises SourceError."""
+        texts = {}
+        topics = list(filter(None, map(self._catalog.topic_by_id, names)))
+        for some in slices(topics, _NAMES_MAX):
+            forks = await _forks(link, [names[topic.topic_id] for topic in some])
+            extents = await ask_each(some, self._of_topic)
+            for topic, here, there in zip(some, extents, forks, strict=True):
+                texts[topic.topic_id] = self._compared(topic, here, there, source_id)
+        return texts
+
+    def _compared(
+        self, topic: Topic, here: pb.TopicExtents, there: pb.TopicExtents, source_id: str
+    ) -> str:
+        own, unsure = list[str](), list[str]()
+        pairs = zip_longest(here.partitions, there.partitions, fillvalue=pb.PartitionExtent())
+        for partition, (group_id, (local, fork)) in enumerate(
+            zip(topic.group_ids, pairs, strict=False)
+        ):
+            first, end = local.first_offset, local.next_offset
+            is_fork = fork.forked_topic_id == topic.topic_id
+            if error := local.error or fork.error:
+                unsure.append(f"partition {partition} ({error})")
+            elif is_fork and first < end and self._was_recovered(group_id, source_id):
+                unsure.append(f"{_offsets(first, end, partition)} (after a forced recovery)")
+            elif (first := max(first, fork.forked_offset * is_fork)) < end:
+                own.append(_offsets(first, end, partition))
+        lists = ("only this cluster has", own), ("the source may lack", unsure)
+        return "; ".join(f"{text} {_listed(items)}" for text, items in lists if items)
+
+    def _was_recovered(self, group_id: int, source_id: str) -> bool:
+        """Returns whether the partition may have reused offsets since that cluster copied it."""
+        outgoing = (row for row in self._catalog.mirrors.values() if row.phase in OUTGOING_PHASES)
+        times = (row.created_at_ms for row in outgoing if row.peer_cluster_id == source_id)
+        group = self._catalog.host_group(group_id)
+        return group is not None and group.recovered_at_ms > min(times, default=0)
+
+
+async def _forks(link: SourceLink, names: list[str]) -> Sequence[pb.TopicExtents]:
+    try:
+        return (await link.call_any(DESCRIBE_FORKS, pb.DescribeForksRequest(names=names))).topics
+    except SourceRefused as refused:
+        if not refused.is_unknown_call:
+            raise
+    return [pb.TopicExtents() for _ in names]  # An older source was never a standby.
+
+
+def _offsets(first: int, end: int, partition: int) -> str:
+    offsets = f"offset {first}" if end == first + 1 else f"offsets {first} to {end - 1}"
+    return f"{offsets} of partition {partition}"
+
+
+def _listed(items: list[str]) -> str:
+    more = len(items) - _SHOWN_PARTITIONS_MAX
+    return ", ".join(items[:_SHOWN_PARTITIONS_MAX]) + f" and {more} more partitions" * (more > 0)

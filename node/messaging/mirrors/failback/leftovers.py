@@ -1,0 +1,109 @@
+"""Lists the rows that a cluster once gave to the source of a mirror, which has since taken over.
+
+Those that the source does not have were deleted there, or were created here too late to be copied.
+They would come back to life at a failback, such as a token that was revoked in the meantime.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Iterator
+from itertools import chain, islice
+from typing import Any
+
+from node.base.work.steps import slices
+from node.messaging.mirrors.feed.catalog import KEYS_MAX, SelectedRows, checked_selection
+from node.messaging.mirrors.run import MirrorRun
+from node.messaging.mirrors.standby.link import SourceLink
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.catalog_access import shown
+from node.store.metadata.mirrors import keys
+from node.store.metadata.mirrors.model import MirrorPhase
+from node.store.metadata.mirrors.selection import Selection, selection_of
+from node.store.metadata.objects.model import StoredObject
+from node.store.metadata.routing.model import StoredBinding, StoredExchange
+from node.store.metadata.security.model import StoredAcl, StoredQuota, StoredToken, StoredUser
+from node.store.metadata.topics.model import Topic
+from node.v1 import mirror_feed_pb2 as own
+from quorumq.methods import LIST_MIRRORS
+from quorumq.v1 import mirrors_pb2 as pb
+
+_TABLES = (
+    *(StoredObject, StoredExchange, StoredBinding),
+    *(StoredUser, StoredToken, StoredAcl, StoredQuota),
+)
+_NOT_COPYING = pb.MIRROR_STATE_PROMOTED, pb.MIRROR_STATE_OUTGOING, pb.MIRROR_STATE_HANDED_OVER
+
+
+async def taken_over(run: MirrorRun, link: SourceLink) -> list[Selection]:
+    """Returns what the source has taken over from this cluster. Raises SourceError."""
+    catalog = run.context.catalog
+    listed = (await link.call_any(LIST_MIRRORS, pb.ListMirrorsRequest())).mirrors
+    theirs = [one for one in listed if one.peer_cluster_id == shown(catalog.cluster_id)]
+    if any(one.state not in _NOT_COPYING for one in theirs):
+        return []  # The source still copies this cluster, and does not list such copies.
+    promoted = [one for one in theirs if one.state == pb.MIRROR_STATE_PROMOTED]
+    return [checked_selection(one.config) for one in promoted] + [
+        selection_of(row.config)
+        for row in catalog.mirrors.values()
+        if row.phase is MirrorPhase.HANDED_OVER and row.peer_cluster_id == run.row.peer_cluster_id
+    ]
+
+
+async def leftovers(
+    run: MirrorRun,
+    selections: list[Selection],
+    source_has: Callable[[str, Any], bool],
+    keeps_user: Callable[[str], bool],
+) -> AsyncGenerator[list[tuple[str, Any]], None]:
+    """Yields pages of the keys and rows that both mirrors select and the source lacks. The rights
+    of a local user that conflicts with one of the source are not among them."""
+    catalog, born_at_ms = run.context.catalog, run.row.created_at_ms or run.context.now_ms()
+    for rows in _pages(catalog) if selections else ():
+        page = []
+        for row in rows:
+            key = keys.key_of(row)
+            if key is None or getattr(row, "created_at_ms", 0) > born_at_ms:
+                continue
+            is_selected = _is_selected(catalog, run.selection, key, row) and any(
+                _is_selected(catalog, one, key, row) for one in selections
+            )
+            if is_selected and not source_has(key, row) and not keeps_user(_user_of(row)):
+                page.append((key, row))
+        if page:
+            yield page
+        await asyncio.sleep(0)
+
+
+def _pages(catalog: TopicCatalog) -> Iterator[list[Any]]:
+    """Omits the rows that belong to a topic. The catalog may change between two pages."""
+    tables = (table.rows.values() for table in catalog.tables() if table.row_type in _TABLES)
+    rows = [row for row in chain(catalog.topics(), *tables) if not _belongs_to_topic(row)]
+    yield from map(list, slices(rows, KEYS_MAX))
+    after = 0
+    while numbers := list(islice(catalog.shared.numbers(after), KEYS_MAX)):
+        after = numbers[-1]
+        yield list(filter(None, map(catalog.topic, numbers)))
+
+
+def _belongs_to_topic(row: object) -> bool:
+    if isinstance(row, StoredBinding):
+        return bool(row.queue_key)
+    return isinstance(row, StoredObject) and bool(row.topic_id)
+
+
+def _is_selected(catalog: TopicCatalog, selection: Selection, key: str, row: object) -> bool:
+    if isinstance(row, Topic):
+        return selection.has_topic(row)
+    response = own.ReadCatalogResponse()
+    SelectedRows(catalog, selection, response).add(key, reports_absence=False)
+    return any(one.key == key for one in response.rows)
+
+
+def _user_of(row: object) -> str:
+    match row:
+        case StoredToken(user=user) | StoredQuota(principal=user):
+            return user
+        case StoredAcl():
+            return row.rule.principal
+    return ""

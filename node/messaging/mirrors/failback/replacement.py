@@ -1,0 +1,174 @@
+"""Carries out `replace_conflicts` for a quorumq source, on the controller's leader.
+
+The request is an odd `rescans` in the mirror's row. Every step may be repeated, and the last one
+makes that number even, which restarts the followers and lists the source again.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from cluster.controller.commands import CatalogCommand, Done
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.fan_out import ask_each, for_each
+from node.base.work.steps import slices
+from node.messaging.mirrors.failback.extents import Extents
+from node.messaging.mirrors.failback.leftovers import leftovers, taken_over
+from node.messaging.mirrors.run import MirrorRun
+from node.messaging.mirrors.standby.link import SourceLink
+from node.store.metadata.mirrors import keys
+from node.store.metadata.mirrors.commands import NoteLeftovers, SetAside, SettleConflicts
+from node.store.metadata.mirrors.model import LEFTOVER, MirrorPhase, StoredMirror
+from node.store.metadata.mirrors.tables import COPIED, PROBLEM, RowProblem
+from node.store.metadata.topics.model import Topic
+from node.v1 import mirror_feed_pb2 as pb
+
+_TOPICS_PER_COMMAND = 64
+_AT_ONCE = 32
+_GONE = "TOPIC_NOT_FOUND", "TOPIC_REPLACED", "PARTITION_NOT_FOUND"
+
+
+def is_replacing(row: StoredMirror) -> bool:
+    return bool(row.peer_cluster_id) and row.rescans % 2 == 1
+
+
+def is_conflict(problem: RowProblem) -> bool:
+    """Returns whether a local topic or a leftover is in the way, which a replacement solves."""
+    return bool(problem.topic_id) or problem.message == LEFTOVER
+
+
+def conflicting_names(problems: list[RowProblem]) -> dict[str, str]:
+    """Returns the local topics that are in the way by id, with the names that they had."""
+    return {one.topic_id: one.subject.partition(" ")[2] for one in problems if one.topic_id}
+
+
+class Replacement:
+    """Its methods raise SourceError and RequestRefused."""
+
+    def __init__(self, run: MirrorRun, link: SourceLink, extents: Extents) -> None:
+        self._run = run
+        self._link = link
+        self._extents = extents
+        self._context = run.context
+        self._catalog = run.context.catalog
+        self._mirror = run.row.number
+
+    async def survey(self) -> None:
+        """Leaves a problem for each row that only this cluster has. The source must be listed."""
+        if not (selections := await taken_over(self._run, self._link)):
+            return
+        pages = self._catalog.row_problem_pages(self._mirror)
+        holders = {problem.topic_id for problems in pages for problem in problems}
+
+        def has_page(kind: bytes, key: str) -> bool:
+            return self._catalog.mirror_page(self._mirror, kind, key.encode()) is not None
+
+        def source_has(key: str, row: Any) -> bool:
+            if isinstance(row, Topic):
+                return row.topic_id in holders
+            return has_page(COPIED, key) or has_page(PROBLEM, key)
+
+        def keeps_user(name: str) -> bool:
+            page = self._catalog.mirror_page(self._mirror, PROBLEM, keys.key("user", name).encode())
+            return page is not None and LEFTOVER.encode() not in page
+
+        async for page in leftovers(self._run, selections, source_has, keeps_user):
+            await self._submit(NoteLeftovers(mirror=self._mirror, keys=tuple(k for k, _ in page)))
+
+    async def replace(self) -> None:
+        """The source must be listed and surveyed."""
+        for problems in self._catalog.row_problem_pages(self._mirror):
+            await self._settle(problems)
+        await self._set_copies_aside(are_all=False)
+        if await taken_over(self._run, self._link):
+            for row in list(self._catalog.mirrors.values()):  # A forced promotion has left it.
+                is_peer = row.peer_cluster_id == self._run.row.peer_cluster_id
+                if is_peer and row.phase is MirrorPhase.OUTGOING:
+                    await self._context.change(row, phase=MirrorPhase.DELETING)
+        await self._context.change(self._run.row, rescans=self._run.row.rescans + 1)
+
+    async def change_source(self, cluster_id: str) -> None:
+        """Gives up all copies, because another cluster has taken the source's place."""
+        await self._set_copies_aside(are_all=True)
+        await self._run.copy_rows((), pb.StandbyPosition(changes=0).SerializeToString())
+        await self._context.change(self._run.row, peer_cluster_id=cluster_id)
+
+    async def _settle(self, problems: list[RowProblem]) -> None:
+        """Topics are compared after they have lost their names, so that clients add nothing."""
+        names = conflicting_names(problems)
+        await self._set_aside(list(names))
+        notes = await self._extents.own_records(self._link, self._run.row.peer_cluster_id, names)
+        dropped = (
+            one.key
+            for one in problems
+            if not one.topic_id and (one.message == LEFTOVER or one.subject.startswith("exchange "))
+        )
+        command = SettleConflicts(
+            mirror=self._mirror,
+            dropped_keys=tuple(dropped),
+            topic_ids=tuple(notes),
+            notes=tuple(notes.values()),
+            keep_ms=self._run.keep_deleted_ms,
+        )
+        await self._submit(command)
+
+    async def _set_copies_aside(self, *, are_all: bool) -> None:
+        """By default, these are the copies that have diverged from the source."""
+        catalog, diverged = self._catalog, dict[str, None]()
+
+        async def check(place: tuple[Topic, int]) -> None:
+            topic, partition = place
+            if are_all or await self._has_diverged(topic.group_ids[partition], topic, partition):
+                diverged[topic.topic_id] = None
+
+        copies = catalog.dedicated_copies(self._mirror)
+        await for_each(((one, n) for one in copies for n in range(one.partitions)), check, _AT_ONCE)
+        await self._set_aside(list(diverged))
+        pool = catalog.shared_groups()
+        for slot, group_id in enumerate(pool.group_ids if pool else ()):
+            if are_all or await self._has_diverged(group_id, None, slot):
+                while numbers := catalog.shared_copies(self._mirror, slot, _TOPICS_PER_COMMAND):
+                    topics = filter(None, map(catalog.topic, numbers))
+                    await self._set_aside([topic.topic_id for topic in topics])
+                await self._extents.of_group(group_id, self._mirror, resets_cursor=True)
+            elif (group := catalog.group(group_id)) is not None and group.recovered_at_ms:
+                await self._set_salvaged_aside(slot)
+
+    async def _set_salvaged_aside(self, slot: int) -> None:
+        """Only a salvage gives an instance a lineage, and only a recovery makes use of one."""
+        catalog, after = self._catalog, 0
+        while numbers := catalog.shared_copies(self._mirror, slot, _TOPICS_PER_COMMAND, after):
+            after, topics = numbers[-1], list(filter(None, map(catalog.topic, numbers)))
+            extents = await ask_each(topics, lambda one: self._extents.of_group(one.group_ids[0]))
+            pairs = zip(topics, extents, strict=True)
+            await self._set_aside([topic.topic_id for topic, extent in pairs if extent.lineage])
+
+    async def _has_diverged(self, group_id: int, topic: Topic | None, partition: int) -> bool:
+        """Takes no topic for a shared group."""
+        extent = await self._extents.of_group(group_id, self._mirror)
+        # After a recovery of this cluster's controller, a copy may turn out to be promoted.
+        if extent.forked_topic_id or not (extent.lineage or extent.next_offset):
+            return False
+        request = pb.Pull(partition=partition, lineage=extent.lineage, at_once=True, bytes_max=1)
+        request.topic_id = topic.source_id if topic else ""
+        if extent.HasField("source_index"):
+            request.after = extent.source_index
+        result = await self._link.pull(request)
+        if result.HasField("error") and RequestRefused.from_error(result.error).reason in _GONE:
+            return True
+        is_shorter = self._link.checked(result).next_offset < extent.next_offset
+        return is_shorter or request.lineage not in ("", result.lineage)
+
+    async def _set_aside(self, topic_ids: list[str]) -> None:
+        keep_ms = self._run.keep_deleted_ms
+        for some in slices(topic_ids, _TOPICS_PER_COMMAND):
+            await self._submit(SetAside(mirror=self._mirror, topic_ids=(*some,), keep_ms=keep_ms))
+
+    async def _submit(self, command: CatalogCommand) -> None:
+        def make() -> CatalogCommand:
+            if self._run.current.revision != self._run.row.revision:
+                raise RequestRefused("OPERATION_CONFLICT", "the mirror has changed meanwhile")
+            return command
+
+        await self._context.access.submit(make, Done, Deadline(HOLD_S))

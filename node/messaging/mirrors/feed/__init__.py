@@ -1,0 +1,1 @@
+"""Serves the catalog and the logs of this cluster to its standbys."""

@@ -1,0 +1,313 @@
+"""Serves the catalog to standbys, and keeps an outgoing mirror for each of them."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from itertools import islice
+from typing import Any
+
+from cluster import features
+from cluster.controller.commands import Done
+from node.base.rpc.call import HOLD_S, Call, Deadline
+from node.base.rpc.errors import RequestRefused, bad_request
+from node.messaging.mirrors.context import MirrorContext
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.catalog_access import shown
+from node.store.metadata.catalog_codec import CATALOG_CODEC
+from node.store.metadata.mirrors import keys
+from node.store.metadata.mirrors.commands import PutMirror
+from node.store.metadata.mirrors.model import OUTGOING_PHASES, MirrorPhase, StoredMirror
+from node.store.metadata.mirrors.selection import Selection, selection_of
+from node.store.metadata.objects import model as objects
+from node.store.metadata.objects.group_records import record_of
+from node.store.metadata.objects.model import StoredObject
+from node.store.metadata.objects.schedule_sessions import awaited_session
+from node.store.metadata.routing.model import StoredBinding, StoredExchange
+from node.store.metadata.security.model import StoredAcl, StoredQuota, StoredToken, StoredUser
+from node.store.metadata.topics.model import (
+    NamedProducer,
+    Subscription,
+    Topic,
+    is_short_name,
+    namespace_of,
+)
+from node.v1 import mirror_feed_pb2 as pb
+from quorumq.v1.mirrors_pb2 import MirrorConfig
+
+KEYS_MAX = 200  # of each kind in one request or response
+_KEYS_PER_STEP = 25
+_RESPONSE_BYTES = 2 << 20  # A response ends with the row that takes it beyond this.
+_WAIT_S_MAX = 30.0
+# The listing has the topics with their rows, and then these tables.
+_TABLES: tuple[type[Any], ...] = (
+    *(Topic, StoredObject, StoredExchange, StoredBinding, NamedProducer),
+    *(StoredUser, StoredToken, StoredAcl, StoredQuota),
+)
+_Position = tuple[int, int, int, int]  # the fields of ScanPosition
+
+
+def checked_selection(config: MirrorConfig) -> Selection:
+    """Raises RequestRefused."""
+    try:
+        return selection_of(config.SerializeToString(deterministic=True))
+    except ValueError as error:
+        raise bad_request("config.pattern", str(error)) from None
+
+
+async def attached_selection(context: MirrorContext, name: str) -> Selection:
+    """Returns what an outgoing mirror copies. Raises RequestRefused."""
+    if name not in context.catalog.mirror_by_name:
+        await context.access.current(Deadline(HOLD_S))
+    if (
+        row := context.catalog.mirror_by_name.get(name)
+    ) is None or row.phase not in OUTGOING_PHASES:
+        raise RequestRefused("MIRROR_NOT_FOUND", f"there is no outgoing mirror {name[:200]}")
+    return selection_of(row.config)
+
+
+class CatalogFeed:
+    """Works on any node, and keeps nothing between two calls."""
+
+    def __init__(self, context: MirrorContext) -> None:
+        self._context = context
+        self._catalog = context.catalog
+
+    async def attach(self, request: pb.AttachRequest, call: Call) -> pb.AttachResponse:
+        catalog, deadline = self._catalog, Deadline.of(call)
+        checked_selection(request.config)
+        if not is_short_name(request.name):
+            raise bad_request("name", "must have 1 to 200 characters of A-Za-z0-9._-")
+        await self._context.access.current(deadline)
+        await self._context.router.ensure_cluster_version(features.MIRRORS)
+        own_id = shown(catalog.cluster_id)  # The real one is a secret.
+        if request.source_cluster_id not in (own_id, catalog.cluster_id):
+            text = f"the address leads to cluster {own_id}, which is not the source"
+            raise RequestRefused("OPERATION_CONFLICT", text)
+        if (row := self._attached(request)) is not None:
+            if row.number:
+                await self._context.change(row)
+            else:
+                await self._context.access.submit(lambda: self._creation(row), Done, deadline)
+        for finish in self._context.handed_over if request.hands_over else ():
+            await finish(deadline)
+        return pb.AttachResponse(cluster_id=own_id, catalog_version=catalog.version)
+
+    def _creation(self, row: StoredMirror) -> PutMirror:
+        if row.name in self._catalog.mirror_by_name:
+            raise RequestRefused("OPERATION_CONFLICT", "it has changed meanwhile", retriable=True)
+        return PutMirror(mirror=row)
+
+    def _attached(self, request: pb.AttachRequest) -> StoredMirror | None:
+        """Returns the outgoing mirror as it should become, unless it is to stay as it is."""
+        old = self._catalog.mirror_by_name.get(request.name)
+        phase = MirrorPhase.HANDED_OVER if request.hands_over else MirrorPhase.OUTGOING
+        if old is None:
+            new = StoredMirror(
+                name=request.name,
+                phase=phase,
+                config=request.config.SerializeToString(deterministic=True),
+                peer_cluster_id=request.standby_cluster_id,
+                peer_revision=request.revision,
+            )
+            return None if request.detaches else new
+        if old.phase not in OUTGOING_PHASES or old.peer_cluster_id != request.standby_cluster_id:
+            raise RequestRefused("OPERATION_CONFLICT", f"the source has another mirror {old.name}")
+        if request.detaches:
+            is_kept = old.phase is MirrorPhase.HANDED_OVER
+            return None if is_kept else replace(old, phase=MirrorPhase.DELETING)
+        if request.revision < old.peer_revision:
+            raise RequestRefused("OPERATION_CONFLICT", "the standby has changed the mirror since")
+        new = replace(old, phase=phase, peer_revision=request.revision)
+        return None if new == old else new
+
+    async def read_catalog(
+        self, request: pb.ReadCatalogRequest, call: Call
+    ) -> pb.ReadCatalogResponse:
+        catalog, deadline = self._catalog, Deadline.of(call)
+        if len(request.keys) > KEYS_MAX:
+            raise bad_request("keys", f"at most {KEYS_MAX} are allowed")
+        await self._context.access.current(deadline)
+        await self._context.until(
+            lambda: catalog.mirror_counters.changes != request.after_changes,
+            min(request.wait_ms / 1000, _WAIT_S_MAX, deadline.left_s()),
+        )
+        selection = checked_selection(request.config)
+        if request.name:
+            selection = await attached_selection(self._context, request.name)
+        response = pb.ReadCatalogResponse(
+            cluster_id=catalog.cluster_id,
+            machine_version=catalog.counters.machine_version,
+            endpoints=(member.advertised for member in catalog.machines()),
+            next_producer_id=catalog.numbers.next_producer_id,
+            changes=catalog.mirror_counters.changes,
+        )
+        rows = SelectedRows(catalog, selection, response)
+        if request.HasField("after_changes"):
+            await self._add_changed(request.after_changes, rows, response)
+        await rows.verify(request.keys)
+        if request.HasField("scan_after"):
+            await self._add_listed(request.scan_after, rows, response)
+        # The rows may be newer than the version read above, and an older standby must refuse them.
+        response.machine_version = catalog.counters.machine_version
+        return response
+
+    async def _add_changed(
+        self, after: int, rows: SelectedRows, response: pb.ReadCatalogResponse
+    ) -> None:
+        if (changed := self._catalog.changed_keys(after, KEYS_MAX)) is None:
+            response.lacks_changes = True
+            return
+        end = after + await rows.add_some(changed, reports_absence=True)
+        response.has_more, response.changes = end < response.changes, end
+
+    async def _add_listed(
+        self, at: pb.ScanPosition, rows: SelectedRows, response: pb.ReadCatalogResponse
+    ) -> None:
+        found = list(islice(self._scan((at.table, at.number, at.part, at.part_number)), KEYS_MAX))
+        listed = filter(None, (keys.key_of(row) for _, row in found))
+        count = await rows.add_some(listed, reports_absence=False)
+        if count == KEYS_MAX or count < len(found):
+            at = response.scan_after
+            at.table, at.number, at.part, at.part_number = found[count - 1][0]
+
+    def _scan(self, after: _Position) -> Iterator[tuple[_Position, object]]:
+        catalog = self._catalog
+        if after[0] == 0:
+            first = max(0, after[1] - 1)
+            dedicated = (topic.number for topic in catalog.topics() if topic.number > first)
+            shared = list(islice(catalog.shared.numbers(first), KEYS_MAX + 1))
+            for topic in filter(None, map(catalog.topic, heapq.merge(dedicated, shared))):
+                yield from (one for one in self._topic_rows(topic) if one[0] > after)
+        for place, row_type in list(enumerate(_TABLES))[max(1, after[0]) :]:
+            (rows,) = (table.rows for table in catalog.tables() if table.row_type is row_type)
+            first = after[1] if place == after[0] else 0
+            for number in heapq.nsmallest(KEYS_MAX, (n for n in rows if n > first)):
+                yield (place, number, 0, 0), rows[number]
+
+    def _topic_rows(self, topic: Topic) -> Iterator[tuple[_Position, object]]:
+        catalog = self._catalog
+        yield (0, topic.number, 0, 0), topic
+        for row in sorted(catalog.subscriptions_of(topic.number), key=lambda row: row.number):
+            yield (0, topic.number, 1, row.number), row
+        for stored in catalog.objects_of_topic(topic.topic_id):
+            yield (0, topic.number, 2, stored.number), stored
+
+
+class SelectedRows:
+    """Fills one response with the selected rows, each after those that it refers to."""
+
+    def __init__(
+        self, catalog: TopicCatalog, selection: Selection, response: pb.ReadCatalogResponse
+    ) -> None:
+        self._catalog = catalog
+        self._selection = selection
+        self._response = response
+        self._added: dict[str, object] = {}
+        self._size = 0
+
+    async def add_some(self, row_keys: Iterable[str], *, reports_absence: bool) -> int:
+        """Returns how many of the keys it has dealt with, which is at least one."""
+        count = 0
+        for count, key in enumerate(row_keys, 1):
+            self.add(key, reports_absence=reports_absence)
+            if self._size >= _RESPONSE_BYTES:
+                break
+            if count % _KEYS_PER_STEP == 0:
+                await asyncio.sleep(0)
+        return count
+
+    async def verify(self, row_keys: Iterable[str]) -> None:
+        """Reports every absence, but includes the other rows only while there is room."""
+        for count, key in enumerate(row_keys, 1):
+            size, listed = self._size, len(self._response.rows)
+            try:
+                self.add(key, reports_absence=True)
+            except (ValueError, TypeError, AttributeError) as error:
+                raise bad_request("keys", f"{key[:100]!r} is not a key: {error}") from None
+            if self._size > size >= _RESPONSE_BYTES:
+                for omitted in self._response.rows[listed:]:
+                    del self._added[omitted.key]
+                del self._response.rows[listed:]
+            if count % _KEYS_PER_STEP == 0:
+                await asyncio.sleep(0)
+
+    def add(self, key: str, *, reports_absence: bool) -> None:
+        row = keys.find(self._catalog, keys.parts_of(key))
+        if keys.key_of(row) == key and self._add_row(row):
+            return
+        if reports_absence and self._added.get(key, key) is not None:
+            self._added[key] = None
+            self._response.rows.add(key=key)
+
+    def _add_row(self, row: Any) -> bool:
+        """Returns whether the row is selected."""
+        if (key := keys.key_of(row)) is None:
+            return False
+        if self._added.get(key) != row:
+            if not self._add_parents(row):
+                return False
+            self._added[key] = row
+            added = self._response.rows.add(key=key, row=CATALOG_CODEC.encode_segment((row,)))
+            self._size += len(added.row)
+            if isinstance(row, Subscription) and (topic := self._catalog.topic(row.topic)):
+                added.topic_id = topic.topic_id
+        return True
+
+    def _add_parents(self, row: object) -> bool:
+        catalog, selection = self._catalog, self._selection
+        match row:
+            case Topic():
+                return selection.has_topic(row)
+            case Subscription():
+                return self._add_row(catalog.topic(row.topic))
+            case StoredObject():
+                return self._add_owner(row)
+            case StoredExchange():
+                return selection.has_namespace(row.namespace)
+            case StoredBinding():
+                return selection.has_namespace(row.namespace) and self._add_ends(row)
+            case NamedProducer():
+                return selection.has_namespace(namespace_of(row.name))
+            case StoredToken(user=user) | StoredQuota(principal=user) if user in catalog.users:
+                return self._add_row(catalog.users[user])
+            case StoredAcl() if row.rule.principal in catalog.users:
+                return self._add_row(catalog.users[row.rule.principal])
+        return selection.includes_security
+
+    def _add_owner(self, row: StoredObject) -> bool:
+        catalog = self._catalog
+        if row.kind == objects.SCHEDULE_KIND and awaited_session(row.value):
+            return False  # Only this cluster can learn the outcome of its transaction.
+        if row.subscription_id:
+            return self._add_row(catalog.subscription_by_id(row.subscription_id))
+        if row.topic_id:
+            return self._add_row(catalog.topic_by_id(row.topic_id))
+        if row.kind == objects.GROUP_KIND:
+            if is_selected := self._has_group(row):
+                self._add_row(catalog.object_by_name(objects.GROUP_CONFIG_KIND, row.name))
+            return is_selected
+        if row.kind == objects.GROUP_CONFIG_KIND:
+            # A mirror of everything also copies the configs of groups that do not exist yet.
+            group = catalog.object_by_name(objects.GROUP_KIND, row.name)
+            is_partial = self._selection.namespaces or self._selection.pattern_text
+            return not is_partial or (group is not None and self._has_group(group))
+        is_of_node = row.kind in (objects.NODE_KIND, objects.QUEUE_KIND)
+        return not is_of_node and self._selection.has_namespace(namespace_of(row.name))
+
+    def _has_group(self, row: StoredObject) -> bool:
+        names = record_of(self._catalog, row).topics
+        topics = filter(None, map(self._catalog.topic_by_name, names))
+        return any(map(self._selection.has_topic, topics))
+
+    def _add_ends(self, row: StoredBinding) -> bool:
+        catalog = self._catalog
+        if row.queue_key:
+            if not self._add_row(catalog.subscription_by_id(row.subscription_id)):
+                return False
+            self._add_row(catalog.objects.get((objects.QUEUE_KIND, row.queue_key)))
+        for name in (row.source,) if row.queue_key else (row.source, row.destination):
+            self._add_row(keys.find(catalog, ["exchange", row.namespace, name]))
+        return True

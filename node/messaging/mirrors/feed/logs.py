@@ -1,0 +1,185 @@
+"""Reads the committed commands of a Raft group that is led here, for a standby."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from cluster import features
+from cluster.api import NotLeader
+from cluster.controller.model import number_of
+from cluster.interfaces import CorruptEntry, EntryKind
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused, bad_request
+from node.base.work.steps import slices
+from node.messaging.mirrors.context import MirrorContext
+from node.messaging.mirrors.feed.catalog import attached_selection
+from node.messaging.mirrors.waiting import until
+from node.messaging.transactions.inspection import TransactionInspector
+from node.partition.commands import UNSTAMPED, AwaitPlaces
+from node.partition.coordinator.rows import transaction_id
+from node.store.metadata.mirrors.selection import Selection
+from node.store.replica import codec
+from node.store.replica.local import LocalReplica
+from node.store.replica.shared_store import SharedStore, decode_entry
+from node.v1 import command_pb2
+from node.v1 import mirror_feed_pb2 as pb
+
+_WAIT_S = 300.0  # This also ends the pulls that a standby has abandoned.
+_ENTRIES_MAX, _BYTES_MAX, PROBED_MAX = 1_000, 4 << 20, 256
+# It stands for an entry that changes no state, so that the standby's indexes have no gaps.
+_NO_CHANGE = codec.encode(AwaitPlaces(UNSTAMPED))
+# These, and those of a mirror, have filled the partition from elsewhere. A standby has to copy it.
+_IMPORTS = "skip_offsets", "stage_state", "finish_import"
+_LOADS_PER_STEP = 16
+
+
+class _UnknownTopic(Exception):
+    """An entry names a topic or a partition that may be too new for this node's catalog."""
+
+
+class LogFeed:
+    """Keeps nothing about a standby, which names its position in every pull."""
+
+    def __init__(self, context: MirrorContext, transactions: TransactionInspector) -> None:
+        self._context = context
+        self._catalog = context.catalog
+        self._transactions = transactions
+
+    async def read(self, local: LocalReplica, pull: pb.Pull) -> pb.Pulled:
+        """Raises what `refused_of` converts."""
+        store, term, router = local.store, local.store.leader_term, self._context.router
+        if local.group is not local.raft or len(pull.probed) > PROBED_MAX:
+            raise bad_request("pull", "names an instance, or probes too many")
+        selection = await attached_selection(self._context, pull.mirror)
+        await router.ensure_machine_version(local, features.MIRRORS)  # It counts recoveries.
+        is_final = pull.final_version > 0 and await self._finish(local, pull, selection)
+        if pull.at_once or pull.after > store.machine.applied_index:
+            await local.group.read_index()
+        else:
+            await until(
+                store.apply_listeners,
+                lambda: store.machine.applied_index != pull.after or store.leader_term != term,
+                _WAIT_S,
+            )
+        covered_index = 0
+        while store.leader_term == term:
+            result = self._describe(local, pull)
+            result.is_final = is_final
+            try:
+                if pull.HasField("after") and pull.lineage in ("", result.lineage):
+                    _Page(self._context, selection, result, covered_index).fill(local, pull)
+                return result
+            except _UnknownTopic:
+                covered_index = result.end_index
+                await self._context.access.current(Deadline(HOLD_S))
+            except CorruptEntry as error:
+                await router.repair(local, error)
+                raise
+        raise NotLeader("leadership was lost meanwhile")
+
+    def _describe(self, local: LocalReplica, pull: pb.Pull) -> pb.Pulled:
+        machine, topic = local.store.machine, self._catalog.topic(local.topic)
+        is_shorter = pull.after > machine.applied_index
+        created_at_ms = topic.created_at_ms if topic else 0  # A recovered catalog may reuse ids.
+        result = pb.Pulled(
+            index=machine.applied_index,
+            end_index=machine.applied_index,
+            next_offset=machine.next_offset,
+            lineage=f"{created_at_ms}.{local.group_id}.{machine.mirror.recoveries}"
+            + "-" * is_shorter,
+            changes=self._catalog.mirror_counters.changes,
+            topic_id=topic.topic_id if topic else "",
+            machine_version=max(machine.machine_version, self._catalog.counters.machine_version),
+        )
+        if isinstance(local.store, SharedStore):
+            result.probed_indexes.extend(map(local.store.command_count, pull.probed))
+        return result
+
+    async def _finish(self, local: LocalReplica, pull: pb.Pull, selection: Selection) -> bool:
+        """Returns whether the selected topics have their last entries. It aborts the open
+        transactions that are not committing, which could otherwise last for minutes."""
+        await self._context.require_catalog(local, pull.final_version)
+        unfinished = list(local.store.machine.transactions.open)
+        if isinstance(store := local.store, SharedStore):
+            for numbers in slices(list(store.awake), _LOADS_PER_STEP):
+                for topic in filter(None, map(self._catalog.topic, numbers)):
+                    if topic.number in store.awake and selection.has_topic(topic):
+                        unfinished += store.instance(topic.number).machine.transactions.open
+                await asyncio.sleep(0)
+        for key in dict.fromkeys(unfinished):
+            with suppress(RequestRefused):
+                deadline = Deadline(HOLD_S)
+                found = await self._transactions.one("", transaction_id(*key), bool, deadline)
+                await self._transactions.abort(found, deadline)
+        return not unfinished
+
+
+class _Page:
+    """Fills one result. It raises _UnknownTopic instead of guessing, unless the catalog is known to
+    be newer than the entries up to `covered_index`."""
+
+    def __init__(
+        self, context: MirrorContext, selection: Selection, result: pb.Pulled, covered_index: int
+    ) -> None:
+        self._context = context
+        self._catalog = context.catalog
+        self._selection = selection
+        self._result = result
+        self._covered_index = covered_index
+        self._unselected: dict[int, pb.PulledEntry] = {}  # by topic
+
+    def fill(self, local: LocalReplica, pull: pb.Pull) -> None:
+        store, result, first = local.store, self._result, pull.after + 1
+        shared = store if isinstance(store, SharedStore) else None
+        if first > result.end_index:
+            return
+        if first < local.log.first_index or (shared and shared.instance_index(first) is None):
+            result.lacks_entries = True
+            return
+        last = min(self._covered_index or result.end_index, pull.after + _ENTRIES_MAX)
+        for entry in local.log.entries(first, last, min(pull.bytes_max, _BYTES_MAX)):
+            result.index = entry.index
+            if shared is None:
+                is_command = entry.kind == EntryKind.COMMAND
+                self._add(entry.index, entry.data if is_command else _NO_CHANGE)
+            elif isinstance(decoded := decode_entry(entry), tuple):
+                self._add_of_instance(shared.instance_index(entry.index) or 0, *decoded)
+
+    def _add_of_instance(self, index: int, number: int, data: bytes | memoryview) -> None:
+        if (topic := self._catalog.topic(number)) is None:
+            self._doubt(number >= self._catalog.numbers.next_topic)
+        elif self._selection.has_topic(topic):
+            self._add(index, data).topic_id = topic.topic_id
+        else:  # The standby may have it under another name, and must then notice the omission.
+            if number not in self._unselected:
+                self._unselected[number] = self._result.entries.add(topic_id=topic.topic_id)
+            self._unselected[number].index = index
+
+    def _add(self, index: int, data: bytes | memoryview) -> pb.PulledEntry:
+        header, result = codec.header_of(data), self._result
+        kind, added = header.WhichOneof("kind"), result.entries.add(index=index)
+        if kind in _IMPORTS or codec.is_mirrored(data):
+            return added
+        if header.wall_time_ms and not result.age_ms:
+            result.age_ms = max(1, self._context.now_ms() - header.wall_time_ms)
+        if kind == "offload":  # A standby has a boundary and objects of its own.
+            data = _NO_CHANGE
+        added.data = bytes(data)
+        added.has_holes = kind == "trim" and len(header.trim.holes) > 0
+        # With a decision, the standby's catalog must have the participants. Their indexes are 0.
+        if kind in ("await_places", "note_decision"):
+            added.awaited.extend(filter(self._is_awaited, getattr(header, kind).places))
+        return added
+
+    def _is_awaited(self, place: command_pb2.LogPlace) -> bool:
+        """A deleted topic counts until the standby has learned of the deletion."""
+        if (topic := self._catalog.topic_by_id(place.topic_id)) is None:
+            self._doubt(number_of(place.topic_id) >= self._catalog.numbers.next_topic)
+            return True
+        self._doubt(place.partition >= topic.partitions)
+        return self._selection.has_topic(topic)
+
+    def _doubt(self, may_be_new: bool) -> None:
+        if may_be_new and not self._covered_index:
+            raise _UnknownTopic

@@ -1,0 +1,108 @@
+"""Answers the pulls of followers for a source that does not serve its logs.
+
+It compares a capture of the partition with the one that was copied last. If they differ, it reports
+that the log lacks entries, so the follower copies the new records and the whole state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Protocol
+
+from node.base.rpc import backup_methods
+from node.messaging.mirrors.run import MirrorRun, SourceError
+from node.v1 import backup_pb2
+from node.v1 import mirror_feed_pb2 as pb
+from quorumq.channel import Method, Q, R
+from quorumq.methods import DESCRIBE_TOPIC
+from quorumq.v1.admin_pb2 import DescribeTopicRequest
+
+CAPTURED = "captured."  # The lineage of such a copy begins with this.
+INTERVAL_S = 10.0
+_FINAL_INTERVAL_S = 0.5
+_AT_ONCE = 8
+
+
+class Caller(Protocol):
+    async def call(self, method: Method[Q, R], request: Q) -> R: ...
+
+
+@dataclass(slots=True)
+class _Copy:
+    """The copy has all that the source had at `checked_at_ms`, when its capture had `digest`."""
+
+    checked_at_ms: int
+    digest: bytes = b""
+
+
+class CapturePulls:
+    """Serves one link, and forgets what it has compared when that ends."""
+
+    def __init__(self, run: MirrorRun, source: Caller) -> None:
+        self._run = run
+        self._source = source
+        self._ordered: dict[tuple[str, int], _Copy] = {}
+        self._copied: dict[tuple[str, int], _Copy] = {}
+        self._unreported: set[tuple[str, int]] = set()
+        self._turns = asyncio.Semaphore(_AT_ONCE)
+
+    async def answer(self, pull: pb.Pull) -> pb.Pulled:
+        """Raises SourceError."""
+        place, now_ms = (pull.topic_id, pull.partition), self._run.context.now_ms
+        if not pull.HasField("after"):
+            # A copy is under way, and the follower has no position until that is complete.
+            if place in self._ordered or place not in self._unreported:
+                self._copied[place] = self._ordered.pop(place, _Copy(now_ms()))
+            self._unreported.add(place)
+            return await self._describe(pull)
+        if place in self._unreported and not pull.final_version:
+            self._unreported.discard(place)
+            result = await self._describe(pull)
+        else:
+            if pull.final_version or not pull.at_once:
+                await asyncio.sleep(_FINAL_INTERVAL_S if pull.final_version else INTERVAL_S)
+            found = _Copy(now_ms(), await self._digest(pull))
+            result = await self._describe(pull)
+            if place not in self._copied or self._copied[place].digest != found.digest:
+                self._ordered[place], result.lacks_entries = found, True
+                return result
+            self._copied[place], result.is_final = found, pull.final_version > 0
+        if not result.is_final:  # The follower then shows the time since the check as its lag.
+            result.end_index = result.index + 1
+            result.age_ms = max(1, now_ms() - self._copied[place].checked_at_ms)
+        return result
+
+    async def _describe(self, pull: pb.Pull) -> pb.Pulled:
+        topic = self._run.context.catalog.copied_topic(self._run.row.number, pull.topic_id)
+        if topic is None:
+            raise SourceError("it has deleted the topic")
+        request = DescribeTopicRequest(
+            name=topic.name, topic_id=pull.topic_id, partitions=[pull.partition]
+        )
+        async with self._turns:
+            described = (await self._source.call(DESCRIBE_TOPIC, request)).partitions
+        one = next((one for one in described if one.partition == pull.partition), None)
+        if one is None or one.HasField("error"):
+            raise SourceError(one.error.message if one else "it has no such partition")
+        return pb.Pulled(
+            index=pull.after,
+            end_index=pull.after,
+            next_offset=one.latest_offset,
+            lineage=f"{CAPTURED}{one.recovered_at_ms}",
+        )
+
+    async def _digest(self, pull: pb.Pull) -> bytes:
+        place = backup_pb2.BackupPlace(topic_id=pull.topic_id, partition=pull.partition)
+        capture_id = f"mirror {self._run.context.cluster.platform.random.randrange(1, 1 << 62)}"
+        capture = backup_pb2.CapturePartitionRequest(place=place, capture_id=capture_id)
+        release = backup_pb2.InspectPartitionRequest(
+            place=place, capture_id=capture_id, releases_capture=True
+        )
+        async with self._turns:
+            summary = await self._source.call(backup_methods.CAPTURE_PARTITION, capture)
+            with suppress(SourceError):  # It expires otherwise.
+                await self._source.call(backup_methods.INSPECT_PARTITION, release)
+        return hashlib.sha256(summary.SerializeToString(deterministic=True)).digest()

@@ -1,0 +1,61 @@
+"""Asks the leaders of a standby's partitions what they have of their source."""
+
+from __future__ import annotations
+
+from node.base.rpc.call import Deadline
+from node.messaging.mirrors.context import MirrorContext
+from node.messaging.mirrors.waiting import until
+from node.partition.commands import LogPlace, Reason, TransactionRef
+from node.store.metadata.mirrors.model import StoredMirror
+from node.store.replica import codec
+from node.store.replica.local import LocalReplica
+from node.v1 import mirror_feed_pb2 as pb
+
+_WAIT_S, _ASK_S = 2.0, 5.0
+
+
+class CopiedPlaces:
+    """Both questions raise RequestRefused."""
+
+    def __init__(self, context: MirrorContext) -> None:
+        self._context = context
+        self._router = context.router
+        self._query = context.router.offer("mirror.place", self._answer)
+
+    async def has_entry(self, group_id: int, index: int) -> bool:
+        """Waits a moment for the partition to apply an entry of its source."""
+        local = self._router.local(group_id) if index else None
+        if not index or (local is not None and local.store.machine.mirror.source_index >= index):
+            return True
+        query = pb.PlaceQuery(index=index)
+        return (
+            await self._router.ask(group_id, self._query, query, Deadline(_ASK_S))
+        ).index >= index
+
+    async def has_transaction(
+        self, row: StoredMirror, place: LogPlace, ref: TransactionRef
+    ) -> bool:
+        """Returns whether a participant has all its work, or is not copied by this mirror."""
+        topic = self._context.catalog.copied_topic(row.number, place.topic_id)
+        if topic is None or place.partition >= topic.partitions:
+            return topic is None
+        query = pb.PlaceQuery()
+        query.transaction.ParseFromString(codec.encode_transaction(ref))
+        group_id, deadline = topic.group_ids[place.partition], Deadline(_ASK_S)
+        return (await self._router.ask(group_id, self._query, query, deadline)).has_transaction
+
+    async def _answer(self, local: LocalReplica, query: pb.PlaceQuery) -> pb.PlaceAnswer:
+        store = local.store
+        if not query.HasField("transaction"):
+            await until(
+                store.apply_listeners,
+                lambda: store.machine.mirror.source_index >= query.index or not store.leader_term,
+                _WAIT_S,
+            )
+            return pb.PlaceAnswer(index=store.machine.mirror.source_index)
+        await local.group.read_index()
+        ref = codec.decode_transaction(query.transaction.SerializeToString())
+        refused = store.machine.transactions.check(ref)
+        has_ended = refused is not None and refused.reason is Reason.TRANSACTION_NOT_OPEN
+        is_decided = (ref.producer_id, ref.number) in store.machine.mirror.decisions
+        return pb.PlaceAnswer(has_transaction=has_ended or is_decided)

@@ -1,0 +1,149 @@
+"""Collects how far each part of a mirror has got, from the nodes that copy the parts."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+
+from cluster.api import peer_method
+from node.base.rpc.fan_out import ask_each
+from node.messaging.mirrors.context import MirrorContext
+from node.messaging.mirrors.pull_stream import HEARTBEAT_S, SILENCE_S_MAX
+from node.store.metadata.mirrors.model import COPYING_PHASES, MirrorPhase, StoredMirror
+from node.v1 import mirror_feed_pb2 as own
+from quorumq.v1 import mirrors_pb2 as pb
+
+LISTED_MAX = 100
+_PROGRESS = peer_method("mirror.progress", own.ProgressRequest, own.ProgressResponse)
+_ASK_S = 2.0
+_QUIET_MS = 3_000  # An idle source is heard from less often than changes would arrive.
+# A source's node may answer for so long before it notices that a leader has been replaced.
+_UNNOTICED_MS = int((SILENCE_S_MAX + 2 * HEARTBEAT_S) * 1000)
+
+
+@dataclass(slots=True, eq=False)
+class Progress:
+    """Describes a partition, a shared group, a queue, or the whole mirror if `subject` is empty.
+
+    The part has all that the source had at `behind_since_ms`. While that is None, it has all that
+    the source had `silence_ms()` ago. `problem` says why it has stopped.
+    """
+
+    subject: str = ""
+    behind_since_ms: int | None = None
+    lag_records: int = 0
+    next_offset: int = 0
+    problem: str = ""
+    notice: str = ""
+    is_copying: bool = False
+    copied_at_ms: int = 0
+    group_id: int = 0  # the Raft group whose leader follows a quorumq source
+    is_final: bool = False
+    silence_ms: Callable[[], int] = int
+
+    def complete_until_ms(self, now_ms: int) -> int:
+        return now_ms - self.silence_ms() if self.behind_since_ms is None else self.behind_since_ms
+
+    def lag_ms(self, now_ms: int) -> int:
+        lag_ms = max(0, now_ms - self.complete_until_ms(now_ms))
+        return 0 if self.behind_since_ms is None and lag_ms < _QUIET_MS else lag_ms
+
+    def fail(self, problem: str, now_ms: int) -> None:
+        self.problem, self.behind_since_ms = problem, self.complete_until_ms(now_ms)
+
+
+class ProgressBoard:
+    """Holds the parts that this node copies. Their owners add and remove them."""
+
+    def __init__(self, context: MirrorContext) -> None:
+        self._context = context
+        self._parts: dict[int, dict[Progress, int]] = {}  # by mirror, each with its revision
+        context.cluster.calls.serve(_PROGRESS, self._serve)
+
+    def add(self, row: StoredMirror, part: Progress) -> None:
+        self._parts.setdefault(row.number, {})[part] = row.revision
+
+    def remove(self, row: StoredMirror, part: Progress) -> None:
+        del self._parts[row.number][part]
+        if not self._parts[row.number]:
+            del self._parts[row.number]
+
+    async def _serve(self, request: own.ProgressRequest) -> own.ProgressResponse:
+        response = self.here(request.mirror, request.revision)
+        response.mirror.is_copying |= self._awaits_driver(request.mirror)
+        return response
+
+    def _awaits_driver(self, mirror: int) -> bool:
+        """Returns whether this node is about to list another kind of broker."""
+        row = self._context.catalog.mirrors.get(mirror)
+        if row is None or row.peer_cluster_id or row.phase not in COPYING_PHASES:
+            return False
+        is_begun = row.revision in self._parts.get(mirror, {}).values()
+        return self._context.cluster.machine.is_leader and not is_begun
+
+    def here(self, mirror: int, revision: int = 0) -> own.ProgressResponse:
+        """Describes this node's parts. Only those of `revision` count as final."""
+        parts, now_ms = self._parts.get(mirror, {}), self._context.now_ms()
+        response = own.ProgressResponse(
+            group_ids=(part.group_id for part in parts if part.group_id),
+            final_group_ids=(
+                p.group_id for p, at in parts.items() if p.is_final and at == revision
+            ),
+            copied_at_ms=max((part.copied_at_ms for part in parts), default=0),
+            complete_until_ms=min((p.complete_until_ms(now_ms) for p in parts), default=now_ms),
+        )
+        shown = response.mirror
+        shown.lag_records = sum(part.lag_records for part in parts)
+        shown.lag_ms = max((part.lag_ms(now_ms) for part in parts), default=0)
+        shown.is_copying = any(part.is_copying for part in parts)
+        shown.problems.extend(_notes((part.subject, part.problem) for part in parts))
+        shown.notices.extend(_notes((part.subject, part.notice) for part in parts))
+        named = (part for part in parts if part.subject)
+        for part in heapq.nlargest(LISTED_MAX, named, key=lambda one: one.lag_ms(now_ms)):
+            shown.parts.add(
+                subject=part.subject,
+                lag_records=part.lag_records,
+                lag_ms=part.lag_ms(now_ms),
+                next_offset=part.next_offset,
+            )
+        return response
+
+    async def everywhere(self, row: StoredMirror) -> own.ProgressResponse:
+        """Adds up the nodes that answer."""
+        cluster, router = self._context.cluster, self._context.router
+        request = own.ProgressRequest(mirror=row.number, revision=row.revision)
+
+        async def ask(node_id: int) -> own.ProgressResponse | None:
+            return await cluster.calls.try_ask(node_id, _PROGRESS, request, _ASK_S)
+
+        nodes = [one.node_id for one in cluster.catalog.members() if router.reaches(one.node_id)]
+        answers = [one for one in await ask_each(nodes, ask) if one is not None]
+        total, mirrors = own.ProgressResponse(), [one.mirror for one in answers]
+        for one in answers:
+            total.group_ids.extend(one.group_ids)
+            total.final_group_ids.extend(one.final_group_ids)
+        total.copied_at_ms = max(one.copied_at_ms for one in answers)
+        total.complete_until_ms = min(one.complete_until_ms for one in answers)
+        shown = total.mirror
+        shown.lag_records = sum(one.lag_records for one in mirrors)
+        shown.lag_ms = max(one.lag_ms for one in mirrors)
+        shown.is_copying = any(one.is_copying for one in mirrors)
+        shown.is_copying |= total.copied_at_ms > total.complete_until_ms
+        if row.phase is MirrorPhase.PAUSED and not total.group_ids:
+            total.complete_until_ms = 0  # Nothing has asked the source since the pause.
+        elif row.peer_cluster_id:
+            total.complete_until_ms -= _UNNOTICED_MS
+        shown.problems.extend(_notes((n.subject, n.message) for m in mirrors for n in m.problems))
+        shown.notices.extend(_notes((n.subject, n.message) for m in mirrors for n in m.notices))
+        parts = (part for one in mirrors for part in one.parts)
+        shown.parts.extend(sorted(parts, key=lambda p: (-p.lag_ms, p.subject))[:LISTED_MAX])
+        return total
+
+
+def _notes(notes: Iterable[tuple[str, str]]) -> list[pb.MirrorNote]:
+    """A message about the whole mirror is not repeated for its parts."""
+    distinct = sorted({note for note in notes if note[1]})
+    general = {message for subject, message in distinct if not subject}
+    kept = [note for note in distinct if not note[0] or note[1] not in general]
+    return [pb.MirrorNote(subject=subject, message=text) for subject, text in kept[:LISTED_MAX]]

@@ -1,0 +1,230 @@
+"""Promotes the topics of a mirror that has stopped copying.
+
+Each step may be repeated by a later leader of the controller. All partitions are halted before any
+transaction is judged, and all are judged before the first promotion aborts what is left.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterable
+from dataclasses import replace
+
+from cluster.controller.commands import Done
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.fan_out import ask_each, for_each
+from node.base.work.steps import slices
+from node.messaging.mirrors.context import MirrorContext
+from node.messaging.mirrors.places import CopiedPlaces
+from node.messaging.mirrors.writer import OWN_STAMP, MirrorWriter
+from node.partition.commands import EndTransaction, Promote
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.mirrors.commands import ReleaseTopics
+from node.store.metadata.mirrors.model import MirrorPhase, StoredMirror
+from node.store.metadata.mirrors.selection import selection_of
+from node.store.metadata.partition_router import LeaderNotReady, PartitionOperation
+from node.store.metadata.topics.model import Topic
+from node.store.replica.local import LocalReplica
+from node.store.replica.shared_store import SharedStore
+from node.v1 import mirror_feed_pb2 as pb
+from quorumq.v1.mirrors_pb2 import MirrorConfig, MirrorPromotion
+
+_TOPICS_PER_STEP, _LOADS_PER_STEP = 32, 16
+_AT_ONCE = 64
+_ID = re.compile(r"\b[ts][0-9a-f]+-[0-9a-f]{12}\b")  # The origins of letters contain such ids.
+_Step = PartitionOperation[pb.PromotionStep, pb.PromotionStepResult]
+
+
+def followed_groups(catalog: TopicCatalog, mirror: int) -> list[int]:
+    """Returns the Raft groups that hold the topics of a mirror."""
+    dedicated = [one for topic in catalog.dedicated_copies(mirror) for one in topic.group_ids]
+    pool = catalog.shared_groups()
+    slots = enumerate(pool.group_ids if pool else ())
+    return dedicated + [one for slot, one in slots if catalog.shared_copies(mirror, slot, 1)]
+
+
+class Promoter:
+    """`halt` and `release` run on the controller's leader, and raise RequestRefused."""
+
+    def __init__(self, context: MirrorContext, places: CopiedPlaces) -> None:
+        self._context = context
+        self._catalog = context.catalog
+        self._places = places
+        self._halt = context.router.offer("mirror.halt", self._halt_here, changes=True)
+        self._judge = context.router.offer("mirror.judge", self._judge_here, changes=True)
+        self._promote = context.router.offer("mirror.promote", self._promote_here, changes=True)
+
+    async def halt(self, row: StoredMirror) -> None:
+        step = pb.PromotionStep(mirror=row.number, catalog_version=self._catalog.version)
+        undecided = []
+
+        async def halt(group_id: int) -> None:
+            if (await self._ask(group_id, self._halt, step)).has_decisions:
+                undecided.append(group_id)
+
+        await for_each(followed_groups(self._catalog, row.number), halt, _AT_ONCE)
+        await ask_each(undecided, lambda group_id: self._ask(group_id, self._judge, step))
+        await self._context.change(row, phase=MirrorPhase.RELEASING)
+
+    async def release(self, row: StoredMirror) -> None:
+        catalog, context = self._catalog, self._context
+        for outgoing in list(catalog.mirrors.values()):  # After a failback, this one is active.
+            if row.config in outgoing.taken_back or not await self._takes_back(row, outgoing):
+                continue
+            if selection_of(row.config).covers(selection_of(outgoing.config)):
+                await context.change(outgoing, phase=MirrorPhase.DELETING)
+            else:  # The other cluster keeps the rest.
+                await context.change(outgoing, taken_back=(*outgoing.taken_back, row.config))
+        for topics in slices(catalog.dedicated_copies(row.number), 8 * _TOPICS_PER_STEP):
+            group_ids = [one for topic in topics for one in topic.group_ids]
+            await self._release(row, group_ids, [topic.number for topic in topics])
+        pool = catalog.shared_groups()
+
+        async def release_shared(slot: int) -> None:
+            while pool and (numbers := catalog.shared_copies(row.number, slot, _TOPICS_PER_STEP)):
+                await self._release(row, [pool.group_ids[slot]], numbers)
+
+        await ask_each(range(pool.partitions if pool else 0), release_shared)
+        report = MirrorPromotion.FromString(row.promotion)
+        report.ended_at_ms = context.now_ms()
+        await context.change(row, phase=MirrorPhase.PROMOTED, promotion=report.SerializeToString())
+
+    async def _takes_back(self, row: StoredMirror, outgoing: StoredMirror) -> bool:
+        """Returns whether a mirror brings back what was handed over to its source."""
+        is_peer = outgoing.peer_cluster_id == row.peer_cluster_id
+        if not is_peer or outgoing.phase is not MirrorPhase.HANDED_OVER:
+            return False
+        theirs, own = map(MirrorConfig.FromString, (outgoing.config, row.config))
+        if (theirs.namespaces, theirs.pattern) == (own.namespaces, own.pattern):
+            return True
+        catalog, handed = self._catalog, selection_of(outgoing.config)
+
+        def has_any(topics: Iterable[Topic | None]) -> bool:
+            return any(handed.has_topic(replace(one, mirror=0)) for one in topics if one)
+
+        pool = catalog.shared_groups()
+        for slot in range(pool.partitions if pool else 0):
+            after = 0
+            while numbers := catalog.shared_copies(row.number, slot, 8 * _TOPICS_PER_STEP, after):
+                if has_any(map(catalog.topic, numbers)):
+                    return True
+                after = numbers[-1]
+                await asyncio.sleep(0)
+        return has_any(catalog.dedicated_copies(row.number))
+
+    async def _release(self, row: StoredMirror, group_ids: list[int], numbers: list[int]) -> None:
+        step = pb.PromotionStep(mirror=row.number, catalog_version=self._catalog.version)
+        step.topics.extend(numbers)
+
+        async def promote(group_id: int) -> None:
+            await self._ask(group_id, self._promote, step)
+
+        await for_each(group_ids, promote, _AT_ONCE)
+        command = ReleaseTopics(mirror=row.number, numbers=tuple(numbers))
+        await self._context.access.submit(lambda: command, Done, Deadline(HOLD_S))
+
+    async def _ask(
+        self, group_id: int, operation: _Step, step: pb.PromotionStep
+    ) -> pb.PromotionStepResult:
+        return await self._context.router.ask(group_id, operation, step, Deadline(HOLD_S))
+
+    # --- on the leaders of the groups ------------------------------------------------------------
+
+    async def _halt_here(
+        self, host: LocalReplica, step: pb.PromotionStep
+    ) -> pb.PromotionStepResult:
+        await self._context.require_catalog(host, step.catalog_version)
+        return pb.PromotionStepResult(has_decisions=bool(await self._deciding(host, step)))
+
+    async def _judge_here(
+        self, host: LocalReplica, step: pb.PromotionStep
+    ) -> pb.PromotionStepResult:
+        """Commits the transactions whose work all participants have. Since a participant that has
+        committed still has it, all reach the same verdict."""
+        row = await self._mirror(step, MirrorPhase.HALTING)
+        writer = MirrorWriter(self._context, row, host)
+        for number in await self._deciding(host, step):
+            machine = self._local(host, number).store.machine
+            for key, places in list(machine.mirror.decisions.items()):
+                if (unfinished := machine.transactions.open.get(key)) is None:
+                    continue
+                ref = unfinished.ref
+                if all([await self._places.has_transaction(row, one, ref) for one in places]):
+                    ending = EndTransaction(OWN_STAMP, ref, True)
+                    await writer.command(self._local(host, number), ending)
+        await writer.flush()
+        return pb.PromotionStepResult()
+
+    async def _promote_here(
+        self, host: LocalReplica, step: pb.PromotionStep
+    ) -> pb.PromotionStepResult:
+        row = await self._mirror(step, MirrorPhase.RELEASING)
+        writer = MirrorWriter(self._context, row, host)
+        numbers = step.topics if isinstance(host.store, SharedStore) else [host.topic]
+        for topic in filter(None, map(self._catalog.topic, numbers)):
+            if topic.mirror == row.number:
+                local = self._local(host, topic.number)
+                await writer.command(local, self._command(row, local, topic.source_id))
+        await writer.flush()
+        return pb.PromotionStepResult()
+
+    async def _mirror(self, step: pb.PromotionStep, phase: MirrorPhase) -> StoredMirror:
+        if self._catalog.version < step.catalog_version:
+            await self._context.access.current(Deadline(HOLD_S))
+        if (row := self._catalog.mirrors.get(step.mirror)) is None or row.phase is not phase:
+            raise RequestRefused("OPERATION_CONFLICT", "the promotion is at another step")
+        return row
+
+    async def _deciding(self, host: LocalReplica, step: pb.PromotionStep) -> list[int]:
+        """Returns the topics whose partitions in this group have a decision for open work."""
+        awake = list(host.store.awake) if isinstance(host.store, SharedStore) else [host.topic]
+        found = []
+        for numbers in slices(awake, _LOADS_PER_STEP):
+            for topic in filter(None, map(self._catalog.topic, numbers)):
+                if topic.mirror == step.mirror and not topic.kept_until_ms:
+                    machine = self._local(host, topic.number).store.machine
+                    if machine.mirror.decisions.keys() & machine.transactions.open.keys():
+                        found.append(topic.number)
+            await asyncio.sleep(0)
+        return found
+
+    def _local(self, host: LocalReplica, number: int) -> LocalReplica:
+        if not isinstance(host.store, SharedStore):
+            return host
+        instances = self._context.router.instances
+        if (local := instances.get(host.store.id_of(number), is_brief=True)) is None:
+            raise LeaderNotReady("the instance cannot be loaded yet")
+        return local
+
+    def _command(self, row: StoredMirror, local: LocalReplica, source_id: str) -> Promote:
+        catalog, machine = self._catalog, local.store.machine
+        ids = {one.source_id: one.subscription_id for one in catalog.subscriptions_of(local.topic)}
+        # After a forced promotion, a sender may give other letters the numbers that are stored.
+        keeps_origins = not MirrorPromotion.FromString(row.promotion).is_forced
+        for key, _ in machine.origins.items() if keeps_origins else ():
+            for text in key[0], key[2]:
+                if (local_text := _ID.sub(lambda id_: self._local_id(row, id_[0]), text)) != text:
+                    ids[text] = local_text
+        known = machine.producers.items() if catalog.producer_count else ()
+        named = {one: catalog.copied_producer_id(row.number, one) for one, _ in known}
+        producer_ids = {old: new for old, new in named.items() if new}
+        return Promote(
+            OWN_STAMP,
+            catalog.counters.machine_version,
+            old_ids=tuple(ids),
+            new_ids=tuple(ids.values()),
+            old_producer_ids=tuple(producer_ids),
+            new_producer_ids=tuple(producer_ids.values()),
+            first_producer_id=row.first_producer_id,
+            end_producer_id=row.end_producer_id,
+            keeps_origins=keeps_origins,
+            source_topic_id=source_id,
+        )
+
+    def _local_id(self, row: StoredMirror, source_id: str) -> str:
+        if topic := self._catalog.copied_topic(row.number, source_id):
+            return topic.topic_id
+        subscription = self._catalog.copied_subscription(row.number, source_id)
+        return subscription.subscription_id if subscription else source_id

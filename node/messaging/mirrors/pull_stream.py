@@ -1,0 +1,106 @@
+"""Carries the pulls of many logs over one stream, so that an idle log costs nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Callable
+from contextlib import suppress
+
+import grpc
+
+from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.background.timing import wait_at_most
+from node.base.rpc.errors import refused_of
+from node.v1 import mirror_feed_pb2 as pb
+from quorumq.channel import CallFailed, RequestStream
+
+HEARTBEAT_S = 1.0
+SILENCE_S_MAX = 8.0
+_PULLS_PER_REQUEST = 256
+
+Stream = RequestStream[pb.FollowRequest, pb.FollowResponse]
+
+
+class PullStream:
+    """Is open while a pull is waiting. If it breaks, `failure_of` gives the error of all pulls.
+
+    `heard_at` is the loop time of the last response.
+    """
+
+    def __init__(
+        self,
+        open_stream: Callable[[], Stream],
+        failure_of: Callable[[CallFailed], Exception],
+        tasks: TaskGroup,
+    ) -> None:
+        self.heard_at = 0.0
+        self._open_stream = open_stream
+        self._failure_of = failure_of
+        self._tasks = tasks
+        self._tickets = itertools.count(1)
+        self._waiting: dict[int, asyncio.Future[pb.Pulled]] = {}
+        self._unsent: list[pb.Pull] = []
+        self._has_unsent = asyncio.Event()
+        self._is_open = False
+
+    def pull(self, request: pb.Pull) -> asyncio.Future[pb.Pulled]:
+        """Takes over the request. The result may be cancelled or ignored."""
+        request.ticket = ticket = next(self._tickets)
+        future = self._waiting[ticket] = asyncio.get_running_loop().create_future()
+        future.add_done_callback(lambda _: self._forget(ticket, future))
+        self._unsent.append(request)
+        self._has_unsent.set()
+        if not self._is_open:
+            try:
+                self._tasks.start(self._run(), name="pulls")
+                self._is_open = True
+            except TaskGroupClosing as error:
+                future.set_exception(refused_of(error))
+        return future
+
+    def _forget(self, ticket: int, future: asyncio.Future[pb.Pulled]) -> None:
+        self._waiting.pop(ticket, None)
+        if not future.cancelled():
+            future.exception()
+
+    async def _run(self) -> None:
+        failure, stream = CallFailed(grpc.StatusCode.UNAVAILABLE, "the stream has ended"), None
+        try:
+            async with TaskGroup("pull stream") as tasks:
+                stream = self._open_stream()
+                tasks.start(self._receive(stream), name="receive")
+                await self._send(stream)
+                tasks.cancel()
+        except CallFailed as error:
+            failure = error
+        except TimeoutError:
+            text = f"no answer for {SILENCE_S_MAX:.0f} s"
+            failure = CallFailed(grpc.StatusCode.UNAVAILABLE, text)
+        finally:
+            if stream is not None:
+                stream.cancel()
+            waiting, self._waiting, self._unsent, self._is_open = self._waiting, {}, [], False
+            cause = self._failure_of(failure) if waiting else failure
+            for future in waiting.values():
+                with suppress(asyncio.InvalidStateError):
+                    future.set_exception(cause)
+
+    async def _send(self, stream: Stream) -> None:
+        while self._waiting:
+            pulls = self._unsent[:_PULLS_PER_REQUEST]
+            del self._unsent[:_PULLS_PER_REQUEST]
+            await stream.write(pb.FollowRequest(pulls=pulls))
+            if not self._unsent:
+                self._has_unsent.clear()
+                await wait_at_most(HEARTBEAT_S, self._has_unsent.wait())
+
+    async def _receive(self, stream: Stream) -> None:
+        while True:
+            async with asyncio.timeout(SILENCE_S_MAX):
+                if (response := await anext(stream, None)) is None:
+                    raise CallFailed(grpc.StatusCode.UNAVAILABLE, "the stream has ended")
+            self.heard_at = asyncio.get_running_loop().time()
+            for result in response.results:
+                if (future := self._waiting.get(result.ticket)) and not future.done():
+                    future.set_result(result)

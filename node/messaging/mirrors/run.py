@@ -1,0 +1,235 @@
+"""Defines the driver of a kind of source, and what it can do for one mirror."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from google.protobuf.message import DecodeError
+
+from cluster.api import RaftRefused
+from cluster.controller.commands import Done
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.log.placement.choice import default_factor, shared_creation, shared_factors
+from node.messaging.mirrors.context import MirrorContext
+from node.messaging.mirrors.progress import Progress, ProgressBoard
+from node.messaging.mirrors.rate import RateLimits
+from node.messaging.mirrors.writer import MirrorWriter
+from node.partition.commands import Command
+from node.store.metadata.assignment import assign_replicas
+from node.store.metadata.catalog_codec import CATALOG_CODEC
+from node.store.metadata.mirrors import keys
+from node.store.metadata.mirrors.commands import CopyRows, MirroredRow
+from node.store.metadata.mirrors.model import COPYING_PHASES, MirrorPhase, StoredMirror
+from node.store.metadata.mirrors.selection import selection_of
+from node.store.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Topic
+from node.store.metadata.topics.topic_settings import settings_of
+from node.store.replica import codec
+from node.store.replica.local import LocalReplica
+from node.v1 import mirror_feed_pb2 as own
+from quorumq.v1 import mirrors_pb2 as pb
+
+KEEP_DELETED_MS = 86_400_000
+NOTHING_MATCHES = "nothing at the source matches, so the mirror has no topic or queue to copy"
+_ROWS_PER_COMMAND, _BYTES_PER_COMMAND, _PARTITIONS_PER_COMMAND = 64, 512 << 10, 256
+
+
+class SourceError(Exception):
+    """The source is unreachable or has refused something. The message is shown to operators, so it
+    must not contain a secret."""
+
+
+class SourceDriver(Protocol):
+    """Copies from one kind of broker. Its methods raise SourceError or RequestRefused."""
+
+    async def check(self, run: MirrorRun) -> str:
+        """Validates the configuration of a new mirror, and logs in to its source. Returns the
+        source's cluster id if it is a quorumq cluster, or else an empty string."""
+
+    def plan(self, run: MirrorRun) -> AsyncGenerator[pb.MirrorPlanItem, None]:
+        """Yields what the mirror would copy and what it cannot. It changes nothing."""
+
+    async def copy(self, run: MirrorRun) -> None:
+        """Copies until it is cancelled. If `run.is_draining`, it returns once nothing is left.
+
+        It clears `run.whole.is_copying` once it has listed the source.
+        It runs on the controller's leader, and is started again after an error or any change of
+        the mirror. A deposed leader may run it a little longer.
+        """
+
+    async def forget(self, run: MirrorRun) -> None:
+        """Removes what a deleted mirror has left at the source. It is tried only once."""
+
+
+@dataclass(eq=False)
+class MirrorTools:
+    """Holds what the mirrors of a node share."""
+
+    context: MirrorContext
+    board: ProgressBoard
+    rates: RateLimits
+
+    def __post_init__(self) -> None:
+        self.write = self.context.router.offer("mirror.write", self._write_here, changes=True)
+
+    async def _write_here(self, local: LocalReplica, request: own.MirrorWrite) -> own.MirrorWritten:
+        row = self.context.catalog.mirrors.get(request.mirror)
+        if row is None or row.phase not in COPYING_PHASES:
+            raise RaftRefused("the mirror has stopped")
+        writer = MirrorWriter(self.context, row, local)
+        if request.commands:
+            writer.check_room(local)
+        else:
+            await local.group.read_index()
+        for data in request.commands:
+            await writer.send(local, data)
+        await writer.flush()
+        machine = local.store.machine
+        done = own.MirrorWritten(first_offset=machine.first_offset, next_offset=machine.next_offset)
+        if (cursor := machine.mirror.cursors.get(row.number)) is not None:
+            done.lineage, done.cursor_index = cursor.lineage, cursor.index
+            done.missed_records = cursor.missed_records
+        return done
+
+
+@dataclass
+class _Page:
+    """Collects the rows of one command, and counts the partitions that they may create."""
+
+    rows: list[MirroredRow] = field(default_factory=list)
+    size: int = 0
+    partitions: int = 0
+
+    def add(self, row: MirroredRow, partitions: int) -> None:
+        self.rows.append(row)
+        self.size += len(row.row)
+        self.partitions += partitions
+
+    @property
+    def is_full(self) -> bool:
+        return (
+            len(self.rows) >= _ROWS_PER_COMMAND
+            or self.size >= _BYTES_PER_COMMAND
+            or self.partitions >= _PARTITIONS_PER_COMMAND
+        )
+
+
+class MirrorRun:
+    """Serves one revision of a mirror. `whole` is the progress of the mirror itself."""
+
+    def __init__(self, tools: MirrorTools, row: StoredMirror) -> None:
+        self.row = row
+        self.config = pb.MirrorConfig.FromString(row.config)
+        self.secrets = pb.MirrorSecrets.FromString(row.secrets)
+        self.selection = selection_of(row.config)
+        self.is_draining = row.phase is MirrorPhase.DRAINING
+        self.whole = Progress()
+        self.tools = tools
+        self.context = tools.context
+        self._changing = asyncio.Lock()
+
+    @property
+    def current(self) -> StoredMirror:
+        """The mirror with its present position and counts."""
+        return self.context.catalog.mirrors.get(self.row.number, self.row)
+
+    @property
+    def keep_deleted_ms(self) -> int:
+        is_set = self.config.HasField("keep_deleted_ms")
+        return self.config.keep_deleted_ms if is_set else KEEP_DELETED_MS
+
+    @property
+    def has_no_copies(self) -> bool:
+        """A drain fills ordinary queues, so its driver has to report that it has none."""
+        return not (self.config.drain or self.row.topics or self.current.topics)
+
+    @contextmanager
+    def showing(self, part: Progress) -> Iterator[Progress]:
+        """Includes a part in the mirror's status and metrics."""
+        self.tools.board.add(self.row, part)
+        try:
+            yield part
+        finally:
+            self.tools.board.remove(self.row, part)
+
+    async def spend(self, size: int) -> None:
+        """Waits until the rate limit allows so many bytes."""
+        await self.tools.rates.spend(self.row.number, self.config.bytes_per_s, size)
+
+    async def write(
+        self, topic: Topic, partition: int, commands: Sequence[Command] = ()
+    ) -> own.MirrorWritten:
+        """Applies commands with a MirroredStamp to a partition, and returns its offsets. Each may
+        be applied twice. Raises RequestRefused, also for the first that the machine refuses."""
+        request = own.MirrorWrite(mirror=self.row.number, commands=map(codec.encode, commands))
+        router = self.context.router
+        group_id = router.group_id(topic, partition)
+        return await router.ask(group_id, self.tools.write, request, Deadline(HOLD_S))
+
+    async def copy_rows(
+        self, rows: Sequence[MirroredRow], position: bytes | None = None, next_producer_id: int = 0
+    ) -> None:
+        """Applies rows to the catalog, and then stores the position. Raises RequestRefused."""
+        async with self._changing:
+            page = _Page()
+            for row in rows:
+                if page.is_full:
+                    await self._copy(page, None, next_producer_id)
+                    page = _Page()
+                page.add(row, self._new_partitions(_checked_row(row)))
+            await self._copy(page, position, next_producer_id)
+
+    async def _copy(self, page: _Page, position: bytes | None, next_producer_id: int) -> None:
+        cluster, catalog, row = self.context.cluster, self.context.catalog, self.current
+        if row.revision != self.row.revision:
+            raise RequestRefused("OPERATION_CONFLICT", "the mirror has changed meanwhile")
+        factor = self.config.replication_factor or default_factor(catalog)
+        partitions, rotation = page.partitions, catalog.numbers.next_topic
+        shared = shared_creation(cluster, catalog, "", shared_factors(catalog)[0], b"")
+        command = CopyRows(
+            mirror=row.number,
+            step=row.step,
+            rows=tuple(page.rows),
+            position=row.position if position is None else position,
+            next_producer_id=next_producer_id,
+            keep_deleted_ms=self.keep_deleted_ms,
+            replication_factor=factor,
+            assignment=assign_replicas(cluster, partitions, factor, rotation) if partitions else (),
+            shared_factor=shared.replication_factor,
+            shared_assignment=shared.assignment,
+            group_settings=shared.group_settings,
+        )
+        await self.context.access.submit(lambda: command, Done, Deadline(HOLD_S))
+
+    def _new_partitions(self, row: object) -> int:
+        if not isinstance(row, Topic) or row.is_shared or row.partitions > PARTITIONS_PER_TOPIC_MAX:
+            return 0
+        known = self.context.catalog.copied_topic(self.row.number, row.topic_id)
+        is_same = known is not None and known.created_at_ms == row.created_at_ms
+        return max(0, row.partitions - (known.partitions if known and is_same else 0))
+
+
+def mirrored_row(row: object, topic_id: str = "") -> MirroredRow:
+    """Takes a row with the ids that it has at the source. A subscription needs its topic's."""
+    key = keys.key_of(row)
+    assert key is not None, f"{row} cannot be mirrored"
+    return MirroredRow(key=key, row=CATALOG_CODEC.encode_segment((row,)), topic_id=topic_id)
+
+
+def _checked_row(one: MirroredRow) -> object:
+    """Returns a row that every node can apply, or None for a deletion. Raises SourceError."""
+    if not one.row:
+        return None
+    try:
+        (row,) = CATALOG_CODEC.decode_segment(one.row)
+        if isinstance(row, Topic):
+            settings_of(row)
+        if keys.key_of(row) != one.key:
+            raise ValueError("the row has another key")
+    except (ValueError, DecodeError) as error:
+        raise SourceError(f"this release cannot read {one.key[:200]}: {error}") from error
+    return row

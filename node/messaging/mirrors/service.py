@@ -1,0 +1,275 @@
+"""Creates, describes and changes mirrors, and owns the tasks that run them on this node."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable
+from contextlib import aclosing
+from dataclasses import replace
+from urllib.parse import urlsplit
+
+from cluster import features
+from cluster.controller.commands import Done
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused, bad_request
+from node.base.rpc.fan_out import ask_each
+from node.base.rpc.peer_channel import NodeChannels
+from node.base.tls.mirror_login import tls_context
+from node.messaging.mirrors.context import MirrorContext
+from node.messaging.mirrors.coordinator import MirrorCoordinator
+from node.messaging.mirrors.failback.extents import Extents
+from node.messaging.mirrors.failback.replacement import is_conflict, is_replacing
+from node.messaging.mirrors.feed.catalog import CatalogFeed, checked_selection
+from node.messaging.mirrors.feed.logs import LogFeed
+from node.messaging.mirrors.feed.streams import FeedStreams
+from node.messaging.mirrors.places import CopiedPlaces
+from node.messaging.mirrors.progress import ProgressBoard
+from node.messaging.mirrors.promotion import Promoter
+from node.messaging.mirrors.rate import RateLimits
+from node.messaging.mirrors.run import MirrorRun, MirrorTools, SourceDriver, SourceError
+from node.messaging.mirrors.standby.driver import REPLACE_FLAG, StandbyDriver
+from node.messaging.mirrors.standby.followers import Followers
+from node.messaging.mirrors.standby.link import Connect
+from node.messaging.mirrors.status import add_own_records, describe
+from node.messaging.transactions.inspection import TransactionInspector
+from node.store.metadata.mirrors.commands import PutMirror, SetAside
+from node.store.metadata.mirrors.model import (
+    FOLLOWING_PHASES,
+    OUTGOING_PHASES,
+    SET_ASIDE_NAMESPACE,
+    MirrorPhase,
+    StoredMirror,
+)
+from node.store.metadata.topics.model import is_short_name
+from quorumq.v1 import mirrors_pb2 as pb
+
+PLAN_ITEMS_MAX = 1_000
+CONFIG_BYTES_MAX = 256 << 10  # with the secrets
+_NAME = re.compile(r"[A-Za-z0-9._-]{1,100}")
+_SECRET_PARAMETER = re.compile(r"pass|secret|token", re.IGNORECASE)
+_DRAINING_SCHEMES = "amqp://", "openwire://", "stomp://", "sqs://"
+
+
+class MirrorService:
+    """`drivers` has a function that returns the driver, for each scheme of a source's address."""
+
+    def __init__(
+        self,
+        context: MirrorContext,
+        transactions: TransactionInspector,
+        channels: NodeChannels,
+        connect: Connect,
+    ) -> None:
+        self._context = context
+        self._catalog = context.catalog
+        self.tools = tools = MirrorTools(context, ProgressBoard(context), RateLimits(context))
+        self._connect = connect
+        self.extents = Extents(context)
+        self.catalog_feed = CatalogFeed(context)
+        self.feed = FeedStreams(context, LogFeed(context, transactions), channels)
+        standby = StandbyDriver(connect, self.extents)
+        self.drivers: dict[str, Callable[[], SourceDriver]] = {"quorumq": lambda: standby}
+        places = CopiedPlaces(context)
+        Followers(tools, places, connect)
+        MirrorCoordinator(tools, Promoter(context, places), self._driver, standby.lift_hand_over)
+
+    def _driver(self, config: pb.MirrorConfig) -> SourceDriver:
+        if (new_driver := self.drivers.get(config.source.partition("://")[0])) is None:
+            schemes = ", ".join(f"{scheme}://" for scheme in self.drivers)
+            raise bad_request("config.source", f"must begin with one of {schemes}")
+        return new_driver()
+
+    async def create(self, request: pb.CreateMirrorRequest, call: Call) -> pb.CreateMirrorResponse:
+        deadline, driver = Deadline.of(call), self._driver(request.config)
+        _check(request)
+        await self._context.access.current(deadline)
+        await self._context.router.ensure_cluster_version(features.MIRRORS)
+        row = StoredMirror(
+            name=request.name,
+            phase=MirrorPhase.RUNNING,
+            config=request.config.SerializeToString(deterministic=True),
+            secrets=request.secrets.SerializeToString(deterministic=True),
+        )
+        response = pb.CreateMirrorResponse()
+        if request.dry_run or not self._exists(row):
+            run = MirrorRun(self.tools, row)
+            try:
+                async with asyncio.timeout(deadline.left_s() * 0.9):
+                    row = replace(row, peer_cluster_id=await driver.check(run))
+                    if request.dry_run:
+                        await _plan(driver, MirrorRun(self.tools, row), response)
+                        return response
+            except TimeoutError:
+                raise _unusable(run, "it did not answer in time") from None
+            except SourceError as error:
+                raise _unusable(run, str(error)) from error
+
+            def make() -> PutMirror:
+                return PutMirror(mirror=self._find(row.name) if self._exists(row) else row)
+
+            await self._context.access.submit(make, Done, deadline)
+        response.mirror.CopyFrom(await describe(self.tools, self._find(row.name)))
+        return response
+
+    def _exists(self, row: StoredMirror) -> bool:
+        known = self._catalog.mirror_by_name.get(row.name)
+        is_same = known and (known.config, known.secrets) == (row.config, row.secrets)
+        if known and not (is_same and known.phase in FOLLOWING_PHASES):
+            text = f"there is another mirror {row.name}; delete it first, or choose another name"
+            raise RequestRefused("ALREADY_EXISTS", text)
+        return known is not None
+
+    def _find(self, name: str) -> StoredMirror:
+        if (row := self._catalog.mirror_by_name.get(name)) is None:
+            raise RequestRefused("MIRROR_NOT_FOUND", f"there is no mirror {name[:200]}")
+        return row
+
+    async def _current(self, name: str, call: Call) -> StoredMirror:
+        await self._context.access.current(Deadline.of(call))
+        return self._find(name)
+
+    async def get(self, request: pb.GetMirrorRequest, call: Call) -> pb.GetMirrorResponse:
+        await self._context.access.fresh(Deadline.of(call))
+        mirror = await describe(self.tools, row := self._find(request.name))
+        await add_own_records(mirror, MirrorRun(self.tools, row), self.extents, self._connect)
+        return pb.GetMirrorResponse(mirror=mirror)
+
+    async def list(self, _request: pb.ListMirrorsRequest, call: Call) -> pb.ListMirrorsResponse:
+        await self._context.access.fresh(Deadline.of(call))
+        rows = [row for _, row in sorted(self._catalog.mirror_by_name.items())]
+        mirrors = await ask_each(rows, lambda row: describe(self.tools, row))
+        for mirror in mirrors:
+            del mirror.parts[:]
+        return pb.ListMirrorsResponse(mirrors=mirrors)
+
+    async def alter(self, request: pb.AlterMirrorRequest, call: Call) -> pb.AlterMirrorResponse:
+        row = new = _unpromoted(await self._current(request.name, call))
+        if request.HasField("paused"):
+            if request.paused and row.phase is MirrorPhase.DRAINING:
+                raise _conflict(row, "is being promoted; resume it to cancel that")
+            phase = MirrorPhase.PAUSED if request.paused else MirrorPhase.RUNNING
+            new = replace(new, phase=phase, promotion=b"")
+        if request.HasField("bytes_per_s"):
+            config = pb.MirrorConfig.FromString(row.config)
+            config.bytes_per_s = request.bytes_per_s
+            new = replace(new, config=config.SerializeToString(deterministic=True))
+        if request.HasField("secrets"):
+            _check_size(request)
+            tls_context(pb.MirrorConfig.FromString(row.config), request.secrets)
+            new = replace(new, secrets=request.secrets.SerializeToString(deterministic=True))
+        is_resumed = request.HasField("paused") and not request.paused
+        if request.replace_conflicts and row.peer_cluster_id:  # Its driver does the work.
+            new = replace(new, rescans=(row.rescans + 1) | 1)
+        elif request.replace_conflicts:
+            await self._set_conflicts_aside(row, Deadline.of(call))
+            new = replace(new, rescans=row.rescans + 2)
+        elif is_resumed and self._catalog.row_problems(row.number, 1):
+            new = replace(new, rescans=row.rescans + 2)
+        await self._context.change(new)
+        return pb.AlterMirrorResponse(mirror=await describe(self.tools, self._find(row.name)))
+
+    async def _set_conflicts_aside(self, row: StoredMirror, deadline: Deadline) -> None:
+        keep_ms = MirrorRun(self.tools, row).keep_deleted_ms
+        for problems in self._catalog.row_problem_pages(row.number):
+            topic_ids = tuple(filter(None, (problem.topic_id for problem in problems)))
+            command = SetAside(mirror=row.number, topic_ids=topic_ids, keep_ms=keep_ms)
+            await self._submit(command, deadline)
+
+    async def _submit(self, command: SetAside, deadline: Deadline) -> None:
+        await self._context.access.submit(lambda: command, Done, deadline)
+
+    async def promote(
+        self, request: pb.PromoteMirrorRequest, call: Call
+    ) -> pb.PromoteMirrorResponse:
+        row = await self._current(request.name, call)
+        if row.phase in (*OUTGOING_PHASES, MirrorPhase.DELETING):
+            _unpromoted(row)
+        is_begun = row.phase is MirrorPhase.DRAINING and not request.force
+        if row.phase in FOLLOWING_PHASES and not is_begun:
+            report = pb.MirrorPromotion(is_forced=request.force, began_at_ms=self._context.now_ms())
+            if request.force:
+                await describe(self.tools, row, report)
+            elif not is_replacing(row) and (obstacle := await self._obstacle(row)):
+                raise _conflict(
+                    row, f"has not copied everything ({obstacle}); solve that, or force it"
+                )
+            phase = MirrorPhase.HALTING if request.force else MirrorPhase.DRAINING
+            await self._context.change(row, phase=phase, promotion=report.SerializeToString())
+        return pb.PromoteMirrorResponse(mirror=await describe(self.tools, self._find(row.name)))
+
+    async def _obstacle(self, row: StoredMirror) -> str:
+        """Returns a problem that a planned promotion would wait for in vain."""
+        for problem in self._catalog.row_problems(row.number, 1):
+            remedy = f"; see `mirror resume {REPLACE_FLAG}`" if is_conflict(problem) else ""
+            return f"{problem.subject}: {problem.message}{remedy}"
+        for note in (await describe(self.tools, row)).problems:
+            if REPLACE_FLAG in note.message:
+                return f"{note.subject}: {note.message}".removeprefix(": ")
+        return ""
+
+    async def delete(self, request: pb.DeleteMirrorRequest, call: Call) -> pb.DeleteMirrorResponse:
+        row = await self._current(request.name, call)
+        if row.phase in (MirrorPhase.DRAINING, MirrorPhase.HALTING, MirrorPhase.RELEASING):
+            raise _conflict(row, "is being promoted")
+        if row.phase is not MirrorPhase.DELETING:
+            if row.topics and not request.delete_topics:
+                text = (
+                    f"has {row.topics} read-only topics; promote it first, or delete them with it"
+                )
+                raise _conflict(row, text)
+            await self._context.change(row, phase=MirrorPhase.DELETING)
+        return pb.DeleteMirrorResponse()
+
+
+async def _plan(driver: SourceDriver, run: MirrorRun, response: pb.CreateMirrorResponse) -> None:
+    async with aclosing(driver.plan(run)) as items:
+        async for item in items:
+            if len(response.plan) == PLAN_ITEMS_MAX:
+                response.is_plan_partial = True
+                return
+            response.plan.append(item)
+
+
+def _check(request: pb.CreateMirrorRequest) -> None:
+    config = request.config
+    if not _NAME.fullmatch(request.name):
+        raise bad_request("name", "must have 1 to 100 characters of A-Za-z0-9._-")
+    _check_size(request)
+    checked_selection(config)
+    try:
+        query = urlsplit(config.source).query
+    except ValueError:
+        raise bad_request("config.source", "is not an address") from None
+    if "@" in config.source or _SECRET_PARAMETER.search(query):
+        raise bad_request("config.source", "must not contain a login; use `user` and `secrets`")
+    tls_context(config, request.secrets)
+    for namespace in filter(None, (*config.namespaces, config.target_namespace)):
+        if not is_short_name(namespace) or namespace == SET_ASIDE_NAMESPACE:
+            raise bad_request("config.namespaces", f"{namespace[:200]!r} cannot be mirrored")
+    if config.source.startswith(_DRAINING_SCHEMES) and not (config.drain or request.dry_run):
+        text = "is required (--drain), because this mirror removes the messages from its source"
+        raise bad_request("config.drain", text)
+    if config.keep_deleted_ms < 0:
+        raise bad_request("config.keep_deleted_ms", "is negative")
+
+
+def _check_size(request: pb.CreateMirrorRequest | pb.AlterMirrorRequest) -> None:
+    if request.ByteSize() > CONFIG_BYTES_MAX:
+        raise bad_request("config", f"and the secrets have more than {CONFIG_BYTES_MAX} bytes")
+
+
+def _unpromoted(row: StoredMirror) -> StoredMirror:
+    if row.phase in OUTGOING_PHASES:
+        raise _conflict(row, "belongs to another cluster, which copies this one")
+    if row.phase not in FOLLOWING_PHASES:
+        raise _conflict(row, "has ended; to copy its source again, delete it and create it anew")
+    return row
+
+
+def _conflict(row: StoredMirror, why: str) -> RequestRefused:
+    return RequestRefused("OPERATION_CONFLICT", f"mirror {row.name} {why}")
+
+
+def _unusable(run: MirrorRun, why: str) -> RequestRefused:
+    return RequestRefused("BAD_CONFIG", f"{run.config.source[:200]} cannot be mirrored: {why}")

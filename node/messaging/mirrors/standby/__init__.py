@@ -1,0 +1,1 @@
+"""Follows the catalog and the logs of another quorumq cluster."""

@@ -1,0 +1,376 @@
+"""Copies the catalog of a quorumq source. The leaders of the partitions copy their own logs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import suppress
+from typing import Any
+
+from cluster import features
+from node.base.background.timing import RETRY_S, every
+from node.base.rpc.errors import bad_request
+from node.base.rpc.feed_methods import ATTACH, READ_CATALOG
+from node.messaging.mirrors.failback.extents import NOTHING_OWN, Extents
+from node.messaging.mirrors.failback.leftovers import leftovers, taken_over
+from node.messaging.mirrors.failback.replacement import Replacement, is_replacing
+from node.messaging.mirrors.feed.catalog import KEYS_MAX
+from node.messaging.mirrors.older_sources import captures
+from node.messaging.mirrors.older_sources.catalog import ExportedCatalog, identify
+from node.messaging.mirrors.promotion import followed_groups
+from node.messaging.mirrors.run import MirrorRun, SourceError
+from node.messaging.mirrors.standby.link import (
+    CALL_S,
+    ONLY_SHOWN,
+    Connect,
+    SourceLink,
+    SourceRefused,
+    outgoing_name,
+    shown_peer,
+)
+from node.store.metadata.catalog_access import shown
+from node.store.metadata.catalog_codec import CATALOG_CODEC
+from node.store.metadata.mirrors import keys
+from node.store.metadata.mirrors.commands import MirroredRow
+from node.store.metadata.mirrors.model import LEFTOVER, RECOVERY_CHANGES
+from node.store.metadata.mirrors.tables import COPIED, PROBLEM
+from node.store.metadata.topics.model import Topic
+from node.v1 import mirror_feed_pb2 as pb
+from node.v1.backup_pb2 import ExportCatalogResponse
+from quorumq.v1.mirrors_pb2 import MirrorConfig, MirrorPlanItem
+
+REPLACE_FLAG = "--replace"  # A problem names it if nothing else can solve that.
+_REMEDY = f"promote the mirror with --force to keep this copy, or resume it with {REPLACE_FLAG}"
+_OLDER_VERSIONS = range(features.PENDING_SCHEDULES, features.SHARED_GROUPS)
+_WAIT_MS = 5_000
+_LIFT_RETRY_S = 5.0
+_DROPPED_TOPIC = keys.key(keys.TOPIC, "")[:-3]
+
+
+class StandbyDriver:
+    """Implements SourceDriver."""
+
+    def __init__(self, connect: Connect, extents: Extents) -> None:
+        self._connect = connect
+        self._extents = extents
+
+    async def check(self, run: MirrorRun) -> str:
+        config = run.config
+        if config.drain or config.target_namespace or config.options:
+            raise bad_request("config", "drain, target_namespace and options are for other sources")
+        async with SourceLink(run, self._connect) as link:
+            return await _stored_id(link, await _identified(run, link))
+
+    async def plan(self, run: MirrorRun) -> AsyncGenerator[MirrorPlanItem, None]:
+        catalog, listed, holders = run.context.catalog, dict[str, Any](), set[str]()
+        async with SourceLink(run, self._connect) as link:
+            is_older = (await _identified(run, link)).machine_version < features.MIRRORS
+            async for response in _listing(run, link, is_older=is_older):
+                items, conflicts = list[MirrorPlanItem](), dict[str, MirrorPlanItem]()
+                for one in (one for one in response.rows if one.key not in listed):
+                    listed[one.key] = row = CATALOG_CODEC.decode_segment(one.row)[0]
+                    items.append(item := _item(one.key, row))
+                    if not isinstance(row, Topic):
+                        continue
+                    if held := catalog.topic_by_name(row.name) or catalog.hidden_topic(row.name):
+                        item.obstacle = "this cluster has another topic of that name"
+                        conflicts[held.topic_id] = item
+                await self._add_own_records(run, link, conflicts)
+                holders.update(conflicts)
+                for item in items:
+                    yield item
+
+            def source_has(key: str, row: Any) -> bool:
+                return row.topic_id in holders if isinstance(row, Topic) else key in listed
+
+            def keeps_user(name: str) -> bool:
+                own, theirs = catalog.users.get(name), listed.get(keys.key("user", name))
+                return bool(own and theirs and own.created_at_ms != theirs.created_at_ms)
+
+            selections = [] if is_older else await taken_over(run, link)
+            async for page in leftovers(run, selections, source_has, keeps_user):
+                pairs = [(row, _item(key, row, LEFTOVER)) for key, row in page]
+                topics = {row.topic_id: item for row, item in pairs if isinstance(row, Topic)}
+                await self._add_own_records(run, link, topics)
+                for _, item in pairs:
+                    yield item
+
+    async def _add_own_records(
+        self, run: MirrorRun, link: SourceLink, items: dict[str, MirrorPlanItem]
+    ) -> None:
+        names = {topic_id: item.name for topic_id, item in items.items()}
+        texts = await self._extents.own_records(link, run.row.peer_cluster_id, names)
+        for topic_id, text in texts.items():
+            items[topic_id].obstacle = with_own_records(items[topic_id].obstacle, text)
+
+    async def forget(self, run: MirrorRun) -> None:
+        async with SourceLink(run, self._connect) as link:
+            await link.call(ATTACH, _attachment(run, detaches=True))
+
+    async def lift_hand_over(self, run: MirrorRun) -> None:
+        """Serves a paused mirror, whose source may not have heard that a promotion was cancelled.
+        A failure is no problem of the mirror, because it is not expected to copy."""
+        if run.row.peer_cluster_id.startswith(ONLY_SHOWN):  # An older source never hands over.
+            return
+        async with SourceLink(run, self._connect) as link:
+            async for _ in every(_LIFT_RETRY_S, at_once=True):
+                with suppress(SourceError):
+                    await link.call_any(ATTACH, _attachment(run))
+                    return
+
+    async def copy(self, run: MirrorRun) -> None:
+        if run.whole.behind_since_ms is None:
+            run.whole.behind_since_ms = run.context.now_ms()
+        async with SourceLink(run, self._connect) as link:
+            replacement = Replacement(run, link, self._extents)
+            source = await _identified(run, link)
+            if source.cluster_id != shown_peer(run.row):
+                if not is_replacing(run.row):
+                    raise SourceError(
+                        f"the address leads to cluster {source.cluster_id}, which is not the source"
+                        f" but may be restored from its backup; {_REMEDY}"
+                    )
+                await replacement.change_source(await _stored_id(link, source))
+                await _restarted()
+            position = pb.StandbyPosition.FromString(run.current.position)
+            if source.machine_version < features.MIRRORS:
+                await _copy_older(run, link, position, replacement)
+                final_version = 1
+            else:
+                if run.row.peer_cluster_id.startswith(ONLY_SHOWN):  # It has been upgraded.
+                    cluster_id = await _stored_id(link, source)
+                    await run.context.change(run.row, peer_cluster_id=cluster_id)
+                    await _restarted()
+                final_version = await _copy_changes(run, link, position, replacement)
+        await _drain(run, position, final_version)
+
+
+def is_listed(position: pb.StandbyPosition) -> bool:
+    """Returns whether the standby has seen every row of the source."""
+    return position.HasField("changes") and not position.HasField("scan_after")
+
+
+def with_own_records(problem: str, own_records: str) -> str:
+    """Adds the result of `Extents.own_records` to the problem of a topic."""
+    if problem == LEFTOVER:
+        return f"the source has no such topic; {own_records or 'it is empty'}"
+    return f"{problem}; {own_records or NOTHING_OWN}"
+
+
+async def _identified(run: MirrorRun, link: SourceLink) -> ExportCatalogResponse:
+    source = await identify(link)
+    if source.cluster_id == shown(run.context.catalog.cluster_id):
+        raise SourceError("it is this cluster")
+    link.check_version(version := source.machine_version)
+    if version < features.MIRRORS and version not in _OLDER_VERSIONS:
+        raise SourceError(f"the source has machine version {version}; upgrade it")
+    return source
+
+
+async def _stored_id(link: SourceLink, source: ExportCatalogResponse) -> str:
+    if source.machine_version < features.MIRRORS:
+        return ONLY_SHOWN + source.cluster_id
+    cluster_id = (await link.call_any(READ_CATALOG, pb.ReadCatalogRequest())).cluster_id
+    if shown(cluster_id) != source.cluster_id:
+        raise SourceError("its addresses lead to different clusters")
+    return cluster_id
+
+
+async def _restarted() -> None:
+    """Waits until the coordinator replaces this task, since it has changed the mirror."""
+    await asyncio.Future[None]()
+
+
+async def _copy_changes(
+    run: MirrorRun, link: SourceLink, position: pb.StandbyPosition, replacement: Replacement
+) -> int:
+    """Returns only in a planned promotion, with the version of the source's last catalog."""
+    if position.is_older:
+        position.CopyFrom(pb.StandbyPosition(changes=0))
+    try:
+        attached = await link.call_any(ATTACH, _attachment(run, hands_over=run.is_draining))
+    except SourceRefused as refused:
+        if "the standby has changed" not in str(refused):
+            raise
+        if not is_replacing(run.row):
+            text = f"a forced recovery of this cluster has lost changes of the mirror; {_REMEDY}"
+            raise SourceError(text) from refused
+        await run.context.change(run.row)  # This is repeated until the revision has caught up.
+        await _restarted()
+    while True:
+        if await _copy_next(run, link, position):
+            continue
+        if position.needs_survey:
+            await replacement.survey()
+            position.needs_survey = False
+            await run.copy_rows((), position.SerializeToString())
+        if is_replacing(run.row):
+            await replacement.replace()
+            await _restarted()
+        run.whole.is_copying = False
+        if run.is_draining:
+            return attached.catalog_version
+
+
+async def _copy_older(
+    run: MirrorRun, link: SourceLink, position: pb.StandbyPosition, replacement: Replacement
+) -> None:
+    """Compares all rows again and again. Returns only in a planned promotion."""
+    position.is_older, run.whole.is_copying = True, not position.is_older
+    await run.copy_rows((), position.SerializeToString())  # The followers need it first.
+    exported, copied, last = ExportedCatalog(run, link), dict[str, bytes](), None
+    async for _ in every(captures.INTERVAL_S, at_once=True):
+        asked_at_ms = run.context.now_ms()
+        if last is not (last := await exported.read()):
+            known, present = list[str](), {one.key: one.row for one in last.rows}
+            while page := _next_keys(run, known[-1] if known else ""):
+                known += page
+                await asyncio.sleep(0)
+            rows = [MirroredRow(key=key) for key in known if key not in present]
+            changed = (one for one in last.rows if copied.get(one.key) != one.row)
+            rows += [MirroredRow(key=r.key, row=r.row, topic_id=r.topic_id) for r in changed]
+            await run.copy_rows(_ordered(rows), None, last.next_producer_id)
+            copied = present
+        run.whole.problem, run.whole.behind_since_ms = "", asked_at_ms
+        if is_replacing(run.row):
+            await replacement.replace()
+            await _restarted()
+        run.whole.is_copying = False
+        if run.is_draining:
+            return
+        if (await _identified(run, link)).machine_version >= features.MIRRORS:
+            await run.context.change(run.row)
+            await _restarted()
+
+
+async def _drain(run: MirrorRun, position: pb.StandbyPosition, final_version: int) -> None:
+    """Returns when every follower has the last entry of its log."""
+    if problems := run.context.catalog.row_problems(run.row.number, 1):
+        raise SourceError(f"{problems[0].subject} is not copied: {problems[0].message}")
+    if position.final_revision != run.row.revision:
+        position.final_version, position.final_revision = final_version, run.row.revision
+        await run.copy_rows((), position.SerializeToString())
+    groups = set(followed_groups(run.context.catalog, run.row.number))
+    async for _ in every(RETRY_S, at_once=True):
+        if groups <= set((await run.tools.board.everywhere(run.row)).final_group_ids):
+            return
+
+
+async def _listing(
+    run: MirrorRun, link: SourceLink, *, is_older: bool
+) -> AsyncGenerator[pb.ReadCatalogResponse, None]:
+    if is_older:
+        yield await ExportedCatalog(run, link).read()
+        return
+    request = pb.ReadCatalogRequest(config=_selection(run), scan_after=pb.ScanPosition())
+    while request.HasField("scan_after"):
+        yield (response := await link.call_any(READ_CATALOG, request))
+        _copy_scan(response, request)
+
+
+def _item(key: str, row: object, obstacle: str = "") -> MirrorPlanItem:
+    kind, name = keys.label_of(key, row)
+    item = MirrorPlanItem(kind=kind, name=name, obstacle=obstacle)
+    if isinstance(row, Topic):
+        item.detail = "shared" if row.is_shared else f"{row.partitions} partitions"
+    return item
+
+
+async def _copy_next(run: MirrorRun, link: SourceLink, position: pb.StandbyPosition) -> bool:
+    """Applies the next changes, and continues any listing. Returns whether more is to be done."""
+    if not position.HasField("changes") or position.rescans != run.row.rescans:
+        _begin_listing(position, run)
+    request = pb.ReadCatalogRequest(name=outgoing_name(run))
+    if position.HasField("changes"):
+        request.after_changes = position.changes
+    if position.HasField("scan_after"):
+        request.scan_after.CopyFrom(position.scan_after)
+    elif position.HasField("verified_key"):
+        request.keys.extend(_next_keys(run, position.verified_key))
+    elif not (run.is_draining or run.whole.is_copying) and run.whole.behind_since_ms is None:
+        request.wait_ms = _WAIT_MS
+    asked_at_ms = run.context.now_ms()
+    response = await link.call(READ_CATALOG, request, CALL_S + request.wait_ms / 1000)
+    heard_at_ms = run.context.now_ms()
+    run.whole.silence_ms = lambda: max(0, run.context.now_ms() - heard_at_ms - _WAIT_MS)
+    link.check_version(response.machine_version)
+    if _has_lost_changes(position, response) and not is_replacing(run.row):
+        text = "a forced recovery of the source's controller may have lost topics or other changes"
+        raise SourceError(f"{text}; {_REMEDY}")
+    position.changes, position.endpoints[:] = response.changes, response.endpoints
+    if response.lacks_changes:
+        _begin_listing(position, run)
+    elif request.HasField("scan_after"):
+        _copy_scan(response, position)
+    elif request.keys:
+        position.verified_key = request.keys[-1]
+    else:
+        position.ClearField("verified_key")
+    is_listing = position.HasField("scan_after") or position.HasField("verified_key")
+    run.whole.is_copying = is_listing or position.needs_survey or is_replacing(run.row)
+    if response.rows or position.SerializeToString() != run.current.position:
+        rows = [MirroredRow(key=r.key, row=r.row, topic_id=r.topic_id) for r in response.rows]
+        await run.copy_rows(_ordered(rows), position.SerializeToString(), response.next_producer_id)
+    has_more = is_listing or response.has_more
+    run.whole.problem = ""
+    run.whole.behind_since_ms = (run.whole.behind_since_ms or asked_at_ms) if has_more else None
+    return has_more
+
+
+def _has_lost_changes(position: pb.StandbyPosition, response: pb.ReadCatalogResponse) -> bool:
+    known, now = position.changes, response.changes
+    return known > 0 and (now < known or now // RECOVERY_CHANGES != known // RECOVERY_CHANGES)
+
+
+def _ordered(rows: list[MirroredRow]) -> list[MirroredRow]:
+    """A deleted topic comes first, so that its copy is set aside with its subscriptions. An earlier
+    version of its row would bring it back."""
+    dropped = {row.key: row for row in rows if not row.row and row.key.startswith(_DROPPED_TOPIC)}
+    last = {row.key: row for row in rows if row.key in dropped}
+    first = [row for row in last.values() if not row.row]
+    return first + [row for row in rows if row.key not in last or last[row.key].row]
+
+
+def _begin_listing(position: pb.StandbyPosition, run: MirrorRun) -> None:
+    """Rows that were copied before are then verified, because the source may have deleted them."""
+    if position.HasField("changes"):
+        position.verified_key = ""
+    position.scan_after.CopyFrom(pb.ScanPosition())
+    position.scan_after.SetInParent()
+    position.rescans, position.needs_survey = run.row.rescans, True
+
+
+def _next_keys(run: MirrorRun, after: str) -> list[str]:
+    pages, number = run.context.catalog.mirror_pages, run.row.number
+    names = (
+        n for kind in (COPIED, PROBLEM) for n, _ in pages(number, kind, KEYS_MAX, after.encode())
+    )
+    return [name.decode() for name in sorted(set(names))[:KEYS_MAX]]
+
+
+def _copy_scan(
+    response: pb.ReadCatalogResponse, target: pb.ReadCatalogRequest | pb.StandbyPosition
+) -> None:
+    target.ClearField("scan_after")
+    if response.HasField("scan_after"):
+        target.scan_after.CopyFrom(response.scan_after)
+
+
+def _selection(run: MirrorRun) -> MirrorConfig:
+    config = run.config
+    return MirrorConfig(
+        namespaces=config.namespaces,
+        pattern=config.pattern,
+        include_security=config.include_security,
+    )
+
+
+def _attachment(run: MirrorRun, **values: bool) -> pb.AttachRequest:
+    return pb.AttachRequest(
+        name=outgoing_name(run),
+        config=_selection(run),
+        standby_cluster_id=run.context.catalog.cluster_id,
+        source_cluster_id=run.row.peer_cluster_id,
+        revision=run.row.revision,
+        **values,
+    )

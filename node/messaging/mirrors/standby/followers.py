@@ -1,0 +1,113 @@
+"""Runs a follower for each Raft group that this node leads and a quorumq source fills."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Hashable, Mapping
+from functools import partial
+from typing import Any
+
+from cluster.tasks import TaskGroup
+from node.base.background.timing import QUICK_RETRY_S
+from node.messaging.mirrors.places import CopiedPlaces
+from node.messaging.mirrors.progress import Progress
+from node.messaging.mirrors.run import MirrorRun, MirrorTools
+from node.messaging.mirrors.standby.follower import Follower, Following, PartitionFollower
+from node.messaging.mirrors.standby.link import Connect, SourceLink
+from node.messaging.mirrors.standby.shared_follower import SharedFollower
+from node.messaging.mirrors.waiting import until
+from node.store.metadata.mirrors.model import FOLLOWING_PHASES, StoredMirror
+from node.store.replica.shared_store import SharedStore
+from node.v1.mirror_feed_pb2 import StandbyPosition
+
+_Work = Mapping[Hashable, Callable[[], Coroutine[Any, Any, None]]]
+_REVIEWED_TASKS_PER_S = 10_000  # Each review visits all of them, so many need longer pauses.
+
+
+class Followers:
+    """Derives its tasks from the catalog and the leaderships, so nothing has to be handed over."""
+
+    def __init__(self, tools: MirrorTools, places: CopiedPlaces, connect: Connect) -> None:
+        self._tools = tools
+        self._context = context = tools.context
+        self._places = places
+        self._connect = connect
+        self._elections = 0
+        self._latest: dict[int, dict[int, Progress]] = {}  # by mirror; see Following
+        self._listeners: list[Callable[[], None]] = []
+        context.catalog_listeners.append(self._notify)
+        context.cluster.watch_leaders(self._leader_changed)
+        context.tasks.start(self._keep_running(self._mirrors, self._positions), name="followers")
+
+    def _leader_changed(self, _group_id: int) -> None:
+        self._elections += 1
+        self._notify()
+
+    def _notify(self) -> None:
+        for listener in self._listeners:
+            listener()
+
+    async def _keep_running(self, wanted: Callable[[], _Work], stamp: Callable[[], object]) -> None:
+        """Keeps one task for each key that is wanted, and asks again when `stamp` has changed."""
+        running: dict[Hashable, asyncio.Task[None]] = {}
+
+        def has_changed() -> bool:
+            return stamp() != seen
+
+        async with TaskGroup("followers") as tasks:
+            while True:
+                seen, work = stamp(), wanted()
+                for key in [key for key in running if key not in work]:
+                    running.pop(key).cancel()
+                for key, start in work.items():
+                    if key not in running:
+                        running[key] = tasks.start(start(), name=f"follower {key}")
+                await until(self._listeners, has_changed, None)
+                await asyncio.sleep(QUICK_RETRY_S + len(running) / _REVIEWED_TASKS_PER_S)
+
+    def _positions(self) -> list[tuple[int, int, int]]:
+        return [
+            (row.number, row.revision, row.step) for row in self._context.catalog.mirrors.values()
+        ]
+
+    def _mirrors(self) -> _Work:
+        work: dict[Hashable, Callable[[], Coroutine[Any, Any, None]]] = {}
+        latest, self._latest = self._latest, {}
+        for row in self._context.catalog.mirrors.values():
+            if row.peer_cluster_id and row.phase in FOLLOWING_PHASES:
+                self._latest[row.number] = latest.get(row.number, {})
+                position = StandbyPosition.FromString(row.position)
+                final_version = position.final_version * (position.final_revision == row.revision)
+                work[row.number, row.revision, final_version] = partial(
+                    self._serve, row, final_version
+                )
+        return work
+
+    async def _serve(self, row: StoredMirror, final_version: int) -> None:
+        run, catalog = MirrorRun(self._tools, row), self._context.catalog
+        latest = self._latest.get(row.number, {})
+        async with SourceLink(run, self._connect) as link:
+            following = Following(run, link, self._places, final_version, latest)
+            await self._keep_running(
+                partial(self._groups, following),
+                lambda: (self._elections, catalog.edits, run.current.topics),
+            )
+
+    def _groups(self, following: Following) -> _Work:
+        catalog, mirror = self._context.catalog, following.run.row.number
+        work: dict[Hashable, Callable[[], Coroutine[Any, Any, None]]] = {}
+        for local in self._context.router.led():
+            key = local.group_id, local.store.leader_term
+            topic = catalog.topic(local.topic) if local.group is local.raft else None
+            if isinstance(local.store, SharedStore):
+                if catalog.shared_copies(mirror, local.partition, 1):
+                    work[key] = partial(_follow, SharedFollower, following, local)
+            elif topic is not None and topic.mirror == mirror and not topic.kept_until_ms:
+                work[key] = partial(_follow, PartitionFollower, following, local, topic)
+        for group_id in list(filter(catalog.is_group_deleted, following.latest)):
+            del following.latest[group_id]
+        return work
+
+
+async def _follow(new_follower: Callable[..., Follower], *arguments: object) -> None:
+    await new_follower(*arguments).run()

@@ -1,0 +1,174 @@
+"""Calls a quorumq source through whichever of its nodes answers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Self
+
+from cluster.tasks import TaskGroup
+from node.base.background.timing import retry
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.feed_methods import FOLLOW
+from node.base.tls.mirror_login import SourceSecurity, in_mirror_terms
+from node.messaging.mirrors.older_sources.captures import CAPTURED, CapturePulls
+from node.messaging.mirrors.pull_stream import PullStream, Stream
+from node.messaging.mirrors.run import MirrorRun, SourceError
+from node.store.metadata.catalog_access import shown
+from node.store.metadata.mirrors.model import StoredMirror
+from node.v1 import mirror_feed_pb2 as pb
+from quorumq.channel import CallFailed, Channel, Method, Q, R
+from quorumq.errors import from_status
+from quorumq.grpc_channel import GrpcChannel
+from quorumq.v1.mirrors_pb2 import MirrorConfig, MirrorSecrets
+
+Connect = Callable[[str, MirrorConfig, MirrorSecrets], Channel]  # It takes `host:port`.
+
+CALL_S = 10.0
+ONLY_SHOWN = "shown:"
+_OF_ANY_NODE = "TOPIC_NOT_FOUND", "SESSION_EXPIRED", "THROTTLED"  # Another would say the same.
+_REMEDIES = {
+    "UNAUTHENTICATED": "; check the login of the mirror",
+    "PERMISSION_DENIED": "; the login of a mirror needs the right admin on the whole source",
+}
+
+
+class SourceRefused(SourceError):
+    """A call has failed for this `reason`, or because the node's release does not have it."""
+
+    def __init__(self, message: str, reason: str, *, is_unknown_call: bool) -> None:
+        super().__init__(message)
+        self.reason = reason
+        self.is_unknown_call = is_unknown_call
+
+
+def connect_grpc(endpoint: str, config: MirrorConfig, secrets: MirrorSecrets) -> Channel:
+    return GrpcChannel(endpoint, SourceSecurity(config, secrets))
+
+
+def given_endpoints(config: MirrorConfig) -> list[str]:
+    return config.source.partition("://")[2].rstrip("/").split(",")
+
+
+def shown_peer(row: StoredMirror) -> str:
+    """Returns the id by which clients know the other cluster. The row has the real one, which is a
+    secret that keys the tokens of producers, unless an older source does not tell that."""
+    known = row.peer_cluster_id
+    return known.removeprefix(ONLY_SHOWN) if known.startswith(ONLY_SHOWN) else shown(known)
+
+
+def outgoing_name(run: MirrorRun) -> str:
+    """Returns the name that a mirror has at its source, which no other mirror ever had."""
+    return f"{run.row.name}.{shown(run.context.catalog.cluster_id)[:8]}.{run.row.number}"
+
+
+class SourceLink:
+    """Is a context manager. Its calls and pulls raise SourceError, and move on to the next node."""
+
+    def __init__(self, run: MirrorRun, connect: Connect) -> None:
+        self._run = run
+        self._connect = connect
+        self._channels: dict[str, Channel] = {}
+        self._connected: set[str] = set()
+        self._turn = run.context.cluster.node_id - 1 if run.row.position else 0
+        self._tasks = TaskGroup("source link")
+        self._streamed = ""  # the endpoint of the stream
+        self._pulls = PullStream(
+            self._open_stream, lambda failure: self._failed(self._streamed, failure), self._tasks
+        )
+        self._name = outgoing_name(run)
+        self._captures = CapturePulls(run, self)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_error: object) -> None:
+        try:
+            await self._tasks.cancel_and_wait()
+        finally:
+            for channel in self._channels.values():
+                await channel.close()
+
+    @property
+    def endpoints(self) -> list[str]:
+        known = pb.StandbyPosition.FromString(self._run.current.position).endpoints
+        return list(dict.fromkeys((*given_endpoints(self._run.config), *known)))
+
+    def silence_ms(self) -> int:
+        """Returns for how long nothing has arrived on the stream of pulls."""
+        return int((asyncio.get_running_loop().time() - self._pulls.heard_at) * 1000)
+
+    async def call(self, method: Method[Q, R], request: Q, timeout_s: float = CALL_S) -> R:
+        endpoint, channel = self._channel()
+        try:
+            if endpoint not in self._connected:  # This also finds out whether TLS is to blame.
+                await channel.ready(timeout_s)
+                self._connected.add(endpoint)
+            return await channel.unary(method, request, timeout_s=timeout_s)
+        except CallFailed as failure:
+            raise self._failed(endpoint, failure) from failure
+
+    async def call_any(self, method: Method[Q, R], request: Q) -> R:
+        """Works like `call`, but tries each node once."""
+        tries = iter(self.endpoints[1:])
+        return await retry(
+            lambda: self.call(method, request),
+            on=SourceRefused,
+            when=lambda refused: refused.reason not in _REMEDIES and any(next(tries, "")),
+        )
+
+    def pull(self, request: pb.Pull) -> asyncio.Future[pb.Pulled]:
+        """The result must be passed to `checked`. Once an older source is upgraded, the request
+        loses its position, because a copy of its captures has none in the log."""
+        request.mirror = self._name
+        if pb.StandbyPosition.FromString(self._run.current.position).is_older:
+            return self._tasks.start(self._captured(request), name="capture")
+        if request.lineage.startswith(CAPTURED):
+            request.ClearField("lineage")
+            request.ClearField("after")
+        return self._pulls.pull(request)
+
+    async def _captured(self, request: pb.Pull) -> pb.Pulled:
+        try:
+            return await self._captures.answer(request)
+        except SourceError as error:
+            return pb.Pulled(error=RequestRefused("NO_LEADER", str(error)).error)
+
+    def checked(self, result: pb.Pulled) -> pb.Pulled:
+        if result.HasField("error"):
+            raise SourceError(f"the source reports: {result.error.message}")
+        self.check_version(result.machine_version)
+        return result
+
+    def check_version(self, version: int) -> None:
+        """The commands of a newer source would stop the nodes that apply them."""
+        if version > (own := self._run.context.catalog.counters.machine_version):
+            raise SourceError(
+                f"the source has machine version {version} and this cluster {own}; upgrade this one"
+            )
+
+    def _channel(self) -> tuple[str, Channel]:
+        endpoints = self.endpoints
+        endpoint = endpoints[self._turn % len(endpoints)]
+        if endpoint not in self._channels:
+            self._channels[endpoint] = self._connect(endpoint, self._run.config, self._run.secrets)
+        return endpoint, self._channels[endpoint]
+
+    def _open_stream(self) -> Stream:
+        self._streamed, channel = self._channel()
+        return channel.bidi_stream(FOLLOW)
+
+    def _failed(self, endpoint: str, failure: CallFailed) -> SourceError:
+        error, endpoints = (
+            from_status(failure.code, failure.details, failure.trailers),
+            self.endpoints,
+        )
+        if error.reason not in _OF_ANY_NODE and endpoints[self._turn % len(endpoints)] == endpoint:
+            self._turn += 1
+        self._connected.discard(endpoint)
+        text = in_mirror_terms(error.message) + _REMEDIES.get(error.reason, "")
+        return SourceRefused(
+            text if endpoint in text else f"{endpoint}: {text}",
+            error.reason,
+            is_unknown_call=failure.code.name == "UNIMPLEMENTED",
+        )

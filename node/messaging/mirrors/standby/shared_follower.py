@@ -1,0 +1,247 @@
+"""Repeats the log of a source's shared group in the shared group that this node leads.
+
+Each instance counts its own commands, so a repeated entry is skipped and a missing one is noticed.
+The group only has a cursor. Instances that the log cannot bring up to date are copied.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+
+from cluster.api import NotLeader
+from cluster.controller.model import number_of
+from node.base.rpc.backup_methods import EXPORT_INSTANCES
+from node.base.rpc.fan_out import for_each
+from node.messaging.mirrors.feed.logs import PROBED_MAX
+from node.messaging.mirrors.standby.copier import Diverged, PartitionCopier
+from node.messaging.mirrors.standby.follower import Follower, Following, NotYet, missed_notice
+from node.messaging.mirrors.writer import MirrorWriter
+from node.partition.commands import UNSTAMPED, MoveCursor
+from node.store.metadata.topics.model import Topic
+from node.store.replica.local import LocalReplica
+from node.store.replica.shared_store import SharedStore
+from node.v1 import backup_pb2
+from node.v1 import mirror_feed_pb2 as pb
+
+_INSTANCES_AT_ONCE = 32
+_LOADS_PER_STEP = 8
+_CURSOR_ENTRIES = 200  # The stored cursor may be so far behind.
+_OUTDATED_MS = 1_000  # After so long, a result no longer shows where the source's log ends.
+
+
+class SharedFollower(Follower):
+    """`_cursor` is ahead of the stored one by entries that are applied."""
+
+    def __init__(self, following: Following, host: LocalReplica) -> None:
+        assert isinstance(host.store, SharedStore)
+        self._store = host.store
+        self._mirror = following.run.row.number
+        self._cursor = cursor = self._stored_cursor()
+        self._checked_at = 0, 0  # the mirror's step and the topic, when last all were checked
+        subject = f"shared group {host.partition}"
+        super().__init__(following, host, subject, cursor.complete_until_ms)
+
+    def _stored_cursor(self) -> MoveCursor:
+        stored = self._store.machine.mirror.cursors.get(self._mirror)
+        return stored or MoveCursor(UNSTAMPED, self._mirror)
+
+    def _position(self) -> pb.Pull:
+        request = pb.Pull(partition=self._host.partition, lineage=self._cursor.lineage)
+        if self._cursor.lineage:
+            request.after = self._cursor.index
+        return request
+
+    def _unchecked(self, count_max: int) -> list[int]:
+        slot, after = self._host.partition, self._cursor.checked_topic
+        if self._checked_at == (place := (self._run.current.step, after)):
+            return []
+        if not (found := self._context.catalog.shared_copies(self._mirror, slot, count_max, after)):
+            self._checked_at = place
+        return found
+
+    def _unchecked_since_ms(self) -> int | None:
+        for topic in filter(None, map(self._context.catalog.topic, self._unchecked(1))):
+            return max(topic.created_at_ms, self._run.row.created_at_ms)
+        return None
+
+    def _show_stored(self) -> None:
+        cursor, since_ms = self._cursor, self._unchecked_since_ms()
+        is_first_copy = since_ms == self._run.row.created_at_ms
+        self._progress.is_copying = cursor.checks_all or is_first_copy or not cursor.lineage
+        if since_ms is not None:
+            self._show_complete(self._progress.complete_until_ms(self._context.now_ms()))
+        self._progress.copied_at_ms = cursor.copied_at_ms
+        self._progress.notice = missed_notice(cursor.missed_records)
+
+    def _lag_records(self, result: pb.Pulled) -> int:
+        """The source does not count the records of a shared group, so an entry stands for one."""
+        return max(0, result.end_index - self._cursor.index) if self._cursor.lineage else 0
+
+    async def _follow(self, writer: MirrorWriter) -> None:
+        at_once = True
+        while True:
+            # The log has probably brought the first entries of these by the end of this round.
+            unchecked = self._unchecked(PROBED_MAX)
+            request = self._request(at_once=at_once or self._cursor.checks_all or bool(unchecked))
+            if (result := await self._pull_unless_added(request)) is None:
+                self._show_stored()
+                continue
+            self._note(result)
+            received_ms = self._context.now_ms()
+            if result.lacks_entries or not request.HasField("after"):
+                cursor = replace(self._cursor, index=result.index, lineage=result.lineage)
+                await self._move(writer, replace(cursor, checked_topic=0, checks_all=True))
+                continue
+            try:
+                await self._apply(writer, result)
+            except NotYet:
+                await self._check(writer, result, unchecked)  # It may wait for one of them.
+                raise
+            await self._move(writer, replace(self._cursor, index=result.index))
+            if self._cursor.checks_all or result.index == result.end_index:
+                await self._check(writer, result, unchecked)
+            is_outdated = self._context.now_ms() - received_ms > _OUTDATED_MS
+            await self._note_applied(result, received_ms if is_outdated else None)
+            at_once = self._progress.behind_since_ms is not None
+
+    async def _pull_unless_added(self, request: pb.Pull) -> pb.Pulled | None:
+        """Returns None if a topic is added meanwhile, which may have had its entries long ago."""
+        pulled, listeners = self._link.pull(request), self._context.catalog_listeners
+        changed, step = asyncio.Event(), self._run.current.step
+        pulled.add_done_callback(lambda _: changed.set())
+        listeners.append(changed.set)
+        try:
+            while not request.at_once and not pulled.done():
+                await changed.wait()
+                changed.clear()
+                if step != (step := self._run.current.step) and self._unchecked(1):
+                    break
+            if not request.at_once and not pulled.done():
+                return None
+            return self._checked(await pulled, request.lineage)
+        finally:
+            listeners.remove(changed.set)
+            pulled.cancel()
+
+    async def _move(self, writer: MirrorWriter, cursor: MoveCursor) -> None:
+        stored, self._cursor = self._stored_cursor(), cursor
+        self._show_stored()
+        is_near = cursor.index - stored.index < _CURSOR_ENTRIES
+        if not is_near or replace(cursor, index=stored.index) != stored:
+            until_ms = self._progress.complete_until_ms(self._context.now_ms())
+            self._cursor = cursor = replace(cursor, complete_until_ms=until_ms)
+            await writer.command(self._host, replace(cursor, stamp=self._store.stamp()))
+            await writer.flush()
+
+    def _local(self, topic: Topic, *, is_brief: bool = False) -> LocalReplica:
+        local = self._context.router.instances.get(topic.group_ids[0], is_brief=is_brief)
+        if local is None:
+            raise NotLeader(f"{topic.name} cannot be loaded yet")
+        return local
+
+    def _source_index(self, topic: Topic) -> int:
+        """Returns -1 during a copy."""
+        if not self._store.command_count(topic.number):
+            return 0
+        table = self._local(topic, is_brief=True).store.machine.mirror
+        if table.lineage:  # Only a salvage gives an instance one.
+            raise Diverged
+        return -1 if table.copy_index else table.source_index
+
+    async def _apply(self, writer: MirrorWriter, result: pb.Pulled) -> None:
+        if not result.entries:
+            return
+        writer.check_room(self._host)
+        await self._run.spend(result.ByteSize())
+        firsts = {entry.topic_id: entry.index for entry in reversed(result.entries)}
+        topics: dict[str, Topic] = {}
+        repeated = {entry.topic_id for entry in result.entries if entry.data}
+        for source_id in firsts:  # One that arrives later is checked then.
+            changes = result.changes if source_id in repeated else 0
+            if (topic := await self._copy_of(source_id, changes)) and topic.is_shared:
+                topics[source_id] = topic
+        indexes = await self._source_indexes(list(topics.values()))
+        # An instance needs what precedes its first entry here, and all that cannot be repeated.
+        needed = {source_id: index - 1 for source_id, index in firsts.items()}
+        needed |= {entry.topic_id: entry.index for entry in result.entries if not entry.data}
+        if behind := [one for id_, one in topics.items() if needed[id_] > indexes[id_]]:
+            await self._copy(result, behind)
+            indexes |= await self._source_indexes(behind)
+        for entry in result.entries:
+            topic = topics.get(entry.topic_id)
+            if topic and entry.index > indexes[entry.topic_id] and entry.data:
+                await self._repeat(writer, partial(self._local, topic), entry, result.changes)
+        await writer.flush()
+
+    async def _source_indexes(self, topics: Sequence[Topic]) -> dict[str, int]:
+        indexes = {}
+        for count, topic in enumerate(topics, 1):
+            indexes[topic.source_id] = self._source_index(topic)
+            if count % _LOADS_PER_STEP == 0:
+                await asyncio.sleep(0)
+        return indexes
+
+    async def _check(self, writer: MirrorWriter, result: pb.Pulled, numbers: list[int]) -> None:
+        """Copies those of the instances that differ from the source's, and moves the cursor."""
+        cursor = self._cursor
+        if not numbers and not cursor.checks_all:
+            return
+        topics = [one for one in map(self._context.catalog.topic, numbers) if one and one.is_shared]
+        indexes = await self._source_indexes(topics)
+        if doubtful := [one for one in topics if cursor.checks_all or indexes[one.source_id] <= 0]:
+            request = pb.Pull(partition=self._host.partition, lineage=cursor.lineage, at_once=True)
+            request.probed.extend(number_of(topic.source_id) for topic in doubtful)
+            pairs = zip(doubtful, (await self._ask(request)).probed_indexes, strict=True)
+            await self._copy(
+                result, [one for one, index in pairs if index > indexes[one.source_id]]
+            )
+        checks_all = cursor.checks_all and len(numbers) == PROBED_MAX
+        checked = max(numbers, default=cursor.checked_topic)
+        await self._move(
+            writer, replace(self._cursor, checked_topic=checked, checks_all=checks_all)
+        )
+
+    async def _copy(self, result: pb.Pulled, topics: list[Topic]) -> None:
+        place = backup_pb2.BackupPlace(topic_id=result.topic_id, partition=self._host.partition)
+        self._progress.is_copying |= bool(topics)
+        while topics:
+            by_number = {number_of(topic.source_id): topic for topic in topics[:PROBED_MAX]}
+            request = backup_pb2.ExportInstancesRequest(place=place, numbers=by_number)
+            async with self._following.copies:
+                response = await self._link.call(EXPORT_INSTANCES, request)
+                await self._confirm(result.lineage)
+                await self._run.spend(len(response.instances))
+                await self._copy_exported(result, by_number, response)
+            self._cursor = replace(self._cursor, copied_at_ms=self._context.now_ms())
+            topics = topics[response.count :]
+
+    async def _copy_exported(
+        self,
+        result: pb.Pulled,
+        topics: dict[int, Topic],
+        response: backup_pb2.ExportInstancesResponse,
+    ) -> None:
+        async def copy(number: int, instance: backup_pb2.BackupInstance | None = None) -> None:
+            local = self._local(topic := topics[number], is_brief=True)
+            writer = MirrorWriter(self._context, self._run.row, self._host)
+            confirm = partial(self._confirm, result.lineage)
+            # The cursor has the lineage. The instance gets its own if it moves.
+            note_gap = partial(self._note_gap, writer)
+            copier = PartitionCopier(self._run, self._link, writer, local, "", confirm, note_gap)
+            if instance is None:
+                await copier.copy_capture(topic.source_id)
+            elif index := response.instance_indexes[number]:  # Otherwise it is deleted.
+                await copier.copy_instance(instance, index)
+
+        small = backup_pb2.BackupInstances.FromString(response.instances).instances
+        await for_each(small, lambda one: copy(one.number, one), _INSTANCES_AT_ONCE)
+        for number in response.large:
+            await copy(number)
+
+    async def _note_gap(self, writer: MirrorWriter, records: int) -> None:
+        """Stores the count before the gap, so that no failure can hide it."""
+        missed = self._cursor.missed_records + records
+        await self._move(writer, replace(self._cursor, missed_records=missed))

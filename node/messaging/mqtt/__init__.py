@@ -1,0 +1,1 @@
+"""Implements the sessions, subscriptions and retained messages of MQTT clients."""

@@ -1,0 +1,1 @@
+"""Connects MQTT topics to ordinary topics and exchanges, in both directions."""

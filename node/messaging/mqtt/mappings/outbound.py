@@ -1,0 +1,285 @@
+"""Publishes the records of mapped topics to MQTT, on the leader of each partition.
+
+The leader reads its own replica, publishes a batch, and then commits the position of the mapping's
+subscription. Its successor repeats at most that batch, under the same dedup ids. A record that came
+from MQTT is never published again, which rules out loops.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import zlib
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import NoReturn
+
+from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
+from cluster.interfaces import CorruptEntry, CorruptRow
+from cluster.tasks import TaskGroup
+from node.base.background.timing import RETRY_S, SLOW_RETRY_S, backoff_s, every, wait_at_most
+from node.base.counters import NodeCounters
+from node.base.records.origin import remove_exchange
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.base.work.budget import BYTES_PER_US
+from node.base.work.runners import WorkPace
+from node.delivery.subscriptions.service import AdminSubscriptions
+from node.log.partition_growth.order import GrowthOrder
+from node.messaging.mqtt.log_records import LogRecord, read_records
+from node.messaging.mqtt.message import MQTT_PROTOCOL, MqttMessage, message_of
+from node.messaging.mqtt.publisher import MqttPublisher
+from node.messaging.routing.barrier import TopologyBarrier
+from node.partition.commands import CommitPositions, PositionCommit
+from node.partition.positions import Position
+from node.store.metadata.objects.mqtt_mappings import MappingDirectory, TargetMappings
+from node.store.metadata.partition_router import PartitionRouter, propose
+from node.store.metadata.read_only import read_only_refusal
+from node.store.replica.fetching import Fetcher
+from node.store.replica.local import LocalReplica
+
+logger = logging.getLogger(__name__)
+
+BATCH_MESSAGES_MAX = 500  # The dedup window of a session has to be larger.
+# Skipped records can be read again, so their position is committed only so often.
+_LAZY_COMMIT_S = 1.0
+_RETRY_S_MAX = 5.0
+# These are the estimated costs of skipping a record, of matching a filter, and of converting one.
+_SKIP_US, _MATCH_US, _MESSAGE_US = 3, 5, 30
+
+_OBSTACLES = RequestRefused, RaftRefused, ProposalLost, ProposalOutcomeUnknown
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OutboundContext:
+    """Holds what the forwarders of all partitions use."""
+
+    router: PartitionRouter
+    subscriptions: AdminSubscriptions
+    order: GrowthOrder
+    barrier: TopologyBarrier
+    new_publisher: Callable[[str], MqttPublisher]  # for a namespace; it must not map again
+    now_ms: Callable[[], int]
+    counters: NodeCounters
+
+
+class _Forwarder:
+    """Serves one subscription in one partition, for one term."""
+
+    def __init__(
+        self,
+        context: OutboundContext,
+        directory: MappingDirectory,
+        local: LocalReplica,
+        target: TargetMappings,
+    ) -> None:
+        self._context = context
+        self._directory = directory
+        self._local = local
+        self._namespace = target.namespace
+        self._topic_id, self._subscription_id = target.row.topic_id, target.row.subscription_id
+        self._changed = asyncio.Event()
+        self._pace, self._fetcher = WorkPace(), Fetcher()
+        self._committed: Position | None = None
+        self._commit_due = Deadline(0)
+        self._offset = 0  # Everything below it is published or skipped, apart from `_outgoing`.
+        self._outgoing: list[tuple[MqttMessage, str]] = []  # with dedup ids
+        self._needs_commit = False
+        self._unread: Iterator[LogRecord] = iter(())
+        self._unread_end = 0
+
+    async def run(self) -> NoReturn:
+        local, failures = self._local, 0
+        local.store.listeners.append(self._changed.set)  # This keeps an instance loaded.
+        local.store.apply_listeners.append(self._changed.set)  # A seek notifies only these.
+        try:
+            while True:
+                try:
+                    await self._step()
+                    failures = 0
+                    continue
+                except (CorruptEntry, CorruptRow) as error:
+                    await self._context.router.repair(local, error)
+                except _OBSTACLES as error:
+                    if failures == 3:
+                        logger.warning("group %d: an MQTT mapping waits: %s", local.group_id, error)
+                failures += 1
+                await asyncio.sleep(backoff_s(failures, RETRY_S, _RETRY_S_MAX))
+        finally:
+            local.store.listeners.remove(self._changed.set)
+            local.store.apply_listeners.remove(self._changed.set)
+
+    async def _step(self) -> None:
+        self._changed.clear()
+        machine = self._local.store.machine
+        position = machine.positions.get(self._subscription_id)
+        if position is None or position != self._committed:
+            await self._resume()
+        elif self._outgoing:
+            await self._publish()
+        elif self._offset > position.position and (
+            self._needs_commit or not self._commit_due.left_s()
+        ):
+            await self._commit(position)
+        elif self._offset < machine.stable_offset:
+            await self._read(position)
+        else:
+            is_behind = self._offset > position.position
+            await wait_at_most(
+                self._commit_due.left_s() if is_behind else None, self._changed.wait()
+            )
+
+    async def _resume(self) -> None:
+        """Continues at the stored position, which may be new or have been moved by an operator."""
+        context, local = self._context, self._local
+        topic = context.router.catalog.topic(local.topic)
+        row = context.router.catalog.subscription_by_id(self._subscription_id)
+        if topic and row and local.store.machine.positions.get(self._subscription_id) is None:
+            await context.subscriptions.begin(topic, row, Deadline(HOLD_S))
+        async for _ in every(SLOW_RETRY_S, at_once=True):
+            if await context.order.may_begin(local, self._subscription_id):
+                break
+        if (position := local.store.machine.positions.get(self._subscription_id)) is None:
+            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "the mapping has no position yet")
+        self._committed, self._outgoing, self._unread = position, [], iter(())
+        self._offset = self._unread_end = position.position
+
+    async def _read(self, position: Position) -> None:
+        """Collects the next batch, by filters that are no older than its records."""
+        if self._offset == self._unread_end:
+            reading = self._fetcher.read(read_records, self._local, self._offset)
+            self._unread, self._unread_end = await reading
+        await self._context.barrier.catch_up(Deadline(HOLD_S))
+        target = self._directory.outbound().get(self._topic_id)
+        if target is None or self._offset == self._unread_end:
+            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "the mapping is being deleted")
+        name = zlib.crc32(target.row.name.encode())  # Unlike ids, a restore or a mirror keeps it.
+        prefix = f"m{name:x}:{self._local.partition}:{_era(position)}:"
+        for found in self._unread:
+            self._offset, cost_us = found.offset + 1, _SKIP_US
+            if not found.record.protocol_data.startswith(MQTT_PROTOCOL):
+                cost_us += _MATCH_US * len(target.filters)
+                if (message := self._message(target, found)) is not None:
+                    self._outgoing.append((message, f"{prefix}{found.offset}"))
+                    cost_us += _MESSAGE_US + len(message.payload) // BYTES_PER_US
+            await self._pace.spend(cost_us)
+            if len(self._outgoing) == BATCH_MESSAGES_MAX:
+                return
+        self._offset = self._unread_end
+
+    def _message(self, target: TargetMappings, found: LogRecord) -> MqttMessage | None:
+        record = found.record
+        match = target.outgoing(record.subject) or target.outgoing_key(record.key)
+        if match is None or 0 < found.expires_at_ms <= self._context.now_ms():
+            self._context.counters.mqtt_mapping_skipped_records += 1
+            return None
+        remove_exchange(record)
+        topic, mapped = match
+        return message_of(record)._replace(
+            topic=topic, qos=min(mapped.qos, 2), expires_at_ms=found.expires_at_ms
+        )
+
+    async def _publish(self) -> None:
+        """Keeps the messages that have to be tried again, and raises the first reason."""
+        counters, batch, results = self._context.counters, self._outgoing, []
+        publisher = self._context.new_publisher(self._namespace)
+        try:
+            for message, dedup_id in batch:
+                if not publisher.has_room(message.qos):
+                    await publisher.room(message.qos)
+                results.append(publisher.publish(message, dedup_id=dedup_id))
+                await self._pace.spend(_MESSAGE_US + len(message.payload) // BYTES_PER_US)
+            await asyncio.wait(results)
+        finally:
+            publisher.withdraw()  # If this term ends, the next leader repeats the batch.
+        self._outgoing, self._needs_commit, obstacle = [], True, None
+        for item, result in zip(batch, results, strict=True):
+            if (refused := result.exception()) is None:
+                counters.mqtt_mapping_published_messages += 1
+            elif isinstance(refused, RequestRefused) and _is_final(refused):
+                counters.mqtt_mapping_refused_messages += 1
+            else:
+                self._outgoing.append(item)
+                obstacle = obstacle or refused
+        if obstacle is not None:
+            raise obstacle
+
+    async def _commit(self, position: Position) -> None:
+        commit = PositionCommit(self._subscription_id, self._offset, None, _era(position))
+        store = self._local.store
+        await propose(self._local, CommitPositions(store.stamp(), (commit,)))
+        stored = store.machine.positions.get(self._subscription_id)
+        if stored and (stored.position, stored.metadata) == (commit.position, commit.metadata):
+            self._committed = stored
+        else:
+            raise RequestRefused("OPERATION_CONFLICT", "the position has been moved")
+        self._needs_commit, self._commit_due = False, Deadline(_LAZY_COMMIT_S)
+
+
+def _era(position: Position) -> str:
+    """Changes with a seek, which clears the metadata, so that a replay gets new dedup ids."""
+    return position.metadata[:16] or f"{position.log_time_ms:x}"
+
+
+def _is_final(refused: RequestRefused) -> bool:
+    """Returns whether the message itself is at fault, so that waiting would block the mapping."""
+    error = refused.error
+    return error.outcome_known and not error.retriable and refused.reason != "READ_ONLY"
+
+
+class OutboundMappings:
+    """Runs a forwarder for each writable partition of a mapped topic that this node leads."""
+
+    def __init__(self, context: OutboundContext, tasks: TaskGroup) -> None:
+        self._context = context
+        self._router = router = context.router
+        self._directory = MappingDirectory(router.catalog)
+        self._tasks = tasks
+        self._changed = asyncio.Event()
+        self._watched: set[int] = set()  # the partitions, and the groups that hold them
+        self._running: dict[tuple[int, int, str], tuple[LocalReplica, asyncio.Task[NoReturn]]] = {}
+        router.watch_edits(self._changed.set)
+        router.watch_read_only(self._changed.set)
+        router.watch_led(self._led_changed)
+        self._supervisor = tasks.start(self._supervise(), name="mqtt mappings")
+
+    def stop(self) -> None:
+        """The next leaders repeat the batches that are interrupted."""
+        self._supervisor.cancel()
+        for _, task in self._running.values():
+            task.cancel()
+
+    def _led_changed(self, group_id: int) -> None:
+        if group_id in self._watched:
+            self._changed.set()
+
+    async def _supervise(self) -> NoReturn:
+        while True:
+            self._changed.clear()
+            self._review()
+            if self._watched:  # A review passes all mapped partitions, so they are spaced.
+                await asyncio.sleep(len(self._watched) / 10_000)
+            await self._changed.wait()
+
+    def _review(self) -> None:
+        earlier, self._running = self._running, {}
+        for local, target in self._led():
+            key = local.group_id, local.store.leader_term, target.row.subscription_id
+            if key in earlier and earlier[key][0] is local:
+                self._running[key] = earlier.pop(key)
+            else:
+                forwarder = _Forwarder(self._context, self._directory, local, target)
+                self._running[key] = local, self._tasks.start(forwarder.run(), name="mqtt mapping")
+        for _, task in earlier.values():
+            task.cancel()
+
+    def _led(self) -> Iterator[tuple[LocalReplica, TargetMappings]]:
+        catalog, self._watched = self._router.catalog, set()
+        for topic_id, target in self._directory.outbound().items():
+            topic = catalog.topic_by_id(topic_id)
+            if topic is None or read_only_refusal(catalog, topic.number) is not None:
+                continue
+            for group_id in topic.group_ids:
+                self._watched.update((group_id, catalog.host_of(group_id)))
+                if (local := self._router.led_here(group_id)) is not None:
+                    yield local, target

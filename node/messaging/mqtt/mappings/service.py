@@ -1,0 +1,280 @@
+"""Stores, lists and deletes MQTT mappings. It checks no rights.
+
+The first outbound filter of a target creates a stream subscription in the same catalog command, on
+the topic itself or on an outbox topic for an exchange. The last one deletes it in two steps: an
+object without filters is never reused, and whoever finds one completes its deletion.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Sequence
+from functools import partial
+
+from cluster import features
+from cluster.controller.commands import CatalogCommand
+from node.base.records.ingest import BYTES_LIMIT
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused, bad_request, ignoring
+from node.delivery.subscriptions.service import AdminSubscriptions
+from node.log.topics import AdminTopics
+from node.messaging.routing.barrier import TopologyBarrier
+from node.messaging.routing.topology import default_exchange_refusal, no_exchange
+from node.store.metadata.objects import commands as o
+from node.store.metadata.objects.access import ObjectStore
+from node.store.metadata.objects.model import MQTT_INBOUND_KIND, MQTT_OUTBOUND_KIND, StoredObject
+from node.store.metadata.objects.mqtt_mappings import (
+    MappingDirectory,
+    TargetMappings,
+    mapped_filter_fault,
+)
+from node.store.metadata.partition_router import PartitionRouter, full_name, require_topic
+from node.store.metadata.topics import commands as t
+from node.store.metadata.topics import subscription_settings
+from node.store.metadata.topics.model import RETAINED_TOPIC, SubscriptionKind, is_short_name
+from node.store.metadata.topics.names import escape
+from node.v1.mqtt_topics_pb2 import MappedFilter, StoredMappings
+from quorumq.v1 import admin_pb2
+from quorumq.v1 import mqtt_pb2 as pb
+from quorumq.v1.messaging_pb2 import Earliest, Latest, StartPosition
+
+MAPPINGS_MAX = 1_000
+FILTERS_PER_TARGET_MAX = 50  # in each direction
+SUBSCRIPTION = "mqtt-mapping"
+
+_OUTBOX_PREFIX = "_mqtt."
+_OUTBOX_CONFIG = admin_pb2.TopicConfig(retention_consumed=True, record_bytes_max=BYTES_LIMIT)
+_NO_TOPIC = t.CreateTopic(name="", partitions=0, replication_factor=0, settings=b"", assignment=())
+
+
+def identity(mapping: pb.MqttMapping) -> str:
+    """Returns a key that also orders mappings."""
+    return "\0".join((mapping.namespace, mapping.topic_filter, mapping.topic, mapping.exchange))
+
+
+class MappingService:
+    """Takes mappings with their namespace and a full topic name. Raises RequestRefused."""
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        objects: ObjectStore,
+        topics: AdminTopics,
+        subscriptions: AdminSubscriptions,
+        barrier: TopologyBarrier,
+    ) -> None:
+        self._router = router
+        self._catalog = router.catalog
+        self._directory = MappingDirectory(router.catalog)
+        self._objects = objects
+        self._topics = topics
+        self._subscriptions = subscriptions
+        self._barrier = barrier
+
+    async def current(self, deadline: Deadline) -> Iterable[pb.MqttMapping]:
+        """Uses this node's catalog as it is if the controller does not answer."""
+        await self._objects.refresh(deadline)
+        return self._all().values()
+
+    async def set(self, mapping: pb.MqttMapping, call: Call) -> pb.MqttMapping:
+        deadline = Deadline.of(call)
+        _check(mapping)
+        await self._router.ensure_cluster_version(features.MQTT)
+        await self._objects.refresh(deadline)
+        self._check_target(mapping)
+        if identity(mapping) not in (known := self._all()) and len(known) >= MAPPINGS_MAX:
+            text = f"the cluster can have {MAPPINGS_MAX} MQTT mappings at most"
+            raise RequestRefused("QUOTA", text, limit=("mqtt_mappings", MAPPINGS_MAX))
+        inbound = MappedFilter(topic_filter=mapping.topic_filter, swaps_dots=mapping.swap_dots)
+        outbound = MappedFilter(qos=mapping.qos if mapping.HasField("qos") else 1)
+        outbound.MergeFrom(inbound)
+        await self._store(
+            mapping,
+            inbound=None if mapping.direction == pb.MQTT_DIRECTION_OUT else inbound,
+            outbound=None if mapping.direction == pb.MQTT_DIRECTION_IN else outbound,
+            call=call,
+        )
+        if (stored := self._all().get(identity(mapping))) is None:
+            raise RequestRefused("OPERATION_CONFLICT", "the mapping was deleted", retriable=True)
+        return stored
+
+    async def delete(self, mapping: pb.MqttMapping, call: Call) -> bool:
+        _check(mapping)
+        await self._objects.refresh(Deadline.of(call))
+        existed = identity(mapping) in self._all()
+        await self._store(mapping, inbound=None, outbound=None, call=call)
+        return existed
+
+    def _all(self) -> dict[str, pb.MqttMapping]:
+        """Joins the two directions of each mapping."""
+        found: dict[str, pb.MqttMapping] = {}
+        for target in self._directory.all():
+            topic = self._catalog.topic_by_id(target.row.topic_id)
+            for mapped in target.filters:
+                one = pb.MqttMapping(namespace=target.namespace, topic_filter=mapped.topic_filter)
+                if target.exchange:
+                    one.exchange = target.exchange
+                    one.is_target_missing = not self._catalog.exchange(one.namespace, one.exchange)
+                elif topic is not None:
+                    one.topic = topic.name
+                one = found.setdefault(identity(one), one)
+                one.swap_dots, direction = mapped.swaps_dots, pb.MQTT_DIRECTION_IN
+                if target.row.kind == MQTT_OUTBOUND_KIND and topic is not None:
+                    one.qos, one.outbound_topic = mapped.qos, topic.name
+                    direction = pb.MQTT_DIRECTION_OUT
+                one.direction = pb.MQTT_DIRECTION_BOTH if one.direction else direction
+        return found
+
+    def _check_target(self, mapping: pb.MqttMapping) -> None:
+        if not mapping.exchange:
+            name = require_topic(self._catalog, mapping.topic, None).name.partition("/")[2]
+            if name == RETAINED_TOPIC or name.startswith(_OUTBOX_PREFIX):
+                raise bad_request("mapping.topic", f"{name} belongs to MQTT itself")
+        elif self._catalog.exchange(mapping.namespace, mapping.exchange) is None:
+            raise no_exchange(mapping.namespace, mapping.exchange)
+
+    async def _store(
+        self,
+        mapping: pb.MqttMapping,
+        *,
+        inbound: MappedFilter | None,
+        outbound: MappedFilter | None,
+        call: Call,
+    ) -> None:
+        """The outbound direction comes first, because more can go wrong with it."""
+        deadline = Deadline.of(call)
+        for kind, wanted in ((MQTT_OUTBOUND_KIND, outbound), (MQTT_INBOUND_KIND, inbound)):
+            while True:
+                await self._objects.write(partial(self._change, kind, mapping, wanted), deadline)
+                target = self._target(kind, mapping)
+                if target is None or target.filters:
+                    break
+                await self._remove(target, call)
+                if not deadline.left_s():
+                    raise RequestRefused("OUTCOME_UNKNOWN", "the mapping is not complete")
+            if target and (row := self._catalog.subscription_by_id(target.row.subscription_id)):
+                topic = self._catalog.topic(row.topic)
+                assert topic is not None, f"subscription {row.subscription_id} has no topic"
+                await self._subscriptions.begin(topic, row, deadline)
+        await self._barrier.spread()
+
+    def _target(self, kind: str, mapping: pb.MqttMapping) -> TargetMappings | None:
+        topic = self._catalog.topic_by_name(mapping.topic) if mapping.topic else None
+        for target in self._directory.all():
+            is_alike = (target.row.kind, target.namespace) == (kind, mapping.namespace)
+            is_same = target.exchange or (topic and topic.topic_id == target.row.topic_id)
+            if is_alike and is_same and target.exchange == mapping.exchange:
+                return target
+        return None
+
+    def _change(
+        self, kind: str, mapping: pb.MqttMapping, wanted: MappedFilter | None, request_id: int
+    ) -> CatalogCommand | None:
+        if (target := self._target(kind, mapping)) is None:
+            return None if wanted is None else self._creation(kind, mapping, wanted, request_id)
+        filters = _with_filter(target.filters, mapping.topic_filter, wanted)
+        if not target.filters or filters == target.filters:
+            return None
+        return o.PutObject(
+            kind=kind,
+            name=target.row.name,
+            value=StoredMappings(exchange=mapping.exchange, filters=filters).SerializeToString(),
+            revision=target.row.revision,
+            topic_id=target.row.topic_id,
+            subscription_id=target.row.subscription_id,
+            request_id=request_id,
+        )
+
+    def _creation(
+        self, kind: str, mapping: pb.MqttMapping, first: MappedFilter, request_id: int
+    ) -> CatalogCommand:
+        namespace, exchange = mapping.namespace, mapping.exchange
+        if exchange:
+            name, outbox = escape(f"exchange:{exchange}"), f"{namespace}/{_outbox_name(exchange)}"
+            topic = self._catalog.topic_by_name(outbox) if kind == MQTT_OUTBOUND_KIND else None
+        else:
+            topic = require_topic(self._catalog, mapping.topic, None)
+            name, outbox = topic.topic_id, ""  # A topic can be renamed.
+        put = o.PutObject(
+            kind=kind,
+            name=f"{namespace}/{name}",
+            value=StoredMappings(exchange=exchange, filters=[first]).SerializeToString(),
+            revision=0,
+            topic_id=topic.topic_id if topic else "",
+            request_id=request_id,
+        )
+        if kind == MQTT_INBOUND_KIND:
+            return put
+        if topic and self._catalog.subscription_by_name(topic.number, SUBSCRIPTION):
+            text = f"topic {topic.name} has a subscription {SUBSCRIPTION} already: delete it first"
+            raise RequestRefused("ALREADY_EXISTS", text)
+        config = admin_pb2.SubscriptionConfig(kind=admin_pb2.SUBSCRIPTION_KIND_STREAM)
+        start = StartPosition(latest=Latest()) if topic else StartPosition(earliest=Earliest())
+        return o.DeclareQueue(
+            put=put,
+            topic=_NO_TOPIC if topic else self._topics.create_command(outbox, _OUTBOX_CONFIG),
+            subscription=t.CreateSubscription(
+                topic_id="",
+                name=SUBSCRIPTION,
+                kind=SubscriptionKind.STREAM,
+                settings=subscription_settings.stored(config),
+                start=start.SerializeToString(),
+            ),
+        )
+
+    async def _remove(self, target: TargetMappings, call: Call) -> None:
+        """Deletes an object without filters, by deleting what it belongs to if it is outbound."""
+        row, catalog = target.row, self._catalog
+        if not row.subscription_id or (topic := catalog.topic_by_id(row.topic_id)) is None:
+
+            def find() -> StoredObject | None:
+                return row if catalog.object_by_name(row.kind, row.name) == row else None
+
+            await self._objects.delete(find, Deadline.of(call))
+            return
+        with ignoring("TOPIC_NOT_FOUND", "TOPIC_REPLACED", "SUBSCRIPTION_NOT_FOUND"):
+            if target.exchange:
+                request = admin_pb2.DeleteTopicRequest(name=topic.name, topic_id=topic.topic_id)
+                await self._topics.delete_topic(request, call)
+            else:
+                deletion = admin_pb2.DeleteSubscriptionRequest(
+                    topic=topic.name, name=SUBSCRIPTION, subscription_id=row.subscription_id
+                )
+                await self._subscriptions.delete_subscription(deletion, call)
+
+
+def _check(mapping: pb.MqttMapping) -> None:
+    if fault := mapped_filter_fault(mapping.topic_filter):
+        raise bad_request("mapping.topic_filter", fault)
+    if mapping.HasField("exchange"):
+        if not mapping.exchange:
+            raise default_exchange_refusal()
+    elif not mapping.topic:
+        raise bad_request("mapping.topic", "or exchange is required")
+    else:
+        full_name(mapping.topic)
+    if mapping.qos > 2:
+        raise bad_request("mapping.qos", "must be 0, 1 or 2")
+    if mapping.direction not in pb.MqttDirection.values():
+        raise bad_request("mapping.direction", f"{mapping.direction} is unknown")
+
+
+def _with_filter(
+    filters: Sequence[MappedFilter], topic_filter: str, wanted: MappedFilter | None
+) -> list[MappedFilter]:
+    """Replaces, adds or removes one filter."""
+    by_filter: dict[str, MappedFilter | None] = {one.topic_filter: one for one in filters}
+    by_filter[topic_filter] = wanted
+    changed = [one for one in by_filter.values() if one is not None]
+    if len(changed) > max(len(filters), FILTERS_PER_TARGET_MAX):
+        text = f"a topic or exchange can have {FILTERS_PER_TARGET_MAX} MQTT mappings at most"
+        limit = "mqtt_mappings_per_target", FILTERS_PER_TARGET_MAX
+        raise RequestRefused("QUOTA", text, limit=limit)
+    return changed
+
+
+def _outbox_name(exchange: str) -> str:
+    """No other protocol escapes a name to one that begins with an underscore."""
+    if is_short_name(name := _OUTBOX_PREFIX + escape(exchange)):
+        return name
+    return _OUTBOX_PREFIX + hashlib.sha256(exchange.encode()).hexdigest()

@@ -1,0 +1,77 @@
+"""Does what an ended connection has left to its home, and repeats that until it is done."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from itertools import count
+from typing import NamedTuple
+
+from node.base.background.timing import RETRY_S, backoff_s
+from node.base.rpc.errors import refused_of
+
+logger = logging.getLogger(__name__)
+
+_AT_ONCE_MAX = 256  # of each kind; the death of a node makes thousands due together
+_PAUSE_S_MAX = 10.0
+
+
+class DueWill(NamedTuple):
+    """`epoch` identifies the will among those of its client. With `is_repeat`, an earlier attempt
+    may have published it."""
+
+    namespace: str
+    client_id: str
+    data: bytes
+    epoch: int
+    is_repeat: bool
+
+
+# Both raise RequestRefused. The second gets a namespace, a client id and the epoch of a connection
+# that may not have closed its session.
+PublishWill = Callable[[DueWill], Awaitable[object]]
+CloseSession = Callable[[str, str, int], Awaitable[object]]
+
+
+class Duties:
+    """Serves all homes that one node leads. Its methods return when the work is done, or has been
+    refused for good."""
+
+    def __init__(self, publish_will: PublishWill, close_session: CloseSession) -> None:
+        self._publish_will = publish_will
+        self._close_session = close_session
+        self._will_turns = asyncio.Semaphore(_AT_ONCE_MAX)
+        self._session_turns = asyncio.Semaphore(_AT_ONCE_MAX)
+
+    async def publish_will(self, key: str, data: bytes, epoch: int, *, is_repeat: bool) -> None:
+        namespace, _, client_id = key.partition("/")
+
+        async def publish(failures: int) -> None:
+            will = DueWill(namespace, client_id, data, epoch, is_repeat or failures > 0)
+            async with self._will_turns:
+                await self._publish_will(will)
+
+        await _persist(publish, "publish the will", key)
+
+    async def close_session(self, key: str, epoch: int) -> None:
+        namespace, _, client_id = key.partition("/")
+
+        async def close(_failures: int) -> None:
+            async with self._session_turns:
+                await self._close_session(namespace, client_id, epoch)
+
+        await _persist(close, "close the session", key)
+
+
+async def _persist(attempt: Callable[[int], Awaitable[None]], what: str, key: str) -> None:
+    for failures in count():
+        try:
+            return await attempt(failures)
+        except Exception as error:  # `refused_of` logs a bug, which must not stop the node.
+            refused = refused_of(error)
+        is_final = refused.error.outcome_known and not refused.error.retriable
+        if is_final or refused.reason == "INTERNAL":
+            logger.warning("cannot %s of MQTT client %r: %s", what, key, refused)
+            return
+        await asyncio.sleep(backoff_s(failures + 1, RETRY_S, _PAUSE_S_MAX))

@@ -1,0 +1,279 @@
+"""Holds this node's claims in one home, under a lease that covers all of them.
+
+A node that cannot renew the lease in time closes those connections by itself. The home's leader
+waits a little longer before it gives their client ids to others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import logging
+import math
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.background.coalescer import Coalescer, batch_length
+from node.base.background.timing import QUICK_RETRY_S
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.store.metadata.partition_router import PartitionOperation, PartitionRouter
+from node.v1 import mqtt_owners_pb2 as pb
+
+logger = logging.getLogger(__name__)
+
+# All nodes must agree on this. It outlasts a renewal that gets no answer and an election.
+LEASE_S = 6.0
+RENEW_EVERY_S = 1.0  # The leader holds a renewal for so long, unless it has notices.
+HANDOVER_S = 2.0  # A connection that was taken over has so long to finish its work.
+IDLE_S = 30.0  # A lease without claims is then left to end.
+
+_RENEWAL_S = RENEW_EVERY_S + 1.0
+_CHANGE_S = 3.0
+_CHANGES_MAX = 256
+_CHANGE_BYTES_MAX = 512 << 10
+
+
+class Loss(enum.Enum):
+    TAKEN_OVER = "another connection has the client id"
+    CUT_OFF = "this node has lost contact with the cluster"
+
+
+class _State(enum.Enum):
+    UNSENT = enum.auto()
+    WAITING = enum.auto()
+    HELD = enum.auto()
+    LOST = enum.auto()  # The home still has the claim.
+    RELEASED = enum.auto()
+
+
+class LeaseEnded(Exception):
+    """A claim was not granted, and may be made again under a new lease."""
+
+
+@dataclass(frozen=True, slots=True)
+class HomeOperations:
+    renew: PartitionOperation[pb.MqttLeaseRequest, pb.MqttLeaseResponse]
+    change: PartitionOperation[pb.MqttClaimChanges, pb.MqttClaimsChanged]
+
+
+class Claim:
+    """Is one connection's right to a client id. Each later claim has a higher `epoch`."""
+
+    __slots__ = ("_lease", "_on_lost", "_serial", "_state", "_will_delay_ms", "epoch", "has_will")
+
+    def __init__(
+        self, lease: HomeLease, serial: int, on_lost: Callable[[Loss], None], will_delay_ms: int
+    ) -> None:
+        self.epoch = 0
+        self.has_will = True  # Once this is cleared, no release publishes the will.
+        self._lease = lease
+        self._serial = serial
+        self._on_lost = on_lost
+        self._will_delay_ms = will_delay_ms
+        self._state = _State.UNSENT
+
+    @property
+    def is_held(self) -> bool:
+        """This also reads the clock, because a process that was paused may handle input before
+        the timer that ends its lease."""
+        return self._state is _State.HELD and self._lease.is_valid
+
+    def release(
+        self, *, with_will: bool, will_delay_ms: int | None = None, is_abandoned: bool = False
+    ) -> None:
+        """Gives up the client id in the background. Only the first call has an effect. With
+        `is_abandoned`, the home closes the session, because the connection could not."""
+        state, self._state = self._state, _State.RELEASED
+        if state is not _State.RELEASED:
+            delay_ms = self._will_delay_ms if will_delay_ms is None else will_delay_ms
+            change = pb.MqttClaimChange(
+                serial=self._serial,
+                with_will=with_will and self.has_will,
+                will_delay_ms=delay_ms,
+                is_abandoned=is_abandoned,
+            )
+            self._lease.forget(change, was_sent=state is not _State.UNSENT)
+
+    def _lose(self, loss: Loss) -> None:
+        self._state = _State.LOST
+        self._on_lost(loss)
+
+
+class HomeLease:
+    """Lasts for one tenure. Once it `has_ended`, further claims need a new one."""
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        operations: HomeOperations,
+        group_id: int,
+        incarnation: str,
+        tasks: TaskGroup,
+    ) -> None:
+        self.has_ended = False
+        self._router = router
+        self._operations = operations
+        self._group_id = group_id
+        self._loop = asyncio.get_running_loop()
+        self._renewal = pb.MqttLeaseRequest(node_id=router.node_id, incarnation=incarnation)
+        self._valid_until = -math.inf
+        self._used_at = self._loop.time()
+        self._lapse: asyncio.TimerHandle | None = None
+        self._has_begun = asyncio.Event()
+        self._serial = self._sequence = 0
+        self._claims: dict[int, Claim] = {}  # by serial
+        self._grants: dict[int, asyncio.Future[Exception | None]] = {}  # by serial
+        self._changes = Coalescer[None, pb.MqttClaimChange](tasks, "send claims", self._send)
+        tasks.start(self._keep(), name="mqtt lease")
+
+    @property
+    def is_valid(self) -> bool:
+        return self._loop.time() < self._valid_until
+
+    @property
+    def has_changes(self) -> bool:
+        return bool(self._changes)
+
+    async def claim(self, change: pb.MqttClaimChange, on_lost: Callable[[Loss], None]) -> Claim:
+        """Waits for the grant. Raises LeaseEnded or RequestRefused."""
+        change.serial = serial = self._serial = self._serial + 1
+        claim = self._claims[serial] = Claim(self, serial, on_lost, change.will_delay_ms)
+        grant = self._grants[serial] = self._loop.create_future()
+        try:
+            await self._has_begun.wait()  # Nothing piles up while the home is out of reach.
+            if self.has_ended:
+                raise LeaseEnded
+            self._changes[None].append(change)
+            if (error := await grant) is not None:
+                raise error
+            if claim._state is _State.LOST:
+                raise _superseded()
+            if not self.is_valid:
+                self.end()
+                raise LeaseEnded
+            claim._state = _State.HELD
+        except LeaseEnded:
+            # The home may publish this claim's will, and a second claim would repeat it.
+            if change.will and claim._state is not _State.UNSENT:
+                raise RequestRefused("NO_LEADER", Loss.CUT_OFF.value) from None
+            raise
+        finally:
+            del self._grants[serial]
+            if claim._state is not _State.HELD:
+                claim.release(with_will=False)
+        return claim
+
+    def forget(self, release: pb.MqttClaimChange, *, was_sent: bool) -> None:
+        del self._claims[release.serial]
+        self._used_at = self._loop.time()
+        if was_sent and not self.has_ended:
+            with suppress(TaskGroupClosing):
+                self._changes[None].append(release)
+
+    def end(self) -> None:
+        """Closes the connections. The home publishes their wills when it notices."""
+        if self.has_ended:
+            return
+        self.has_ended, self._valid_until = True, -math.inf
+        self._has_begun.set()
+        if self._lapse is not None:
+            self._lapse.cancel()
+        for serial in self._grants:
+            self._answer(serial, LeaseEnded())
+        for claim in list(self._claims.values()):
+            if claim._state is _State.HELD:
+                claim._lose(Loss.CUT_OFF)
+
+    def _cut_off(self) -> None:
+        if self._claims and not self.has_ended:
+            text = "closing %d MQTT connections, because their lease from group %d has ended"
+            logger.warning(text, len(self._claims), self._group_id)
+        self.end()
+
+    async def _keep(self) -> None:
+        try:
+            while not self.has_ended and (
+                self._claims or self._changes or self._loop.time() < self._used_at + IDLE_S
+            ):
+                try:
+                    await self._renew()
+                except RequestRefused:
+                    if self._router.is_deleted(self._group_id):
+                        self._cut_off()
+                    await asyncio.sleep(QUICK_RETRY_S)
+        finally:
+            self.end()
+
+    async def _renew(self) -> None:
+        asked_at, request = self._loop.time(), self._renewal
+        response = await self._router.ask(
+            self._group_id, self._operations.renew, request, Deadline(_RENEWAL_S)
+        )
+        # After a gap, the leader may have given the client ids away.
+        if self.has_ended or not response.tenure or (request.tenure and not self.is_valid):
+            self._cut_off()
+            return
+        request.tenure, request.term = response.tenure, response.term
+        request.position = response.position
+        self._valid_until = asked_at + LEASE_S
+        if self._lapse is not None:
+            self._lapse.cancel()
+        self._lapse = self._loop.call_at(self._valid_until, self._cut_off)
+        self._has_begun.set()
+        for notice in response.notices:
+            if (claim := self._claims.get(notice.serial)) is not None:
+                self._note(claim, notice.epoch)
+
+    def _note(self, claim: Claim, epoch: int) -> None:
+        if claim._state is _State.WAITING:
+            if epoch:
+                claim.epoch = epoch
+            else:
+                claim._state = _State.LOST
+            self._answer(claim._serial, None)
+        elif claim._state is _State.HELD and not epoch:
+            self._loop.call_later(
+                HANDOVER_S, partial(claim.release, with_will=True, is_abandoned=True)
+            )
+            claim._lose(Loss.TAKEN_OVER)
+
+    def _answer(self, serial: int, error: Exception | None) -> None:
+        if (grant := self._grants.get(serial)) is not None and not grant.done():
+            grant.set_result(error)
+
+    async def _send(self, _: None, waiting: deque[pb.MqttClaimChange]) -> None:
+        self._sequence += 1
+        request = pb.MqttClaimChanges(tenure=self._renewal.tenure, sequence=self._sequence)
+        sizes = (change.ByteSize() for change in waiting)
+        for _at in range(batch_length(sizes, _CHANGES_MAX, _CHANGE_BYTES_MAX)):
+            change = waiting.popleft()
+            if not change.key:
+                request.changes.append(change)
+            elif (claim := self._claims.get(change.serial)) is not None:
+                claim._state = _State.WAITING
+                request.changes.append(change)
+        while request.changes and not self.has_ended:
+            try:
+                response = await self._router.ask(
+                    self._group_id, self._operations.change, request, Deadline(_CHANGE_S)
+                )
+            except RequestRefused:
+                await asyncio.sleep(QUICK_RETRY_S)
+                continue
+            for serial in response.denied:
+                text = "the client id belongs to another user"
+                self._answer(serial, RequestRefused("PERMISSION_DENIED", text))
+            for serial in response.refused:
+                self._answer(
+                    serial, RequestRefused("QUOTA", "there is no room for so large a will")
+                )
+            return
+
+
+def _superseded() -> RequestRefused:
+    return RequestRefused("OPERATION_CONFLICT", Loss.TAKEN_OVER.value)

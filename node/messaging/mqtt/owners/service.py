@@ -1,0 +1,186 @@
+"""Claims client ids for this node's connections, and serves the homes that are led here."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+
+from cluster.api import Cluster
+from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.background.keyed_tasks import KeyedTasks
+from node.base.background.rounds import SharedRounds
+from node.base.background.timing import QUICK_RETRY_S, poll_until, retry
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.fan_out import ask_each
+from node.messaging.mqtt.owners.duties import CloseSession, Duties, PublishWill
+from node.messaging.mqtt.owners.home import HomeTerm
+from node.messaging.mqtt.owners.lease import Claim, HomeLease, HomeOperations, LeaseEnded, Loss
+from node.messaging.mqtt.owners.rows import TENURES, HomeRows
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.coordinator_placement import (
+    CoordinatorPlacement,
+    TopicPlanner,
+    group_among,
+)
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import MQTT_OWNERS_TOPIC, Topic
+from node.store.replica.local import LocalReplica
+from node.v1 import mqtt_owners_pb2 as pb
+
+# It covers an election, the lease of a dead node and the publication of a will.
+CLAIM_S = 20.0
+
+
+class SessionOwners:
+    """Exists on every node, because any node may lead a partition of the internal topic."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        *,
+        plan_topic: TopicPlanner,
+        publish_will: PublishWill,
+        on_abandoned: CloseSession,
+        tasks: TaskGroup,
+    ) -> None:
+        self._cluster = cluster
+        self._router = router
+        self._tasks = tasks
+        self._placement = CoordinatorPlacement(router, access, plan_topic, MQTT_OWNERS_TOPIC)
+        self._creations = SharedRounds(tasks, "create mqtt homes", self._create)
+        self._duties = Duties(publish_will, on_abandoned)
+        self._leases: dict[int, HomeLease] = {}  # by group id
+        self._terms: dict[int, HomeTerm] = {}  # by group id
+        self._reviews = KeyedTasks(tasks, "review mqtt home")
+        self._operations = HomeOperations(
+            router.offer("mqtt.renew_lease", self._renew_here, relays=True),
+            router.offer("mqtt.change_claims", self._change_here, changes=True, relays=True),
+        )
+        self._read_owners = router.offer("mqtt.read_owners", self._owners_here, relays=True)
+        router.watch_led(self._leader_changed)
+
+    async def claim(
+        self,
+        namespace: str,
+        client_id: str,
+        on_lost: Callable[[Loss], None],
+        *,
+        clean_start: bool,
+        will: bytes = b"",
+        will_delay_ms: int = 0,
+        owner: str = "",
+    ) -> Claim:
+        """Returns when no other connection has the client id, and its due will is published.
+
+        `on_lost` is called at most once, and must stop the connection's input and deliveries at
+        once. The caller must release the claim in any case. Raises RequestRefused: NO_LEADER,
+        FEATURE_NOT_ENABLED, QUOTA for a large will, or OPERATION_CONFLICT if a later claim has won.
+        An `owner` other than root gets PERMISSION_DENIED for the client id of another one.
+        """
+        key = f"{namespace}/{client_id}"
+
+        async def attempt() -> Claim:
+            topic = self._placement.known or await self._creations.ask(None)
+            change = pb.MqttClaimChange(
+                key=key,
+                clean_start=clean_start,
+                will=will,
+                will_delay_ms=will_delay_ms,
+                owner=owner,
+            )
+            return await self._lease(group_among(topic.group_ids, key)).claim(change, on_lost)
+
+        try:
+            async with asyncio.timeout(CLAIM_S):
+                return await retry(attempt, on=LeaseEnded)
+        except TimeoutError:
+            raise RequestRefused(
+                "NO_LEADER", "the client id could not be claimed in time"
+            ) from None
+        except TaskGroupClosing:
+            raise RequestRefused("NODE_DRAINING", "the node is stopping") from None
+
+    async def connected(
+        self, namespace: str, client_ids: Iterable[str], deadline: Deadline
+    ) -> dict[str, int]:
+        """Returns the node of each client that is connected. Raises RequestRefused NO_LEADER."""
+        homes = await self._placement.existing(deadline)
+        asked: dict[int, pb.MqttOwnersRequest] = {}
+        for client_id in client_ids if homes else ():
+            key = f"{namespace}/{client_id}"
+            asked.setdefault(group_among(homes, key), pb.MqttOwnersRequest()).keys.append(key)
+
+        async def ask(group_id: int) -> pb.MqttOwners:
+            return await self._router.ask(group_id, self._read_owners, asked[group_id], deadline)
+
+        return {
+            key.partition("/")[2]: answer.node_ids[key]
+            for answer in await ask_each(list(asked), ask)
+            for key in sorted(answer.node_ids)
+        }
+
+    async def stop(self, *, within_s: float) -> None:
+        """Waits for the releases, so that the clients need not wait for this node's leases."""
+
+        def is_done() -> bool:
+            return not any(lease.has_changes for lease in self._leases.values())
+
+        await poll_until(is_done, QUICK_RETRY_S, Deadline(within_s))
+
+    def _lease(self, group_id: int) -> HomeLease:
+        if (lease := self._leases.get(group_id)) is None or lease.has_ended:
+            lease = self._leases[group_id] = HomeLease(
+                self._router, self._operations, group_id, self._cluster.me.incarnation, self._tasks
+            )
+        return lease
+
+    async def _create(self, callers: Iterable[None]) -> list[Topic]:
+        topic = self._placement.known or await self._placement.create(Deadline(HOLD_S))
+        return [topic for _ in callers]
+
+    # On the leader of a home
+
+    async def _renew_here(
+        self, local: LocalReplica, request: pb.MqttLeaseRequest
+    ) -> pb.MqttLeaseResponse:
+        return await self._term(local).renew(request)
+
+    async def _change_here(
+        self, local: LocalReplica, request: pb.MqttClaimChanges
+    ) -> pb.MqttClaimsChanged:
+        return await self._term(local).change(request)
+
+    async def _owners_here(
+        self, local: LocalReplica, request: pb.MqttOwnersRequest
+    ) -> pb.MqttOwners:
+        return await self._term(local).owners(request)
+
+    def _leader_changed(self, group_id: int) -> None:
+        topic = self._placement.known
+        if group_id in self._terms or (topic is not None and group_id in topic.group_ids):
+            self._reviews.start(group_id, self._review, group_id)
+
+    async def _review(self, group_id: int) -> None:
+        """Ends a term that is over, and begins one if the home has tenures or wills to watch."""
+        if (term := self._terms.get(group_id)) is not None and not term.rows.is_current:
+            self._terms.pop(group_id).end()
+        if (local := self._router.led_here(group_id)) is not None:
+            rows = local.store.machine.group_rows.groups
+            if len(rows) > 1 or len(rows.get(TENURES, ())) > 1:
+                with suppress(TaskGroupClosing):
+                    self._term(local)
+
+    def _term(self, local: LocalReplica) -> HomeTerm:
+        if (term := self._terms.get(local.group_id)) is not None:
+            if term.rows.is_current:
+                return term
+            term.end()
+        wall_ms = self._cluster.time.now_ms
+        term = HomeTerm(HomeRows(self._router, local, wall_ms, self._tasks), self._duties, wall_ms)
+        self._tasks.start(term.run(), name="mqtt home")
+        self._terms[local.group_id] = term
+        return term

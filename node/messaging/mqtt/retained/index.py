@@ -1,0 +1,95 @@
+"""Maps the names of retained messages to their offsets, in the order of the names."""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import islice
+from operator import attrgetter
+from typing import NamedTuple
+
+ENTRY_BYTES = 21  # besides the name
+
+_CHUNK_NAMES_MAX = 64
+_END = b"\0"  # No topic name contains it.
+_first = attrgetter("first")
+
+
+class IndexEntry(NamedTuple):
+    name: bytes
+    offset: int
+    expires_at_ms: int  # 0 means never.
+    record_bytes: int
+
+
+@dataclass(slots=True)
+class _Chunk:
+    """Packs consecutive entries, which as objects would take five times the memory."""
+
+    first: bytes  # No name in it is lower, and all in earlier chunks are.
+    names: bytes = _END  # Each is followed by _END.
+    offsets: array[int] = field(default_factory=lambda: array("q"))
+    expiries: array[int] = field(default_factory=lambda: array("q"))
+    sizes: array[int] = field(default_factory=lambda: array("I"))
+
+    def listed(self) -> list[bytes]:
+        return self.names.split(_END)[1:-1]
+
+    def pack(self, names: list[bytes]) -> None:
+        self.names = _END.join((b"", *names, b""))
+
+
+class RetainedIndex:
+    """Holds an entry for each name. Names are valid MQTT topics in UTF-8."""
+
+    def __init__(self) -> None:
+        self.count = self.size_bytes = 0
+        self._chunks = [_Chunk(b"")]
+
+    def put(self, name: bytes, offset: int, expires_at_ms: int, record_bytes: int) -> None:
+        chunk = self._chunks[number := self._number_of(name)]
+        if (at := chunk.names.find(_END + name + _END)) >= 0:
+            place = chunk.names.count(_END, 0, at)
+            chunk.offsets[place], chunk.expiries[place] = offset, expires_at_ms
+            chunk.sizes[place] = record_bytes
+            return
+        names = chunk.listed()
+        names.insert(place := bisect_left(names, name), name)
+        chunk.offsets.insert(place, offset)
+        chunk.expiries.insert(place, expires_at_ms)
+        chunk.sizes.insert(place, record_bytes)
+        if len(names) > _CHUNK_NAMES_MAX:
+            half = len(names) // 2
+            columns = chunk.offsets[half:], chunk.expiries[half:], chunk.sizes[half:]
+            upper = _Chunk(names[half], _END, *columns)
+            upper.pack(names[half:])
+            self._chunks.insert(number + 1, upper)
+            del names[half:], chunk.offsets[half:], chunk.expiries[half:], chunk.sizes[half:]
+        chunk.pack(names)
+        self.count += 1
+        self.size_bytes += len(name) + ENTRY_BYTES
+
+    def remove(self, name: bytes) -> None:
+        chunk = self._chunks[number := self._number_of(name)]
+        if (at := chunk.names.find(_END + name + _END)) < 0:
+            return
+        place = chunk.names.count(_END, 0, at)
+        chunk.names = chunk.names[:at] + chunk.names[at + len(name) + 1 :]
+        del chunk.offsets[place], chunk.expiries[place], chunk.sizes[place]
+        if number and not chunk.offsets:
+            del self._chunks[number]
+        self.count -= 1
+        self.size_bytes -= len(name) + ENTRY_BYTES
+
+    def entries(self, first: bytes) -> Iterator[IndexEntry]:
+        """Yields the entries from this name on. The index must not change meanwhile."""
+        for number in range(self._number_of(first), len(self._chunks)):
+            chunk = self._chunks[number]
+            names = chunk.listed()
+            entries = map(IndexEntry, names, chunk.offsets, chunk.expiries, chunk.sizes)
+            yield from islice(entries, bisect_left(names, first), None)
+
+    def _number_of(self, name: bytes) -> int:
+        return bisect_right(self._chunks, name, key=_first) - 1

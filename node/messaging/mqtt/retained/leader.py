@@ -1,0 +1,206 @@
+"""Answers reads of retained messages on the leader of their topic.
+
+The index is derived from the topic's records. The first read builds it, each later one applies the
+records that have arrived since, and it is dropped when it has not been read for a while.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from itertools import islice
+
+from cluster.api import NotLeader
+from node.base.filters.topic_filters import has_wildcards, literal_levels, matches_topic, name_fault
+from node.base.work.budget import BYTES_PER_US
+from node.base.work.runners import WorkPace
+from node.log.read.held_back import await_transactions
+from node.log.redis_streams.pages import fill_at
+from node.messaging.mqtt.log_records import LogRecord, read_records
+from node.messaging.mqtt.retained.index import IndexEntry, RetainedIndex
+from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter
+from node.store.replica.local import LocalReplica
+from node.v1.entries_pb2 import EntryPage
+from node.v1.mqtt_topics_pb2 import ReadRetainedRequest, RetainedPage
+from quorumq.v1.records_pb2 import Record
+
+INDEX_BYTES_MAX = 64 << 20  # of one namespace
+IDLE_S = 600.0
+
+# These bound one page: its names, its size, and its reads of up to 8 MiB of batches each.
+_SCANNED_MAX, _PAGE_BYTES, _READS_MAX = 5_000, 1 << 20, 16
+_SWEPT_MAX = 1_000  # names for each page, while the index is full
+# These are the estimated costs of a page, of applying or returning a record, and of a match.
+_PAGE_US, _RECORD_US, _MATCH_US = 100, 15, 3
+
+
+class _IndexedTopic:
+    """Holds the index of one replica in one term. Its progress survives a cancelled caller."""
+
+    def __init__(self, local: LocalReplica, now_ms: Callable[[], int]) -> None:
+        self.local = local
+        self.term = local.store.leader_term
+        self.used_at = 0.0
+        self._now_ms = now_ms
+        self._index = RetainedIndex()
+        self._lock = asyncio.Lock()  # Callers take turns, so that they share one pace.
+        self._pace = WorkPace()
+        self._unapplied: Iterator[LogRecord] = iter(())
+        self._next_offset = 0  # It follows those records.
+        self._swept = b""
+
+    async def page(self, request: ReadRetainedRequest) -> RetainedPage:
+        async with self._lock:
+            await self._pace.spend(_PAGE_US)
+            page = None
+            while page is None:
+                await self._catch_up()
+                page = await self._read(request)
+            if self._index.size_bytes >= INDEX_BYTES_MAX:
+                self._sweep()
+            page.message_count = self._index.count
+            page.is_full = self._index.size_bytes >= INDEX_BYTES_MAX
+            return page
+
+    async def _catch_up(self) -> None:
+        end, now_ms = self.local.store.machine.stable_offset, self._now_ms()
+        while True:
+            for offset, record, expires_at_ms in self._unapplied:
+                size = record.ByteSize()
+                if _is_name(name := record.key):
+                    if not record.value or 0 < expires_at_ms <= now_ms:
+                        self._index.remove(name)
+                    else:
+                        self._index.put(name, offset, expires_at_ms, size)
+                await self._pace.spend(_RECORD_US + size // BYTES_PER_US)
+            if (begin := self._next_offset) >= end:
+                return
+            self._unapplied, self._next_offset = read_records(self.local, begin)
+            if self._next_offset == begin:  # The replica is being deleted.
+                raise NotLeader("the replica has no records")
+
+    async def _read(self, request: ReadRetainedRequest) -> RetainedPage | None:
+        """Returns None if it has to be repeated, because a record has been removed."""
+        entries, next_after = await self._matching(request)
+        machine = self.local.store.machine
+        if gone := [one for one in entries if machine.live_offset(one.offset) != one.offset]:
+            for entry in gone:  # If a later record has replaced it, the catch-up finds that.
+                self._index.remove(entry.name)
+            return None
+        while (records := await self._records(entries)) is None:
+            entries = entries[: len(entries) // 4 or 1]
+            next_after = entries[-1].name
+        if len(records) < len(entries):
+            return None
+        return RetainedPage(
+            records=[records[entry.name] for entry in entries],
+            expires_at_ms=[entry.expires_at_ms for entry in entries],
+            next_after=next_after.decode(),
+        )
+
+    async def _records(self, entries: list[IndexEntry]) -> dict[bytes, bytes] | None:
+        """Reads in the order of offsets, which opens each batch once. Returns None if the records
+        are spread over too many large batches for one page."""
+        offsets, records = sorted(entry.offset for entry in entries), dict[bytes, bytes]()
+        for _ in range(_READS_MAX):
+            found = EntryPage()
+            del offsets[: await fill_at(found, self.local.store, offsets)]
+            records.update((Record.FromString(data).key, data) for data in found.records)
+            if not offsets:
+                await self._pace.spend(_RECORD_US * len(records) + found.ByteSize() // BYTES_PER_US)
+                return records
+            await asyncio.sleep(0)
+        return None
+
+    async def _matching(self, request: ReadRetainedRequest) -> tuple[list[IndexEntry], bytes]:
+        """Also returns the last name that it has examined, unless no later one can match."""
+        topic_filter, now_ms = request.topic_filter, self._now_ms()
+        found: list[IndexEntry] = []
+        expired: list[bytes] = []
+        last, size = b"", 0
+        for number, entry in enumerate(_candidates(self._index, topic_filter, request.after)):
+            if number == _SCANNED_MAX or len(found) >= request.count_max or size >= _PAGE_BYTES:
+                break
+            last = entry.name
+            if 0 < entry.expires_at_ms <= now_ms:
+                expired.append(last)
+            elif not topic_filter or matches_topic(topic_filter, last.decode()):
+                found.append(entry)
+                size += entry.record_bytes
+            await self._pace.spend(_MATCH_US + len(last) // 20)
+        else:
+            last = b""
+        for name in expired:
+            self._index.remove(name)
+        return found, last
+
+    def _sweep(self) -> None:
+        """Frees the room of some expired messages, which no subscription may ever ask for."""
+        entries, now_ms = list(islice(self._index.entries(self._swept), _SWEPT_MAX)), self._now_ms()
+        self._swept = entries[-1].name if len(entries) == _SWEPT_MAX else b""
+        for entry in entries:
+            if 0 < entry.expires_at_ms <= now_ms:
+                self._index.remove(entry.name)
+
+
+def _candidates(index: RetainedIndex, topic_filter: str, after: str) -> Iterator[IndexEntry]:
+    """Yields the entries after a name that begin with the literal levels of the filter."""
+    topic_filter = topic_filter or "#"
+    levels = literal_levels(topic_filter)
+    stem, first = "/".join(levels).encode(), after.encode() + b"\0"
+    # The parent level is separate, because names such as `a-b` lie between `a` and `a/`.
+    if stem >= first and (entry := next(index.entries(stem), None)) and entry.name == stem:
+        yield entry
+    if has_wildcards(topic_filter):
+        prefix = stem + b"/" if levels else b""
+        for entry in index.entries(max(prefix, first)):
+            if not entry.name.startswith(prefix):
+                return
+            yield entry
+
+
+def _is_name(key: bytes) -> bool:
+    """Any producer can write to the topic."""
+    try:
+        return not name_fault(key.decode())
+    except UnicodeDecodeError:
+        return False
+
+
+class RetainedLeader:
+    """Offers `read`, which sees every retained message that was stored before it."""
+
+    def __init__(self, router: PartitionRouter, now_ms: Callable[[], int]) -> None:
+        self._router = router
+        self._now_ms = now_ms
+        self._loop = asyncio.get_running_loop()
+        self._topics: dict[int, _IndexedTopic] = {}  # by group
+        self._timer: asyncio.TimerHandle | None = None
+        self.read = router.offer("mqtt.read_retained", self._read, relays=True)
+        router.watch_led(self._led_changed)
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    async def _read(self, local: LocalReplica, request: ReadRetainedRequest) -> RetainedPage:
+        await local.group.read_index()
+        # An acknowledged message may lie in or behind the transaction of a publish at QoS 2.
+        machine, end = local.store.machine, local.store.machine.visible_end
+        if not await await_transactions(local.store, lambda: machine.stable_offset < end):
+            raise LeaderNotReady("a transaction holds back retained messages")
+        topic = self._topics.get(local.group_id)
+        if topic is None or topic.local is not local or topic.term != local.store.leader_term:
+            topic = self._topics[local.group_id] = _IndexedTopic(local, self._now_ms)
+        topic.used_at = self._loop.time()
+        self._timer = self._timer or self._loop.call_later(IDLE_S, self._drop_idle)
+        return await topic.page(request)
+
+    def _led_changed(self, group_id: int) -> None:
+        if group_id in self._topics and self._router.led_here(group_id, loads=False) is None:
+            del self._topics[group_id]
+
+    def _drop_idle(self) -> None:
+        since = self._loop.time() - IDLE_S
+        self._topics = {key: one for key, one in self._topics.items() if one.used_at > since}
+        self._timer = self._loop.call_later(IDLE_S, self._drop_idle) if self._topics else None

@@ -1,0 +1,238 @@
+"""Stores and reads retained messages through any node.
+
+Those of a namespace are the records of one compacted topic, whose keys are the MQTT topics.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
+from weakref import WeakValueDictionary
+
+from cluster import features
+from cluster.tasks import TaskGroup
+from node.base.background.keyed_tasks import KeyedTasks
+from node.base.records.ingest import BYTES_LIMIT
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused, ignoring
+from node.base.work.steps import Steps
+from node.messaging.mqtt.message import MqttMessage, message_of, record_of
+from node.messaging.mqtt.retained.index import ENTRY_BYTES
+from node.messaging.mqtt.retained.leader import INDEX_BYTES_MAX, RetainedLeader
+from node.messaging.routing.copies import RoutedMessage
+from node.messaging.routing.router import Route, RoutedQueue
+from node.messaging.routing.service import RoutingCore
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.coordinator_placement import TopicPlanner
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.routing.model import DEFAULT_EXCHANGE, ExchangeKind, StoredExchange
+from node.store.metadata.topics.commands import TopicCreated
+from node.store.metadata.topics.model import RETAINED_TOPIC, Topic, namespace_of
+from node.v1.mqtt_topics_pb2 import ReadRetainedRequest, RetainedPage
+from quorumq.v1.admin_pb2 import PLACEMENT_DEDICATED, TopicConfig
+from quorumq.v1.records_pb2 import Record
+
+PAGE_MESSAGES = 200
+
+PAGE_S = 60.0  # A new leader first has to build its index.
+# A node asks whether the index is full after storing names that could add so much to it.
+_UNCHECKED_BYTES_MAX = 1 << 20
+_CONFIG = TopicConfig(compaction=True, record_bytes_max=BYTES_LIMIT, placement=PLACEMENT_DEDICATED)
+
+
+class RetainedMessagePage(NamedTuple):
+    messages: list[MqttMessage]  # by topic
+    next_after: str  # It is empty on the last page. Any page may lack messages.
+    total_count: int  # in the namespace, with some that have expired
+
+
+@dataclass(slots=True)
+class _Destination:
+    """Stands for a topic of retained messages that every node with subscribers knows."""
+
+    topic: Topic
+    route: Route
+    unchecked_bytes: int = _UNCHECKED_BYTES_MAX  # The first message causes a check.
+    is_full: bool = False
+
+
+def topic_route(topic: Topic) -> Route:
+    """Returns the route of a copy for one topic."""
+    exchange = StoredExchange(
+        namespace=namespace_of(topic.name), name=DEFAULT_EXCHANGE, kind=ExchangeKind.DIRECT
+    )
+    return Route(exchange, [RoutedQueue(topic.name, topic.name, topic_id=topic.topic_id)])
+
+
+class RetainedMessages:
+    """Exists on every node. It checks no rights, and its methods raise RequestRefused."""
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        routing: RoutingCore,
+        *,
+        plan_topic: TopicPlanner,
+        now_ms: Callable[[], int],
+        tasks: TaskGroup,
+    ) -> None:
+        self._router = router
+        self._catalog = router.catalog
+        self._access = access
+        self._routing = routing
+        self._plan_topic = plan_topic
+        self._leader = RetainedLeader(router, now_ms)
+        self._destinations: dict[str, _Destination] = {}  # by namespace
+        self._preparing = WeakValueDictionary[str, asyncio.Lock]()
+        self._checks = KeyedTasks(tasks, "retained messages")
+
+    def close(self) -> None:
+        self._leader.close()
+
+    def quick_copy(
+        self, namespace: str, message: MqttMessage, dedup_id: str = ""
+    ) -> RoutedMessage | None:
+        """Returns the copy that retains the message, or None if only `copy` can."""
+        destination = self._destination(namespace)
+        if destination is None or (destination.is_full and message.payload):
+            return None
+        return self._copy(destination, message, dedup_id)
+
+    async def copy(
+        self, namespace: str, message: MqttMessage, deadline: Deadline, dedup_id: str = ""
+    ) -> RoutedMessage:
+        """Creates the namespace's topic if necessary. A message without a payload is a deletion."""
+        if (destination := self._destination(namespace)) is None:
+            async with self._preparing.setdefault(namespace, asyncio.Lock()):
+                destination = self._destination(namespace) or await self._prepare(
+                    namespace, deadline
+                )
+        if destination.is_full and message.payload:
+            page = await self._check(destination, message.topic, deadline)
+            if page.is_full and not page.records:
+                text = f"namespace {namespace} has no room for more retained messages"
+                raise RequestRefused("QUOTA", text, limit=("retained_index_bytes", INDEX_BYTES_MAX))
+        return self._copy(destination, message, dedup_id)
+
+    async def delete(self, namespace: str, names: list[str], deadline: Deadline) -> None:
+        """Subscribers do not learn of it."""
+        copies = [await self.copy(namespace, MqttMessage(name), deadline) for name in names]
+        for failure in await self._routing.copies.store(copies, deadline) if copies else ():
+            if failure is not None:
+                raise failure
+
+    async def page(
+        self,
+        namespace: str,
+        topic_filter: str,
+        deadline: Deadline,
+        *,
+        after: str = "",
+        count_max: int = PAGE_MESSAGES,
+    ) -> RetainedMessagePage:
+        """Returns about 1 MiB at most. It sees every message that was stored before the call."""
+        name = f"{namespace}/{RETAINED_TOPIC}"
+        if self._catalog.topic_by_name(name) is None:
+            await self._routing.barrier.catch_up(deadline)
+        if (topic := self._catalog.topic_by_name(name)) is not None:
+            request = ReadRetainedRequest(
+                topic_filter=topic_filter, after=after, count_max=count_max
+            )
+            with ignoring("TOPIC_NOT_FOUND"):
+                page = await self._read(topic, request, deadline)
+                messages = await self._routing.work.run(_messages(page))
+                return RetainedMessagePage(messages, page.next_after, page.message_count)
+        return RetainedMessagePage([], "", 0)
+
+    def matching(
+        self, namespace: str, topic_filter: str, after: str = ""
+    ) -> AsyncIterator[list[MqttMessage]]:
+        """Yields the messages for a new subscription in pages, and reads none of them ahead.
+
+        After an error, the iteration can be continued.
+        """
+        return _Pages(partial(self.page, namespace, topic_filter), after)
+
+    def _destination(self, namespace: str) -> _Destination | None:
+        known = self._destinations.get(namespace)
+        is_current = known is not None and self._catalog.topic(known.topic.number) is not None
+        return known if is_current else None
+
+    async def _prepare(self, namespace: str, deadline: Deadline) -> _Destination:
+        name = f"{namespace}/{RETAINED_TOPIC}"
+        await self._router.ensure_cluster_version(features.MQTT)
+        if self._catalog.topic_by_name(name) is None:
+            with ignoring("ALREADY_EXISTS"):
+                plan = partial(self._plan_topic, name, _CONFIG)
+                await self._access.command(plan, TopicCreated, deadline)
+        topic = await self._router.topic(name, None, deadline)
+        if topic.partitions > 1:
+            text = f"topic {name} cannot hold retained messages, because it has several partitions"
+            raise RequestRefused("OPERATION_CONFLICT", text)
+        await self._routing.barrier.spread()  # No node then concludes that there are none.
+        destination = self._destinations[namespace] = _Destination(topic, topic_route(topic))
+        return destination
+
+    def _copy(
+        self, destination: _Destination, message: MqttMessage, dedup_id: str
+    ) -> RoutedMessage:
+        record = record_of(message) if message.payload else Record(key=message.topic.encode())
+        record.dedup_id = dedup_id
+        destination.unchecked_bytes += len(record.key) + ENTRY_BYTES
+        if destination.unchecked_bytes > _UNCHECKED_BYTES_MAX:
+            destination.unchecked_bytes = 0
+            self._checks.start(destination.topic.number, self._check_later, destination)
+        return RoutedMessage(destination.route, record.SerializeToString(), bool(dedup_id))
+
+    async def _check_later(self, destination: _Destination) -> None:
+        with suppress(RequestRefused):
+            await self._check(destination, RETAINED_TOPIC, Deadline(HOLD_S))
+
+    async def _check(
+        self, destination: _Destination, name: str, deadline: Deadline
+    ) -> RetainedPage:
+        request = ReadRetainedRequest(topic_filter=name, count_max=1)
+        page = await self._read(destination.topic, request, deadline)
+        destination.is_full = page.is_full
+        return page
+
+    async def _read(
+        self, topic: Topic, request: ReadRetainedRequest, deadline: Deadline
+    ) -> RetainedPage:
+        return await self._router.ask(topic.group_ids[0], self._leader.read, request, deadline)
+
+
+class _Pages(AsyncIterator[list[MqttMessage]]):
+    """This is not a generator, because the event loop closes an abandoned one in a new task."""
+
+    def __init__(self, read: Callable[..., Awaitable[RetainedMessagePage]], after: str) -> None:
+        self._read = read
+        self._after: str | None = after
+
+    async def __anext__(self) -> list[MqttMessage]:
+        while self._after is not None:
+            page = await self._read(Deadline(PAGE_S), after=self._after)
+            self._after = page.next_after or None
+            if page.messages:
+                return page.messages
+        raise StopAsyncIteration
+
+
+def _messages(page: RetainedPage) -> Steps[list[MqttMessage]]:
+    messages = []
+    for message in map(_message, page.records, page.expires_at_ms):
+        messages.append(message)
+        yield message.conversion_us
+    return messages
+
+
+def _message(data: bytes, expires_at_ms: int) -> MqttMessage:
+    record = Record.FromString(data)
+    return message_of(record)._replace(
+        topic=record.key.decode(), retain=True, expires_at_ms=expires_at_ms, subscription_ids=()
+    )

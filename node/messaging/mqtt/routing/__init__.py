@@ -1,0 +1,1 @@
+"""Keeps the subscriptions of persistent sessions and shares, and stores messages for them."""

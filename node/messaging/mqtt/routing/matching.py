@@ -1,0 +1,160 @@
+"""Finds the sessions and shares that get a copy of a message, by this node's catalog."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from heapq import merge
+from itertools import chain, groupby
+from operator import attrgetter
+from typing import NamedTuple
+
+from cluster.controller.model import number_of
+from node.base.work.steps import Steps
+from node.messaging.mqtt.message import MqttMessage, common_record, copy_fields
+from node.messaging.mqtt.sessions.names import session_key
+from node.messaging.routing.copies import RoutedMessage
+from node.messaging.routing.router import CACHED_ITEMS_MAX, Route, RoutedQueue
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.routing.filter_index import FilterKind, Subscriber
+from node.store.metadata.routing.model import DEFAULT_EXCHANGE, ExchangeKind, StoredExchange
+
+SLICE_QUEUES = 1_000
+_QUEUE_US, _SCAN_US = 30, 100
+_ITEMS_PER_SLICE = 10  # for the slice itself
+_ALL_KINDS, _AT_QOS_0 = (FilterKind.SESSION, FilterKind.SHARE), (FilterKind.SHARE,)
+
+_Filters = tuple[tuple[FilterKind, str], ...]
+_Match = tuple[Subscriber, ...]  # the subscriptions of one queue
+
+
+class _Variant(NamedTuple):
+    """Holds what overlapping subscriptions ask of their one copy."""
+
+    qos: int
+    keeps_retain: bool
+    identifiers: tuple[int, ...]
+
+
+class Slice:
+    """Holds at most SLICE_QUEUES of the queues that match a topic name."""
+
+    __slots__ = ("_matches", "_namespace", "_no_local", "_routes", "is_last")
+
+    def __init__(self, namespace: str, matches: Sequence[_Match], *, is_last: bool) -> None:
+        self.is_last = is_last
+        self._namespace = namespace
+        self._matches = matches
+        self._routes = _routes(namespace, matches)
+        self._no_local = {one.queue_key for match in matches for one in match if one.no_local}
+
+    def __len__(self) -> int:
+        return len(self._matches)
+
+    def copies(self, message: MqttMessage, dedup_id: str) -> Iterator[RoutedMessage]:
+        """Serializes each variant on demand, since every session may ask for another one."""
+        routes = self._routes
+        if self._no_local and message.origin:
+            key = session_key(self._namespace, message.origin)
+            if key in self._no_local:
+                routes = _routes(self._namespace, self._without_local(key))
+        if not routes:
+            return
+        record = common_record(message)
+        record.dedup_id = dedup_id
+        common = record.SerializeToString()
+        for (qos, keeps_retain, identifiers), route in routes.items():
+            copy = message
+            if qos < message.qos or message.retain or identifiers or message.subscription_ids:
+                copy = message._replace(
+                    qos=min(qos, message.qos),
+                    retain=message.retain and keeps_retain,
+                    subscription_ids=identifiers,
+                )
+            yield RoutedMessage(route, common + copy_fields(copy), bool(dedup_id))
+
+    def _without_local(self, key: str) -> Iterator[_Match]:
+        for match in self._matches:
+            is_own = match[0].queue_key == key
+            yield tuple(one for one in match if not one.no_local) if is_own else match
+
+
+def _routes(namespace: str, matches: Iterable[_Match]) -> dict[_Variant, Route]:
+    """Leaves out the sessions that want QoS 0, which get the message only while connected."""
+    queues: dict[_Variant, list[RoutedQueue]] = {}
+    for match in matches:
+        if qos := max((one.qos for one in match), default=0):
+            identifiers = tuple(sorted({one.identifier for one in match if one.identifier}))
+            variant = _Variant(qos, any(one.retain_as_published for one in match), identifiers)
+            key, topic_id = match[0].queue_key, match[0].topic_id
+            queues.setdefault(variant, []).append(RoutedQueue(key, key, topic_id=topic_id))
+    exchange = StoredExchange(namespace=namespace, name=DEFAULT_EXCHANGE, kind=ExchangeKind.DIRECT)
+    return {variant: Route(exchange, some) for variant, some in queues.items()}
+
+
+class Audience:
+    """Reads the queues of some filters in slices, so that a broadcast needs little memory. It finds
+    every subscription that exists from its creation until its last slice."""
+
+    def __init__(self, catalog: TopicCatalog, namespace: str, filters: _Filters) -> None:
+        self._catalog = catalog
+        self._namespace = namespace
+        self._filters = filters
+        self._matches: Iterator[tuple[str, Iterator[Subscriber]]] | None = None
+
+    def next_slice(self) -> Steps[Slice]:
+        if self._matches is None:
+            lists = yield from self._open()
+            self._matches = groupby(merge(*lists), attrgetter("topic_id"))
+        matches: list[_Match] = []
+        for topic_id, subscribers in self._matches:
+            match = tuple(subscribers)
+            if not self._catalog.is_hidden(number_of(topic_id)):  # A restore is filling it.
+                matches.append(match)
+            yield _QUEUE_US * len(match)
+            if len(matches) == SLICE_QUEUES:
+                return Slice(self._namespace, matches, is_last=False)
+        return Slice(self._namespace, matches, is_last=True)
+
+    def _open(self) -> Steps[list[Iterator[Subscriber]]]:
+        """Reads the first subscriber of each filter, because `merge` would do that in one step."""
+        lists: list[Iterator[Subscriber]] = []
+        for kind, topic_filter in self._filters:
+            rest = self._catalog.filters.subscribers(self._namespace, kind, topic_filter)
+            if (first := next(rest, None)) is not None:
+                lists.append(chain((first,), rest))
+            yield _SCAN_US
+        return lists
+
+
+class SubscriptionMatcher:
+    """Caches the queues of each combination of filters until the catalog changes."""
+
+    def __init__(self, catalog: TopicCatalog) -> None:
+        self._catalog = catalog
+        self._version = self._cached_items = 0
+        self._slices: dict[tuple[str, _Filters], Slice] = {}
+
+    def may_match(self, namespace: str, message: MqttMessage) -> bool:
+        return message.qos > 0 or self._catalog.filters.has_any(namespace, FilterKind.SHARE)
+
+    def match(self, namespace: str, message: MqttMessage) -> Steps[tuple[Slice, Audience | None]]:
+        """Returns the first slice, and the source of the others if it is not the last."""
+        catalog, matched = self._catalog, list[tuple[FilterKind, str]]()
+        for kind in _ALL_KINDS if message.qos else _AT_QOS_0:
+            found: list[str] = []
+            yield from catalog.filters.find(namespace, kind, message.topic, found)
+            if found:
+                matched += [(kind, one) for one in found]
+        if self._version != catalog.version or self._cached_items > CACHED_ITEMS_MAX:
+            self._version, self._cached_items, self._slices = catalog.version, 0, {}
+        key, version = (namespace, tuple(matched)), catalog.version
+        if (first := self._slices.get(key)) is not None:
+            return first, None
+        audience = Audience(catalog, *key)
+        first = yield from audience.next_slice()
+        if not first.is_last:
+            return first, audience
+        if version == catalog.version:
+            self._slices[key] = first
+            self._cached_items += _ITEMS_PER_SLICE + len(matched) + 3 * len(first)
+        return first, None

@@ -1,0 +1,1 @@
+"""Implements the MQTT sessions that outlive their connections."""

@@ -1,0 +1,113 @@
+"""Offers the operations that any node can ask of a session's leader."""
+
+from __future__ import annotations
+
+import asyncio
+from math import inf
+
+from google.protobuf.empty_pb2 import Empty
+
+from node.base.rpc.errors import RequestRefused, of_reply
+from node.log.queue_opening import due_opening
+from node.messaging.mqtt.sessions.keeper import SessionKeeper, propose_change
+from node.messaging.mqtt.sessions.reading import RECORDS_MAX, read_records
+from node.partition.commands import StageInputs
+from node.partition.mqtt_session import CONNECTED, ENDED, FENCED
+from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter, propose
+from node.store.metadata.read_only import require_writable
+from node.store.replica import codec
+from node.store.replica.local import LocalReplica
+from node.v1 import mqtt_sessions_pb2 as pb
+
+
+class SessionCalls:
+    """Every operation may be repeated."""
+
+    def __init__(self, router: PartitionRouter, keeper: SessionKeeper) -> None:
+        self._router = router
+        self._keeper = keeper
+        self.open = router.offer(
+            "mqtt.session.open", self._open, changes=True, relays=True, edits_request=True
+        )
+        self.change = router.offer("mqtt.session.change", self._change, changes=True, relays=True)
+        self.stage = router.offer("mqtt.session.stage", self._stage, changes=True, relays=True)
+        self.fetch = router.offer("mqtt.session.fetch", self._fetch, relays=True)
+        self.describe = router.offer("mqtt.session.describe", self._describe, relays=True)
+
+    async def _open(
+        self, local: LocalReplica, change: pb.MqttSessionChange
+    ) -> pb.MqttSessionStatus:
+        require_writable(self._router.catalog, local.topic)
+        if local.store.machine.mqtt.serves(change.epoch):
+            await local.group.read_index()
+        else:
+            subscription_id = change.open.subscription_id
+            if local.store.machine.queues.get(subscription_id) is None:
+                self._open_queue(local, subscription_id)
+            change.open.offline_ms_max = self._keeper.offline_ms_max(subscription_id)
+            await propose_change(local, change)
+        machine = local.store.machine
+        if machine.mqtt.state.phase == ENDED:
+            self._keeper.follow(local)
+        elif not machine.mqtt.serves(change.epoch):
+            raise of_reply(FENCED)
+        status = self._status(local)
+        if status.state.phase == CONNECTED:
+            has_backlog = bool(status.ready_records or status.state.held)
+            self._keeper.fetched(local, 0, has_more=has_backlog)
+        return status
+
+    def _open_queue(self, local: LocalReplica, subscription_id: str) -> None:
+        """Proposes the opening of a new queue, which then shares a round with the session's."""
+        catalog = self._router.catalog
+        if (opening := due_opening(catalog, local)) is None:
+            if catalog.is_deleted(subscription_id):
+                raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "the session was deleted")
+            raise LeaderNotReady("the queue was just created, and is not ready yet")
+        local.moves_back()
+        opened = local.group.propose(codec.encode(opening), expected_term=local.group.term)
+        opened.add_done_callback(_ignore)
+
+    async def _change(self, local: LocalReplica, change: pb.MqttSessionChange) -> Empty:
+        # After a node's death, many clients are back before their old connections are reported.
+        if not (change.abandon and change.epoch < local.store.machine.mqtt.state.epoch):
+            await propose_change(local, change)
+            self._keeper.follow(local)
+        return Empty()
+
+    async def _stage(self, local: LocalReplica, staging: pb.MqttStaging) -> Empty:
+        ref = codec.decode_transaction(staging.transaction.SerializeToString())
+        receipt = staging.receipt.SerializeToString()
+        await propose(
+            local, StageInputs(local.store.stamp(), ref, (), (), staging.commits, receipt)
+        )
+        return Empty()
+
+    async def _fetch(self, local: LocalReplica, fetch: pb.MqttFetch) -> pb.MqttRecords:
+        # A deposed leader must not answer, because its successor pushes only after a fetch.
+        await local.group.read_index()
+        if not local.store.machine.mqtt.serves(fetch.epoch):
+            raise of_reply(FENCED)
+        records = read_records(local, fetch.first, min(fetch.records_max, RECORDS_MAX))
+        self._keeper.fetched(local, records.end, has_more=records.has_more)
+        return records
+
+    async def _describe(self, local: LocalReplica, _request: Empty) -> pb.MqttSessionStatus:
+        await local.group.read_index()
+        return self._status(local)
+
+    def _status(self, local: LocalReplica) -> pb.MqttSessionStatus:
+        machine = local.store.machine
+        status = pb.MqttSessionStatus(state=machine.mqtt.state)
+        if (queue := machine.queues.get(status.state.subscription_id)) is not None:
+            status.ready_records = queue.backlog_records(machine.stable_offset)
+            status.expired_records = queue.dropped.ttl
+            status.trimmed_records = queue.dropped.retention
+        if (left_ms := self._keeper.expires_in_ms(local)) != inf:
+            status.expires_in_ms = int(left_ms)
+        return status
+
+
+def _ignore(done: asyncio.Future[object]) -> None:
+    if not done.cancelled():
+        done.exception()

@@ -1,0 +1,126 @@
+"""Buffers the next records of a connected session, which its leader pushes or this node fetches."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+
+from cluster.tasks import TaskGroupClosing
+from node.base.background.timing import RETRY_S, SLOW_RETRY_S
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.messaging.mqtt.sessions.context import SessionContext, is_temporary
+from node.messaging.mqtt.sessions.reading import RECORDS_MAX
+from node.v1 import mqtt_sessions_pb2 as pb
+
+BUFFER_BYTES_MAX = 256 << 10  # One read may exceed it.
+NODE_BUFFER_BYTES_MAX = 32 << 20  # Beyond it, records that a client cannot take are read again.
+_RECORD_BYTES = 128  # for the objects of a buffered record
+
+
+def buffered_size(record: bytes) -> int:
+    return len(record) + _RECORD_BYTES
+
+
+class RecordFeed:
+    """Has the unsettled records below `_next` that the connection has not taken, in order.
+
+    While it `_is_behind`, the leader may have stopped pushing, so a fetch must follow. `arrived`
+    is called when there are more records, and `failed` when there will be none.
+    """
+
+    __slots__ = (
+        *("_arrived", "_bytes", "_context", "_epoch", "_failed", "_group_id", "_is_behind"),
+        *("_is_fetching", "_is_open", "_next", "records"),
+    )
+
+    def __init__(
+        self,
+        context: SessionContext,
+        group_id: int,
+        epoch: int,
+        arrived: Callable[[], None],
+        failed: Callable[[RequestRefused], None],
+    ) -> None:
+        self.records: deque[tuple[int, bytes]] = deque()
+        self._context = context
+        self._group_id = group_id
+        self._epoch = epoch
+        self._arrived = arrived
+        self._failed = failed
+        self._next = self._bytes = 0
+        self._is_open = self._is_behind = self._is_fetching = False
+
+    def open(self, *, has_backlog: bool) -> None:
+        self._is_open = True
+        self._is_behind |= has_backlog
+
+    def close(self) -> None:
+        self._is_open = False
+        self.records.clear()
+        self.free(self._bytes)
+
+    def free(self, size: int) -> None:
+        """Stops counting records that were taken from `records`."""
+        size = min(size, self._bytes)
+        self._bytes -= size
+        self._context.buffered_bytes -= size
+
+    def push(self, pushed: pb.MqttRecords) -> bool:
+        """Returns False if the leader is to wait for a fetch."""
+        if self._is_open and self._bytes < BUFFER_BYTES_MAX:
+            self._accept(pushed)
+        else:
+            self._is_behind = True
+        is_behind = self._is_behind  # A fetch that begins now resets it.
+        self._arrived()
+        return not is_behind
+
+    def refill(self, room: int) -> None:
+        """Follows each round of deliveries. `room` is how many more the client would take."""
+        if not self._is_open:
+            return
+        is_node_full = self._context.buffered_bytes > NODE_BUFFER_BYTES_MAX
+        if is_node_full and self.records and not room:
+            self._next, self._is_behind = self.records[0][0], True
+            self.free(sum(buffered_size(record) for _, record in self.records))
+            self.records.clear()
+        is_wanted = self._bytes < BUFFER_BYTES_MAX // 2 and (room or not is_node_full)
+        if self._is_behind and is_wanted and not self._is_fetching:
+            fetching = self._fetch(room if is_node_full else RECORDS_MAX)
+            with suppress(TaskGroupClosing):
+                self._context.tasks.start(fetching, name="session fetch")
+                self._is_fetching = True
+
+    def _accept(self, read: pb.MqttRecords) -> None:
+        self._is_behind |= read.has_more or read.first > self._next
+        if read.first <= self._next < read.end:
+            first, self._next = self._next, read.end
+            new = [one for one in zip(read.offsets, read.records, strict=True) if one[0] >= first]
+            self.records += new
+            size = sum(len(record) for _, record in new) + _RECORD_BYTES * len(new)
+            self._bytes += size
+            self._context.buffered_bytes += size
+
+    async def _fetch(self, records_max: int) -> None:
+        router, operation = self._context.router, self._context.calls.fetch
+        try:
+            async with self._context.turn(self._group_id):
+                if not self._is_open:
+                    return
+                self._is_behind = False
+                request = pb.MqttFetch(epoch=self._epoch, first=self._next, records_max=records_max)
+                read = await router.ask(self._group_id, operation, request, Deadline(HOLD_S))
+            if self._is_open:
+                self._accept(read)
+        except RequestRefused as refused:
+            if not is_temporary(refused):
+                self._failed(refused)
+                return
+            self._is_behind = True
+            await asyncio.sleep(RETRY_S if refused.error.retriable else SLOW_RETRY_S)
+        finally:
+            self._is_fetching = False
+        self._arrived()

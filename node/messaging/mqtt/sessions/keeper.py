@@ -1,0 +1,319 @@
+"""Does the duties of a session's leader: it pushes new records, and ends the session on time.
+
+The session's state names the node of its connection, so a leader needs no registration. An append
+keeps an instance awake until that node has confirmed the push, and a new leader loads what is
+awake. No record can therefore go unnoticed, although an idle session is parked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+
+from cluster.api import Cluster, ProposalLost, ProposalOutcomeUnknown, RaftRefused, peer_method
+from cluster.interfaces import StorageError
+from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.background.coalescer import Coalescer
+from node.base.background.keyed_tasks import KeyedTasks
+from node.base.background.timing import RETRY_S, SLOW_RETRY_S
+from node.base.rpc.errors import RequestRefused
+from node.messaging.mqtt.sessions.reading import RECORDS_MAX, read_records
+from node.partition.commands import ChangeMqttSession
+from node.partition.mqtt_session import CONNECTED, ENDED, OFFLINE
+from node.store.metadata.partition_router import PartitionRouter, propose
+from node.store.metadata.policies.queues import settings_with_policies
+from node.store.replica.local import LocalReplica
+from node.v1 import mqtt_sessions_pb2 as pb
+
+PUSH = peer_method("mqtt.session.push", pb.MqttPush, pb.MqttPushResults)
+# The leader asks this rarely whether a connection still exists, in case its end was not reported.
+CHECK_S = 6 * 3600.0
+_FIRST_CHECK_S = 0.25  # after a load, unless a push has answered that by then
+_UNREACHED_MS = 10_000  # A session is parked this long while its node does not answer.
+_PUSH_S = 3.0
+_PUSH_SESSIONS_MAX, _PUSH_BYTES_MAX = 128, 1 << 20
+_TIMER_S_MAX = 60.0
+
+
+async def propose_change(local: LocalReplica, change: pb.MqttSessionChange) -> None:
+    await propose(local, ChangeMqttSession(local.store.stamp(), change.SerializeToString()))
+
+
+@dataclass(slots=True, eq=False)
+class _Led:
+    """Holds what the leader knows of a session while it is loaded. All of it may be lost."""
+
+    local: LocalReplica
+    term: int
+    check_at: float  # loop time
+    listener: Callable[[], None] = lambda: None
+    timer: asyncio.TimerHandle | None = None
+    timer_at: float = 0.0
+    epoch: int = 0  # The other fields concern this connection.
+    sent_end: int = 0  # The node has the records below this offset, or will fetch them.
+    is_paused: bool = False  # The node is going to fetch.
+    fetches: int = 0
+    is_queued: bool = False  # for a push
+
+
+class SessionKeeper:
+    """Follows the sessions that are led and loaded here. `delete` deletes the queue of one, by
+    its topic's number and its subscription id, and raises RequestRefused."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        router: PartitionRouter,
+        delete: Callable[[int, str], Awaitable[None]],
+        tasks: TaskGroup,
+    ) -> None:
+        self._cluster = cluster
+        self._router = router
+        self._delete = delete
+        self._loop = asyncio.get_running_loop()
+        self._led: dict[int, _Led] = {}  # by group
+        self._pushes = Coalescer[int, _Led](tasks, "push to sessions", self._push)  # by node
+        self._endings = KeyedTasks(tasks, "end session")
+        router.watch_led(self._led_changed)
+        router.watch_edits(self._review_all)
+        router.watch_read_only(self._review_all)
+        router.watch_catalog(self._review_changed)
+        router.instances.rests.append(self._time_to_work_ms)
+
+    def offline_ms_max(self, subscription_id: str) -> int:
+        """Returns the idle expiry that a policy gives to a session's queue, or 0."""
+        catalog = self._router.catalog
+        row = catalog.subscription_by_id(subscription_id)
+        rules = None if row is None else settings_with_policies(catalog, row).rules
+        return 0 if rules is None else rules.idle_expiry_ms or 0
+
+    def expires_in_ms(self, local: LocalReplica) -> float:
+        """Returns the time that is left to a session, if it is offline. Raises NotLeader."""
+        table = local.store.machine.mqtt
+        if table.state.phase != OFFLINE:
+            return 0 if table.state.phase == ENDED else inf
+        offline_ms = local.store.stamp().log_time_ms - table.state.offline_since_ms
+        return max(0, self._expiry_ms(local) - offline_ms)
+
+    def _expiry_ms(self, local: LocalReplica) -> float:
+        table = local.store.machine.mqtt
+        return table.offline_ms_max(self.offline_ms_max(table.state.subscription_id))
+
+    def follow(self, local: LocalReplica) -> None:
+        """Begins the duties for a partition that has just become a session."""
+        self._find(local.group_id)
+
+    def fetched(self, local: LocalReplica, end: int, *, has_more: bool) -> None:
+        """Notes that the connection is told of the records below `end`."""
+        if (led := self._find(local.group_id)) is not None:
+            self._follow_epoch(led)
+            led.sent_end, led.is_paused, led.fetches = end, has_more, led.fetches + 1
+            led.check_at = self._loop.time() + CHECK_S
+            self._review(led)
+
+    def stop(self) -> None:
+        for led in list(self._led.values()):
+            self._forget(led)
+
+    # --- the sessions that are led here ----------------------------------------------------------
+
+    def _find(self, group_id: int) -> _Led | None:
+        local, led = self._router.led_here(group_id, loads=False), self._led.get(group_id)
+        if led is not None and (led.local is not local or led.term != local.store.leader_term):
+            self._forget(led)
+            led = None
+        if led is None and local is not None and local.store.machine.mqtt.is_used:
+            led = _Led(local, local.store.leader_term, self._loop.time() + _FIRST_CHECK_S)
+            led.listener = partial(self._review, led)
+            local.store.apply_listeners.append(led.listener)
+            self._led[group_id] = led
+            self._review(led)
+        return led
+
+    def _forget(self, led: _Led) -> None:
+        del self._led[led.local.group_id]
+        led.local.store.apply_listeners.remove(led.listener)
+        if led.timer is not None:
+            led.timer.cancel()
+        led.listener, led.timer = lambda: None, None  # The cycles would keep the partition.
+
+    def _led_changed(self, group_id: int) -> None:
+        self._find(group_id)
+
+    def _review_all(self) -> None:
+        """A restore, a promotion or a policy may have changed any of them."""
+        for local in self._router.led():
+            if local.store.machine.mqtt.is_used and (led := self._find(local.group_id)):
+                self._review(led)
+
+    def _review_changed(self) -> None:
+        for group_id in self._router.catalog.changed_shared:
+            if (led := self._find(group_id)) is not None:
+                self._review(led)
+
+    def _is_active(self, led: _Led) -> bool:
+        local = led.local
+        if self._led.get(local.group_id) is not led or local.store.leader_term != led.term:
+            return False
+        catalog = self._router.catalog
+        return catalog.topic(local.topic) is not None and not catalog.is_passive(local.topic)
+
+    def _follow_epoch(self, led: _Led) -> None:
+        if led.epoch != (epoch := led.local.store.machine.mqtt.state.epoch):
+            led.epoch, led.sent_end, led.is_paused, led.is_queued = epoch, 0, False, False
+
+    def _review(self, led: _Led) -> None:
+        """Arranges the next duty. It runs while entries are applied, so it must not read."""
+        if not self._is_active(led):
+            return
+        state = led.local.store.machine.mqtt.state
+        self._follow_epoch(led)
+        if state.phase == ENDED:  # The node that has ended it usually deletes it at once.
+            self._set_timer(led, SLOW_RETRY_S)
+        elif state.phase == OFFLINE:
+            self._set_timer(led, self.expires_in_ms(led.local) / 1000)
+        elif not led.is_queued:
+            if not self._needs_push(led):
+                self._set_timer(led, led.check_at - self._loop.time())
+                return
+            with suppress(TaskGroupClosing):
+                self._pushes[state.node_id].append(led)
+                led.is_queued = True
+
+    def _needs_push(self, led: _Led) -> bool:
+        return self._has_news(led) or self._loop.time() >= led.check_at
+
+    def _has_news(self, led: _Led) -> bool:
+        machine = led.local.store.machine
+        if led.is_paused or led.sent_end >= machine.stable_offset:
+            return False
+        return machine.done_below(machine.mqtt.state.subscription_id) < machine.stable_offset
+
+    def _set_timer(self, led: _Led, delay_s: float) -> None:
+        """An earlier timer is harmless and stays."""
+        if delay_s == inf:
+            return
+        at = self._loop.time() + min(max(delay_s, 0.001), _TIMER_S_MAX)
+        if led.timer is not None:
+            if led.timer_at <= at:
+                return
+            led.timer.cancel()
+        led.timer, led.timer_at = self._loop.call_at(at, self._timer_fired, led), at
+
+    def _timer_fired(self, led: _Led) -> None:
+        led.timer = None
+        if self._is_active(led) and not self.expires_in_ms(led.local):
+            self._endings.start(led.local.group_id, self._end, led)
+            self._set_timer(led, SLOW_RETRY_S)
+        else:
+            self._review(led)
+
+    def _time_to_work_ms(self, local: LocalReplica) -> float:
+        if (led := self._find(local.group_id)) is None or not self._is_active(led):
+            return inf
+        self._review(led)
+        state = local.store.machine.mqtt.state
+        if state.phase != CONNECTED:
+            return self.expires_in_ms(local)
+        if led.is_queued or led.check_at <= self._loop.time() + _FIRST_CHECK_S:
+            return 0 if self._router.reaches(state.node_id) else _UNREACHED_MS
+        return inf if self._expiry_ms(local) == inf else CHECK_S * 1000
+
+    # --- ending ----------------------------------------------------------------------------------
+
+    async def _end(self, led: _Led) -> None:
+        """The expiry is logged first, so that it cannot overtake a client that returns."""
+        local = led.local
+        if local.store.machine.mqtt.state.phase == OFFLINE:
+            if (expiry_ms := self._expiry_ms(local)) == inf:
+                return
+            await self._try(local, pb.MqttSessionChange(expire_after_ms=int(expiry_ms)))
+        if (state := local.store.machine.mqtt.state).phase == ENDED:
+            with suppress(RequestRefused):
+                await self._delete(local.topic, state.subscription_id)
+
+    async def _abandon(self, led: _Led, epoch: int) -> None:
+        if led.local.store.machine.mqtt.serves(epoch):
+            await self._try(led.local, pb.MqttSessionChange(epoch=epoch, abandon=True))
+
+    async def _try(self, local: LocalReplica, change: pb.MqttSessionChange) -> None:
+        """If the change is lost, it becomes due again."""
+        with suppress(RaftRefused, ProposalLost, ProposalOutcomeUnknown, RequestRefused):
+            await propose_change(local, change)
+
+    # --- pushing ---------------------------------------------------------------------------------
+
+    async def _push(self, node_id: int, waiting: deque[_Led]) -> None:
+        is_member = self._router.catalog.member(node_id) is not None
+        if is_member and not self._router.reaches(node_id):
+            await asyncio.sleep(SLOW_RETRY_S / 2)
+            for _ in range(len(waiting)):
+                if self._is_due(led := waiting.popleft(), node_id):
+                    waiting.append(led)
+            return
+        request, sent = self._next_push(node_id, waiting)
+        if not sent:
+            return
+        if is_member:
+            answer = await self._cluster.calls.try_ask(node_id, PUSH, request, _PUSH_S)
+        else:
+            answer = pb.MqttPushResults(results=[pb.MQTT_PUSH_RESULT_UNSPECIFIED] * len(sent))
+        if answer is None:
+            waiting.extend(led for led, _ in sent)
+            await asyncio.sleep(RETRY_S)
+            return
+        for (led, fetches), records, result in zip(
+            sent, request.sessions, answer.results, strict=True
+        ):
+            if led.epoch == records.epoch and self._is_active(led):
+                self._pushed(led, records, result, has_fetched=led.fetches != fetches)
+        await asyncio.sleep(0)  # This node answers itself without a pause.
+
+    def _is_due(self, led: _Led, node_id: int) -> bool:
+        """Returns whether a queued session still needs a push to this node."""
+        state = led.local.store.machine.mqtt.state
+        if not self._is_active(led) or state.phase != CONNECTED:
+            led.is_queued = False
+        elif state.node_id == node_id:
+            if self._needs_push(led):
+                return True
+            led.is_queued = False
+            self._review(led)
+        return False
+
+    def _next_push(
+        self, node_id: int, waiting: deque[_Led]
+    ) -> tuple[pb.MqttPush, list[tuple[_Led, int]]]:
+        request, sent, size = pb.MqttPush(), list[tuple[_Led, int]](), 0
+        while waiting and len(sent) < _PUSH_SESSIONS_MAX and size < _PUSH_BYTES_MAX:
+            if self._is_due(led := waiting.popleft(), node_id):
+                request.sessions.append(records := self._news(led))
+                sent.append((led, led.fetches))
+                size += records.ByteSize()
+        return request, sent
+
+    def _news(self, led: _Led) -> pb.MqttRecords:
+        local, first = led.local, led.sent_end
+        if not led.is_paused:
+            with suppress(StorageError):  # A fetch repairs the damage, or waits for the store.
+                return read_records(local, first, RECORDS_MAX)
+        return pb.MqttRecords(group_id=local.group_id, epoch=led.epoch, has_more=True)
+
+    def _pushed(
+        self, led: _Led, records: pb.MqttRecords, result: int, *, has_fetched: bool
+    ) -> None:
+        led.is_queued, led.check_at = False, self._loop.time() + CHECK_S
+        if result == pb.MQTT_PUSH_RESULT_ACCEPTED:
+            led.sent_end = max(led.sent_end, records.end)
+        elif result == pb.MQTT_PUSH_RESULT_BEHIND:
+            # The promised fetch may have overtaken the answer.
+            led.is_paused = led.is_paused or not has_fetched
+        else:
+            led.is_paused, led.check_at = True, self._loop.time() + _FIRST_CHECK_S
+            self._endings.start(led.local.group_id, self._abandon, led, records.epoch)
+        self._review(led)

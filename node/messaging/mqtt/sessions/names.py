@@ -1,0 +1,58 @@
+"""Names and describes the queue of a persistent session."""
+
+from __future__ import annotations
+
+import hashlib
+
+from node.base.filters.topic_filters import SESSION_QUEUE_PREFIX
+from node.messaging.queues.replicated.directory import NamedQueue
+from node.messaging.queues.spec import QueueSpec, spec_of
+from node.store.metadata.topics.names import NAME_BYTES_MAX, escape
+from quorumq.v1.queues_pb2 import DeclareQueueRequest, QueueConfig
+
+SESSION_PREFIX = SESSION_QUEUE_PREFIX
+BACKLOG_RECORDS_MAX = 100_000
+# This is the topic's retention. A limit of the queue would read its backlog at every load.
+BACKLOG_BYTES_MAX = 1 << 30
+DEDUP_IDS_MAX = 2_000  # They are read at every load too.
+
+_ATTRIBUTE = "mqtt"
+_SHOWN_ID_BYTES_MAX = 2_048
+_HASHED_ID_CHARACTERS = 64
+
+
+def queue_name(client_id: str) -> str:
+    name = SESSION_PREFIX + client_id
+    if len(data := name.encode()) <= NAME_BYTES_MAX - 100:
+        return name
+    start = client_id[:_HASHED_ID_CHARACTERS]
+    return f"{SESSION_PREFIX}{start}\0{hashlib.sha256(data).hexdigest()}"  # No id contains U+0000.
+
+
+def session_key(namespace: str, client_id: str) -> str:
+    return f"{namespace}/{escape(queue_name(client_id))}"
+
+
+def client_id_of(queue: NamedQueue) -> str | None:
+    """Returns None unless the queue is a session. A very long id is cut short."""
+    data = queue.attributes.get(_ATTRIBUTE)
+    return None if data is None else data.decode(errors="ignore")
+
+
+def session_spec(client_id: str) -> QueueSpec:
+    """The length limit is the declaration's policy, so that one of the cluster can raise it."""
+    request = DeclareQueueRequest(
+        config=QueueConfig(durable=True),
+        policy=QueueConfig(length_max=BACKLOG_RECORDS_MAX),
+        partitions=1,
+        shared=True,
+    )
+    spec = spec_of(request)
+    spec.topic_config.retention_bytes = BACKLOG_BYTES_MAX
+    spec.topic_config.dedup_window_count = DEDUP_IDS_MAX
+    spec.topic_config.dedup_window_ms = 0
+    return QueueSpec(
+        subscription_config=spec.subscription_config,
+        topic_config=spec.topic_config,
+        attributes={_ATTRIBUTE: client_id.encode()[:_SHOWN_ID_BYTES_MAX]},
+    )

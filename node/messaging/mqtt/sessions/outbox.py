@@ -1,0 +1,263 @@
+"""Sends the messages of a session to its client, and follows their acknowledgements."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from dataclasses import dataclass
+from enum import Enum, auto
+from functools import partial
+from typing import Protocol
+
+from node.base.rpc.errors import RequestRefused
+from node.messaging.mqtt.message import MqttMessage, is_topic_name, message_of
+from node.messaging.mqtt.sessions.context import SessionContext
+from node.messaging.mqtt.sessions.feed import RecordFeed, buffered_size
+from node.messaging.mqtt.sessions.writer import ProgressWriter
+from node.partition.mqtt_session import packet_id_of
+from node.v1 import mqtt_sessions_pb2 as pb
+from quorumq.v1.records_pb2 import Record
+
+IN_FLIGHT_MAX = 1_024
+_MESSAGES_PER_TURN = 256
+
+
+class SessionReceiver(Protocol):
+    """Represents a connection. Its methods never call the session back before they return."""
+
+    def room(self) -> int:
+        """Returns how many more messages the client accepts now."""
+
+    def deliver(self, message: MqttMessage, packet_id: int, is_duplicate: bool) -> bool:
+        """Sends a PUBLISH, whose packet id is 0 at QoS 0. False discards the message."""
+
+    def pubrel(self, packet_id: int) -> None:
+        """Sends a PUBREL."""
+
+    def lost(self, why: RequestRefused) -> None:
+        """Learns that the session has been deleted or taken, so the connection must end."""
+
+
+class _Step(Enum):
+    """A packet id passes through these in order, and may skip some."""
+
+    INHERITED = auto()  # An earlier connection has sent it, and its record has yet to be read.
+    HOLDING = auto()  # At QoS 2, the session must hold the record before it is sent.
+    READY = auto()
+    SENT = auto()
+    RELEASING = auto()  # The PUBREC must be durable before the PUBREL is sent.
+    RELEASED = auto()
+    DONE = auto()
+
+
+@dataclass(slots=True, eq=False)
+class _Flight:
+    offset: int
+    step: _Step
+    is_repeat: bool = False  # An earlier connection has held it.
+
+
+class Outbox:
+    """Delivers in the order of offsets, and never has two messages with one packet id in flight."""
+
+    __slots__ = (
+        *("_context", "_doubtful_below", "_flights", "_inherited", "_is_scheduled", "_is_sending"),
+        *("_receiver", "_waiting", "_writer", "feed"),
+    )
+
+    def __init__(
+        self,
+        context: SessionContext,
+        group_id: int,
+        epoch: int,
+        receiver: SessionReceiver,
+        writer: ProgressWriter,
+    ) -> None:
+        self.feed = RecordFeed(context, group_id, epoch, self.wake, writer.end)
+        self._context = context
+        self._receiver = receiver
+        self._writer = writer
+        self._flights: dict[int, _Flight] = {}  # by packet id
+        self._inherited: set[int] = set()  # the offsets that earlier connections have held
+        self._waiting: deque[tuple[_Flight, MqttMessage, int]] | None = None  # with their sizes
+        self._doubtful_below = 0
+        self._is_sending = self._is_scheduled = False
+
+    def resume(self, status: pb.MqttSessionStatus) -> None:
+        state = status.state
+        for packet_id in state.released:
+            self._flights[packet_id] = _Flight(-1, _Step.RELEASED)
+        for offset in state.held:
+            self._flights[packet_id_of(offset)] = _Flight(offset, _Step.INHERITED, is_repeat=True)
+        self._inherited, self._doubtful_below = set(state.held), state.doubtful_below
+        self.feed.open(has_backlog=bool(status.ready_records or state.held))
+
+    def start(self) -> None:
+        self._is_sending = True
+        for packet_id, flight in list(self._flights.items()):
+            if flight.step is _Step.RELEASED:
+                self._receiver.pubrel(packet_id)
+        self.wake()
+
+    def stop(self) -> None:
+        """Records that were held for sending, but not sent, count as repeats next time."""
+        self._is_sending, self._waiting = False, None
+        self._flights.clear()
+        self.feed.close()
+
+    def wake(self) -> None:
+        if self._is_sending and not self._is_scheduled:
+            self._is_scheduled = True
+            asyncio.get_running_loop().call_soon(self._turn)
+
+    # --- acknowledgements ------------------------------------------------------------------------
+
+    def settle(self, packet_id: int) -> bool:
+        """Ends a message at its PUBACK, or at a PUBREC that refuses it."""
+        flight = self._flights.get(packet_id)
+        if flight is None or not _may_be_answered(flight):
+            return False
+        self._finish(packet_id, flight)
+        report = self._writer.later()
+        report.held.pop(flight.offset, None)
+        report.settled.append(flight.offset)
+        self.wake()
+        return True
+
+    def pubrec(self, packet_id: int) -> bool:
+        if (flight := self._flights.get(packet_id)) is None:
+            return False
+        if flight.step is _Step.RELEASED:
+            self._receiver.pubrel(packet_id)
+        elif _may_be_answered(flight):
+            self._release(packet_id, flight)
+        return flight.step in (_Step.RELEASING, _Step.RELEASED)
+
+    def pubcomp(self, packet_id: int) -> bool:
+        flight = self._flights.get(packet_id)
+        if flight is None or flight.step is not _Step.RELEASED:
+            return False
+        self._finish(packet_id, flight)
+        self._writer.later().completed.append(packet_id)
+        self.wake()
+        return True
+
+    def _release(self, packet_id: int, flight: _Flight) -> None:
+        flight.step = _Step.RELEASING
+        report = self._writer.now(partial(self._released, packet_id, flight))
+        report.held.pop(flight.offset, None)
+        report.settled.append(flight.offset)
+        report.released.append(packet_id)
+        if packet_id in report.completed:  # That was the previous message with this id.
+            report.completed.remove(packet_id)
+
+    def _released(self, packet_id: int, flight: _Flight) -> None:
+        flight.step = _Step.RELEASED
+        if self._is_sending:
+            self._receiver.pubrel(packet_id)
+
+    def _finish(self, packet_id: int, flight: _Flight) -> None:
+        self._flights.pop(packet_id, None)
+        flight.step = _Step.DONE
+
+    # --- sending ---------------------------------------------------------------------------------
+
+    def _turn(self) -> None:
+        self._is_scheduled = False
+        records, room, now_ms = self.feed.records, self._receiver.room, self._context.wall_ms()
+        for _ in range(_MESSAGES_PER_TURN):
+            if not self._is_sending:
+                return
+            if (free := room()) <= 0:
+                break
+            if self._waiting and self._waiting[0][0].step is not _Step.HOLDING:
+                flight, message, size = self._waiting.popleft()
+                self.feed.free(size)
+                self._send(flight, message, now_ms)
+            elif not (records and len(self._waiting or ()) < free and self._take_next(now_ms)):
+                break
+        else:
+            self.wake()
+        if not self._waiting:
+            self._waiting = None  # An empty deque takes 760 bytes.
+        self.feed.refill(max(0, min(room(), IN_FLIGHT_MAX - len(self._flights))))
+
+    def _take_next(self, now_ms: int) -> bool:
+        """Gives the next record its packet id. Returns False if it has to wait."""
+        offset, data = self.feed.records[0]
+        flight = self._flights.get(packet_id := packet_id_of(offset))
+        if offset in self._inherited:
+            if flight is None or flight.offset != offset or flight.step is not _Step.INHERITED:
+                self.feed.free(buffered_size(self.feed.records.popleft()[1]))
+                return True  # The client has acknowledged it without waiting for the repeat.
+        else:
+            if self._inherited:
+                self._release_vanished(offset)
+            if flight is not None or len(self._flights) >= IN_FLIGHT_MAX:
+                return False
+            if self._writer.is_behind:
+                self._writer.now(self.wake)
+                return False
+        self.feed.records.popleft()
+        message = message_of(Record.FromString(data))
+        flight = flight or self._new_flight(packet_id, offset, message, now_ms)
+        if flight.step is _Step.INHERITED:
+            flight.step = _Step.READY
+        if self._waiting or flight.step is _Step.HOLDING:
+            self._waiting = self._waiting or deque()
+            self._waiting.append((flight, message, buffered_size(data)))
+        else:
+            self.feed.free(buffered_size(data))
+            self._send(flight, message, now_ms)
+        return True
+
+    def _release_vanished(self, below: int) -> None:
+        """Frees the ids of inherited records that the feed has passed without finding them."""
+        for packet_id, flight in self._flights.items():
+            if flight.step is _Step.INHERITED and flight.offset < below:
+                self._release(packet_id, flight)
+        self._inherited = {offset for offset in self._inherited if offset > below}
+
+    def _new_flight(
+        self, packet_id: int, offset: int, message: MqttMessage, now_ms: int
+    ) -> _Flight:
+        flight = self._flights[packet_id] = _Flight(offset, _Step.READY)
+        if message.qos == 2 and not message.has_expired(now_ms):
+            flight.step = _Step.HOLDING
+            self._writer.now(partial(self._held, flight))
+        # The queue's cursor cannot pass a record that no report has named.
+        self._writer.later().held[offset] = None
+        return flight
+
+    def _held(self, flight: _Flight) -> None:
+        flight.step = _Step.READY
+        self.wake()
+
+    def _send(self, flight: _Flight, message: MqttMessage, now_ms: int) -> None:
+        if flight.step is not _Step.READY:
+            return  # The client has acknowledged it without waiting for the repeat.
+        offset, qos = flight.offset, message.qos
+        packet_id = packet_id_of(offset)
+        is_expired = not flight.is_repeat and message.has_expired(now_ms)
+        is_duplicate = qos > 0 and (
+            flight.is_repeat or (qos == 1 and offset < self._doubtful_below)
+        )
+        is_sent = (
+            not is_expired
+            and is_topic_name(message.topic)
+            and self._receiver.deliver(message, packet_id if qos else 0, is_duplicate)
+        )
+        if is_sent and qos:
+            flight.step = _Step.SENT
+        elif flight.is_repeat and qos == 2:
+            self._release(packet_id, flight)  # The client may remember the packet id.
+        else:
+            self._finish(packet_id, flight)
+            report = self._writer.later()
+            report.held.pop(offset, None)
+            (report.expired if is_expired else report.settled).append(offset)
+
+
+def _may_be_answered(flight: _Flight) -> bool:
+    step = flight.step
+    return step is _Step.SENT or (flight.is_repeat and step in (_Step.INHERITED, _Step.READY))

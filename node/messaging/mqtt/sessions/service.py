@@ -1,0 +1,279 @@
+"""Opens, describes and deletes persistent sessions. It runs on every node."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
+
+from google.protobuf.empty_pb2 import Empty
+
+from cluster import features
+from cluster.api import Changes, Cluster
+from cluster.tasks import TaskGroup
+from node.base.background.keyed_tasks import KeyedTasks
+from node.base.background.timing import QUICK_RETRY_S, RETRY_S
+from node.base.rpc.call import HOLD_S, Call, Deadline
+from node.base.rpc.errors import RequestRefused, ignoring
+from node.log.produce.publisher import Publisher
+from node.messaging.mqtt.sessions.calls import SessionCalls
+from node.messaging.mqtt.sessions.context import SessionContext, is_temporary
+from node.messaging.mqtt.sessions.keeper import PUSH, SessionKeeper
+from node.messaging.mqtt.sessions.names import client_id_of, queue_name, session_key, session_spec
+from node.messaging.mqtt.sessions.receipts import ReceiptStore
+from node.messaging.mqtt.sessions.session import PersistentSession, SessionReceiver
+from node.messaging.queues.replicated.declarations import QueueDeclarations
+from node.messaging.queues.replicated.directory import NamedQueue
+from node.messaging.queues.replicated.views import BrokerCall
+from node.messaging.routing.copies import CopySender
+from node.messaging.transactions.steps import StepRunner
+from node.partition.mqtt_session import CONNECTED
+from node.partition.mqtt_session import NEVER_EXPIRES as NEVER_EXPIRES
+from node.partition.mqtt_session import ROOT_OWNER as ROOT_OWNER
+from node.store.metadata.partition_router import PartitionRouter, topic_deleted
+from node.v1 import mqtt_sessions_pb2 as pb
+
+OPEN_S = 20.0
+_GONE = ("TOPIC_NOT_FOUND", "SUBSCRIPTION_NOT_FOUND")
+
+DeleteUnbound = Callable[[NamedQueue, Callable[[Call], Awaitable[None]], Call], Awaitable[None]]
+
+
+class SessionView(NamedTuple):
+    client_id: str
+    user: str
+    node_id: int  # 0 means that the client is offline.
+    expiry_s: int
+    expires_in_ms: int | None
+    ready: int
+    in_flight: int
+    dropped: int  # by the limits of the backlog
+    expired: int
+
+
+class PersistentSessions:
+    """Checks no rights or quotas. Its methods raise RequestRefused.
+
+    `delete_unbound` runs a deletion after removing most of the queue's bindings.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        router: PartitionRouter,
+        *,
+        declarations: QueueDeclarations,
+        publisher: Publisher,
+        copies: CopySender,
+        steps: StepRunner,
+        delete_unbound: DeleteUnbound,
+        tasks: TaskGroup,
+    ) -> None:
+        self._router = router
+        self._declarations = declarations
+        self._publisher = publisher
+        self._delete_unbound = delete_unbound
+        self._keeper = SessionKeeper(cluster, router, self._delete_ended, tasks)
+        self._calls = SessionCalls(router, self._keeper)
+        self._context = SessionContext(router, self._calls, tasks, cluster.time.now_ms)
+        self._receipts = ReceiptStore(self._context, steps, copies, cluster.platform.random)
+        self._abandoning = KeyedTasks(tasks, "abandon session")
+        # The sessions of this node's connections, by group and epoch.
+        self._served: dict[int, dict[int, PersistentSession]] = {}
+        self._dedicated: dict[int, None] = {}  # those of the groups that are not instances
+        cluster.calls.serve(PUSH, self._serve_push)
+        cluster.on_change(self._catalog_changed)
+
+    async def open(
+        self,
+        namespace: str,
+        client_id: str,
+        receiver: SessionReceiver,
+        *,
+        epoch: int,
+        clean_start: bool,
+        expiry_s: int,
+        user: str = "",
+        owner: str = "",
+    ) -> PersistentSession | None:
+        """Resumes, replaces or creates a client's session, and fences its earlier connections.
+
+        Returns None if no session is resumed and none needs to outlive the connection.
+        """
+        await self._router.ensure_cluster_version(features.MQTT)
+        key, deadline = session_key(namespace, client_id), Deadline(OPEN_S)
+        opening = pb.MqttOpening(
+            node_id=self._router.node_id, user=user, expiry_s=expiry_s, clean_start=clean_start
+        )
+        opening.owner = owner
+        while True:
+            try:
+                if (queue := await self._queue_for(key, client_id, creates=expiry_s > 0)) is None:
+                    return None
+                opening.subscription_id = queue.subscription_id
+                change = pb.MqttSessionChange(epoch=epoch, open=opening)
+                if (session := await self._open(queue, change, receiver, deadline)) is not None:
+                    return session
+                await self._delete(queue)
+                if not expiry_s:
+                    return None
+            except RequestRefused as refused:
+                if not (refused.reason in _GONE or is_temporary(refused)) or not deadline.left_s():
+                    self._abandoning.start((key, epoch), self._try_abandon, key, epoch)
+                    raise
+                await asyncio.sleep(QUICK_RETRY_S)
+                await self._declarations.refresh(BrokerCall())
+            except asyncio.CancelledError:
+                self._abandoning.start((key, epoch), self._try_abandon, key, epoch)
+                raise
+
+    async def abandon(self, namespace: str, client_id: str, epoch: int) -> None:
+        """Starts the expiry of a session whose connections up to `epoch` are gone."""
+        await self._abandon(session_key(namespace, client_id), epoch)
+
+    async def describe(self, queue: NamedQueue, deadline: Deadline) -> SessionView:
+        group_id = self._group_id(queue)
+        status = await self._router.ask(group_id, self._calls.describe, Empty(), deadline)
+        state = status.state
+        return SessionView(
+            client_id=client_id_of(queue) or "",
+            user=state.user,
+            node_id=state.node_id if state.phase == CONNECTED else 0,
+            expiry_s=state.expiry_s,
+            expires_in_ms=status.expires_in_ms if status.HasField("expires_in_ms") else None,
+            ready=status.ready_records,
+            in_flight=len(state.held) + len(state.released),
+            dropped=state.dropped_records + status.trimmed_records,
+            expired=status.expired_records,
+        )
+
+    def stop(self) -> None:
+        self._keeper.stop()
+        for sessions in list(self._served.values()):
+            for session in list(sessions.values()):
+                session.end(RequestRefused("NODE_DRAINING", "the node is shutting down"))
+
+    async def _queue_for(self, key: str, client_id: str, *, creates: bool) -> NamedQueue | None:
+        declarations, call = self._declarations, BrokerCall()
+        if creates and declarations.directory.get(key) is None:
+            name, spec = queue_name(client_id), session_spec(client_id)
+            await declarations.declare(key, name, spec, call, counts_next=True)
+        queue = await declarations.find(key, call, fresh=False)
+        if queue is not None and client_id_of(queue) is not None:
+            return queue
+        if not creates:
+            return None
+        if queue is None:
+            raise topic_deleted()
+        raise RequestRefused("ALREADY_EXISTS", f"the queue {queue.name!r} is not an MQTT session")
+
+    async def _open(
+        self,
+        queue: NamedQueue,
+        change: pb.MqttSessionChange,
+        receiver: SessionReceiver,
+        deadline: Deadline,
+    ) -> PersistentSession | None:
+        """Returns None if the session has ended."""
+        group_id, epoch = self._group_id(queue), change.epoch
+        session = PersistentSession(
+            self._context,
+            queue,
+            group_id,
+            epoch,
+            receiver,
+            receipts=self._receipts,
+            publisher=self._publisher,
+            on_end=partial(self._remove, group_id, epoch),
+        )
+        # A push can overtake the answer, and the leader would take the connection for lost.
+        self._served.setdefault(group_id, {})[epoch] = session
+        self._note_placement(group_id)
+        try:
+            status = await self._log_opening(group_id, change, deadline)
+        except BaseException:
+            session.end(None)
+            raise
+        if status.state.phase != CONNECTED:
+            session.end(None)
+            return None
+        session.resume(status)
+        return session
+
+    async def _log_opening(
+        self, group_id: int, change: pb.MqttSessionChange, deadline: Deadline
+    ) -> pb.MqttSessionStatus:
+        """Returns the state once no transaction of an earlier connection can change it."""
+        while True:
+            async with self._context.turn(group_id):
+                status = await self._router.ask(group_id, self._calls.open, change, deadline)
+            if status.state.phase != CONNECTED or not status.state.staged:
+                return status
+            await asyncio.sleep(RETRY_S)
+
+    def _group_id(self, queue: NamedQueue) -> int:
+        if (topic := self._router.catalog.topic_by_id(queue.topic_id)) is None:
+            raise topic_deleted()
+        return topic.group_ids[0]
+
+    def _remove(self, group_id: int, epoch: int) -> None:
+        sessions = self._served[group_id]
+        del sessions[epoch]
+        if not sessions:
+            del self._served[group_id]
+            self._dedicated.pop(group_id, None)
+
+    async def _abandon(self, key: str, epoch: int) -> None:
+        queue = self._declarations.directory.get(key)
+        if queue is not None and client_id_of(queue) is not None:
+            change = pb.MqttSessionChange(epoch=epoch, abandon=True)
+            with ignoring(*_GONE, "READ_ONLY"):
+                group_id = self._group_id(queue)
+                async with self._context.turn(group_id):
+                    await self._router.ask(group_id, self._calls.change, change, Deadline(HOLD_S))
+
+    async def _try_abandon(self, key: str, epoch: int) -> None:
+        with suppress(RequestRefused):  # The leader finds out later.
+            await self._abandon(key, epoch)
+
+    async def _delete(self, queue: NamedQueue) -> None:
+        await self._delete_unbound(queue, partial(self._declarations.delete, queue), BrokerCall())
+
+    async def _delete_ended(self, number: int, subscription_id: str) -> None:
+        topic = self._router.catalog.topic(number)
+        for queue in list(self._declarations.directory.of_topic(topic.name)) if topic else ():
+            if client_id_of(queue) is not None and subscription_id in ("", queue.subscription_id):
+                await self._delete(queue)
+
+    async def _serve_push(self, push: pb.MqttPush) -> pb.MqttPushResults:
+        answer = pb.MqttPushResults()
+        for records in push.sessions:
+            session = self._served.get(records.group_id, {}).get(records.epoch)
+            if session is None:
+                answer.results.append(pb.MQTT_PUSH_RESULT_UNSPECIFIED)
+            elif session.push(records):
+                answer.results.append(pb.MQTT_PUSH_RESULT_ACCEPTED)
+            else:
+                answer.results.append(pb.MQTT_PUSH_RESULT_BEHIND)
+        return answer
+
+    def _note_placement(self, group_id: int) -> None:
+        if self._router.catalog.host_of(group_id) == group_id:
+            self._dedicated[group_id] = None
+
+    def _catalog_changed(self, changes: Changes) -> None:
+        """Closes the connections whose sessions an operator has deleted."""
+        if not self._served:
+            return
+        catalog = self._router.catalog
+        changed = (
+            self._served if changes.everything else (*catalog.changed_shared, *self._dedicated)
+        )
+        for group_id in list(changed):
+            for session in list(self._served.get(group_id, {}).values()):
+                if catalog.is_deleted(session.queue.subscription_id):
+                    session.end(RequestRefused("SUBSCRIPTION_NOT_FOUND", "the session was deleted"))
+                else:
+                    self._note_placement(group_id)

@@ -1,0 +1,175 @@
+"""Represents a persistent session on the node that serves its connection."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from node.base.background.timing import wait_at_most
+from node.base.rpc.errors import RequestRefused
+from node.log.produce.publisher import Publisher
+from node.messaging.mqtt.message import MqttMessage, record_of
+from node.messaging.mqtt.sessions.context import SessionContext
+from node.messaging.mqtt.sessions.outbox import Outbox
+from node.messaging.mqtt.sessions.outbox import SessionReceiver as SessionReceiver
+from node.messaging.mqtt.sessions.receipts import Inbox, ReceiptStore
+from node.messaging.mqtt.sessions.writer import ProgressWriter
+from node.messaging.queues.replicated.directory import NamedQueue
+from node.messaging.queues.replicated.views import BrokerCall
+from node.messaging.routing.copies import RoutedMessage
+from node.v1 import mqtt_sessions_pb2 as pb
+
+_CLOSE_S = 5.0  # The closing report is repeated in the background afterwards.
+
+
+class PersistentSession:
+    """Serves one connection. While it is idle, it has no task, no timer and no loaded partition.
+
+    The methods for acknowledgements return False for a packet id that does not await one.
+    """
+
+    __slots__ = (
+        *("_context", "_ended", "_epoch", "_expiry_s", "_inbox", "_is_closing", "_is_started"),
+        *("_on_end", "_outbox", "_publisher", "_receipts", "_receiver", "_why", "_writer"),
+        *("_state", "doubtful_epoch", "is_present", "queue"),
+    )
+
+    def __init__(
+        self,
+        context: SessionContext,
+        queue: NamedQueue,
+        group_id: int,
+        epoch: int,
+        receiver: SessionReceiver,
+        *,
+        receipts: ReceiptStore,
+        publisher: Publisher,
+        on_end: Callable[[], None],
+    ) -> None:
+        self.queue = queue
+        self.is_present = False  # It existed before this connection.
+        self.doubtful_epoch = 0  # of the latest connection that has ended without a report
+        self._context = context
+        self._epoch = epoch
+        self._receiver = receiver
+        self._receipts = receipts
+        self._publisher = publisher
+        self._on_end = on_end
+        self._writer = ProgressWriter(context, group_id, epoch, self._end)
+        self._outbox = Outbox(context, group_id, epoch, receiver, self._writer)
+        self._inbox: Inbox | None = None  # Most clients never publish at QoS 2.
+        self._state = b""
+        self._expiry_s = 0
+        self._is_started = self._is_closing = False
+        self._why: RequestRefused | None = None
+        self._ended: asyncio.Event | None = None
+
+    def start(self) -> None:
+        """Begins to send, first what earlier connections have left unacknowledged."""
+        self._is_started = True
+        if self._why is not None:
+            asyncio.get_running_loop().call_soon(self._receiver.lost, self._why)
+        elif not self._is_closing:
+            self._outbox.start()
+
+    def wake(self) -> None:
+        """Notes that the receiver's room may have grown."""
+        self._outbox.wake()
+
+    def puback(self, packet_id: int) -> bool:
+        return self._outbox.settle(packet_id)
+
+    def pubrec(self, packet_id: int, is_refused: bool = False) -> bool:
+        return self._outbox.settle(packet_id) if is_refused else self._outbox.pubrec(packet_id)
+
+    def pubcomp(self, packet_id: int) -> bool:
+        return self._outbox.pubcomp(packet_id)
+
+    async def enqueue(self, messages: Sequence[MqttMessage]) -> None:
+        """Stores messages for this session alone. Raises RequestRefused."""
+        queue, records = self.queue, list(map(record_of, messages))
+        encoded = [record.SerializeToString() for record in records]
+        await self._publisher.room(self._context.router.catalog.topic_by_id(queue.topic_id))
+        for outcome in await self._publisher.publish(
+            queue.topic, queue.topic_id, records, encoded, BrokerCall()
+        ):
+            if isinstance(outcome, RequestRefused):
+                raise outcome
+
+    def has_received(self, packet_id: int, is_duplicate: bool = True) -> bool:
+        """Returns whether a PUBLISH at QoS 2, with this DUP flag, repeats an earlier one."""
+        return self._incoming().has_received(packet_id, is_duplicate)
+
+    def receive(self, packet_id: int, copies: Sequence[RoutedMessage]) -> asyncio.Future[None]:
+        """Stores the copies of a QoS 2 message behind earlier ones, unless it is a repeat."""
+        return self._incoming().receive(packet_id, copies)
+
+    def release(self, packet_id: int) -> asyncio.Future[bool]:
+        """Handles a PUBREL. The result is whether the packet id was known."""
+        return self._incoming().release(packet_id)
+
+    async def close(self, expiry_s: int | None = None) -> bool:
+        """Stores the last acknowledgements and starts the expiry, by default that of the opening.
+        Returns False if that is not known to be stored."""
+        if self._writer.has_ended:
+            return self._why is None
+        ended = self._ended = self._ended or asyncio.Event()
+        if not self._is_closing:
+            self._is_closing = True
+            self._outbox.stop()
+            report = partial(self._writer.close, self._expiry_s if expiry_s is None else expiry_s)
+            if self._inbox is None:
+                report()
+            else:  # The report would fence the messages that the connection has accepted.
+                self._inbox.when_idle(report)
+        await wait_at_most(_CLOSE_S, ended.wait())
+        return ended.is_set() and self._why is None
+
+    # --- for the service -------------------------------------------------------------------------
+
+    def resume(self, status: pb.MqttSessionStatus) -> None:
+        """Continues from the state that the opening has returned."""
+        state = status.state
+        self.is_present, self._expiry_s = state.is_resumed, state.expiry_s
+        self.doubtful_epoch = state.doubtful_epoch
+        self._state = pb.MqttSessionState(
+            received=state.received,
+            received_count=state.received_count,
+            is_inherited=state.is_inherited,
+        ).SerializeToString()
+        if not self._writer.has_ended:
+            self._outbox.resume(status)
+
+    def push(self, records: pb.MqttRecords) -> bool:
+        return self._outbox.feed.push(records)
+
+    def end(self, why: RequestRefused | None) -> None:
+        """Ends the connection's use of the session without telling the leader."""
+        self._writer.end(why)
+
+    def _incoming(self) -> Inbox:
+        if self._inbox is None:
+            state = pb.MqttSessionState.FromString(self._state)
+            state.epoch, self._state = self._epoch, b""
+            self._inbox = Inbox(
+                self._context, self._receipts, self._writer, self.queue.topic_id, state
+            )
+            if self._writer.has_ended:
+                self._inbox.fail(self._why or _closed())
+        return self._inbox
+
+    def _end(self, why: RequestRefused | None) -> None:
+        self._why = why
+        self._outbox.stop()
+        if self._inbox is not None:
+            self._inbox.fail(why or _closed())
+        self._on_end()
+        if self._ended is not None:
+            self._ended.set()
+        if why is not None and self._is_started and not self._is_closing:
+            self._receiver.lost(why)
+
+
+def _closed() -> RequestRefused:
+    return RequestRefused("SESSION_EXPIRED", "the connection has ended")

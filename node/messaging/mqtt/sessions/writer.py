@@ -1,0 +1,154 @@
+"""Reports the progress of one connection to its session's leader."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from cluster.tasks import TaskGroupClosing
+from node.base.background.timing import RETRY_S
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.messaging.mqtt.sessions.context import SessionContext, is_temporary
+from node.v1 import mqtt_sessions_pb2 as pb
+
+# Acknowledgements wait this long to share an entry. If the node dies, their messages are repeated.
+LINGER_S = 0.1
+_LINGERING_MAX = 2_000
+_CLOSING_S = 60.0  # Later, the leader finds out by itself that the connection is gone.
+
+
+@dataclass(slots=True)
+class Report:
+    """Collects the fields of a MqttProgress. `stored` are called once it is durable."""
+
+    held: dict[int, None] = field(default_factory=dict)
+    settled: list[int] = field(default_factory=list)
+    expired: list[int] = field(default_factory=list)
+    released: list[int] = field(default_factory=list)
+    completed: list[int] = field(default_factory=list)
+    received: list[int] = field(default_factory=list)
+    forgotten: list[int] = field(default_factory=list)
+    closing_expiry_s: int | None = None
+    stored: list[Callable[[], None]] = field(default_factory=list)
+
+    def encode(self, sequence: int) -> pb.MqttProgress:
+        return pb.MqttProgress(
+            sequence=sequence,
+            held=sorted(self.held),
+            settled=sorted(self.settled),
+            expired=sorted(self.expired),
+            released=self.released,
+            completed=self.completed,
+            received=self.received,
+            forgotten=self.forgotten,
+            closing_expiry_s=self.closing_expiry_s,
+        )
+
+
+class ProgressWriter:
+    """Keeps one report in flight, and repeats it until it is stored or refused for good.
+
+    `ended` is called once, after the closing report or with the reason why no more can follow.
+    """
+
+    __slots__ = (
+        *("_closes_by", "_context", "_ended", "_epoch", "_group_id", "_is_due", "_is_running"),
+        *("_next", "_sequence", "_timer", "has_ended"),
+    )
+
+    def __init__(
+        self,
+        context: SessionContext,
+        group_id: int,
+        epoch: int,
+        ended: Callable[[RequestRefused | None], None],
+    ) -> None:
+        self.has_ended = False
+        self._context = context
+        self._group_id = group_id
+        self._epoch = epoch
+        self._ended = ended
+        self._next: Report | None = None
+        self._sequence = 0
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_due = self._is_running = False
+        self._closes_by: Deadline | None = None
+
+    def later(self) -> Report:
+        """Returns the next report, which is sent within LINGER_S or behind the one in flight."""
+        if (report := self._next) is None:
+            report = self._next = Report()
+            self._timer = asyncio.get_running_loop().call_later(LINGER_S, self._send)
+        elif len(report.settled) + len(report.expired) >= _LINGERING_MAX:
+            self._send()
+        return report
+
+    def now(self, stored: Callable[[], None] | None = None) -> Report:
+        """Returns the next report, which is sent without waiting for more."""
+        report = self.later()
+        if stored is not None:
+            report.stored.append(stored)
+        self._send()
+        return report
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether so much awaits the leader that nothing more should be delivered."""
+        report = self._next
+        return (
+            report is not None and len(report.settled) + len(report.expired) >= 2 * _LINGERING_MAX
+        )
+
+    def close(self, expiry_s: int) -> None:
+        if not self.has_ended:
+            self._closes_by = Deadline(_CLOSING_S)
+            self.now().closing_expiry_s = expiry_s
+
+    def end(self, why: RequestRefused | None) -> None:
+        if not self.has_ended:
+            self.has_ended = True
+            if self._timer is not None:
+                self._timer.cancel()
+            self._ended(why)
+
+    def _send(self) -> None:
+        self._is_due = True
+        if not (self._is_running or self.has_ended):
+            with suppress(TaskGroupClosing):
+                self._context.tasks.start(self._run(), name="session progress")
+                self._is_running = True
+
+    async def _run(self) -> None:
+        try:
+            while self._is_due and (report := self._next) is not None and not self.has_ended:
+                self._next, self._is_due = None, False
+                if self._timer is not None:
+                    self._timer.cancel()
+                    self._timer = None
+                await self._store(report)
+                for stored in report.stored if not self.has_ended else ():
+                    stored()
+                if report.closing_expiry_s is not None:
+                    self.end(None)
+        except RequestRefused as refused:
+            self.end(refused)
+        finally:
+            self._is_running = False
+
+    async def _store(self, report: Report) -> None:
+        self._sequence += 1
+        change = pb.MqttSessionChange(epoch=self._epoch, progress=report.encode(self._sequence))
+        router, operation = self._context.router, self._context.calls.change
+        while not self.has_ended:
+            try:
+                async with self._context.turn(self._group_id):
+                    await router.ask(self._group_id, operation, change, Deadline(HOLD_S))
+                return
+            except RequestRefused as refused:
+                is_late = self._closes_by is not None and not self._closes_by.left_s()
+                if is_late or not is_temporary(refused):
+                    raise
+            await asyncio.sleep(RETRY_S)

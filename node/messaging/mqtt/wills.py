@@ -1,0 +1,38 @@
+"""Converts a will to the bytes that its client's claim stores, and publishes it from them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from hashlib import sha256
+
+from node.messaging.live.service import LiveFanOut
+from node.messaging.mqtt.message import MqttMessage, message_of, record_of
+from node.messaging.mqtt.owners.duties import DueWill
+from node.messaging.mqtt.publisher import MqttPublisher
+from node.messaging.mqtt.routing.publishing import MqttRouter
+from quorumq.v1.records_pb2 import Record
+
+
+def stored_will(message: MqttMessage, ttl_ms: int) -> bytes:
+    record = record_of(message)
+    if ttl_ms:
+        record.ttl_ms = ttl_ms
+    return record.SerializeToString()
+
+
+async def publish_will(
+    router: MqttRouter, live: LiveFanOut, now_ms: Callable[[], int], will: DueWill
+) -> None:
+    """A repeat stores no second copy. It reaches connected clients again only at QoS 1, because
+    QoS 0 and 2 both mean at most once."""
+    record = Record.FromString(will.data)
+    message = message_of(record)._replace(expires_at_ms=record.ttl_ms and now_ms() + record.ttl_ms)
+    dedup_id = f"will-{will.epoch}-{sha256(will.client_id.encode()).hexdigest()[:32]}"
+    copies = router.publisher(will.namespace)
+    try:
+        if will.is_repeat and message.qos != 1:
+            await copies.publish(message, dedup_id=dedup_id)
+        else:
+            await MqttPublisher(copies, live, will.namespace).publish(message, dedup_id=dedup_id)
+    finally:
+        copies.withdraw()  # If this term ends, the next leader publishes the will.

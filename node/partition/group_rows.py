@@ -1,0 +1,102 @@
+"""Holds the Kafka groups or MQTT client ids that hash to a partition, as rows it does not read."""
+
+from __future__ import annotations
+
+import zlib
+
+from google.protobuf.message import DecodeError
+
+from node.partition.buckets import BucketTable
+from node.partition.state import VERSION_BYTE, FrozenSegment, UnknownFormat, check_version
+from node.v1 import group_rows_pb2 as pb
+
+_HEAD = b"groups/head"
+_ROWS = b"groups/rows/"
+_BUCKETS = 256
+_ROWS_PER_RUN = 16  # A large group spans buckets, so that a checkpoint rewrites little of it.
+
+_Place = tuple[str, int]
+
+
+class GroupRowTable(BucketTable[_Place, bytes]):
+    """Is a StateTable of every partition, and stays empty except in the internal ones.
+
+    Only the coordinator that began the term `epoch` can change rows. `groups` has the rows by key
+    and number.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(_ROWS, _BUCKETS, encode=_encode_rows, decode=_decode_rows)
+        self.epoch = 0
+        self.groups: dict[str, dict[int, bytes]] = {}
+        self._sequence = 0
+        self._is_head_changed = False
+
+    def apply(self, data: bytes, wall_time_ms: int) -> int:
+        """Applies a GroupRowsChange, and returns the latest epoch."""
+        change = pb.GroupRowsChange.FromString(data)
+        if not change.epoch:
+            # The time exceeds the controller's terms, which were the epochs of earlier versions,
+            # and the epochs that a recovered or replaced partition has forgotten.
+            self.epoch, self._sequence = max(self.epoch + 1, wall_time_ms), 0
+        elif change.epoch == self.epoch and change.sequence > self._sequence:
+            self._sequence = change.sequence
+            for row in change.rows:
+                self._put(row.key, row.number, row.value)
+        self._is_head_changed = True
+        return self.epoch
+
+    def freeze(self) -> list[FrozenSegment]:
+        frozen = super().freeze()
+        if self._is_head_changed and self.epoch:
+            head = _encode(pb.GroupRows(epoch=self.epoch, sequence=self._sequence))
+            frozen.append((_HEAD, lambda: head))
+        self._is_head_changed = False
+        return frozen
+
+    def mark_all_changed(self) -> None:
+        super().mark_all_changed()
+        self._is_head_changed = True
+
+    def restore(self, name: bytes, data: bytes) -> None:
+        if name == _HEAD:
+            head = _decode(name, data)
+            self.epoch, self._sequence = head.epoch, head.sequence
+            return
+        super().restore(name, data)
+        for (key, number), value in self._rows(int(name.removeprefix(_ROWS), 16)).items():
+            self.groups.setdefault(key, {})[number] = value
+
+    def _put(self, key: str, number: int, value: bytes) -> None:
+        # The low bits of the hash have chosen the partition.
+        first = zlib.crc32(key.encode()) >> 8
+        bucket = self._change((first + number // _ROWS_PER_RUN) % _BUCKETS)
+        if value:
+            bucket[key, number] = self.groups.setdefault(key, {})[number] = value
+        elif bucket.pop((key, number), None) is not None:
+            del self.groups[key][number]
+            if not self.groups[key]:
+                del self.groups[key]
+
+
+def _encode(message: pb.GroupRows) -> bytes:
+    return VERSION_BYTE + message.SerializeToString(deterministic=True)
+
+
+def _decode(name: bytes, data: bytes) -> pb.GroupRows:
+    check_version(name, data)
+    try:
+        return pb.GroupRows.FromString(data[1:])
+    except DecodeError as error:
+        raise UnknownFormat(f"segment {name!r} is damaged: {error}") from error
+
+
+def _encode_rows(rows: dict[_Place, bytes]) -> bytes:
+    message = pb.GroupRows()
+    for (key, number), value in sorted(rows.items()):
+        message.rows.add(key=key, number=number, value=value)
+    return _encode(message)
+
+
+def _decode_rows(name: bytes, data: bytes) -> dict[_Place, bytes]:
+    return {(row.key, row.number): row.value for row in _decode(name, data).rows}

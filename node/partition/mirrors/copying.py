@@ -1,0 +1,111 @@
+"""Applies the commands that bring a partition up to a capture of its source.
+
+The records that it lacks are appended, and the captured state then replaces its own. The state
+keeps the source's ids and indexes, so the source's later commands apply to it unchanged.
+"""
+
+from __future__ import annotations
+
+import struct
+
+from node.partition import commands as c
+from node.partition.cleanup.holes import Hole, Holes
+from node.partition.imports import StateImport
+from node.partition.partition import Partition
+from node.partition.transaction_steps import end_transaction, remove_records
+
+_OUT_OF_STEP = c.CommandRefused(c.Reason.OPERATION_CONFLICT, "the copy is at another step")
+
+
+def begin(machine: Partition, index: int, command: c.BeginCopy) -> c.Outcome:
+    table = machine.mirror
+    if not table.copy_index:
+        table.copy_index, table.copy_offset = index, machine.next_offset
+    table.lineage = command.lineage
+    table.copied_at_ms = max(table.copied_at_ms, command.stamp.wall_time_ms)
+    return c.Noted(), ()
+
+
+def fill(machine: Partition, index: int, command: c.Command) -> c.Outcome:
+    """Applies one of the mirror's own commands during a copy."""
+    match command:
+        case c.Append() if command.expected_next_offset == machine.next_offset:
+            return c.Noted(), (_append(machine, index, command),)
+        case c.SkipOffsets() if command.first_offset == machine.next_offset < command.next_offset:
+            if machine.mirror.is_continued:
+                machine.mirror.missed_records += command.next_offset - command.first_offset
+            machine.next_offset = command.next_offset
+            return c.Noted(), ()
+        case c.StageState():
+            return machine.imports.stage(command) or c.Noted(), ()
+        case c.FinishCopy():
+            return _finish(machine, command)
+        case c.EndTransaction() if machine.mirror.copy_index:
+            # A promotion judges the state from before the copy.
+            reply = end_transaction(machine, command.transaction, command.commit)
+            machine.stable_offset = machine.transactions.stable_offset(machine.mirror.copy_offset)
+            return reply, ()
+    return _OUT_OF_STEP, ()
+
+
+def _append(machine: Partition, index: int, append: c.Append) -> c.RecordsAppended:
+    effect = c.RecordsAppended(
+        index,
+        machine.next_offset,
+        append.record_count,
+        append.stamp.wall_time_ms,
+        append.created_min_ms,
+        append.created_max_ms,
+        machine.stored_bytes_ever,
+        len(append.batch),
+        append.features,
+        append.columns,
+    )
+    machine.next_offset += append.record_count
+    machine.stored_bytes_ever += len(append.batch)
+    return effect
+
+
+def _finish(machine: Partition, command: c.FinishCopy) -> c.Outcome:
+    try:
+        state = machine.restored(machine.applied_index, machine.imports.segments(command.sha256))
+    except (ValueError, LookupError, AssertionError, struct.error) as error:
+        return c.CommandRefused(c.Reason.BAD_REQUEST, f"the state is unreadable: {error}"), ()
+    holes = Holes()
+    for hole in map(Hole, *[iter(command.holes)] * 5):
+        # The index no longer has the sizes of the holes that this log had before.
+        known_bytes = sum(one.stored_bytes for one in machine.holes.within(*hole[:2]))
+        holes.add(hole._replace(stored_bytes=max(hole.stored_bytes, known_bytes)))
+    is_matching = [hole[:2] for hole in holes] == [hole[:2] for hole in state.holes]
+    if not is_matching or state.next_offset != machine.next_offset:
+        return c.CommandRefused(c.Reason.BAD_REQUEST, "the state does not match the records"), ()
+    known = {hole[:2] for hole in machine.holes}
+    state.holes.copy_from(holes)
+    state.stored_bytes_ever, state.remote = machine.stored_bytes_ever, machine.remote
+    state.compacted.forget_sizes()
+    state.imports = StateImport()
+    own, theirs = machine.mirror, state.mirror
+    own.decisions, own.former_ids = theirs.decisions, theirs.former_ids
+    own.source_index, own.copied_at_ms = command.source_index, command.copied_at_ms
+    own.copy_index = own.copy_offset = 0
+    state.mirror = own
+    machine.become(state)
+    new_holes = tuple(hole for hole in holes if hole[:2] not in known)
+    return c.Noted(), (c.Trimmed(machine.first_offset, new_holes),)
+
+
+def abandon(machine: Partition) -> tuple[c.Effect, ...]:
+    """Removes the records of an unfinished copy, since only its state says which of them were
+    aborted or settled. The partition is left as it was before."""
+    table = machine.mirror
+    first_index, first, end = table.copy_index, table.copy_offset, machine.next_offset
+    table.copy_index = table.copy_offset = 0
+    if not first_index or first == end:
+        return ()
+    if first == machine.first_offset:
+        machine.first_offset = end
+        for queue in machine.queues:
+            queue.trim(end)
+        return (c.Trimmed(end),)
+    remove_records(machine, [(first, end, 0)])  # A hole must be followed by a record.
+    return ()

@@ -1,0 +1,46 @@
+"""Applies Promote, which gives a mirror's copy the ids of its own cluster."""
+
+from __future__ import annotations
+
+from node.partition import commands as c
+from node.partition import succession
+from node.partition.fence import SlotMapFence
+from node.partition.mirrors import copying
+from node.partition.mirrors.table import MirrorTable, Role
+from node.partition.partition import Partition
+from node.partition.queues.idle_marks import IdleMarks
+
+
+def promote(machine: Partition, command: c.Promote) -> c.Outcome:
+    """Aborts the open transactions, so those that are to commit must have ended."""
+    old, stale = machine.mirror, machine.segment_names()
+    forked_offset = old.copy_offset if old.copy_index else machine.next_offset
+    forked_offset = machine.transactions.stable_offset(forked_offset)  # The source may commit them.
+    effects = copying.abandon(machine)
+    ids = dict(zip(command.old_ids, command.new_ids, strict=True))
+    kept = range(command.first_producer_id, command.end_producer_id)
+    producer_ids = {known: known for known, _ in machine.producers.items() if known in kept}
+    producer_ids.update(zip(command.old_producer_ids, command.new_producer_ids, strict=True))
+    former_ids = {}
+    if machine.redrives.has_returned:
+        former_ids = {one.subscription_id: one.subscription_id for one in machine.queues}
+        former_ids.update(old.former_ids)
+    origins = machine.origins.renamed(ids if command.keeps_origins else {})
+    succession.abort_open_transactions(machine)
+    succession.take_ids(machine, ids, producer_ids)
+    machine.origins = origins
+    origins.imported(machine.machine_version, machine.next_offset)
+    machine.fence, machine.idle_marks = SlotMapFence(), IdleMarks()
+    for writer, change in list(machine.entries.writers.items()):  # New ones must look younger.
+        machine.entries.note_change(writer, change._replace(entry_index=0))
+    machine.imports.complete()
+    machine.mirror = MirrorTable(
+        role=Role.PROMOTED,
+        recoveries=old.recoveries,
+        forked_topic_id=command.source_topic_id,
+        forked_offset=forked_offset,
+        former_ids={stored: ids[known] for stored, known in former_ids.items() if known in ids},
+    )
+    # The tables index their rows by the ids, so they are built anew.
+    machine.become(machine.restored(machine.applied_index, machine.whole_state()), stale)
+    return c.Noted(), effects

@@ -1,0 +1,297 @@
+"""Holds the protocol state of the persistent MQTT session whose queue is in a partition.
+
+The session has one reader, whose packet ids follow from offsets, so it needs no leases. Its
+connection reports afterwards which records it has sent. These are *held*: they lie below the
+queue's cursor, unsettled and in no row, so neither a TTL nor the length limit removes them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from math import inf
+
+from google.protobuf.message import DecodeError
+
+from node.partition.commands import CommandRefused, Noted, Reason
+from node.partition.offset_bits import offsets_of
+from node.partition.queues.queue import Queue
+from node.partition.queues.registry import Queues
+from node.partition.queues.rows import among
+from node.partition.state import VERSION_BYTE, FrozenSegment, UnknownFormat, check_version
+from node.v1 import mqtt_sessions_pb2 as pb
+
+NEVER_EXPIRES = 0xFFFF_FFFF
+PACKET_IDS = 32_767  # The higher ones are left for messages that are not in the queue.
+ROOT_OWNER = "$root"  # No user has this name.
+UNUSED = pb.MQTT_SESSION_PHASE_UNSPECIFIED
+CONNECTED = pb.MQTT_SESSION_PHASE_CONNECTED
+OFFLINE = pb.MQTT_SESSION_PHASE_OFFLINE
+ENDED = pb.MQTT_SESSION_PHASE_ENDED
+
+FENCED = CommandRefused(Reason.STALE_GENERATION, "the session has another connection, or has ended")
+_MOVED = CommandRefused(Reason.OPERATION_CONFLICT, "the session's queue was moved or deleted")
+_FOREIGN = CommandRefused(Reason.PERMISSION_DENIED, "the session belongs to another user")
+_SEGMENT = b"mqtt"
+_NO_STATE = pb.MqttSessionState()  # All other partitions share it, so it is never changed.
+
+
+def packet_id_of(offset: int) -> int:
+    return offset % PACKET_IDS + 1
+
+
+def may_take(taker: str, owner: str) -> bool:
+    """Returns whether a client id is open to a user. Without authentication, both are empty."""
+    return taker in ("", ROOT_OWNER) or owner in ("", taker)
+
+
+class MqttSessionTable:
+    """Is a StateTable of every partition. `state` is read-only for callers."""
+
+    __slots__ = ("_has_changed", "state")
+
+    def __init__(self) -> None:
+        self.state = _NO_STATE
+        self._has_changed = False
+
+    @property
+    def is_used(self) -> bool:
+        return self.state is not _NO_STATE
+
+    def serves(self, epoch: int) -> bool:
+        return self.state.phase == CONNECTED and self.state.epoch == epoch
+
+    def use_of(self, queue: Queue) -> tuple[int, int]:
+        """Returns how many records of the queue are held, and how many clients read it."""
+        state = self.state
+        if queue.subscription_id != state.subscription_id:
+            return 0, 0
+        return len(state.held), int(state.phase == CONNECTED)
+
+    def offline_ms_max(self, limit_ms: int) -> float:
+        """Returns the expiry interval under a policy's limit, which is 0 if there is none."""
+        expiry_s = self.state.expiry_s
+        return min(inf if expiry_s == NEVER_EXPIRES else expiry_s * 1000, limit_ms or inf)
+
+    def apply(self, data: bytes, queues: Queues, end: int, now_ms: int) -> Noted | CommandRefused:
+        """Applies a MqttSessionChange at a log time. `end` is the partition's stable offset."""
+        change, state = pb.MqttSessionChange.FromString(data), self.state
+        match change.WhichOneof("kind"):
+            case "open":
+                if (queue := queues.get(change.open.subscription_id)) is None:
+                    return _MOVED
+                return self._open(change.epoch, change.open, queue, end, now_ms)
+            case "progress":
+                if change.epoch == state.epoch and change.progress.sequence <= state.sequence:
+                    return Noted()
+                if not self.serves(change.epoch):
+                    return FENCED
+                queue = queues.get(state.subscription_id)
+                if queue is None or queue.seeks != state.seeks:
+                    return _MOVED
+                self._progress(change.progress, queue, end, now_ms)
+            case "abandon" if change.epoch >= state.epoch:
+                self._abandon(change.epoch, end, now_ms)
+            case "expire_after_ms" if state.phase == OFFLINE:
+                if now_ms - state.offline_since_ms >= change.expire_after_ms:
+                    self._change().phase = ENDED
+        return Noted()
+
+    def _change(self) -> pb.MqttSessionState:
+        """Returns the state for a change. It is a copy, because protobuf releases the memory of
+        replaced fields only with their message."""
+        former, self.state = self.state, pb.MqttSessionState()
+        self.state.CopyFrom(former)
+        self._has_changed = True
+        return self.state
+
+    def _open(
+        self, epoch: int, opening: pb.MqttOpening, queue: Queue, end: int, now_ms: int
+    ) -> Noted | CommandRefused:
+        if self.state.subscription_id not in ("", queue.subscription_id):
+            self.state = _NO_STATE  # The topic has outlived the former session's subscription.
+        if self.state.phase == ENDED or self.serves(epoch):
+            return Noted()
+        if epoch <= self.state.epoch:
+            return FENCED
+        if not may_take(opening.owner, self.state.owner):
+            return _FOREIGN
+        if not self.is_used:
+            is_over = not opening.expiry_s
+        else:
+            self._abandon(epoch, end, now_ms)
+            limit_ms = self.offline_ms_max(opening.offline_ms_max)
+            is_over = opening.clean_start or now_ms - self.state.offline_since_ms >= limit_ms
+        state = self._change()
+        state.is_resumed, state.phase = state.phase != UNUSED, ENDED if is_over else CONNECTED
+        state.epoch, state.sequence, state.node_id = epoch, 0, opening.node_id
+        state.user, state.expiry_s = opening.user, opening.expiry_s
+        state.subscription_id, state.owner = queue.subscription_id, state.owner or opening.owner
+        _release_withdrawn(state, queue)
+        return Noted()
+
+    def _abandon(self, epoch: int, end: int, now_ms: int) -> None:
+        state = self._change()
+        if state.phase == CONNECTED:
+            state.doubtful_epoch = state.epoch
+        state.epoch, state.sequence = epoch, state.sequence if epoch == state.epoch else 0
+        if state.phase == UNUSED:  # The node has died between creating and opening it.
+            state.phase = ENDED
+        elif state.phase == CONNECTED:
+            state.doubtful_below = end
+            _disconnect(state, now_ms)
+
+    def _progress(self, progress: pb.MqttProgress, queue: Queue, end: int, now_ms: int) -> None:
+        state = self._change()
+        state.sequence = progress.sequence
+        if progress.held or progress.settled or progress.expired:
+            _advance(state, queue, progress, end)
+        if progress.released or progress.completed:
+            state.released[:] = _without((*state.released, *progress.released), progress.completed)
+        if progress.received:
+            _receive(state, progress.received)
+        if progress.forgotten:
+            state.received[:] = _without(state.received, progress.forgotten)
+            state.is_inherited &= bool(state.received)
+            # A commit is answered once it is decided, so the PUBREL can overtake its end.
+            for receipt in state.staged:
+                kept = _without(receipt.packet_ids, progress.forgotten)
+                state.received_count += len(receipt.packet_ids) - len(kept)
+                receipt.packet_ids[:] = kept
+        if progress.HasField("closing_expiry_s"):
+            state.expiry_s = progress.closing_expiry_s
+            _disconnect(state, now_ms)
+
+    def count_dropped(self, subscription_id: str, records: int) -> None:
+        if subscription_id == self.state.subscription_id:
+            self._change().dropped_records += records
+
+    # --- transactions ----------------------------------------------------------------------------
+
+    def check_receipt(self, data: bytes) -> CommandRefused | None:
+        return None if self.serves(pb.MqttReceipt.FromString(data).epoch) else FENCED
+
+    def stage_receipt(self, transaction: int, data: bytes) -> None:
+        if all(receipt.transaction != transaction for receipt in self.state.staged):
+            packet_ids = pb.MqttReceipt.FromString(data).packet_ids
+            self._change().staged.add(transaction=transaction, packet_ids=packet_ids)
+
+    def end_transaction(self, transaction: int, *, is_committed: bool) -> None:
+        for place, receipt in enumerate(self.state.staged):
+            if receipt.transaction == transaction:
+                state = self._change()
+                if is_committed:
+                    _receive(state, receipt.packet_ids)
+                del state.staged[place]
+                return
+
+    # --- another cluster -------------------------------------------------------------------------
+
+    def succeed(self, subscription_ids: Mapping[str, str], end: int, now_ms: int) -> None:
+        """Adapts the state to a restore or a promotion, which ends the connection."""
+        if not self.is_used:
+            return
+        self._abandon(0, end, now_ms)  # The other cluster's clock has issued the epochs.
+        state = self.state
+        state.subscription_id = subscription_ids.get(state.subscription_id, state.subscription_id)
+        state.node_id, state.is_inherited = 0, bool(state.received)
+
+    # --- checkpoints -----------------------------------------------------------------------------
+
+    def freeze(self) -> list[FrozenSegment]:
+        if not self._has_changed:
+            return []
+        self._has_changed = False
+        data = VERSION_BYTE + self.state.SerializeToString(deterministic=True)
+        return [(_SEGMENT, lambda: data)]
+
+    def mark_all_changed(self) -> None:
+        self._has_changed = self.is_used
+
+    def restore(self, name: bytes, data: bytes) -> None:
+        check_version(name, data)
+        try:
+            self.state = pb.MqttSessionState.FromString(data[1:])
+        except DecodeError as error:
+            raise UnknownFormat(f"segment {name!r} is damaged: {error}") from error
+
+
+def _disconnect(state: pb.MqttSessionState, now_ms: int) -> None:
+    state.phase, state.offline_since_ms = OFFLINE if state.expiry_s else ENDED, now_ms
+
+
+def _receive(state: pb.MqttSessionState, packet_ids: Sequence[int]) -> None:
+    state.received[:] = dict.fromkeys((*state.received, *packet_ids))
+    state.received_count += len(packet_ids)
+
+
+def _without(packet_ids: Iterable[int], removed: Iterable[int]) -> list[int]:
+    gone = set(removed)
+    return [one for one in dict.fromkeys(packet_ids) if one not in gone]
+
+
+def _release_withdrawn(state: pb.MqttSessionState, queue: Queue) -> None:
+    """Stops holding records that retention or an operator has removed or moved. They get a PUBREL,
+    since the client would otherwise take the next message with that packet id for a repeat."""
+    is_moved, state.seeks = queue.seeks != state.seeks, queue.seeks
+    if gone := [one for one in state.held if is_moved or queue.settled.holds_all(one, 1)]:
+        state.held[:] = _without(state.held, gone)
+        state.released[:] = dict.fromkeys((*state.released, *map(packet_id_of, gone)))
+
+
+def _advance(state: pb.MqttSessionState, queue: Queue, progress: pb.MqttProgress, end: int) -> None:
+    held = set(state.held)
+    reported = sorted((*progress.held, *progress.settled, *progress.expired))
+    taken = _take(queue, tuple(one for one in reported if one < end and one not in held))
+    owned = held.union(taken)
+    # The length limit may have dropped records that the connection had read and has delivered.
+    sent = (*progress.held, *progress.settled)
+    if late := [one for one in sent if one not in owned and queue.settled.holds_all(one, 1)]:
+        state.dropped_records -= min(len(late), state.dropped_records)
+        owned.update(late)
+    settled = [one for one in progress.settled if one in owned]
+    expired = [one for one in progress.expired if one in owned]
+    for first, run_end in _runs(sorted((*settled, *expired))):
+        queue.settled.add_run(first, run_end)
+    queue.count_delivered(len(taken) - sum(one not in held for one in expired))
+    queue.count_acknowledged(len(settled))
+    queue.dropped.ttl += len(expired)
+    queue.context.counts.ttl_dropped_records += len(expired)
+    queue.context.counts.ttl_discarded_records += len(expired)
+    queue.has_changed = True
+    state.held[:] = sorted(owned.difference(settled, expired))
+
+
+def _take(queue: Queue, offsets: tuple[int, ...]) -> list[int]:
+    """Removes those of the sorted offsets that wait in the queue, and returns them."""
+    found: dict[int, None] = {}
+    if queue.waiting and offsets and offsets[0] < queue.cursor:
+        wanted = sum(one < queue.cursor and not queue.settled.holds_all(one, 1) for one in offsets)
+        parts = []
+        for row_id, row in queue.waiting.items():  # The oldest rows come first.
+            if len(found) == wanted:
+                break
+            if bits := among(row, offsets, found):
+                parts.append((row_id, row, bits))
+        for row_id, row, bits in parts:
+            queue.waiting.remove(row_id, row, bits)
+        queue.withdrawals += bool(parts)
+    taken = list(found)
+    for first, end in _runs(offsets):
+        while queue.cursor < first and queue.cursor in queue.cancelled:
+            queue.advance(1)
+        if first <= (cursor := queue.cursor) < end:
+            taken += offsets_of(cursor, queue.advance(end - cursor))
+    return taken
+
+
+def _runs(offsets: Iterable[int]) -> Iterator[tuple[int, int]]:
+    """Yields the first and the end offset of each run of the sorted offsets."""
+    first = end = 0
+    for offset in offsets:
+        if offset > end:
+            if first < end:
+                yield first, end
+            first = offset
+        end = offset + 1
+    if first < end:
+        yield first, end

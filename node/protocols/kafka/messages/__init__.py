@@ -1,0 +1,1 @@
+"""Declares the Kafka messages for which kafka-python has no classes."""

@@ -1,0 +1,84 @@
+"""Sends a consumer to a replica in its zone, and back to the leader (KIP-392)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from weakref import WeakKeyDictionary
+
+from node.api.topics.log_reading import FetchedPartition, LogReadingApi
+from node.protocols.kafka.brokers import KafkaBrokers
+from node.protocols.kafka.call import KafkaCall
+
+# A consumer that returns cannot use the other replica, for example because it does not reach it.
+# It is served here for this long, so that it advances even if two nodes disagree.
+RETURNED_S = 15.0
+_RECHECK_S = 1.0
+
+_DueTimes = dict[tuple[str, int], float]  # loop times, by topic and partition
+
+
+class ReadReplicas:
+    """Chooses the preferred read replicas of consumers that name their zone."""
+
+    def __init__(self, log: LogReadingApi, brokers: KafkaBrokers, node_id: int) -> None:
+        self._log = log
+        self._brokers = brokers
+        self._node_id = node_id
+        self._due: WeakKeyDictionary[asyncio.Future[None], _DueTimes] = WeakKeyDictionary()
+        self._turn = 0
+
+    async def closer(
+        self, call: KafkaCall, zone: str, partitions: Sequence[FetchedPartition]
+    ) -> dict[FetchedPartition, int]:
+        """Returns where to fetch those partitions that the zone can serve instead of this node."""
+        now, due_at = asyncio.get_running_loop().time(), self._due.get(call.closed, {})
+        due = [one for one in partitions if due_at.get((one.name, one.partition), now) <= now]
+        if not due:
+            return {}
+        brokers = self._brokers.live()
+        nearby = {node_id for node_id, broker in brokers.items() if broker.rack == zone}
+        chosen: dict[FetchedPartition, int] = {}
+        is_remote = bool(nearby) and self._node_id not in nearby
+        if is_remote:
+            await self._log.wait(due, call.context, min_bytes=0, wait_s=0, woken=asyncio.Event())
+        self._due[call.closed] = due_at = {key: at for key, at in due_at.items() if at > now}
+        for one in due:
+            await call.pace()
+            if one.refused is not None:
+                continue
+            if is_remote and (node_id := self._choose(one, nearby)) in brokers:
+                chosen[one] = node_id
+            due_at[one.name, one.partition] = now + (RETURNED_S if one in chosen else _RECHECK_S)
+        return chosen
+
+    def _choose(self, one: FetchedPartition, nearby: set[int]) -> int:
+        """Only the leader knows which replicas keep up, so other nodes refer to it."""
+        replicas = self._log.replicas(one)
+        if replicas.leader != self._node_id:
+            return replicas.leader if nearby.intersection(replicas.voters) else 0
+        usable = [node_id for node_id in replicas.in_sync if node_id in nearby]
+        return usable[one.partition % len(usable)] if usable else 0
+
+    async def instead(
+        self, call: KafkaCall, refused: Sequence[FetchedPartition]
+    ) -> dict[FetchedPartition, int]:
+        """Returns where to fetch partitions that this node cannot serve. The error alone would
+        leave librdkafka here for minutes, since the leader has not changed."""
+        if not refused:
+            return {}
+        live, is_cut_off = self._brokers.live(), self._brokers.is_cut_off()
+        known = self._brokers.all()
+        chosen: dict[FetchedPartition, int] = {}
+        self._turn += 1
+        for one in refused:
+            await call.pace()
+            replicas = self._log.replicas(one)
+            if replicas.leader in live and replicas.leader != self._node_id:
+                chosen[one] = replicas.leader
+            elif is_cut_off or replicas.leader != self._node_id:
+                others = [n for n in replicas.voters if n in known and n != self._node_id]
+                # The client may reach nodes that this one cannot. Each answer tries another one.
+                if others := others if is_cut_off else [n for n in others if n in live]:
+                    chosen[one] = others[self._turn % len(others)]
+        return chosen

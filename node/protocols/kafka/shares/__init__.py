@@ -1,0 +1,1 @@
+"""Delivers the records of share groups, and takes their acknowledgements."""

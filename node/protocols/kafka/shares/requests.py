@@ -1,0 +1,309 @@
+"""Serves ShareFetch and ShareAcknowledge.
+
+Acknowledgements and the fetch of one request run side by side, so they can share a log entry. The
+response waits for both.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+from uuid import UUID
+
+from node.api.auth.quotas import Traffic
+from node.api.topics.shares import FetchLimits, FetchSource, Leased
+from node.base.rpc.errors import RequestRefused
+from node.protocols.connection.server import ProtocolServer
+from node.protocols.kafka.call import KafkaCall
+from node.protocols.kafka.errors import KafkaCode, KafkaRefused, code_of, invalid_request
+from node.protocols.kafka.messages.shares import (
+    ShareAcknowledgeRequest,
+    ShareAcknowledgeResponse,
+    ShareFetchRequest,
+    ShareFetchResponse,
+)
+from node.protocols.kafka.names import topic_name, topic_uuid
+from node.protocols.kafka.routes import KafkaModule, KafkaRoute
+from node.protocols.kafka.shares.acknowledgements import settlements_of
+from node.protocols.kafka.shares.acquired import AcquiredRecords, acquired_records
+from node.protocols.kafka.shares.sessions import (
+    CLOSING_EPOCH,
+    OPENING_EPOCH,
+    PartitionId,
+    ShareSession,
+    ShareSessions,
+    named_partitions,
+)
+from node.protocols.kafka.topic_lookup import names_by_uuid
+
+WAIT_S_MAX = 60.0
+_REDIRECT_WAIT_S = 0.05  # A client asks this node again until it has new metadata.
+_ACQUIRE_MODES = _BATCH_OPTIMIZED, _RECORD_LIMIT = 0, 1
+_NOTHING = AcquiredRecords(b"", [])
+_UNKNOWN_TOPIC_ID = KafkaRefused(KafkaCode.UNKNOWN_TOPIC_ID, "no topic has this id")
+_LED_ELSEWHERE = KafkaRefused(KafkaCode.NOT_LEADER_OR_FOLLOWER, "another broker leads it")
+_CODES = {
+    "LEASE_LOST": KafkaCode.INVALID_RECORD_STATE,
+    # The member's next heartbeat creates the queue, so the client must keep trying.
+    "SUBSCRIPTION_NOT_FOUND": KafkaCode.UNKNOWN_TOPIC_OR_PARTITION,
+}
+# Java's consumer fails on the usual codes of these in a fetch.
+_FETCH_CODES = _CODES | dict.fromkeys(
+    ("OUTCOME_UNKNOWN", "THROTTLED", "QUOTA"), KafkaCode.NOT_LEADER_OR_FOLLOWER
+)
+
+_FetchTopic = ShareFetchResponse.ShareFetchableTopicResponse
+_AcknowledgeTopic = ShareAcknowledgeResponse.ShareAcknowledgeTopicResponse
+
+Failure = KafkaRefused | RequestRefused
+
+
+@dataclass(slots=True, eq=False)
+class _Partition:
+    """Collects the outcome of one request for a partition."""
+
+    source: FetchSource | Failure = _UNKNOWN_TOPIC_ID
+    batches: list[Any] = field(default_factory=list)  # of acknowledgements
+    settling: asyncio.Future[RequestRefused | None] | None = None
+    settle_failure: Failure | None = None
+    fetch_failure: Failure | None = None
+    acquired: AcquiredRecords = _NOTHING
+
+
+_Partitions = dict[PartitionId, _Partition]
+
+
+class KafkaShares(KafkaModule):
+    def __init__(self, server: ProtocolServer) -> None:
+        super().__init__(server)
+        self._sessions = ShareSessions(self._api.shares)
+
+    def routes(self) -> Iterable[KafkaRoute]:
+        yield KafkaRoute(
+            ShareFetchRequest, 1, 2, self._fetch, cancels_on_close=True, traffic=Traffic.CONSUME
+        )
+        yield KafkaRoute(ShareAcknowledgeRequest, 1, 2, self._acknowledge)
+
+    def start_draining(self) -> None:
+        self._sessions.start_draining()
+
+    async def finish(self, timeout_s: float) -> None:
+        await self._sessions.await_releases(timeout_s)
+
+    async def _fetch(self, call: KafkaCall, request: Any) -> Any:
+        epoch = request.share_session_epoch
+        wait_s = min(request.max_wait_ms / 1000, WAIT_S_MAX)
+        try:
+            limits = _limits(request)
+            if epoch == OPENING_EPOCH:
+                session = await self._sessions.open(call, request)
+            else:
+                session = self._sessions.resume(call, request)
+            self._sessions.update(session, request)
+            wants_records = limits.records_max > 0 and epoch != CLOSING_EPOCH
+            wanted = session.partitions if wants_records else {}
+            partitions = await self._begin(call, session, request, wanted)
+        except (KafkaRefused, RequestRefused) as failure:
+            code, message = _error(call, failure)
+            if code is KafkaCode.SHARE_SESSION_LIMIT_REACHED:  # Clients try again at once.
+                await asyncio.sleep(min(wait_s, 1))
+            return ShareFetchResponse(error_code=code, error_message=message)
+        if wants_records:
+            await self._lease(call, session, [partitions[one] for one in wanted], limits, wait_s)
+        await self._finish(call, request, partitions)
+        rows = await call.rows(
+            (topic_id, _fetch_row(call, number, one))
+            for (topic_id, number), one in partitions.items()
+            if one.batches or one.fetch_failure or one.acquired.runs or epoch == OPENING_EPOCH
+        )
+        return ShareFetchResponse(
+            acquisition_lock_timeout_ms=_lock_ms(session, partitions),
+            responses=_by_topic(_FetchTopic, rows),
+        )
+
+    async def _acknowledge(self, call: KafkaCall, request: Any) -> Any:
+        try:
+            session = self._sessions.resume(call, request)
+            partitions = await self._begin(call, session, request, ())
+        except (KafkaRefused, RequestRefused) as failure:
+            code, message = _error(call, failure)
+            return ShareAcknowledgeResponse(error_code=code, error_message=message)
+        await self._finish(call, request, partitions)
+        rows = await call.rows(
+            (topic_id, _acknowledge_row(call, number, one))
+            for (topic_id, number), one in partitions.items()
+        )
+        return ShareAcknowledgeResponse(
+            acquisition_lock_timeout_ms=_lock_ms(session, partitions),
+            responses=_by_topic(_AcknowledgeTopic, rows),
+        )
+
+    async def _begin(
+        self, call: KafkaCall, session: ShareSession, request: Any, wanted: Iterable[PartitionId]
+    ) -> _Partitions:
+        """Finds the partitions that are wanted or named, and starts their settlements."""
+        partitions = dict(await call.rows((one, _Partition()) for one in wanted))
+        for one, batches in named_partitions(request):
+            partitions.setdefault(one, _Partition()).batches += batches
+            await call.pace()
+        await self._find_sources(call, session, partitions)
+        parse = partial(
+            settlements_of,
+            is_renewal=call.version >= 2 and request.is_renew_ack,
+            may_renew=session.consumer.settings.share_renew_acknowledge_enable,
+        )
+        for partition in [one for one in partitions.values() if one.batches]:
+            if not isinstance(source := partition.source, FetchSource):
+                partition.settle_failure = source
+                continue
+            try:
+                settlements = await self._api.work.run(parse(partition.batches))
+                partition.settling = await session.consumer.settle(source, settlements)
+            except (KafkaRefused, RequestRefused) as failure:
+                partition.settle_failure = failure.with_traceback(None)
+            await call.pace()
+        return partitions
+
+    async def _find_sources(
+        self, call: KafkaCall, session: ShareSession, partitions: _Partitions
+    ) -> None:
+        by_id: dict[UUID, dict[int, _Partition]] = {}
+        for (topic_id, number), one in partitions.items():
+            by_id.setdefault(topic_id, {})[number] = one
+        names = await self._topic_names(call, session, by_id)
+        asked: dict[str, dict[int, _Partition]] = {}
+        for topic_id, name in names.items():  # A deleted topic and its successor have one name.
+            asked[name] = asked.get(name, {}) | by_id[topic_id]
+        found = await session.consumer.sources(asked, call.context)
+        for topic_id, name in names.items():
+            for number, one in by_id[topic_id].items():
+                source = found[name][number]
+                if isinstance(source, FetchSource):
+                    is_deleted = topic_uuid(source.topic.topic_id) != topic_id
+                else:
+                    is_deleted = source.reason == "TOPIC_NOT_FOUND"
+                one.source = _UNKNOWN_TOPIC_ID if is_deleted else source
+
+    async def _topic_names(
+        self, call: KafkaCall, session: ShareSession, topic_ids: Iterable[UUID]
+    ) -> dict[UUID, str]:
+        """Returns the full names of those topics that the session can find or has found before."""
+        names = session.topic_names
+        if missing := [one for one in topic_ids if one not in names]:
+            # The group's topics include those that a cluster with many topics does not list.
+            topics = session.consumer.group_topics()
+            known = dict(await call.rows((topic_uuid(one.topic_id), one.name) for one in topics))
+            if not all(one in known for one in missing):
+                visible = await names_by_uuid(self._topology, call)
+                known |= {one: topic_name(visible[one]) for one in missing if one in visible}
+            kept = {topic_id for topic_id, _ in session.partitions}.union(topic_ids)
+            names = {one: name for one, name in (names | known).items() if one in kept}
+            session.topic_names = names
+        return {one: names[one] for one in topic_ids if one in names}
+
+    async def _lease(
+        self,
+        call: KafkaCall,
+        session: ShareSession,
+        partitions: list[_Partition],
+        limits: FetchLimits,
+        wait_s: float,
+    ) -> None:
+        """Waits even if every partition has failed, since clients would ask again at once."""
+        served: dict[FetchSource, _Partition] = {}
+        for one in partitions:
+            if not isinstance(one.source, FetchSource):
+                one.fetch_failure = one.source
+            elif self._belongs_elsewhere(session, one.source):
+                one.fetch_failure, wait_s = _LED_ELSEWHERE, min(wait_s, _REDIRECT_WAIT_S)
+            else:
+                served[one.source] = one
+            await call.pace()
+
+        async def send(leased: Leased) -> int:
+            for source, deliveries in leased.items():
+                served[source].acquired = await self._api.work.run(acquired_records(deliveries))
+            return sum(len(served[source].acquired.batches) for source in leased)
+
+        refusal = None
+        try:
+            await session.consumer.fetch(list(served), limits, wait_s, send, call.context)
+        except RequestRefused as refused:
+            refusal = refused.with_traceback(None)
+        for source, one in served.items():
+            if not one.acquired.runs:
+                one.fetch_failure, source.error = refusal or source.error, None
+
+    def _belongs_elsewhere(self, session: ShareSession, source: FetchSource) -> bool:
+        """Any node can serve a partition, but Java's consumer stays with it until it is refused.
+        That waits until the member has settled the records that it has received here."""
+        leader = session.consumer.leader_of(source)
+        if source.held or leader in (0, self._config.node_id):
+            return False
+        return leader in self._brokers.live()
+
+    async def _finish(self, call: KafkaCall, request: Any, partitions: _Partitions) -> None:
+        for one in partitions.values():
+            if one.settling is not None:
+                one.settle_failure = await one.settling
+        if request.share_session_epoch == CLOSING_EPOCH:
+            await self._sessions.close(call, request)
+
+
+def _limits(request: Any) -> FetchLimits:
+    amounts = request.max_records, request.max_bytes, request.min_bytes, request.max_wait_ms
+    if request.is_renew_ack and any(amounts):
+        raise invalid_request("a fetch that renews locks must not ask for records, bytes or a wait")
+    if (mode := request.share_acquire_mode or _BATCH_OPTIMIZED) not in _ACQUIRE_MODES:
+        raise invalid_request(f"{mode} is no acquire mode")
+    return FetchLimits(request.max_records, request.max_bytes, mode == _BATCH_OPTIMIZED)
+
+
+def _lock_ms(session: ShareSession, partitions: _Partitions) -> int:
+    """A response has one lock time, although policies can give each topic its own."""
+    times = [one.source.lease_ms for one in partitions.values() if type(one.source) is FetchSource]
+    return min(times) if times else session.consumer.settings.share_record_lock_duration_ms
+
+
+def _error(
+    call: KafkaCall, failure: Failure | None, codes: dict[str, KafkaCode] = _CODES
+) -> tuple[KafkaCode, str | None]:
+    if failure is None:
+        return KafkaCode.NONE, None
+    if isinstance(failure, KafkaRefused):
+        return call.fail(failure.code), str(failure)
+    return call.fail(codes.get(failure.reason) or code_of(failure)), failure.error.message
+
+
+def _fetch_row(call: KafkaCall, number: int, one: _Partition) -> Any:
+    row = _FetchTopic.PartitionData
+    code, message = _error(call, one.fetch_failure, _FETCH_CODES)
+    settle_code, settle_message = _error(call, one.settle_failure)
+    return row(
+        partition_index=number,
+        error_code=code,
+        error_message=message,
+        acknowledge_error_code=settle_code,
+        acknowledge_error_message=settle_message,
+        records=one.acquired.batches,
+        acquired_records=[
+            row.AcquiredRecords(first_offset=first, last_offset=last, delivery_count=count)
+            for first, last, count in one.acquired.runs
+        ],
+    )
+
+
+def _acknowledge_row(call: KafkaCall, number: int, one: _Partition) -> Any:
+    code, message = _error(call, one.settle_failure)
+    row = _AcknowledgeTopic.PartitionData
+    return row(partition_index=number, error_code=code, error_message=message)
+
+
+def _by_topic(kind: Any, rows: Iterable[tuple[UUID, Any]]) -> list[Any]:
+    topics: dict[UUID, list[Any]] = {}
+    for topic_id, row in rows:
+        topics.setdefault(topic_id, []).append(row)
+    return [kind(topic_id=topic_id, partitions=some) for topic_id, some in topics.items()]

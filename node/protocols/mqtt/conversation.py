@@ -1,0 +1,105 @@
+"""Takes a client from CONNECT through its login to a session, and ends that session."""
+
+from __future__ import annotations
+
+from node.api.admin.connections.calls import client_text
+from node.api.mqtt.model import ConnectRequest
+from node.protocols.mqtt import handshake
+from node.protocols.mqtt.encoder import Encoder
+from node.protocols.mqtt.fields import Properties, Property
+from node.protocols.mqtt.host import Host
+from node.protocols.mqtt.packets import Auth, Connect, Disconnect, Packet
+from node.protocols.mqtt.reasons import MqttError, Reason, protocol_error
+from node.protocols.mqtt.session import Blocking, Session
+
+
+class Conversation:
+    """Handles CONNECT, AUTH and DISCONNECT, and passes all other packets to the session."""
+
+    def __init__(self, connection: Host, packet: Connect, is_v5: bool) -> None:
+        self.encoder = Encoder(is_v5, packet.properties)
+        limit_ms = connection.server.node.config.mqtt_keep_alive_ms_max
+        self.keep_alive_s = handshake.keep_alive_s_of(packet, is_v5, limit_ms)
+        self.session: Session | None = None
+        self._connection = connection
+        self._method: str | None = packet.properties.get(Property.AUTHENTICATION_METHOD)
+        self._exchange: handshake.SaslExchange | None = None
+        self._pending: tuple[Connect, ConnectRequest] | None = None
+        self._expiry_s: int | None = None
+
+    def execute(self, packet: Packet, size: int) -> Blocking | None:
+        """Raises MqttError or RequestRefused, either of which ends the connection."""
+        if isinstance(packet, Connect):
+            return self._connect(packet)
+        if isinstance(packet, Auth):
+            return self._authenticate(packet)
+        if isinstance(packet, Disconnect):
+            self._disconnect(packet)
+            return None
+        if self.session is None:
+            raise protocol_error("the authentication is not complete")
+        return self.session.execute(packet, size)
+
+    def farewell(self, error: MqttError) -> bytes:
+        """Returns the packet that tells the client why its connection ends."""
+        return (self.encoder.disconnect if self.session else self.encoder.refusal)(error)
+
+    async def close(self) -> None:
+        if self._exchange is not None:
+            self._exchange.login.end()
+        if self.session is not None:
+            await self.session.client.close(expiry_s=self._expiry_s)
+
+    async def _connect(self, packet: Connect) -> None:
+        connection = self._connection
+        request = handshake.request_of(
+            packet, self.encoder.is_v5, connection.server.node.random_bytes
+        )
+        if self._method is None:
+            await handshake.log_in(connection.login, packet)
+            await self._open(packet, request, {})
+        else:
+            self._exchange = handshake.SaslExchange(connection.login, self._method)
+            self._pending = packet, request
+            await self._authenticate(packet)
+
+    async def _authenticate(self, packet: Connect | Auth) -> None:
+        connection, method = self._connection, self._method
+        if method is None:
+            raise protocol_error("CONNECT named no authentication method")
+        exchange = self._exchange or handshake.SaslExchange(connection.new_login(), method)
+        self._exchange = exchange
+        data = await exchange.step(packet)
+        if not exchange.login.is_complete:
+            connection.send(self.encoder.auth(Reason.CONTINUE_AUTHENTICATION, method, data))
+        elif self._pending is not None:
+            pending, self._pending, self._exchange = self._pending, None, None
+            more = {Property.AUTHENTICATION_METHOD: method, Property.AUTHENTICATION_DATA: data}
+            await self._open(*pending, {key: value for key, value in more.items() if value})
+        elif exchange.login.context.principal.name != connection.account:
+            raise MqttError(Reason.NOT_AUTHORIZED, "the new credentials belong to another user")
+        else:
+            assert self.session is not None
+            connection.login.end()
+            connection.login, self._exchange = exchange.login, None
+            self.session.client.renew(exchange.login.new_context())
+            connection.send(self.encoder.auth(Reason.SUCCESS, method, data))
+
+    async def _open(self, packet: Connect, request: ConnectRequest, more: Properties) -> None:
+        connection = self._connection
+        connection.activity.name = client_text(request.client_id)
+        connection.on_logged_in()
+        context = connection.login.new_context()
+        client = await connection.server.node.api.mqtt.connect(request, connection, context)
+        self.session = Session(connection, client, self.encoder)
+        granted = handshake.granted_properties(packet, request, self.keep_alive_s) | more
+        connection.on_connected(self.encoder.connack(client.is_present, granted))
+
+    def _disconnect(self, packet: Disconnect) -> None:
+        expiry_s = packet.properties.get(Property.SESSION_EXPIRY)
+        if expiry_s and self.session is not None and not self.session.client.expiry_s:
+            raise protocol_error("a session that ends with its connection cannot be extended")
+        if packet.reason == Reason.SUCCESS and self.session is not None:
+            self.session.client.withdraw_will()
+        self._expiry_s = expiry_s
+        self._connection.end_input()

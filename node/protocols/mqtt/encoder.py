@@ -1,0 +1,142 @@
+"""Encodes the packets that the node sends, within what one client has said that it accepts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from node.api.mqtt.model import Delivery, MqttMessage
+from node.protocols.mqtt.fields import Properties, Property, properties, string, varint
+from node.protocols.mqtt.packets import Kind
+from node.protocols.mqtt.reasons import MqttError, Reason
+
+TOPIC_ALIASES_MAX = 64  # in each direction
+PINGRESP = b"\xd0\x00"
+_NO_PROPERTIES = b"\x00"
+_LENGTH_MAX = 268_435_455
+_SERVER_UNAVAILABLE = 3
+# MQTT 3.1.1 has return codes for these refusals. It closes without CONNACK after a violation.
+_RETURN_CODES = {
+    Reason.UNSUPPORTED_PROTOCOL_VERSION: 1,
+    Reason.CLIENT_IDENTIFIER_NOT_VALID: 2,
+    Reason.SERVER_UNAVAILABLE: _SERVER_UNAVAILABLE,
+    Reason.SERVER_BUSY: _SERVER_UNAVAILABLE,
+    Reason.QUOTA_EXCEEDED: _SERVER_UNAVAILABLE,
+    Reason.IMPLEMENTATION_SPECIFIC_ERROR: _SERVER_UNAVAILABLE,
+    Reason.BAD_USER_NAME_OR_PASSWORD: 4,
+    Reason.NOT_AUTHORIZED: 5,
+}
+_ONLY_IN_DISCONNECT = (
+    Reason.SERVER_SHUTTING_DOWN,
+    Reason.SESSION_TAKEN_OVER,
+    Reason.ADMINISTRATIVE_ACTION,
+)
+_IN_DISCONNECT = {
+    Reason.BAD_USER_NAME_OR_PASSWORD: Reason.NOT_AUTHORIZED,
+    Reason.SERVER_UNAVAILABLE: Reason.SERVER_BUSY,
+}
+
+
+def _packet(first: int, body: bytes) -> bytes:
+    return first.to_bytes() + varint(len(body)) + body
+
+
+class Encoder:
+    """Takes the properties of CONNECT. It returns empty bytes for what a version cannot say."""
+
+    __slots__ = ("_aliases", "_aliases_max", "_bytes_max", "_wants_problems", "is_v5")
+
+    def __init__(self, is_v5: bool, of_connect: Properties) -> None:
+        self.is_v5 = is_v5
+        self._bytes_max: int = of_connect.get(Property.MAXIMUM_PACKET_SIZE, _LENGTH_MAX)
+        self._wants_problems = bool(of_connect.get(Property.REQUEST_PROBLEM_INFORMATION, 1))
+        self._aliases_max = min(of_connect.get(Property.TOPIC_ALIAS_MAXIMUM, 0), TOPIC_ALIASES_MAX)
+        self._aliases: dict[str, int] = {}
+
+    def fits(self, packet: bytes) -> bool:
+        return len(packet) <= self._bytes_max
+
+    def connack(self, is_present: bool, values: Properties) -> bytes:
+        rest = properties(values.items()) if self.is_v5 else b""
+        return _packet(0x20, bytes((is_present, 0)) + rest)
+
+    def refusal(self, error: MqttError) -> bytes:
+        """Returns the CONNACK that refuses a connection."""
+        reason = Reason.SERVER_UNAVAILABLE if error.reason in _ONLY_IN_DISCONNECT else error.reason
+        if self.is_v5:
+            return self._explained(0x20, bytes((0, reason)), str(error))
+        return _packet(0x20, bytes((0, _RETURN_CODES[reason]))) if reason in _RETURN_CODES else b""
+
+    def disconnect(self, error: MqttError) -> bytes:
+        reason = _IN_DISCONNECT.get(error.reason, error.reason)
+        return self._explained(0xE0, reason.to_bytes(), str(error)) if self.is_v5 else b""
+
+    def auth(self, reason: Reason, method: str, data: bytes) -> bytes:
+        values = (Property.AUTHENTICATION_METHOD, method), (Property.AUTHENTICATION_DATA, data)
+        return _packet(0xF0, reason.to_bytes() + properties(values))
+
+    def acknowledgement(self, kind: Kind, packet_id: int, error: MqttError | None = None) -> bytes:
+        first = kind << 4 | (2 if kind is Kind.PUBREL else 0)
+        if error is None or not self.is_v5:
+            return (first << 24 | 2 << 16 | packet_id).to_bytes(4)
+        text = str(error) if self._wants_problems else ""
+        return self._explained(first, packet_id.to_bytes(2) + error.reason.to_bytes(), text)
+
+    def outcomes(self, kind: Kind, packet_id: int, results: Sequence[int | MqttError]) -> bytes:
+        """Returns SUBACK or UNSUBACK. Each result is a reason code or a refusal."""
+        head = packet_id.to_bytes(2)
+        codes = bytes(one.reason if isinstance(one, MqttError) else one for one in results)
+        if not self.is_v5:
+            codes = bytes(min(code, 0x80) for code in codes) if kind is Kind.SUBACK else b""
+            return _packet(kind << 4, head + codes)
+        problem = next((str(one) for one in results if isinstance(one, MqttError)), "")
+        return self._explained(kind << 4, head, problem if self._wants_problems else "", codes)
+
+    def publish(self, delivery: Delivery, now_ms: int) -> bytes:
+        """Returns empty bytes if the packet is too large for the client."""
+        message, packet_id, is_duplicate = delivery
+        assert message is not None
+        first = 0x30 | is_duplicate << 3 | message.qos << 1 | message.retain
+        topic, rest = message.topic, packet_id.to_bytes(2) if message.qos else b""
+        if not self.is_v5:
+            return _packet(first, string(topic) + rest + message.payload)
+        values = list(_message_properties(message, now_ms))
+        known = self._aliases.get(topic)
+        if known or len(self._aliases) < self._aliases_max:
+            alias = known or len(self._aliases) + 1
+            head = string("" if known else topic) + rest
+            aliased = properties([*values, (Property.TOPIC_ALIAS, alias)])
+            if self.fits(packet := _packet(first, head + aliased + message.payload)):
+                self._aliases[topic] = alias
+                return packet
+        rest += properties(values) if values else _NO_PROPERTIES
+        packet = _packet(first, string(topic) + rest + message.payload)
+        return packet if self.fits(packet) else b""
+
+    def _explained(self, first: int, head: bytes, text: str, tail: bytes = b"") -> bytes:
+        """Omits the reason string if the packet would be too large with it."""
+        if text:
+            printable = "".join(one if one.isprintable() else " " for one in text)
+            explanation = properties([(Property.REASON_STRING, printable)])
+            if self.fits(packet := _packet(first, head + explanation + tail)):
+                return packet
+        return _packet(first, head + _NO_PROPERTIES + tail)
+
+
+def _message_properties(message: MqttMessage, now_ms: int) -> Iterator[tuple[int, Any]]:
+    if message.payload_format is not None:
+        yield Property.PAYLOAD_FORMAT, message.payload_format
+    if message.expires_at_ms:
+        # Some clients take 0 for a message that never expires.
+        left_s = round((message.expires_at_ms - now_ms) / 1000)
+        yield Property.MESSAGE_EXPIRY, min(max(left_s, 1), 0xFFFF_FFFF)
+    if message.content_type is not None:
+        yield Property.CONTENT_TYPE, message.content_type
+    if message.response_topic is not None:
+        yield Property.RESPONSE_TOPIC, message.response_topic
+    if message.correlation_data is not None:
+        yield Property.CORRELATION_DATA, message.correlation_data
+    for identifier in message.subscription_ids:
+        yield Property.SUBSCRIPTION_ID, identifier
+    for pair in message.user_properties:
+        yield Property.USER_PROPERTY, pair

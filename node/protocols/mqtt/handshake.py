@@ -1,0 +1,101 @@
+"""Interprets CONNECT, and logs a client in with a password or through SASL."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from node.api.auth.credentials import Credentials
+from node.api.mqtt.model import CLIENT_ID_BYTES_MAX, NEVER_EXPIRES, ConnectRequest, Will
+from node.base.rpc.errors import RequestRefused
+from node.protocols.connection.login import SASL_MECHANISMS, Login, credentials_of
+from node.protocols.mqtt.encoder import TOPIC_ALIASES_MAX
+from node.protocols.mqtt.fields import Properties, Property
+from node.protocols.mqtt.messages import message_in, ttl_ms_of
+from node.protocols.mqtt.packets import Auth, Connect
+from node.protocols.mqtt.parser import PACKET_BYTES_MAX
+from node.protocols.mqtt.reasons import MqttError, Reason, protocol_error
+
+RECEIVE_MAX = 1_024  # A client may have this many unacknowledged messages.
+
+
+def request_of(
+    packet: Connect, is_v5: bool, random_bytes: Callable[[int], bytes]
+) -> ConnectRequest:
+    """Assigns a client id if there is none. Raises MqttError."""
+    found, client_id = packet.properties, packet.client_id
+    if not (client_id or is_v5 or packet.clean_start):
+        text = "a persistent session needs a client id"
+        raise MqttError(Reason.CLIENT_IDENTIFIER_NOT_VALID, text)
+    if len(client_id.encode()) > CLIENT_ID_BYTES_MAX:
+        text = f"a client id can have at most {CLIENT_ID_BYTES_MAX} bytes"
+        raise MqttError(Reason.CLIENT_IDENTIFIER_NOT_VALID, text)
+    client_id, will = client_id or f"auto{random_bytes(9).hex()}", None
+    if (stated := packet.will) is not None:
+        message = message_in(stated, stated.topic, client_id, 0)
+        will = Will(message, stated.properties.get(Property.WILL_DELAY, 0), ttl_ms_of(stated))
+    default_expiry_s = 0 if is_v5 or packet.clean_start else NEVER_EXPIRES
+    return ConnectRequest(
+        client_id,
+        packet.clean_start,
+        found.get(Property.SESSION_EXPIRY, default_expiry_s),
+        found.get(Property.RECEIVE_MAXIMUM, 65_535),
+        will,
+    )
+
+
+def keep_alive_s_of(packet: Connect, is_v5: bool, limit_ms: int) -> int:
+    """MQTT 3.1.1 cannot tell a client to use another interval."""
+    if not (is_v5 and limit_ms):
+        return packet.keep_alive_s
+    return min(packet.keep_alive_s or 65_535, max(limit_ms // 1000, 1))
+
+
+def granted_properties(packet: Connect, request: ConnectRequest, keep_alive_s: int) -> Properties:
+    """Returns the properties of CONNACK. The features that they omit are all available."""
+    return {
+        Property.RECEIVE_MAXIMUM: RECEIVE_MAX,
+        Property.MAXIMUM_PACKET_SIZE: PACKET_BYTES_MAX,
+        Property.TOPIC_ALIAS_MAXIMUM: TOPIC_ALIASES_MAX,
+        Property.ASSIGNED_CLIENT_ID: None if packet.client_id else request.client_id,
+        Property.SERVER_KEEP_ALIVE: None if keep_alive_s == packet.keep_alive_s else keep_alive_s,
+    }
+
+
+async def log_in(login: Login, packet: Connect) -> None:
+    """Uses the user name and password, or else the certificate. Raises MqttError."""
+    credentials: Credentials | None = None
+    # Many devices send a user name without a password beside their certificate.
+    if packet.password or (packet.user and not login.has_certificate):
+        password = (packet.password or b"").decode(errors="replace")
+        credentials = credentials_of(packet.user or "", password)
+    try:
+        await login.complete(credentials)
+    except RequestRefused as refused:
+        if refused.reason == "UNAUTHENTICATED" and credentials is not None:
+            raise MqttError(Reason.BAD_USER_NAME_OR_PASSWORD, refused.error.message) from None
+        raise
+
+
+class SaslExchange:
+    """Runs one enhanced authentication, whose method is the name of a SASL mechanism."""
+
+    def __init__(self, login: Login, method: str) -> None:
+        if method not in SASL_MECHANISMS:
+            text = f"the supported authentication methods are {', '.join(SASL_MECHANISMS)}"
+            raise MqttError(Reason.BAD_AUTHENTICATION_METHOD, text)
+        self.login = login
+        self.method = method
+        self._has_begun = False
+
+    async def step(self, packet: Connect | Auth) -> bytes:
+        """Returns the data for the client. The last step completes `login`."""
+        if packet.properties.get(Property.AUTHENTICATION_METHOD) != self.method:
+            raise protocol_error("the authentication method differs from that of CONNECT")
+        is_first, self._has_begun = not self._has_begun, True
+        expected = Reason.REAUTHENTICATE if is_first else Reason.CONTINUE_AUTHENTICATION
+        if isinstance(packet, Auth) and packet.reason != expected:
+            raise protocol_error(f"AUTH has the reason 0x{packet.reason:02X}, not 0x{expected:02X}")
+        data: bytes = packet.properties.get(Property.AUTHENTICATION_DATA, b"")
+        if is_first and not data:  # SASL lets a client wait for an empty challenge.
+            return b""
+        return await self.login.step(self.method, data)

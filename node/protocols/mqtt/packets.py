@@ -1,0 +1,228 @@
+"""Decodes the packets that clients send, and rejects those that the specifications forbid."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import NamedTuple
+
+from node.api.mqtt.model import SubscribeRequest
+from node.protocols.mqtt.fields import Properties, Property, Reader
+from node.protocols.mqtt.reasons import MqttError, Reason, malformed, protocol_error
+
+FILTERS_PER_PACKET_MAX = 1_000
+V3, V5 = 4, 5  # the protocol levels of MQTT 3.1.1 and 5.0
+
+
+class Kind(IntEnum):
+    CONNECT = 1
+    CONNACK = 2
+    PUBLISH = 3
+    PUBACK = 4
+    PUBREC = 5
+    PUBREL = 6
+    PUBCOMP = 7
+    SUBSCRIBE = 8
+    SUBACK = 9
+    UNSUBSCRIBE = 10
+    UNSUBACK = 11
+    PINGREQ = 12
+    PINGRESP = 13
+    DISCONNECT = 14
+    AUTH = 15
+
+
+class Publish(NamedTuple):
+    topic: str  # This is empty if an alias stands for it.
+    payload: bytes
+    qos: int
+    retain: bool
+    packet_id: int
+    properties: Properties
+    is_duplicate: bool = False
+
+
+class Connect(NamedTuple):
+    client_id: str
+    clean_start: bool
+    keep_alive_s: int
+    user: str | None
+    password: bytes | None
+    will: Publish | None
+    properties: Properties
+
+
+class Acknowledgement(NamedTuple):
+    """Represents PUBACK, PUBREC, PUBREL or PUBCOMP."""
+
+    kind: Kind
+    packet_id: int
+    reason: int
+
+
+class Subscribe(NamedTuple):
+    packet_id: int
+    requests: list[SubscribeRequest]
+
+
+class Unsubscribe(NamedTuple):
+    packet_id: int
+    filters: list[str]
+
+
+class Ping(NamedTuple):
+    pass
+
+
+class Disconnect(NamedTuple):
+    reason: int
+    properties: Properties
+
+
+class Auth(NamedTuple):
+    reason: int
+    properties: Properties
+
+
+Packet = Connect | Publish | Acknowledgement | Subscribe | Unsubscribe | Ping | Disconnect | Auth
+
+_OF_MESSAGE = (
+    Property.PAYLOAD_FORMAT,
+    Property.MESSAGE_EXPIRY,
+    Property.CONTENT_TYPE,
+    Property.RESPONSE_TOPIC,
+    Property.CORRELATION_DATA,
+)
+_OF_PUBLISH = (*_OF_MESSAGE, Property.TOPIC_ALIAS, Property.SUBSCRIPTION_ID)
+_OF_WILL = (*_OF_MESSAGE, Property.WILL_DELAY)
+_OF_AUTH = (Property.AUTHENTICATION_METHOD, Property.AUTHENTICATION_DATA, Property.REASON_STRING)
+_OF_CONNECT = (
+    Property.SESSION_EXPIRY,
+    Property.AUTHENTICATION_METHOD,
+    Property.AUTHENTICATION_DATA,
+    Property.REQUEST_PROBLEM_INFORMATION,
+    Property.REQUEST_RESPONSE_INFORMATION,
+    Property.RECEIVE_MAXIMUM,
+    Property.TOPIC_ALIAS_MAXIMUM,
+    Property.MAXIMUM_PACKET_SIZE,
+)
+_OF_DISCONNECT = (Property.SESSION_EXPIRY, Property.REASON_STRING, Property.SERVER_REFERENCE)
+_ACKNOWLEDGEMENTS = {0x40: Kind.PUBACK, 0x50: Kind.PUBREC, 0x62: Kind.PUBREL, 0x70: Kind.PUBCOMP}
+
+
+def protocol_level(reader: Reader) -> int:
+    """Reads the beginning of CONNECT, which decides how everything else is encoded."""
+    name, level = reader.binary(), reader.byte()
+    if name not in (b"MQTT", b"MQIsdp"):
+        raise malformed("the protocol is not MQTT")
+    if name != b"MQTT" or level not in (V3, V5):
+        text = f"the protocol level is {level}, and only MQTT 3.1.1 and 5.0 are supported"
+        raise MqttError(Reason.UNSUPPORTED_PROTOCOL_VERSION, text)
+    return level
+
+
+def decode_connect(reader: Reader, is_v5: bool) -> Connect:
+    flags, keep_alive_s = reader.byte(), reader.short()
+    will_qos = flags >> 3 & 3
+    if flags & 0x01 or will_qos == 3 or (flags & 0x38 and not flags & 0x04):
+        raise malformed(f"the connect flags 0x{flags:02X} are invalid")
+    if flags & 0xC0 == 0x40 and not is_v5:
+        raise malformed("a password needs a user name")
+    found = reader.properties(_OF_CONNECT) if is_v5 else {}
+    if Property.AUTHENTICATION_DATA in found and Property.AUTHENTICATION_METHOD not in found:
+        raise protocol_error("authentication data needs an authentication method")
+    client_id, will = reader.string(), None
+    if flags & 0x04:
+        of_will = reader.properties(_OF_WILL) if is_v5 else {}
+        will = Publish(reader.string(), reader.binary(), will_qos, bool(flags & 0x20), 0, of_will)
+    user = reader.string() if flags & 0x80 else None
+    password = reader.binary() if flags & 0x40 else None
+    reader.end()
+    return Connect(client_id, bool(flags & 0x02), keep_alive_s, user, password, will, found)
+
+
+def decode(first: int, reader: Reader, is_v5: bool) -> Packet:
+    """Decodes a packet that follows CONNECT. `first` is the first byte of its fixed header."""
+    if first >> 4 == Kind.PUBLISH:
+        return _publish(first, reader, is_v5)
+    packet: Packet
+    if (kind := _ACKNOWLEDGEMENTS.get(first)) is not None:
+        packet_id = reader.packet_id()
+        reason, _ = _outcome(reader, is_v5, (Property.REASON_STRING,))
+        packet = Acknowledgement(kind, packet_id, reason)
+    elif first == 0x82:
+        packet = _subscribe(reader, is_v5)
+    elif first == 0xA2:
+        packet = _unsubscribe(reader, is_v5)
+    elif first == 0xC0:
+        packet = Ping()
+    elif first == 0xE0:
+        packet = Disconnect(*_outcome(reader, is_v5, _OF_DISCONNECT))
+    elif first == 0xF0 and is_v5:
+        packet = Auth(*_outcome(reader, is_v5, _OF_AUTH))
+    elif first in (0x10, 0x20, 0x90, 0xB0, 0xD0):
+        raise protocol_error(f"a connected client cannot send {Kind(first >> 4).name}")
+    else:
+        raise malformed(f"no packet begins with 0x{first:02X}")
+    reader.end()
+    return packet
+
+
+def _publish(first: int, reader: Reader, is_v5: bool) -> Publish:
+    qos = first >> 1 & 3
+    if qos == 3 or (first & 0x08 and not qos):
+        raise malformed(f"the flags 0x{first & 0x0F:X} of PUBLISH are invalid")
+    topic = reader.string()
+    packet_id = reader.packet_id() if qos else 0
+    found = reader.properties(_OF_PUBLISH) if is_v5 else {}
+    if found and Property.SUBSCRIPTION_ID in found:
+        raise protocol_error("a client cannot publish with a subscription identifier")
+    return Publish(
+        topic, reader.rest(), qos, bool(first & 0x01), packet_id, found, bool(first & 0x08)
+    )
+
+
+def _outcome(reader: Reader, is_v5: bool, allowed: tuple[int, ...]) -> tuple[int, Properties]:
+    """Reads a reason code and properties, both of which may be omitted."""
+    if not (is_v5 and reader.has_more):
+        return 0, {}
+    return reader.byte(), reader.properties(allowed) if reader.has_more else {}
+
+
+def _subscribe(reader: Reader, is_v5: bool) -> Subscribe:
+    packet_id = reader.packet_id()
+    found = reader.properties((Property.SUBSCRIPTION_ID,)) if is_v5 else {}
+    requests: list[SubscribeRequest] = []
+    while _has_filter(reader, len(requests)):
+        topic_filter, options = reader.string(), reader.byte()
+        if options & (0xC0 if is_v5 else 0xFC):
+            raise malformed("a reserved bit of the subscription options is set")
+        if options & 3 == 3 or options >> 4 == 3:
+            raise protocol_error(f"the subscription options 0x{options:02X} are invalid")
+        request = SubscribeRequest(
+            topic_filter,
+            qos=options & 3,
+            no_local=bool(options & 0x04),
+            retain_as_published=bool(options & 0x08),
+            retain_handling=options >> 4,
+            identifier=found.get(Property.SUBSCRIPTION_ID, 0),
+        )
+        requests.append(request)
+    return Subscribe(packet_id, requests)
+
+
+def _unsubscribe(reader: Reader, is_v5: bool) -> Unsubscribe:
+    packet = Unsubscribe(reader.packet_id(), [])
+    if is_v5:
+        reader.properties(())
+    while _has_filter(reader, len(packet.filters)):
+        packet.filters.append(reader.string())
+    return packet
+
+
+def _has_filter(reader: Reader, count: int) -> bool:
+    if not (count or reader.has_more):
+        raise protocol_error("the packet has no topic filter")
+    if reader.has_more and count == FILTERS_PER_PACKET_MAX:
+        text = f"a packet can have at most {FILTERS_PER_PACKET_MAX} topic filters"
+        raise MqttError(Reason.QUOTA_EXCEEDED, text)
+    return reader.has_more

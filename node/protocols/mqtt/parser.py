@@ -1,0 +1,100 @@
+"""Splits a client's bytes into packets, without I/O."""
+
+from __future__ import annotations
+
+from node.protocols.mqtt.fields import Reader
+from node.protocols.mqtt.packets import V5, Packet, decode, decode_connect, protocol_level
+from node.protocols.mqtt.reasons import MqttError, Reason, malformed
+
+# A packet of this size still fits into a record of the default size, which repeats its topic.
+PACKET_BYTES_MAX = 1_000_000
+CONNECT_BYTES_MAX = 128 << 10  # This also bounds each AUTH packet of the login.
+_PINGREQ = b"\xc0\x00"
+_PASSED_PACKETS_MAX = 1_024  # in one search for a ping
+
+
+class PacketParser:
+    """Implements `Parser`. It learns the protocol version from CONNECT, which must come first."""
+
+    def __init__(self) -> None:
+        self.level = 0  # This stays 0 until a supported version is known.
+        self.bytes_max = CONNECT_BYTES_MAX
+        # These describe the packet that is incomplete, or else the one that was returned last.
+        self.first_byte = self.packet_bytes = 0
+        self._buffer = bytearray()
+        self._searched = 0  # No ping begins before this position, at which a packet does.
+
+    @property
+    def size(self) -> int:
+        return len(self._buffer)
+
+    def feed(self, data: bytes) -> None:
+        self._buffer += data
+
+    def clear(self) -> None:
+        self._buffer, self._searched = bytearray(), 0
+
+    def next_packet(self) -> Packet | None:
+        """Returns None if the next packet is incomplete. Raises MqttError."""
+        buffer, self.packet_bytes = self._buffer, 0
+        if len(buffer) < 2:
+            return None
+        self.first_byte = first = buffer[0]
+        if not self.level and first != 0x10:
+            raise malformed("the first packet is not CONNECT")
+        start, length = (2, buffer[1]) if buffer[1] < 0x80 else self._long_length(0)
+        if not start:
+            return None
+        self.packet_bytes = end = start + length
+        if end > self.bytes_max:
+            text = f"the packet has {end} bytes, and the limit is {self.bytes_max}"
+            raise MqttError(Reason.PACKET_TOO_LARGE, text)
+        if len(buffer) < end:
+            return None
+        reader = Reader(bytes(buffer[start:end]))
+        del buffer[:end]
+        self._searched = 0
+        if self.level:
+            return decode(first, reader, self.level == V5)
+        self.level = protocol_level(reader)
+        return decode_connect(reader, self.level == V5)
+
+    @property
+    def is_searched(self) -> bool:
+        """Returns whether `take_ping` can find nothing without further input."""
+        return not self._size_at(self._searched)
+
+    def take_ping(self) -> bool:
+        """Removes a PINGREQ from behind other packets. Each call searches a little further."""
+        for _ in range(_PASSED_PACKETS_MAX):
+            if self._buffer.startswith(_PINGREQ, at := self._searched):
+                del self._buffer[at : at + len(_PINGREQ)]
+                return True
+            if not (size := self._size_at(at)):
+                break
+            self._searched += size
+        return False
+
+    def _size_at(self, at: int) -> int:
+        """Returns 0 if the header is incomplete or malformed, which `next_packet` reports later."""
+        if len(self._buffer) < at + 2:
+            return 0
+        if (length := self._buffer[at + 1]) < 0x80:
+            return 2 + length
+        try:
+            return sum(self._long_length(at))
+        except MqttError:
+            return 0
+
+    def _long_length(self, at: int) -> tuple[int, int]:
+        """Returns the size of the fixed header, or 0 if it is incomplete, and that of the rest."""
+        length = 0
+        for place, byte in enumerate(self._buffer[at + 1 : at + 5]):
+            length |= (byte & 0x7F) << 7 * place
+            if byte < 0x80:
+                if not byte and self.level == V5:  # MQTT 3.1.1 tolerates padding.
+                    raise malformed("the remaining length is not in its shortest form")
+                return place + 2, length
+        if len(self._buffer) >= at + 5:
+            raise malformed("the remaining length has more than four bytes")
+        return 0, 0

@@ -1,0 +1,264 @@
+"""Executes the packets of a connected client, and sends its deliveries."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Coroutine
+from typing import Any, NamedTuple
+
+from node.api.mqtt.client import MqttClient
+from node.api.mqtt.model import MqttMessage, SubscribeRequest
+from node.base.filters.topic_filters import (
+    TOPIC_BYTES_MAX,
+    TOPIC_LEVELS_MAX,
+    filter_fault,
+    split_shared,
+)
+from node.base.rpc.errors import RequestRefused
+from node.protocols.mqtt.encoder import PINGRESP, Encoder
+from node.protocols.mqtt.handshake import RECEIVE_MAX
+from node.protocols.mqtt.host import Host
+from node.protocols.mqtt.messages import TopicAliases, message_in, ttl_ms_of
+from node.protocols.mqtt.packets import (
+    Acknowledgement,
+    Kind,
+    Packet,
+    Publish,
+    Subscribe,
+    Unsubscribe,
+)
+from node.protocols.mqtt.reasons import MqttError, Reason, error_of, protocol_error
+
+# The later packets of a connection wait for such a coroutine.
+Blocking = Coroutine[Any, Any, None]
+
+_DELIVERIES_PER_TURN = 512
+_PROPERTIES_PER_DELIVERY = 8  # This many cost as much as a delivery.
+_NOT_FOUND = MqttError(Reason.PACKET_IDENTIFIER_NOT_FOUND, "")
+
+
+class _Answer(NamedTuple):
+    """Stands for the reply to a PUBLISH or PUBREL. A message of QoS 0 has no kind of reply."""
+
+    outcome: asyncio.Future[Any] | MqttError | None
+    kind: Kind | None
+    packet_id: int
+    size: int
+
+
+class Session:
+    """Starts messages in the order of their arrival, and acknowledges them in that order."""
+
+    def __init__(self, connection: Host, client: MqttClient, encoder: Encoder) -> None:
+        self.client = client
+        self.answers: deque[_Answer] = deque()
+        self._connection = connection
+        self._encoder = encoder
+        self._wall_ms = connection.server.node.wall_ms
+        self._aliases = TopicAliases()
+        self._is_subscribing = False  # Clients expect SUBACK before the first message.
+        self._unreleased: set[int] = set()  # In MQTT 5.0, these count toward RECEIVE_MAX.
+
+    def execute(self, packet: Packet, size: int) -> Blocking | None:
+        """Raises MqttError or RequestRefused, either of which ends the connection."""
+        if isinstance(packet, Publish):
+            return self._publish(packet, size)
+        self.client.check_held()
+        if isinstance(packet, Acknowledgement):
+            return self._acknowledge(packet)
+        if isinstance(packet, Subscribe):
+            return self._subscribe(packet)
+        if isinstance(packet, Unsubscribe):
+            return self._unsubscribe(packet)
+        self._connection.send(PINGRESP)
+        return None
+
+    # --- messages from the client
+
+    def _publish(self, packet: Publish, size: int) -> Blocking | None:
+        topic, expires_at_ms = packet.topic, 0
+        if packet.properties:
+            topic = self._aliases.topic_of(packet)
+            expires_at_ms = (ttl_ms := ttl_ms_of(packet)) and self._wall_ms() + ttl_ms
+        if packet.qos and self._encoder.is_v5:
+            self._count_unreleased(packet)
+        try:
+            message = message_in(packet, topic, self.client.client_id, expires_at_ms)
+            is_repeat = packet.qos == 2 and self.client.is_repeat(
+                packet.packet_id, packet.is_duplicate
+            )
+            if not (is_repeat or self.client.admit_quickly(message)):
+                return self._publish_later(packet, message, size)
+            self._start(packet, message, size)
+        except (MqttError, RequestRefused) as failure:
+            self._expect(packet, error_of(failure), size)
+        return None
+
+    async def _publish_later(self, packet: Publish, message: MqttMessage, size: int) -> None:
+        try:
+            await self.client.admit(message)
+            self._start(packet, message, size)
+        except RequestRefused as refused:
+            self._expect(packet, error_of(refused), size)
+
+    def _start(self, packet: Publish, message: MqttMessage, size: int) -> None:
+        outcome = self.client.publish(message, packet.packet_id, packet.is_duplicate)
+        self._expect(packet, outcome, size)
+
+    def _count_unreleased(self, packet: Publish) -> None:
+        """Other messages beyond the limit only have to wait, which suits clients that ignore it."""
+        if len(self._unreleased) >= RECEIVE_MAX and packet.packet_id not in self._unreleased:
+            text = f"more than {RECEIVE_MAX} messages are unacknowledged"
+            raise MqttError(Reason.RECEIVE_MAXIMUM_EXCEEDED, text)
+        if packet.qos == 2:
+            self._unreleased.add(packet.packet_id)
+
+    def _expect(
+        self, packet: Publish, outcome: asyncio.Future[Any] | MqttError | None, size: int
+    ) -> None:
+        if packet.qos or outcome is not None:
+            kind = (None, Kind.PUBACK, Kind.PUBREC)[packet.qos]
+            if isinstance(outcome, MqttError) and not self._can_answer(kind, outcome):
+                raise outcome
+            self._add(_Answer(outcome, kind, packet.packet_id, size))
+
+    def _add(self, answer: _Answer) -> None:
+        self.answers.append(answer)
+        self._connection.intake.hold_command(answer.size)
+        if isinstance(answer.outcome, asyncio.Future):
+            answer.outcome.add_done_callback(self._on_outcome)
+        else:
+            self._send_answers()
+
+    def _on_outcome(self, outcome: asyncio.Future[Any]) -> None:
+        if not outcome.cancelled():
+            outcome.exception()  # The answer may have been abandoned.
+        was_full = len(self.answers) >= RECEIVE_MAX
+        self._send_answers()
+        if was_full or not (self.answers or self._connection.is_taking):
+            self._connection.advance_soon()
+
+    def _send_answers(self) -> None:
+        answers, connection = self.answers, self._connection
+        while answers:
+            outcome, kind, packet_id, size = answers[0]
+            if isinstance(outcome, asyncio.Future):
+                if not outcome.done():
+                    return
+                outcome = _error_in(outcome, kind)
+            answers.popleft()
+            connection.intake.hold_command(-size)
+            if outcome is not None and outcome is not _NOT_FOUND:
+                if not self._can_answer(kind, outcome):
+                    self.abandon_answers()  # A later one would overtake this message.
+                    connection.fail(outcome)
+                    return
+                connection.count_error(outcome)
+                self._unreleased.discard(packet_id)
+            if kind is not None:
+                connection.send(self._encoder.acknowledgement(kind, packet_id, outcome))
+
+    def _can_answer(self, kind: Kind | None, error: MqttError) -> bool:
+        return self._encoder.is_v5 and kind in (Kind.PUBACK, Kind.PUBREC) and error.is_answerable
+
+    def abandon_answers(self) -> None:
+        while self.answers:
+            self._connection.intake.hold_command(-self.answers.pop().size)
+
+    def _acknowledge(self, packet: Acknowledgement) -> Blocking | None:
+        kind, packet_id, reason = packet
+        if kind is Kind.PUBACK:
+            self.client.acknowledge(packet_id)
+        elif kind is Kind.PUBCOMP:
+            self.client.complete(packet_id)
+        elif kind is Kind.PUBREL:
+            if (storing := self.client.storing(packet_id)) is not None:
+                return self._release_later(storing, packet_id)
+            self._release(packet_id)
+        elif reason >= 0x80:
+            self.client.refuse(packet_id)
+        elif not self.client.mark_received(packet_id):
+            self._connection.send(self._encoder.acknowledgement(Kind.PUBREL, packet_id, _NOT_FOUND))
+        return None
+
+    def _release(self, packet_id: int) -> None:
+        self._unreleased.discard(packet_id)
+        self._add(_Answer(self.client.release(packet_id), Kind.PUBCOMP, packet_id, 0))
+
+    async def _release_later(self, storing: asyncio.Future[Any], packet_id: int) -> None:
+        await asyncio.wait([storing])
+        self._release(packet_id)
+
+    # --- subscriptions
+
+    def _subscribe(self, packet: Subscribe) -> Blocking:
+        faults = [_subscription_fault(request) for request in packet.requests]
+        valid = [one for one, fault in zip(packet.requests, faults, strict=True) if fault is None]
+        self._is_subscribing = True
+        if not self.answers:
+            self.client.listen_early(valid)
+        return self._complete_subscribe(packet, valid, faults)
+
+    async def _complete_subscribe(
+        self, packet: Subscribe, valid: list[SubscribeRequest], faults: list[MqttError | None]
+    ) -> None:
+        outcomes = iter(await self.client.subscribe(valid))
+        results: list[int | MqttError] = []
+        for fault in faults:
+            if isinstance(outcome := fault or next(outcomes), int):
+                results.append(outcome)
+            elif (error := error_of(outcome)).is_answerable:
+                self._connection.count_error(error)
+                results.append(error)
+            else:
+                raise error
+        self._connection.send(self._encoder.outcomes(Kind.SUBACK, packet.packet_id, results))
+        self._is_subscribing = False
+        self._connection.wake()
+
+    async def _unsubscribe(self, packet: Unsubscribe) -> None:
+        existed = await self.client.unsubscribe(packet.filters)
+        results = [Reason.SUCCESS if one else Reason.NO_SUBSCRIPTION_EXISTED for one in existed]
+        self._connection.send(self._encoder.outcomes(Kind.UNSUBACK, packet.packet_id, results))
+
+    # --- messages to the client
+
+    def deliver(self) -> None:
+        """Sends what the session has ready, while the client reads it."""
+        connection, client, now_ms = self._connection, self.client, self._wall_ms()
+        left = _DELIVERIES_PER_TURN
+        while connection.is_writable and not self._is_subscribing:
+            if left <= 0:
+                connection.wake()
+                return
+            if (delivery := client.next_delivery(now_ms)) is None:
+                return
+            left -= 1
+            if (message := delivery.message) is None:
+                connection.send(self._encoder.acknowledgement(Kind.PUBREL, delivery.packet_id))
+                continue
+            left -= len(message.user_properties) // _PROPERTIES_PER_DELIVERY
+            if packet := self._encoder.publish(delivery, now_ms):
+                connection.send(packet)
+            elif message.qos:  # The specification treats a message that is too large as delivered.
+                (client.acknowledge if message.qos == 1 else client.refuse)(delivery.packet_id)
+
+
+def _error_in(outcome: asyncio.Future[Any], kind: Kind | None) -> MqttError | None:
+    if outcome.cancelled():
+        return MqttError(Reason.SERVER_SHUTTING_DOWN, "the node is shutting down")
+    if (failure := outcome.exception()) is not None:
+        return error_of(failure)
+    return _NOT_FOUND if kind is Kind.PUBCOMP and not outcome.result() else None
+
+
+def _subscription_fault(request: SubscribeRequest) -> MqttError | None:
+    """Returns why a filter exceeds a limit. Raises MqttError if it violates the protocol."""
+    if fault := filter_fault(text := request.filter):
+        if len(text.encode()) > TOPIC_BYTES_MAX or text.count("/") >= TOPIC_LEVELS_MAX:
+            return MqttError(Reason.TOPIC_FILTER_INVALID, fault)
+        raise protocol_error(fault)
+    if request.no_local and split_shared(text)[0]:
+        raise protocol_error("a shared subscription cannot have the option No Local")
+    return None

@@ -1,0 +1,1 @@
+"""Copies from other brokers for mirrors, as a client of theirs."""

@@ -1,0 +1,212 @@
+"""Drains the queues of one virtual host of RabbitMQ."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import cast
+
+from node.api.broker import BrokerApi
+from node.api.mirrors.queue_sink import own_context
+from node.api.mirrors.sources import MirrorRun, SourceError
+from node.base.records.origin import exchange_field
+from node.base.rpc.errors import bad_request
+from node.protocols.amqp import methods as m
+from node.protocols.amqp.content import PartialMessage
+from node.protocols.amqp.envelopes import open_envelope
+from node.protocols.amqp.errors import AmqpError
+from node.protocols.amqp.options import FRAME_BYTES_MAX, MESSAGE_BYTES_MAX
+from node.protocols.amqp.properties import (
+    SHORT_STRING_BYTES_MAX,
+    BasicProperty,
+    join_properties,
+    split_properties,
+)
+from node.protocols.amqp.tables import MalformedTable, raw_fields
+from node.protocols.sources.drains.amqp_client import AmqpConnection
+from node.protocols.sources.drains.driver import DrainDriver
+from node.protocols.sources.drains.model import (
+    QueueReader,
+    SourceBroker,
+    SourceQueue,
+    TakenMessage,
+    plan_item,
+)
+from node.protocols.sources.drains.rabbitmq_management import RabbitmqManagement
+from quorumq.v1.mirrors_pb2 import MirrorPlanItem
+from quorumq.v1.records_pb2 import Record
+
+_TOPOLOGY_S = 30.0
+_COUNTING_S = 1.0
+# Quorum queues add these to a message that has returned, even if only a drain has held it.
+_DELIVERY_COUNTS = (b"x-delivery-count", b"x-acquired-count")
+
+
+class _Rabbitmq(SourceBroker):
+    PORTS = (5672, 5671)
+    OPTIONS = ("management", "message_ids")
+
+    def __init__(self, api: BrokerApi, run: MirrorRun) -> None:
+        super().__init__(api, run)
+        if len(self.path.encode()) > SHORT_STRING_BYTES_MAX:
+            raise bad_request("config.source", "has a virtual host of more than 255 bytes")
+        self._has_unique_ids = self.option("message_ids", "arbitrary", "unique") == "unique"
+        self._management = RabbitmqManagement(self)
+        self._imported: tuple[bytes, set[str]] | None = None  # the digest and the queues
+        self._compare_at = 0.0
+        self._notices: list[str] = []
+
+    async def log_in(self) -> None:
+        async with AmqpConnection.opened(self):
+            await self._management.definitions()
+
+    async def queues(self) -> list[SourceQueue]:
+        return await self._management.queues()
+
+    async def plan(self) -> AsyncGenerator[MirrorPlanItem, None]:
+        queues, definitions = await self.queues(), await self._management.definitions()
+        plan, report = await self._management.load(definitions, _names(queues), is_dry_run=True)
+        lacking: dict[tuple[str, str], str] = {}
+        for one in report.findings:
+            if one.level == "missing":
+                lacking.setdefault((one.kind, one.name), one.problem)
+        for queue in queues:
+            problem = lacking.pop(("queue", queue.name), "")
+            yield plan_item(queue._replace(obstacle=queue.obstacle or problem))
+        for (kind, name), problem in lacking.items():
+            yield MirrorPlanItem(kind=kind, name=name, obstacle=problem)
+        items = [one.item for one in plan.exchanges] + [one.item for one in plan.policies]
+        for kind, _, name in items + [one.item for one in plan.bindings]:
+            if (kind, name) not in lacking:
+                yield MirrorPlanItem(kind=kind, name=name)
+
+    async def copy_topology(self, queues: Sequence[SourceQueue]) -> list[str]:
+        names, now = _names(queues), asyncio.get_running_loop().time()
+        if self._imported is None or names != self._imported[1] or now >= self._compare_at:
+            definitions = await self._management.definitions()
+            if (state := (hashlib.sha256(definitions).digest(), names)) != self._imported:
+                _, report = await self._management.load(definitions, names, is_dry_run=False)
+                lacking = (one for one in report.findings if one.level == "missing")
+                self._notices = [f"{one.kind} {one.name}: {one.problem}" for one in lacking]
+            self._imported, self._compare_at = state, now + _TOPOLOGY_S
+        return self._notices.copy()
+
+    async def create(self, name: str) -> str:
+        if await self.api.queues.find(name, own_context(self.run)) is None:
+            self._imported = None  # The next listing repeats the import.
+        return name
+
+    @asynccontextmanager
+    async def reader(self, name: str, window: int) -> AsyncIterator[QueueReader]:
+        async with AmqpConnection.opened(self) as connection:
+            state = await connection.call(
+                m.QueueDeclare(queue=name, passive=True), m.QueueDeclareOk
+            )
+            if state.consumer_count:  # A quorum queue ignores the flag `exclusive`.
+                raise SourceError("the queue has other consumers at the source; move them first")
+            await connection.call(m.BasicQos(prefetch_count=window), m.BasicQosOk)
+            connection.tell(m.BasicConsume(queue=name, exclusive=True))
+            yield _AmqpReader(connection, name, state.message_count, self._has_unique_ids)
+
+
+class _AmqpReader(QueueReader):
+    def __init__(
+        self, connection: AmqpConnection, name: str, waiting: int, has_unique_ids: bool
+    ) -> None:
+        self.waiting = waiting
+        self._connection = connection
+        self._count = m.QueueDeclare(queue=name, passive=True)
+        self._has_unique_ids = has_unique_ids
+        self._early: deque[PartialMessage] = deque()  # These arrived during `is_empty`.
+        self._unanswered_counts = 0
+        self._count_at = 0.0
+
+    async def take(self, wait_s: float) -> TakenMessage | None:
+        while not self._early:
+            if (frame := await self._connection.receive(wait_s)) is None:
+                self.waiting = 0 if wait_s else self.waiting
+                return None
+            self._note(frame)
+        self.waiting = max(0, self.waiting - 1)
+        return _taken(self._early.popleft(), self._has_unique_ids)
+
+    async def keep(self, _messages: Sequence[TakenMessage]) -> None:
+        self._connection.check_open()
+
+    async def acknowledge(self, messages: Sequence[TakenMessage]) -> None:
+        tag = cast("int", messages[-1].receipt)
+        self._connection.tell(m.BasicAck(delivery_tag=tag, multiple=True))
+        if (now := asyncio.get_running_loop().time()) >= self._count_at:
+            self._count_at = now + _COUNTING_S
+            self._ask_for_count()
+
+    async def is_empty(self) -> bool:
+        """A count omits the messages on their way to this consumer. They precede the next count."""
+        for _ in range(2):
+            self._ask_for_count()
+            while self._unanswered_counts and not self._early:
+                self._note(await self._connection.answer())
+            if self.waiting or self._early:
+                return False
+        return True
+
+    def _ask_for_count(self) -> None:
+        self._connection.tell(self._count)
+        self._unanswered_counts += 1
+
+    def _note(self, frame: object) -> None:
+        if isinstance(frame, PartialMessage):
+            self._early.append(frame)
+        elif isinstance(frame, m.QueueDeclareOk):
+            self._unanswered_counts -= 1
+            self.waiting = frame.message_count
+
+
+def _taken(message: PartialMessage, has_unique_ids: bool) -> TakenMessage:
+    method = message.method
+    at = 5 + method[4]  # The tag follows the ids of the method and the consumer's name.
+    tag, is_redelivered, address = (
+        int.from_bytes(method[at : at + 8]),
+        method[at + 8],
+        method[at + 9 :],
+    )
+    if message.is_too_large:
+        text = f"its {message.body_size} bytes exceed the limit of {MESSAGE_BYTES_MAX}"
+        return TakenMessage(tag, obstacle=text)
+    if len(message.properties) > FRAME_BYTES_MAX:
+        return TakenMessage(tag, obstacle=f"its properties exceed {FRAME_BYTES_MAX} bytes")
+    try:
+        values = split_properties(message.properties)
+        if is_redelivered and (table := values.get(BasicProperty.HEADERS)):
+            kept = (raw for name, raw in raw_fields(table) if name not in _DELIVERY_COUNTS)
+            values[BasicProperty.HEADERS] = b"".join(kept)
+            if not values[BasicProperty.HEADERS]:
+                del values[BasicProperty.HEADERS]
+        envelope = open_envelope(
+            bytes(6) + address + bytes(1),  # as in basic.publish
+            join_properties(values),
+            user=values.get(BasicProperty.USER_ID, b"").decode(errors="replace"),
+            reply_address=lambda: None,
+        )
+    except (AmqpError, MalformedTable) as error:
+        return TakenMessage(tag, obstacle=f"it is invalid here: {error}")
+    record = Record.FromString(envelope.record_fields + exchange_field(envelope.exchange))
+    record.value = bytes(message.body)
+    if has_unique_ids and (message_id := values.get(BasicProperty.MESSAGE_ID)):
+        # A message that returns through a dead-letter exchange has the same id and a new history.
+        identity = hashlib.blake2b(message_id + envelope.properties, digest_size=16)
+        record.dedup_id = identity.hexdigest()
+    return TakenMessage(tag, record)
+
+
+def _names(queues: Sequence[SourceQueue]) -> set[str]:
+    return {queue.name for queue in queues if not queue.obstacle}
+
+
+class AmqpSource(DrainDriver):
+    """Serves amqp://HOST:PORT/VHOST."""
+
+    BROKER = _Rabbitmq

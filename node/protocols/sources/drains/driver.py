@@ -1,0 +1,111 @@
+"""Runs one drain for each queue that a mirror selects."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
+from typing import ClassVar
+
+from cluster.tasks import TaskGroup
+from node.api.broker import BrokerApi
+from node.api.mirrors.sources import NOTHING_MATCHES, MirrorRun, SourceError
+from node.base.rpc.errors import bad_request
+from node.protocols.sources.drains.model import FAILURES, SourceBroker, SourceQueue
+from node.protocols.sources.drains.queue_drain import QueueDrain
+from quorumq.v1.mirrors_pb2 import MirrorPlanItem
+
+QUEUES_MAX = 1_000  # Each has a connection to the source.
+_OPENING_MAX = 8
+_LISTING_S, _PROMOTING_LISTING_S = 5.0, 1.0
+
+
+class DrainDriver:
+    """Implements SourceDriver for the broker that a subclass names."""
+
+    BROKER: ClassVar[type[SourceBroker]]
+
+    def __init__(self, api: BrokerApi) -> None:
+        self._api = api
+
+    async def check(self, run: MirrorRun) -> str:
+        for name in ("namespaces", "include_security", "replication_factor"):
+            if getattr(run.config, name):
+                raise bad_request(f"config.{name}", "does not apply to a mirror that drains queues")
+        broker = self.BROKER(self._api, run)
+        try:
+            await broker.log_in()
+            await broker.queues()
+        except SourceError as error:
+            raise SourceError(broker.problem_of(error)) from None
+        return ""
+
+    async def plan(self, run: MirrorRun) -> AsyncGenerator[MirrorPlanItem, None]:
+        broker = self.BROKER(self._api, run)
+        try:
+            async with aclosing(broker.plan()) as items:
+                async for item in items:
+                    yield item
+        except SourceError as error:
+            raise SourceError(broker.problem_of(error)) from None
+
+    async def copy(self, run: MirrorRun) -> None:
+        if not run.config.drain:
+            raise SourceError("the mirror was created without the permission to drain its source")
+        async with TaskGroup("drains") as tasks:
+            await _Drains(self.BROKER(self._api, run), tasks).follow_source()
+            tasks.cancel()
+
+    async def forget(self, run: MirrorRun) -> None:
+        """Does nothing, because a drain creates nothing at its source."""
+
+
+class _Drains:
+    """The drains continue while the queues cannot be listed."""
+
+    def __init__(self, broker: SourceBroker, tasks: TaskGroup) -> None:
+        self._broker = broker
+        self._tasks = tasks
+        self._opening = asyncio.Semaphore(_OPENING_MAX)
+        self._running: dict[str, tuple[QueueDrain, asyncio.Task[None]]] = {}
+
+    async def follow_source(self) -> None:
+        """Returns when a planned promotion finds all queues empty."""
+        broker, run = self._broker, self._broker.run
+        while True:
+            try:
+                queues = await broker.queues()
+                notices = await broker.copy_topology(queues)
+                notices += (f"{q.name} is left out: {q.obstacle}" for q in queues if q.obstacle)
+                run.whole.notice = _summary(notices if queues else [NOTHING_MATCHES, *notices])
+                self._follow([queue for queue in queues if not queue.obstacle])
+                await asyncio.sleep(0)  # The new drains now show their lag.
+                run.whole.is_copying = False
+            except FAILURES as error:
+                run.whole.fail(broker.problem_of(error), run.context.now_ms())
+            else:
+                run.whole.problem, run.whole.behind_since_ms = "", None
+                if run.is_draining and all(one.is_done for one, _ in self._running.values()):
+                    return
+            is_urgent = run.is_draining or run.whole.problem
+            await asyncio.sleep(_PROMOTING_LISTING_S if is_urgent else _LISTING_S)
+
+    def _follow(self, queues: Sequence[SourceQueue]) -> None:
+        for name in self._running.keys() - {queue.name for queue in queues}:
+            self._running.pop(name)[1].cancel()
+        for queue in queues:
+            if queue.name in self._running:
+                self._running[queue.name][0].listed(queue)
+            elif len(self._running) < QUEUES_MAX:
+                drain = QueueDrain(self._broker, queue, self._opening)
+                self._running[queue.name] = drain, self._tasks.start(drain.run(), name="queue")
+        if len(queues) > QUEUES_MAX:
+            raise SourceError(
+                f"it selects {len(queues)} queues and drains only {QUEUES_MAX}; divide them among"
+                " several mirrors with patterns"
+            )
+
+
+def _summary(notices: Sequence[str], shown: int = 5) -> str:
+    more = [f"a dry run lists {len(notices) - shown} more"] * (len(notices) > shown)
+    return "; ".join([*(notice.rstrip(".") for notice in notices[:shown]), *more])

@@ -1,0 +1,136 @@
+"""Defines what each kind of source gives to the common drain loop."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass, field
+from typing import ClassVar, NamedTuple
+from urllib.parse import unquote, urlsplit
+
+from node.api.broker import BrokerApi
+from node.api.mirrors.sources import MirrorRun, SourceError
+from node.api.mirrors.tls import ssl_context
+from node.base.rpc.errors import RequestRefused, bad_request
+from quorumq.v1.mirrors_pb2 import MirrorPlanItem
+from quorumq.v1.records_pb2 import Record
+
+
+class SourceQueue(NamedTuple):
+    """Describes a queue at the source. One with an `obstacle` is left alone."""
+
+    name: str
+    messages: int = 0  # if the listing tells
+    detail: str = ""
+    obstacle: str = ""
+
+
+@dataclass(slots=True)
+class TakenMessage:
+    """Holds a message that the source still has. With an `obstacle`, its record is empty.
+
+    The record has a dedup id only if the source never gives that id to another message.
+    """
+
+    receipt: object
+    record: Record = field(default_factory=Record)
+    sent_at_ms: int = 0
+    obstacle: str = ""
+
+
+class QueueReader(ABC):
+    """Consumes one queue. Its methods raise SourceError and UnstorableMessage."""
+
+    batch_bytes_max = 1 << 20
+    waiting = 0  # the messages that are known to follow those that were taken
+
+    @abstractmethod
+    async def take(self, wait_s: float) -> TakenMessage | None:
+        """Returns the next message, or None if there is none within this time."""
+
+    @abstractmethod
+    async def keep(self, messages: Sequence[TakenMessage]) -> None:
+        """Is called while messages cannot be stored. It fails if the source has taken them back."""
+
+    @abstractmethod
+    async def acknowledge(self, messages: Sequence[TakenMessage]) -> None:
+        """Removes the oldest messages that were taken. It may be repeated if it was cancelled."""
+
+    @abstractmethod
+    async def is_empty(self) -> bool:
+        """Asks the source, when all messages that were taken have been acknowledged."""
+
+
+class SourceBroker(ABC):
+    """Serves one run of a mirror. Its methods raise SourceError and RequestRefused."""
+
+    PORTS: ClassVar[tuple[int, int]]  # the defaults without and with TLS
+    OPTIONS: ClassVar[tuple[str, ...]]
+
+    def __init__(self, api: BrokerApi, run: MirrorRun) -> None:
+        self.api = api
+        self.run = run
+        self.tls = ssl_context(run)
+        address = urlsplit(run.config.source)
+        try:
+            self.port = address.port or self.PORTS[self.tls is not None]
+        except ValueError:
+            self.port = 0
+        if not (address.hostname and self.port) or "," in address.netloc or address.query:
+            raise bad_request("config.source", f"must have the form {address.scheme}://HOST:PORT")
+        self.host, self.path = address.hostname, unquote(address.path[1:])
+        for name in run.config.options.keys() - self.OPTIONS:
+            known = ", ".join(self.OPTIONS)
+            raise bad_request("config.options", f"has {name[:100]!r}; this source knows {known}")
+
+    def option(self, name: str, *choices: str) -> str:
+        """The first of the choices is the default."""
+        value = self.run.config.options.get(name, choices[0] if choices else "")
+        if choices and value not in choices:
+            raise bad_request("config.options", f"{name} must be {' or '.join(choices)}")
+        return value
+
+    def url(self, port: int) -> str:
+        host = f"[{self.host}]" if ":" in self.host else self.host
+        return f"{'https' if self.tls else 'http'}://{host}:{port}"
+
+    def problem_of(self, error: Exception) -> str:
+        """A source's error may quote the login."""
+        text = error.error.message if isinstance(error, RequestRefused) else str(error)
+        for secret in filter(None, (self.run.secrets.password, self.run.secrets.token)):
+            text = text.replace(secret, "***")
+        return text[:1_000]
+
+    @abstractmethod
+    async def log_in(self) -> None:
+        """Checks the login, and that the source is not this cluster."""
+
+    @abstractmethod
+    async def queues(self) -> list[SourceQueue]:
+        """Returns the queues that the mirror selects."""
+
+    @abstractmethod
+    def plan(self) -> AsyncGenerator[MirrorPlanItem, None]:
+        """See SourceDriver."""
+
+    async def copy_topology(self, _queues: Sequence[SourceQueue]) -> list[str]:
+        """Follows each listing. Returns what the operator should know about the topology."""
+        return []
+
+    @abstractmethod
+    async def create(self, name: str) -> str:
+        """Creates a queue here unless it exists, and returns the name that it has here."""
+
+    @abstractmethod
+    def reader(self, name: str, window: int) -> AbstractAsyncContextManager[QueueReader]:
+        """The reader holds at most `window` messages, which return to the source at its exit."""
+
+
+def plan_item(queue: SourceQueue) -> MirrorPlanItem:
+    return MirrorPlanItem(
+        kind="queue", name=queue.name, detail=queue.detail, obstacle=queue.obstacle
+    )
+
+
+FAILURES = (SourceError, RequestRefused)

@@ -1,0 +1,181 @@
+"""Moves the messages of one queue in order, and acknowledges each after its commit here.
+
+A source may drop a message that has returned to it too often: RabbitMQ's quorum queues do so after
+20 returns. So a drain holds its messages while the queue here refuses them, reconnects only when
+there is room, and does not take an unstorable message again by itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from contextlib import AsyncExitStack, suppress
+
+from node.api.mirrors.queue_sink import QueueSink, UnstorableMessage
+from node.api.mirrors.sources import Progress
+from node.base.background.timing import QUICK_RETRY_S, SLOW_RETRY_S, backoff_s, wait_at_most
+from node.base.rpc.errors import RequestRefused
+from node.protocols.sources.drains.model import (
+    FAILURES,
+    QueueReader,
+    SourceBroker,
+    SourceQueue,
+    TakenMessage,
+)
+
+logger = logging.getLogger(__name__)
+
+WINDOW, BATCH_MAX = 400, 200
+# A drain that a limit may slow down holds fewer messages than a quorum queue allows returns.
+LIMITED_WINDOW = 10
+_IDLE_S, _PROMOTING_IDLE_S = 20.0, 1.0
+_FINISH_S = 3.0
+_RECONNECT_S_MAX = 5.0
+_QUIET_FAILURES = 4  # A shorter obstacle is no problem yet.
+
+
+class QueueDrain:
+    """Runs until it is cancelled."""
+
+    def __init__(
+        self, broker: SourceBroker, queue: SourceQueue, opening: asyncio.Semaphore
+    ) -> None:
+        self._broker = broker
+        self._run = broker.run
+        self._queue = queue
+        self._opening = opening
+        self._part = Progress(queue.name, self._run.context.now_ms(), queue.messages)
+        self._sink: QueueSink | None = None
+        self._is_reading = self._is_empty = self._was_refused = False
+        self._failures = 0
+
+    @property
+    def is_done(self) -> bool:
+        """The listing also counts the messages that other clients hold."""
+        return self._is_empty and not self._queue.messages
+
+    def listed(self, queue: SourceQueue) -> None:
+        self._queue = queue
+        if queue.messages and not self._is_reading:
+            self._part.lag_records = queue.messages
+
+    async def run(self) -> None:
+        with self._run.showing(self._part):
+            while True:
+                try:
+                    await self._connect_and_drain()
+                except UnstorableMessage as error:
+                    self._part.lag_records = max(1, self._part.lag_records)
+                    self._fail(
+                        f"a message stays at the source and stops the queue, because {error};"
+                        " remove it or the cause, and resume the mirror"
+                    )
+                    await asyncio.Event().wait()
+                except FAILURES as error:
+                    self._failures += 1
+                    self._fail(self._broker.problem_of(error))
+                    await asyncio.sleep(backoff_s(self._failures, QUICK_RETRY_S, _RECONNECT_S_MAX))
+
+    def _fail(self, problem: str) -> None:
+        if problem != self._part.problem:
+            logger.warning("mirror %s, queue %r: %s", self._run.row.name, self._queue.name, problem)
+        self._part.fail(problem, self._run.context.now_ms())
+
+    async def _connect_and_drain(self) -> None:
+        broker, name = self._broker, self._queue.name
+        async with AsyncExitStack() as stack:
+            async with self._opening:
+                name_here = await broker.create(name)
+                self._sink = sink = self._sink or QueueSink(broker.api, self._run, name_here)
+                if self._was_refused:
+                    await sink.require_room()
+                is_limited = await sink.has_limit() or self._run.config.bytes_per_s
+                window = LIMITED_WINDOW if is_limited else WINDOW
+                reader = await stack.enter_async_context(broker.reader(name, window))
+            self._is_reading, self._part.problem = True, ""
+            try:
+                while True:
+                    await self._move_batch(reader, sink)
+            finally:
+                self._is_reading = self._is_empty = False
+
+    async def _move_batch(self, reader: QueueReader, sink: QueueSink) -> None:
+        part = self._part
+        if not (batch := await _take_batch(reader, 0)):
+            if not reader.waiting:
+                part.behind_since_ms, part.lag_records = None, 0
+            wait_s = _PROMOTING_IDLE_S if self._run.is_draining else _IDLE_S
+            batch = await _take_batch(reader, wait_s)
+        if not batch:
+            await self._note_idle(reader)
+            return
+        self._is_empty, part.notice = False, ""
+        now_ms = self._run.context.now_ms()
+        part.behind_since_ms = min(now_ms, batch[0].sent_at_ms or part.behind_since_ms or now_ms)
+        storable = batch[:-1] if batch[-1].obstacle else batch
+        moved = 0
+        while moved < len(storable):
+            part.lag_records = reader.waiting + len(batch) - moved
+            moved += await self._move_some(reader, sink, storable[moved:])
+        part.lag_records = reader.waiting + len(batch) - moved
+        if batch[-1].obstacle:
+            raise UnstorableMessage(batch[-1].obstacle)
+        self._failures = 0
+        # Waiting afterwards keeps the messages from being held meanwhile.
+        await self._run.spend(sum(one.record.ByteSize() for one in batch))
+
+    async def _note_idle(self, reader: QueueReader) -> None:
+        self._failures, self._part.lag_records = 0, reader.waiting
+        if self._run.is_draining and not self._is_empty:
+            self._is_empty = await reader.is_empty()
+            held = "the source has messages that are delayed, or that other consumers hold"
+            self._part.notice = "" if self._is_empty else held
+
+    async def _move_some(
+        self, reader: QueueReader, sink: QueueSink, messages: Sequence[TakenMessage]
+    ) -> int:
+        """Returns how many of the first messages have been moved, which is at least one."""
+        failures = 0
+        while True:
+            try:
+                fitting = await sink.fitting([one.record for one in messages])
+                moved = await _commit(reader, sink, messages[:fitting])
+            except RequestRefused as refused:
+                self._was_refused = True
+                if (failures := failures + 1) > _QUIET_FAILURES:
+                    self._fail(refused.error.message)
+                await asyncio.sleep(backoff_s(failures, QUICK_RETRY_S, SLOW_RETRY_S))
+                await reader.keep(messages)
+            else:
+                self._was_refused, self._part.problem = False, ""
+                return moved
+
+
+async def _take_batch(reader: QueueReader, wait_s: float) -> list[TakenMessage]:
+    """Only the last message can have an obstacle."""
+    batch, size = list[TakenMessage](), 0
+    while len(batch) < BATCH_MAX and size < reader.batch_bytes_max:
+        if (message := await reader.take(0 if batch else wait_s)) is None:
+            break
+        batch.append(message)
+        size += message.record.ByteSize()
+        if message.obstacle:
+            break
+    return batch
+
+
+async def _commit(reader: QueueReader, sink: QueueSink, messages: Sequence[TakenMessage]) -> int:
+    async def attempt() -> int:
+        stored = await sink.store([one.record for one in messages])
+        await reader.acknowledge(messages[:stored])
+        return stored
+
+    try:
+        return await attempt()
+    except asyncio.CancelledError:
+        # Each pause, promotion or other change of the mirror gets here. It must not leave messages
+        # on both sides.
+        with suppress(*FAILURES, UnstorableMessage):
+            await wait_at_most(_FINISH_S, attempt())
+        raise

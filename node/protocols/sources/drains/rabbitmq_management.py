@@ -1,0 +1,123 @@
+"""Reads the queues and the definitions of a virtual host, and imports the latter."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from base64 import b64encode
+from collections.abc import Callable, Collection
+from typing import Any
+from urllib.parse import quote, urlsplit
+
+from node.api.mirrors.queue_sink import own_context
+from node.api.mirrors.sources import SourceError
+from node.base.rpc.errors import bad_request
+from node.protocols.amqp.options import MESSAGE_BYTES_MAX
+from node.protocols.amqp.vhosts import vhost_of
+from node.protocols.http.rabbitmq.local_client import LocalClient
+from node.protocols.rabbitmq_import.applying import TopologyImporter
+from node.protocols.rabbitmq_import.definitions import DefinitionsFile, InvalidDefinitions
+from node.protocols.rabbitmq_import.plan import ImportPlan
+from node.protocols.rabbitmq_import.report import ImportReport
+from node.protocols.sources.drains.model import SourceBroker, SourceQueue
+from node.protocols.sources.drains.transport import HttpAnswer, http_request, http_session
+from quorumq.errors import QuorumqError
+
+_PORTS = (15672, 15671)
+_COLUMNS = "name,type,exclusive,auto_delete,messages,message_bytes,consumers"
+_SECTIONS = ("queues", "exchanges", "bindings", "policies", "parameters")
+
+
+class RabbitmqManagement:
+    """Its methods raise SourceError."""
+
+    def __init__(self, broker: SourceBroker) -> None:
+        self._broker = broker
+        self._run = broker.run
+        self._vhost = quote(broker.path or "/", safe="")
+        url = broker.option("management") or broker.url(_PORTS[broker.tls is not None])
+        if not url.startswith(("http://", "https://")) or "@" in urlsplit(url).netloc:
+            raise bad_request("config.options", "management must be a URL without a login")
+        self._url = url.rstrip("/")
+
+    async def queues(self) -> list[SourceQueue]:
+        items = await (await self._get(f"queues/{self._vhost}?columns={_COLUMNS}")).json()
+        if not isinstance(items, list):
+            raise SourceError(f"{self._url} is not RabbitMQ's management API")
+        return [_queue(item) for item in items if self._run.selection.has_name(item["name"])]
+
+    async def definitions(self) -> bytes:
+        return (await self._get(f"definitions/{self._vhost}")).body
+
+    async def load(
+        self, definitions: bytes, queues: Collection[str], *, is_dry_run: bool
+    ) -> tuple[ImportPlan, ImportReport]:
+        """Imports these queues with their bindings, and all exchanges and policies."""
+        context, report = own_context(self._run), ImportReport()
+        try:
+            plan = await asyncio.to_thread(_plan, definitions, queues, context.namespace, report)
+            client = LocalClient(self._broker.api, context)
+            await TopologyImporter(client, plan, report, is_dry_run=is_dry_run).run()
+        except (InvalidDefinitions, QuorumqError) as error:
+            raise SourceError(f"the topology cannot be imported: {error}") from None
+        return plan, report
+
+    async def _get(self, path: str) -> HttpAnswer:
+        user, secrets, headers = self._run.config.user, self._run.secrets, {}
+        if secrets.token:
+            headers["Authorization"] = f"Bearer {secrets.token}"
+        elif user:
+            login = b64encode(f"{user}:{secrets.password}".encode()).decode()
+            headers["Authorization"] = f"Basic {login}"
+        async with http_session(self._broker.tls) as session:
+            answer = await http_request(session, f"{self._url}/api/{path}", headers)
+        if answer.status != 200:
+            advice = "; the user needs the tag administrator" * (answer.status in (401, 403))
+            url = f"{self._url}/api/{path.partition('?')[0]}"
+            raise SourceError(f"{url} answers with status {answer.status}{advice}")
+        return answer
+
+
+def _queue(item: dict[str, Any]) -> SourceQueue:
+    messages, obstacle = int(item.get("messages") or 0), ""
+    if item.get("exclusive"):
+        obstacle = "it is exclusive to one connection"
+    elif item.get("type") == "stream":
+        obstacle = "it is a stream, from which consumers remove nothing"
+    elif item.get("auto_delete"):
+        obstacle = (
+            "it is auto-delete, and would vanish with its messages if the mirror disconnected"
+        )
+    elif item["name"].startswith("amq."):
+        obstacle = "its name was chosen by RabbitMQ, and is reserved here"
+    detail = f"{messages:,} messages"
+    if consumers := item.get("consumers"):
+        detail += f"; it is drained when its {consumers} consumers have left"
+    if int(item.get("message_bytes") or 0) > max(1, messages) * MESSAGE_BYTES_MAX:
+        detail += f"; it will stop at a message of more than {MESSAGE_BYTES_MAX} bytes"
+    return SourceQueue(item["name"], messages, detail, obstacle)
+
+
+def _plan(data: bytes, queues: Collection[str], namespace: str, report: ImportReport) -> ImportPlan:
+    """The items lose their virtual host, so that they belong to the mirror's namespace."""
+    try:
+        given = json.loads(data)
+        document = {
+            name: [{k: v for k, v in item.items() if k != "vhost"} for item in given.get(name, ())]
+            for name in _SECTIONS
+        }
+        document["queues"] = [one for one in document["queues"] if one["name"] in queues]
+        document["bindings"] = [
+            one
+            for one in document["bindings"]
+            if one["destination_type"] != "queue" or one["destination"] in queues
+        ]
+    except (ValueError, AttributeError, KeyError, TypeError) as error:
+        raise InvalidDefinitions(f"the definitions are malformed: {error!r}") from None
+    file = DefinitionsFile(json.dumps(document).encode(), vhost_of(namespace))
+    return ImportPlan(file, report, with_users=False, compiler=_refuse_pattern)
+
+
+def _refuse_pattern(pattern: str) -> Callable[[str], object]:
+    """The import reports such a policy. Its pattern has no step limit, and could stall the node."""
+    raise ValueError(pattern)

@@ -1,0 +1,206 @@
+"""Drains ActiveMQ over STOMP, with the listener's codec.
+
+ActiveMQ leaves out what STOMP cannot express, without any sign: the body of a map, stream or object
+message, and the group. A drain therefore stops at an empty body, and selects no grouped message.
+"""
+
+from __future__ import annotations
+
+import html
+import re
+from collections import deque
+from collections.abc import Sequence
+from contextlib import AbstractAsyncContextManager, suppress
+from functools import cached_property
+from typing import cast
+
+from node.api.mirrors.queue_sink import UnstorableMessage, refuse_own_cluster
+from node.api.mirrors.sources import SourceError
+from node.protocols.activemq.destinations.errors import DestinationError
+from node.protocols.activemq.destinations.message import BodyType
+from node.protocols.activemq.openwire.java_text import to_utf8
+from node.protocols.activemq.stomp.frames import (
+    HEARTBEAT,
+    FatalError,
+    Frame,
+    StompError,
+    Version,
+    encode_frame,
+)
+from node.protocols.activemq.stomp.messages import message_of
+from node.protocols.activemq.stomp.names import DestinationNames
+from node.protocols.activemq.stomp.parser import FrameParser
+from node.protocols.sources.drains.driver import DrainDriver
+from node.protocols.sources.drains.jms import (
+    ADVISORY_WAIT_S,
+    Activemq,
+    JmsConnection,
+    taken_message,
+)
+from node.protocols.sources.drains.model import TakenMessage
+from node.protocols.sources.drains.transport import ANSWER_S, HEARTBEAT_S, SourceConnection
+from quorumq.channel import CLUSTER_ID_HEADER
+
+_COMMANDS = {name: name for name in ("CONNECTED", "MESSAGE", "RECEIPT", "ERROR")}
+_ADVISORY = re.compile(
+    r"<destination[^<>]*>\s*<string>(?P<name>[^<]*)</string>.*<operationType>(?P<operation>\d)<",
+    re.DOTALL,
+)
+_ADVICE = "(openwire:// can copy it)"
+_OPAQUE = f"it may have a map, stream or object body, which STOMP cannot carry {_ADVICE}"
+_GROUPED = f"it has a JMSXGroupID, which ActiveMQ does not send over STOMP {_ADVICE}"
+
+
+class _StompConnection(SourceConnection[Frame]):
+    """Implements JmsConnection."""
+
+    HEARTBEAT = HEARTBEAT
+    _is_wary = False  # The source omits bodies and groups, and that is not accepted.
+    _queue = ""
+
+    @cached_property
+    def _parser(self) -> FrameParser:
+        return FrameParser(_COMMANDS)
+
+    @cached_property
+    def _early(self) -> deque[Frame]:
+        """Holds the messages that have arrived before a receipt."""
+        return deque()
+
+    async def announced(self, topic: str) -> list[str]:
+        headers = {"destination": f"/topic/{topic}", "transformation": "jms-advisory-xml"}
+        names: dict[str, bool] = {}
+        try:
+            for subscription in ("first", "second"):
+                await self._call("SUBSCRIBE", {"id": subscription, **headers})
+            while frame := await self._next(ANSWER_S if names else ADVISORY_WAIT_S):
+                if frame.headers.get("subscription") == "second":
+                    break
+                if (found := _ADVISORY.search(frame.body.decode(errors="replace"))) is None:
+                    raise SourceError("the source's advisories are unreadable")
+                names[html.unescape(found["name"])] = found["operation"] == "0"
+        except SourceError as error:
+            raise SourceError(f"{error}; name the queues in the option `queues`") from None
+        return [name for name, exists in names.items() if exists]
+
+    async def browse(self, queue: str, count: int) -> list[str]:
+        if count > 1:
+            await self._refuse_groups(queue)
+        return await self._browse(queue, count, {})
+
+    async def consume(self, queue: str, window: int) -> None:
+        await self._refuse_groups(queue)
+        self._queue = queue
+        headers = {"id": "0", "destination": f"/queue/{queue}", "ack": "client-individual"}
+        headers |= {"activemq.exclusive": "true", "activemq.prefetchSize": str(window)}
+        if self._is_wary:
+            headers["selector"] = "JMSXGroupID IS NULL"
+        await self._call("SUBSCRIBE", headers)
+
+    async def take(self, wait_s: float) -> TakenMessage | None:
+        try:
+            frame = await self._next(wait_s)
+        except UnstorableMessage as error:  # The messages before it are still moved.
+            return TakenMessage(None, obstacle=str(error))
+        if frame is None and wait_s and self._is_wary:
+            async with self.opened(self.broker) as other:
+                await other._refuse_groups(self._queue)
+        return None if frame is None else self._taken(frame, self._queue)
+
+    def acknowledge(self, messages: Sequence[TakenMessage]) -> None:
+        ids = ({"id": cast("str", message.receipt)} for message in messages)
+        self.send(b"".join(encode_frame("ACK", one, b"", Version.V1_2) for one in ids))
+
+    async def _next(self, wait_s: float) -> Frame | None:
+        return self._early.popleft() if self._early else await self.receive(wait_s)
+
+    async def _refuse_groups(self, queue: str) -> None:
+        if self._is_wary and await self._browse(queue, 1, {"selector": "JMSXGroupID IS NOT NULL"}):
+            raise UnstorableMessage(_GROUPED)
+
+    async def _browse(self, queue: str, count: int, headers: dict[str, str]) -> list[str]:
+        """After a full result, further messages may arrive, so the connection has no other use."""
+        name, found = f"browser{len(headers)}", list[str]()
+        headers = {"id": name, "destination": f"/queue/{queue}", "browser": "true", **headers}
+        self.send(encode_frame("SUBSCRIBE", headers, b"", Version.V1_2))
+        while len(found) < count:
+            frame = await self.answer()
+            if frame.headers.get("browser") == "end" and frame.headers.get("message-id") == "0":
+                await self._call("UNSUBSCRIBE", {"id": name})
+                break
+            found.append(self._taken(frame, queue).obstacle)
+        return found
+
+    def _taken(self, frame: Frame, queue: str) -> TakenMessage:
+        headers, names = frame.headers, DestinationNames("")
+        receipt, original = headers.pop("ack", ""), headers.pop("original-destination", None)
+        has_length = "content-length" in headers
+        is_hollow = self._is_wary and not (frame.body or has_length)
+        # quorumq marks such a body, and sends it in OpenWire's encoding.
+        is_marked = has_length and "transformation-error" in headers
+        if is_hollow or (is_marked and "transformation" not in headers):
+            return TakenMessage(receipt, obstacle=_OPAQUE)
+        headers["destination"] = f"/queue/{queue}"
+        try:
+            message = message_of(frame, names, headers.get("message-id", ""), 0)
+            message.original_destination = names.parse_reply_to(original) if original else None
+        except (StompError, DestinationError) as error:
+            return TakenMessage(receipt, obstacle=f"it is invalid here: {error}")
+        message.user_id = headers.get("JMSXUserID")
+        if message.body_type is BodyType.TEXT:
+            with suppress(ValueError):  # ActiveMQ sends the text of a JMS client in Java's UTF-8.
+                message.body = to_utf8(frame.body)
+        return taken_message(receipt, message)
+
+    async def _call(self, command: str, headers: dict[str, str]) -> None:
+        self.send(encode_frame(command, {**headers, "receipt": command}, b"", Version.V1_2))
+        while (frame := await self.answer()).command != "RECEIPT":
+            if command == "SUBSCRIBE":
+                self._early.append(frame)
+
+    async def _log_in(self) -> None:
+        broker, run, interval_ms = self.broker, self.broker.run, 1000 * HEARTBEAT_S
+        headers = {"accept-version": "1.2", "host": broker.path or broker.host}
+        headers["heart-beat"] = f"{4 * interval_ms},{2 * interval_ms}"
+        if (secret := run.secrets.password or run.secrets.token) or run.config.user:
+            headers |= {"login": run.config.user, "passcode": secret}
+        allows_loss = broker.option("allow_loss", "false", "true") == "true"
+        self.send(encode_frame("CONNECT", headers, b"", Version.V1_0))
+        server = (await self.answer()).headers
+        refuse_own_cluster(run, cluster_id := server.get(CLUSTER_ID_HEADER))
+        if server.get("server", "").startswith("ActiveMQ/"):
+            # It gives a text no content-length, even if that contains NUL.
+            self._parser.body_end = b"\0\n"
+        self._is_wary = cluster_id is None and not allows_loss
+        self._parser.version, self._parser.is_trusted = Version.V1_2, True
+
+    async def _log_out(self) -> None:
+        await self._call("DISCONNECT", {})
+
+    def _feed(self, data: bytes) -> None:
+        self._parser.feed(data)
+
+    def _parse(self) -> Frame | None:
+        try:
+            frame = self._parser.next_frame()
+        except FatalError as error:
+            if self._parser.is_trusted and "limit" in str(error):
+                raise UnstorableMessage(str(error)) from None
+            raise SourceError(f"the source does not speak STOMP here: {error}") from None
+        if frame is not None and frame.command == "ERROR":
+            raise SourceError(f"the source says: {frame.headers.get('message', 'error')}")
+        return frame
+
+
+class _StompBroker(Activemq):
+    PORTS = (61613, 61612)
+    OPTIONS = ("queues", "allow_loss")
+
+    def connected(self) -> AbstractAsyncContextManager[JmsConnection]:
+        return _StompConnection.opened(self)
+
+
+class StompSource(DrainDriver):
+    """Serves stomp://HOST:PORT."""
+
+    BROKER = _StompBroker

@@ -1,0 +1,169 @@
+"""Carries the frames and the HTTP requests of a drain to its source."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import ssl
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
+from typing import Any, ClassVar, Generic, NamedTuple, Self, TypeVar
+
+import aiohttp
+
+from node.api.mirrors.queue_sink import UnstorableMessage
+from node.api.mirrors.sources import SourceError
+from node.base.background.timing import wait_at_most
+from node.protocols.sources.drains.model import SourceBroker
+
+HEARTBEAT_S = 5
+ANSWER_S = 30.0
+_CONNECT_S, _GOODBYE_S = 10.0, 2.0
+_SILENCE_S_MAX = 45.0
+_READ_BYTES = 256 << 10
+_RESPONSE_BYTES_MAX = 256 << 20
+_QUICK_JSON_BYTES = 256 << 10
+
+F = TypeVar("F")
+
+
+class SourceConnection(ABC, Generic[F]):
+    """Speaks a protocol whose frames have the type F. Its methods raise SourceError.
+
+    It reads only when it is asked for a frame, so that large messages wait at the source.
+    """
+
+    HEARTBEAT: ClassVar[bytes]
+
+    def __init__(
+        self, broker: SourceBroker, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        self.broker = broker
+        self._reader, self._writer = reader, writer
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+        self._silent_s = 0.0
+
+    @classmethod
+    @asynccontextmanager
+    async def opened(cls, broker: SourceBroker) -> AsyncIterator[Self]:
+        try:
+            async with asyncio.timeout(_CONNECT_S):
+                reader, writer = await asyncio.open_connection(
+                    broker.host, broker.port, ssl=broker.tls, limit=_READ_BYTES
+                )
+        except (OSError, UnicodeError) as error:
+            raise SourceError(f"cannot connect to the source: {_reason(error)}") from None
+        connection = cls(broker, reader, writer)
+        try:
+            await connection._log_in()
+            connection._timer = connection._loop.call_later(HEARTBEAT_S, connection._beat)
+            yield connection
+        finally:
+            await connection._close()
+
+    @abstractmethod
+    async def _log_in(self) -> None: ...
+
+    @abstractmethod
+    async def _log_out(self) -> None:
+        """Returns when the source has processed all acknowledgements."""
+
+    @abstractmethod
+    def _feed(self, data: bytes) -> None: ...
+
+    @abstractmethod
+    def _parse(self) -> F | None:
+        """Returns None if the next frame is incomplete. It raises the source's errors."""
+
+    def send(self, data: bytes) -> None:
+        self.check_open()
+        self._writer.write(data)
+
+    def check_open(self) -> None:
+        if self._writer.is_closing():
+            raise SourceError("the connection to the source was lost")
+
+    async def receive(self, wait_s: float) -> F | None:
+        until = self._loop.time() + wait_s
+        while (frame := self._parse()) is None:
+            began = self._loop.time()
+            try:
+                async with asyncio.timeout_at(until) as limit:
+                    data = await self._reader.read(_READ_BYTES)
+            except OSError as error:
+                if not limit.expired():
+                    text = f"the connection to the source was lost: {_reason(error)}"
+                    raise SourceError(text) from None
+                self._silent_s += self._loop.time() - began
+                if self._silent_s > _SILENCE_S_MAX:
+                    raise SourceError("the source has stopped answering") from None
+                return None
+            if not data:
+                raise SourceError("the source has closed the connection")
+            self._silent_s = 0.0
+            self._feed(data)
+        return frame
+
+    async def answer(self) -> F:
+        if (frame := await self.receive(ANSWER_S)) is None:
+            raise SourceError("the source does not answer; check its port and whether it uses TLS")
+        return frame
+
+    def _beat(self) -> None:
+        if not self._writer.is_closing():
+            self._writer.write(self.HEARTBEAT)
+            self._timer = self._loop.call_later(HEARTBEAT_S, self._beat)
+
+    async def _close(self) -> None:
+        try:
+            if self._timer is not None:
+                self._timer.cancel()
+                with suppress(SourceError, UnstorableMessage):
+                    await wait_at_most(_GOODBYE_S, self._log_out())
+        finally:
+            self._writer.transport.abort()
+
+
+class HttpAnswer(NamedTuple):
+    status: int
+    headers: Mapping[str, str]
+    body: bytes
+
+    async def json(self) -> Any:
+        """Returns None if the body is not JSON."""
+        with suppress(ValueError, RecursionError):
+            if len(self.body) <= _QUICK_JSON_BYTES:
+                return json.loads(self.body)
+            return await asyncio.to_thread(json.loads, self.body)
+        return None
+
+
+def http_session(tls: ssl.SSLContext | None) -> aiohttp.ClientSession:
+    """The session takes no proxy and no login from the environment."""
+    timeout = aiohttp.ClientTimeout(total=ANSWER_S, connect=_CONNECT_S)
+    connector = aiohttp.TCPConnector(ssl=tls or True)
+    return aiohttp.ClientSession(connector=connector, timeout=timeout, trust_env=False)
+
+
+async def http_request(
+    session: aiohttp.ClientSession, url: str, headers: Mapping[str, str], data: bytes | None = None
+) -> HttpAnswer:
+    """Follows no redirect, which would take the login elsewhere. Raises SourceError."""
+    method, body = "GET" if data is None else "POST", bytearray()
+    try:
+        async with session.request(
+            method, url, headers=headers, data=data, allow_redirects=False
+        ) as response:
+            async for piece in response.content.iter_any():
+                body += piece
+                if len(body) > _RESPONSE_BYTES_MAX:
+                    raise SourceError(f"the response has more than {_RESPONSE_BYTES_MAX} bytes")
+            return HttpAnswer(response.status, response.headers, bytes(body))
+    except (aiohttp.ClientError, OSError, ValueError) as error:
+        raise SourceError(f"{url.partition('?')[0]} does not answer: {_reason(error)}") from None
+
+
+def _reason(error: Exception) -> str:
+    return str(error) or ("timeout" if isinstance(error, TimeoutError) else type(error).__name__)

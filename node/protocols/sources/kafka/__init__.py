@@ -1,0 +1,1 @@
+"""Mirrors the topics and consumer groups of a Kafka cluster."""

@@ -1,0 +1,148 @@
+"""Turns the fetched batches of a partition into stored ones with the same offsets.
+
+Small batches are merged, because each stored batch costs a replicated command. Markers, aborted
+records and compacted records become gaps within them.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from node.api.mirrors.log_sink import CopiedBatch
+from node.protocols.kafka.batches.batch_decoder import RUN_BYTES, FetchedBatchDecoder, stored_batch
+from node.protocols.kafka.batches.batch_format import (
+    CODEC_MASK,
+    CONTROL,
+    LOG_APPEND_TIME,
+    TRANSACTIONAL,
+    fetched_batches,
+)
+from node.protocols.kafka.batches.record_details import with_batch_codec
+from node.v1.wire_pb2 import OpaqueRecordList
+
+DECOMPRESSED_BYTES_MAX = 64 << 20  # of one batch of the source
+_MERGED_BYTES = 128 << 10
+_MERGED_MS = 1_000  # All records of a stored batch have one append time.
+_SPAN_MAX, _GAP_MAX = 16_384, 1 << 22  # offsets in a batch with records, and in one without
+_SMALL_BYTES, _BATCHES_PER_STEP = 2_048, 128
+_Steps = Iterator[tuple[list[int], list[bytes]]]
+_BATCH_BYTES, _RECORD_BYTES = 500, 32  # Their fixed costs equal those of so many bytes.
+
+
+class BatchConverter:
+    """Serves one response. `batches` has the result so far, each with its leader epoch."""
+
+    def __init__(self, position: int) -> None:
+        self.batches: list[tuple[int, CopiedBatch]] = []
+        self._base = position  # of the batch that is being built
+        self._end = position  # All offsets below it have been read.
+        self._offsets: list[int] = []
+        self._records: list[bytes] = []
+        self._size = self._codec = self._first_ms = self._last_ms = 0
+        self._epoch = -1
+        self._has_append_times = False
+        self._small: list[bytes] = []  # batches that are listed but not decoded yet
+        self._listed_end = self._small_first_ms = self._small_last_ms = 0
+
+    def steps(self, data: bytes, aborted: Iterable[Any]) -> Iterator[int]:
+        """Yields the cost of each step in bytes. Raises KafkaRefused, but keeps earlier records."""
+        upcoming = sorted(((one.first_offset, one.producer_id) for one in aborted), reverse=True)
+        aborting: set[int] = set()
+        for number, (base_offset, epoch, header, batch) in enumerate(fetched_batches(data), 1):
+            end = base_offset + header.last_offset_delta + 1
+            while upcoming and upcoming[-1][0] < end:
+                aborting.add(upcoming.pop()[1])
+            has_append_times = bool(header.attributes & LOG_APPEND_TIME)
+            if header.attributes & CONTROL:
+                has_append_times = self._has_append_times
+            if epoch != self._epoch or has_append_times != self._has_append_times:
+                yield from self._decode_small()
+                yield from self.flush()
+                self._epoch, self._has_append_times = epoch, has_append_times
+            is_aborted = header.attributes & TRANSACTIONAL and header.producer_id in aborting
+            if header.attributes & CONTROL:
+                aborting.discard(header.producer_id)
+            elif header.record_count > 0 and not is_aborted:
+                time_ms = header.max_timestamp_ms
+                is_small = len(batch) < _SMALL_BYTES and not header.attributes & CODEC_MASK
+                if not is_small or abs(time_ms - self._small_first_ms) > _MERGED_MS // 2:
+                    yield from self._decode_small()
+                if not is_small:
+                    steps = FetchedBatchDecoder(batch, header).record_steps(DECOMPRESSED_BYTES_MAX)
+                    yield from self._add_all(
+                        steps, base_offset, header.attributes & CODEC_MASK, time_ms
+                    )
+                elif self._small:
+                    self._small.append(batch)
+                    self._small_last_ms = max(self._small_last_ms, time_ms)
+                else:
+                    self._small, self._small_first_ms, self._small_last_ms = (
+                        [batch],
+                        time_ms,
+                        time_ms,
+                    )
+            self._listed_end = end
+            if number % _BATCHES_PER_STEP == 0:
+                yield from self._decode_small()
+                yield _BATCHES_PER_STEP * _BATCH_BYTES
+        yield from self._decode_small()
+
+    def _decode_small(self) -> Iterator[int]:
+        """Catches up with the batches that have been listed."""
+        if self._small:
+            small, self._small = self._small, []
+            steps = FetchedBatchDecoder().small_batch_steps(small)
+            yield from self._add_all(steps, 0, 0, self._small_last_ms)
+        self._end = max(self._end, self._listed_end)
+
+    def flush(self) -> Iterator[int]:
+        """Completes the batches for all that has been read."""
+        if self._records:
+            if self._codec:
+                self._records[0] = with_batch_codec(self._records[0], self._codec)
+            listed = OpaqueRecordList(records=self._records).SerializeToString()
+            batch = yield from stored_batch([listed], len(self._records), self._codec)
+            end = min(self._end, self._base + _SPAN_MAX)
+            times = self._last_ms, self._has_append_times
+            self._emit(CopiedBatch(self._base, end, self._offsets, batch, *times))
+            self._offsets, self._records, self._size = [], [], 0
+            yield len(listed)
+        while self._base < self._end:
+            self._emit(CopiedBatch(self._base, min(self._end, self._base + _GAP_MAX)))
+            yield _BATCH_BYTES
+
+    def _emit(self, batch: CopiedBatch) -> None:
+        self.batches.append((self._epoch, batch))
+        self._base = batch.next_offset
+
+    def _add_all(self, steps: _Steps, base_offset: int, codec: int, time_ms: int) -> Iterator[int]:
+        if self._records and (codec != self._codec or time_ms > self._first_ms + _MERGED_MS):
+            yield from self.flush()
+        self._codec = codec
+        for deltas, records in steps:
+            size = sum(map(len, records))
+            yield (
+                4 * _BATCH_BYTES + _RECORD_BYTES * len(records) + size
+                if records
+                else RUN_BYTES // 4
+            )
+            if self._records and self._size + size > _MERGED_BYTES and records:
+                yield from self.flush()
+            if records:
+                yield from self._add([base_offset + one for one in deltas], records, time_ms)
+                self._size += size
+
+    def _add(self, offsets: list[int], records: list[bytes], time_ms: int) -> Iterator[int]:
+        at = bisect_left(offsets, self._end)  # A fetch may begin within a batch.
+        while at < len(offsets):
+            if offsets[at] >= self._base + _SPAN_MAX:
+                self._end = offsets[at]
+                yield from self.flush()
+            if not self._records:
+                self._first_ms = self._last_ms = time_ms
+            stop = bisect_left(offsets, self._base + _SPAN_MAX, at)
+            self._offsets += offsets[at:stop]
+            self._records += records[at:stop]
+            self._end, self._last_ms, at = offsets[stop - 1] + 1, max(self._last_ms, time_ms), stop

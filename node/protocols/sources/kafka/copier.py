@@ -1,0 +1,237 @@
+"""Keeps a mirror's topics and groups equal to those of its Kafka source."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from contextlib import ExitStack
+
+from cluster.tasks import TaskGroup
+from node.api.mirrors.group_sink import CopiedGroup, GroupSink
+from node.api.mirrors.log_sink import LogSink, PartitionSink
+from node.api.mirrors.sources import MirrorRun, Progress, SourceError
+from node.base.background.timing import wait_at_most
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.fan_out import ask_each
+from node.base.work.runners import WorkPace
+from node.base.work.steps import slices
+from node.protocols.kafka.errors import KafkaCode
+from node.protocols.sources.kafka import fetcher
+from node.protocols.sources.kafka.connection import Address, Brokers, code_name
+from node.protocols.sources.kafka.fetcher import Fetcher
+from node.protocols.sources.kafka.group_configs import CONFIGS_S
+from node.protocols.sources.kafka.group_survey import GroupSurvey
+from node.protocols.sources.kafka.groups import SourceGroup
+from node.protocols.sources.kafka.partition import PartitionCopy, QueuedBytes
+from node.protocols.sources.kafka.topics import SourceTopic, SourceTopics
+
+_POLL_S, _HURRIED_S = 2.0, 0.25
+_IDLE_FACTOR = 4  # A large source is polled less often, so that polling takes a fifth of the time.
+_DELETED_S = 2.0  # A broker that has just started may not know a topic yet.
+_NOTES_MAX = 100
+_PARTITION_US, _OPENED_US = 5, 200
+
+
+class Notes(ExitStack):
+    """Shows a changing set of problems or notices, by subject."""
+
+    def __init__(self, run: MirrorRun) -> None:
+        super().__init__()
+        self.problems: Mapping[str, str] = {}
+        self._run = run
+
+    def show(self, problems: Mapping[str, str], notices: Mapping[str, str] | None = None) -> None:
+        self.close()
+        self.problems = problems
+        for subject, text in list(problems.items())[:_NOTES_MAX]:
+            self.enter_context(self._run.showing(Progress(problem=_named(subject, text))))
+        for subject, text in list((notices or {}).items())[:_NOTES_MAX]:
+            self.enter_context(self._run.showing(Progress(notice=_named(subject, text))))
+
+
+class KafkaCopier:
+    """Serves one run. `copy_topics` and `copy_groups` raise SourceError and RequestRefused."""
+
+    def __init__(
+        self, run: MirrorRun, brokers: Brokers, tasks: TaskGroup, stack: ExitStack
+    ) -> None:
+        self.topics = SourceTopics(run, brokers)
+        self.sink = LogSink(run)
+        self.copies: dict[tuple[str, int], PartitionCopy] = {}  # by topic id and partition
+        self.topic_notes = stack.enter_context(Notes(run))
+        self.group_notes = stack.enter_context(Notes(run))
+        self._run = run
+        self._brokers = brokers
+        self._tasks = tasks
+        self._groups = GroupSink(run, self.sink)
+        self._survey = GroupSurvey(run, brokers, self._groups, self.topics.prefix)
+        self._stores: dict[PartitionCopy, asyncio.Task[None]] = {}
+        self._fetchers: dict[tuple[Address, int], tuple[Fetcher, asyncio.Task[None]]] = {}
+        self._missing_since: dict[str, float] = {}
+        self._is_outdated = asyncio.Event()
+        self._pace = WorkPace()
+        self._queued = QueuedBytes()
+        self._replaces_truncated = False
+
+    async def follow_topics(self) -> None:
+        """Continues through failures, so that the partitions keep showing their lag."""
+        run, now = self._run, asyncio.get_running_loop().time
+        took_s = 0.0
+        while True:
+            await asyncio.sleep(max(_HURRIED_S, took_s))
+            await wait_at_most(max(_POLL_S, _IDLE_FACTOR * took_s), self._is_outdated.wait())
+            self._is_outdated.clear()
+            began = now()
+            try:
+                await self.copy_topics()
+                took_s = min(now() - began, _POLL_S)
+            except (SourceError, RequestRefused) as error:
+                run.whole.fail(problem_of(error), run.context.now_ms())
+
+    async def follow_groups(self) -> None:
+        now = asyncio.get_running_loop().time
+        while True:
+            began = now()
+            try:
+                await self.copy_groups()
+            except (SourceError, RequestRefused) as error:
+                self.group_notes.show({"": f"group offsets are not copied: {problem_of(error)}"})
+            await asyncio.sleep(_POLL_S + _IDLE_FACTOR * min(now() - began, _POLL_S))
+
+    async def copy_topics(self) -> None:
+        run, topics = self._run, self.topics
+        await topics.read()
+        await self._check_position()
+        await (topics.describe(_POLL_S) if run.is_draining else topics.describe())
+        listed = list(topics.by_name.values())
+        problems = {topic.name: topic.obstacle for topic in listed if topic.obstacle}
+        deleted, wanted = await self._deleted(listed, problems), {}
+        for topic in listed:
+            if (copied := topic.copied()) is not None:
+                wanted[topic.topic_id] = copied
+            await self._pace.spend(_OPENED_US // 10)
+        await self.sink.put_topics(wanted, deleted)
+        await self._assign(listed)
+        notices = {topic.name: "; ".join(topic.omissions) for topic in listed if topic.omissions}
+        self.topic_notes.show(problems, notices)
+        run.whole.problem, run.whole.behind_since_ms, run.whole.is_copying = "", None, False
+
+    async def _check_position(self) -> None:
+        """The mirror's position names the source's cluster, and the last rescan that was seen."""
+        run, cluster_id = self._run, self.topics.cluster_id
+        rescans, _, known = run.current.position.decode().partition(" ")
+        if known and known != cluster_id:
+            raise SourceError(f"the address leads to the cluster {cluster_id}, not to {known}")
+        if rescans != str(run.row.rescans):
+            # While the catalog refuses a row, resuming without --replace asks for a rescan too.
+            self._replaces_truncated = bool(rescans) and not self.sink.first_refusal()
+            await run.copy_rows([], f"{run.row.rescans} {cluster_id}".encode())
+
+    async def _deleted(self, listed: list[SourceTopic], problems: dict[str, str]) -> list[str]:
+        """Returns the ids of the copied topics that the source has certainly deleted, and of those
+        that an operator wants copied anew."""
+        by_local_name = {topic.local_name: topic for topic in listed}
+        replaced = self.copies.values() if self._replaces_truncated else ()
+        deleted, missing = sorted({one.topic.topic_id for one in replaced if one.was_truncated}), {}
+        for copy in self.sink.copies():
+            if (topic := by_local_name.get(copy.name)) is None:
+                missing[self.topics.source_name(copy.name)] = copy.source_id
+            elif topic.topic_id != copy.source_id and not topic.obstacle:
+                deleted.append(copy.source_id)
+        now, before = asyncio.get_running_loop().time(), self._missing_since
+        codes = await self.topics.errors_of(list(missing)) if missing else {}
+        self._missing_since = {}
+        for name, code in codes.items():
+            if code != KafkaCode.UNKNOWN_TOPIC_OR_PARTITION:
+                problems[name] = f"the source no longer lists it: {code_name(code)}"
+            elif self._missing_since.setdefault(name, before.get(name, now)) + _DELETED_S <= now:
+                deleted.append(missing[name])
+            else:
+                problems[name] = "the source seems to have deleted it"
+        return deleted
+
+    async def _assign(self, listed: Iterable[SourceTopic]) -> None:
+        """Gives each partition a task that stores it, and a fetcher at its leader."""
+        copies, led = {}, defaultdict[Address, list[PartitionCopy]](list)
+        for topic in listed:
+            if (row := self.sink.copy_of(topic.topic_id)) is None:
+                continue
+            for index, (node_id, _) in enumerate(topic.leaders[: row.partitions]):
+                copy = self.copies.get((topic.topic_id, index))
+                if copy is None or copy.topic is not topic or copy.sink.topic.number != row.number:
+                    sink = PartitionSink(self._run, row, index)
+                    copy = PartitionCopy(self._run, topic, index, sink, self._queued)
+                    self._stores[copy] = self._tasks.start(copy.store(), name=copy.progress.subject)
+                    await self._pace.spend(_OPENED_US)
+                copies[topic.topic_id, index] = copy
+                if (address := self._brokers.addresses.get(node_id)) is None:
+                    copy.fail("it has no leader at the source")
+                else:
+                    led[address].append(copy)
+                await self._pace.spend(_PARTITION_US)
+        self.copies = copies
+        for copy in self._stores.keys() - set(copies.values()):
+            self._stores.pop(copy).cancel()
+        shares = {
+            (address, number): share
+            for address, some in led.items()
+            for number, share in enumerate(slices(some, fetcher.PARTITIONS_MAX))
+        }
+        for key in self._fetchers.keys() - shares.keys():
+            self._fetchers.pop(key)[1].cancel()
+        for key, share in shares.items():
+            if key not in self._fetchers:
+                new = Fetcher(self._run, self._brokers, key[0], self._queued, self._is_outdated.set)
+                self._fetchers[key] = new, self._tasks.start(new.run(), name="fetcher")
+            self._fetchers[key][0].assign(share)
+
+    async def copy_groups(self) -> list[SourceGroup]:
+        """Returns the groups that have offsets in the copied topics."""
+        mark, copies = self.sink.mark(), list(self.copies.values())
+        ends = {copy: copy.sink.stored.next_offset for copy in copies}
+        ids = {copy.topic.name: copy.topic.topic_id for copy in copies}
+        found = await self._survey.read(ids, _POLL_S if self._run.is_draining else CONFIGS_S)
+        groups, problem = found.groups, found.problem
+        problems = {f"group {one.name[:200]}": one.problem for one in groups if one.problem}
+        if not self.topics.has_all_coordinators:
+            problem = problem or "some consumer groups have no coordinator at the source"
+        # A subscription stays unless its group is known to have no offsets in the topic.
+        answered = {one.key: one for one in groups if one.key and not one.problem}
+        readers = defaultdict[str, dict[str, SourceGroup | None]](dict)
+        for topic_id, key in self._groups.groups():
+            is_unknown = key not in answered and (problem or problems)
+            if is_unknown or (topic_id, 0) not in self.copies:
+                readers[topic_id][key] = None
+        for key, group in answered.items():
+            for name in group.offsets:
+                readers[ids[name]][key] = group
+        await self._groups.put_configs(found.configs, found.unread)
+        await self._groups.put_groups(
+            [(topic_id, key) for topic_id, keys in readers.items() for key in keys],
+            {key: CopiedGroup(one.name, one.is_share_group) for key, one in answered.items()},
+        )
+
+        async def commit(copy: PartitionCopy) -> None:
+            of_topic = readers[copy.topic.topic_id]
+            await self._pace.spend(_PARTITION_US * (1 + len(of_topic)))
+            given = {
+                key: group.offset_in(copy.topic.name, copy.index, ends[copy]) if group else None
+                for key, group in of_topic.items()
+            }
+            if copy.position is not None:
+                await copy.sink.commit(given, mark)
+
+        await ask_each(copies, commit)
+        notices = {f"group {name[:200]}": "; ".join(one) for name, one in found.omissions.items()}
+        self.group_notes.show(problems | ({"": problem} if problem else {}), notices)
+        return [group for group in groups if group.offsets]
+
+
+def _named(subject: str, text: str) -> str:
+    """A note with a subject of its own would be listed among the partitions."""
+    return f"{subject}: {text}" if subject else text
+
+
+def problem_of(error: Exception) -> str:
+    return error.error.message if isinstance(error, RequestRefused) else str(error)

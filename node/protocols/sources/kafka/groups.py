@@ -1,0 +1,159 @@
+"""Reads the groups of a Kafka source, and their offsets in the selected topics."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from kafka.protocol.admin import ListGroupsRequest
+from kafka.protocol.consumer import OffsetFetchRequest
+from kafka.protocol.metadata import FindCoordinatorRequest
+
+from node.api.mirrors.log_sink import CopiedOffset
+from node.api.mirrors.sources import SourceError
+from node.api.names import escape
+from node.base.rpc.errors import RequestRefused
+from node.protocols.kafka.errors import KafkaCode
+from node.protocols.kafka.messages.shares import DescribeShareGroupOffsetsRequest
+from node.protocols.sources.kafka.connection import BrokerConnection, Brokers, code_name
+
+_METADATA_BYTES_MAX = 4_096
+_IDLE_STATES = ("Empty", "Dead")
+_NO_ERRORS = KafkaCode.NONE, KafkaCode.GROUP_ID_NOT_FOUND
+_UNSETTLED = "delivery counts, and acknowledgements above its start offsets, are not copied"
+
+
+@dataclass(eq=False)
+class SourceGroup:
+    """`offsets` are by topic and partition, and None while a transaction is changing them. `key`
+    is the name of its subscriptions. `problem` says why its offsets are not known, and `omission`
+    what else is not copied. A share group has nothing left to do in its `finished` partitions."""
+
+    name: str
+    key: str = ""
+    has_members: bool = False
+    is_share_group: bool = False
+    offsets: dict[str, dict[int, CopiedOffset | None]] = field(default_factory=dict)
+    finished: set[tuple[str, int]] = field(default_factory=set)
+    problem: str = ""
+    omission: str = ""
+
+    def offset_in(self, topic: str, index: int, end: int) -> CopiedOffset | None:
+        """Takes an offset that the partition had reached before the group was read. Kafka stores a
+        start offset only with a later acknowledgement, so the last one stays behind."""
+        found = self.offsets[topic].get(index, CopiedOffset(is_shared=self.is_share_group))
+        if found is not None and (topic, index) in self.finished:
+            return found._replace(offset=max(found.offset, end))
+        return found
+
+    def begin_at_end(self) -> None:
+        """Applies `share.auto.offset.reset=latest` to the partitions without a start offset."""
+        for topic, offsets in self.offsets.items():
+            self.finished.update((topic, n) for n, one in offsets.items() if one and one.offset < 0)
+
+
+async def read_groups(
+    brokers: Brokers, topics: Collection[str], known: Mapping[str, bool]
+) -> tuple[list[SourceGroup], str]:
+    """Returns the groups, and why some may be missing. A broker lists only the groups that it
+    coordinates at the moment, so the `known` ones are looked up if none does. That says which of
+    them are share groups."""
+    found: dict[str, SourceGroup] = {}
+    problem = ""
+    for connection in map(brokers.at, list(brokers.addresses.values())):
+        try:
+            response = await connection.ask(ListGroupsRequest(states_filter=[], types_filter=[]))
+            if response.error_code:
+                raise SourceError(code_name(response.error_code))
+            for listed in response.groups:
+                group = SourceGroup(listed.group_id)
+                group.has_members = listed.group_state not in _IDLE_STATES
+                group.is_share_group = listed.protocol_type == "share"
+                await _read_offsets(connection, group, topics)
+                found[group.name] = group
+        except SourceError as error:
+            problem = f"the consumer groups cannot be read: {error}"
+    for name, is_shared in known.items():
+        if name not in found and not problem:
+            group = SourceGroup(name, is_share_group=is_shared)
+            found[name] = await _look_up(brokers, group, topics)
+    return list(found.values()), problem
+
+
+async def _look_up(brokers: Brokers, group: SourceGroup, topics: Collection[str]) -> SourceGroup:
+    found = await brokers.ask_any(FindCoordinatorRequest(key=group.name, key_type=0))
+    if found.error_code:
+        group.key = escape(group.name)
+        group.problem = f"its coordinator cannot be found: {code_name(found.error_code)}"
+    else:
+        await _read_offsets(brokers.at((found.host, found.port)), group, topics)
+        group.has_members = bool(group.offsets)  # Only a listing can rule that out.
+    return group
+
+
+async def _read_offsets(
+    connection: BrokerConnection, group: SourceGroup, topics: Collection[str]
+) -> None:
+    await (_read_starts if group.is_share_group else _read_commits)(connection, group, topics)
+    try:
+        group.key = escape(group.name)
+    except RequestRefused as refused:
+        if group.offsets:
+            group.problem = refused.error.message
+
+
+async def _read_commits(
+    connection: BrokerConnection, group: SourceGroup, topics: Collection[str]
+) -> None:
+    request = OffsetFetchRequest(group_id=group.name, topics=None, require_stable=True)
+    response = await connection.ask(request)
+    if response.error_code not in _NO_ERRORS:
+        group.problem = _unreadable(response.error_code)
+    for topic in response.topics:
+        if topic.name in topics and (offsets := _offsets_of(group, topic.partitions)):
+            group.offsets[topic.name] = offsets
+
+
+async def _read_starts(
+    connection: BrokerConnection, group: SourceGroup, topics: Collection[str]
+) -> None:
+    kind = DescribeShareGroupOffsetsRequest
+    if not connection.serves(kind, 0):
+        group.omission = "the source does not report the offsets of share groups"
+        return
+    request = kind(groups=[kind.Group(group_id=group.name, topics=None)])
+    for described in (await connection.ask(request)).groups:
+        if described.error_code not in _NO_ERRORS:
+            group.problem = _unreadable(described.error_code)
+        for topic in described.topics:
+            name = topic.topic_name
+            for one in topic.partitions if name in topics else ():
+                start = CopiedOffset(one.start_offset, is_shared=True)
+                group.offsets.setdefault(name, {})[one.partition_index] = start
+                if one.error_code:
+                    group.problem = _unreadable(one.error_code)
+                elif one.start_offset >= 0 and one.lag == 0:
+                    group.finished.add((name, one.partition_index))
+                elif one.start_offset >= 0:
+                    group.omission = _UNSETTLED
+
+
+def _unreadable(code: int) -> str:
+    return f"its offsets cannot be read: {code_name(code)}"
+
+
+def _offsets_of(group: SourceGroup, partitions: Iterable[Any]) -> dict[int, CopiedOffset | None]:
+    offsets: dict[int, CopiedOffset | None] = {}
+    for one in partitions:
+        metadata = one.metadata or ""
+        if one.error_code == KafkaCode.UNSTABLE_OFFSET_COMMIT:
+            offsets[one.partition_index] = None
+        elif one.error_code:
+            group.problem = _unreadable(one.error_code)
+        elif len(metadata.encode()) > _METADATA_BYTES_MAX:
+            group.problem = f"an offset has more than {_METADATA_BYTES_MAX} bytes of metadata"
+        elif one.committed_offset >= 0:
+            epoch = one.committed_leader_epoch
+            offsets[one.partition_index] = CopiedOffset(one.committed_offset, metadata, epoch)
+    return offsets

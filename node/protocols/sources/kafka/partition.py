@@ -1,0 +1,299 @@
+"""Copies one partition of a Kafka source: converts what is fetched, and stores it in order.
+
+The partition here is the only record of the position. Its note has the leader epoch of the last
+batch, with which the source detects a truncation, and counts the offsets that were missed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from itertools import groupby
+from operator import itemgetter
+from typing import Any, NamedTuple
+
+from node.api.mirrors.log_sink import Command, PartitionSink
+from node.api.mirrors.sources import MirrorRun, Progress, SourceError
+from node.base.background.timing import RETRY_S, backoff_s
+from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import WorkPace
+from node.protocols.kafka.errors import KafkaCode, KafkaRefused
+from node.protocols.kafka.log_offsets import EARLIEST, LATEST
+from node.protocols.sources.kafka.batches import BatchConverter
+from node.protocols.sources.kafka.connection import Brokers, code_name
+from node.protocols.sources.kafka.offsets import list_offsets
+from node.protocols.sources.kafka.topics import SourceTopic
+
+logger = logging.getLogger(__name__)
+
+NO_EPOCH = -1
+_TRUNCATED = "truncated"  # replaces the epoch in the note, so that the stop outlasts a restart
+_WRITES_MAX = 2  # One is converted while the other is replicated.
+_WRITE_BYTES = 2 << 20
+_RETRY_S_MAX, _UNSTORABLE_RETRY_S = 2.0, 30.0
+_SAMPLES_MAX = 200
+_BYTES_PER_US = 100
+
+
+class _Write(NamedTuple):
+    commands: list[Command]
+    next_offset: int
+    size: int = 0
+    time_ms: int = 0
+
+
+@dataclass(slots=True)
+class QueuedBytes:
+    """Counts what all partitions of a mirror have converted and not yet stored."""
+
+    count: int = 0
+
+
+class PartitionCopy:
+    """`position` is the next offset to fetch, or None while the end of the copy is not known.
+    `changed` is called whenever it may have become ready for a fetch."""
+
+    def __init__(
+        self,
+        run: MirrorRun,
+        topic: SourceTopic,
+        index: int,
+        sink: PartitionSink,
+        queued: QueuedBytes,
+    ) -> None:
+        self.topic, self.index, self.sink = topic, index, sink
+        self.progress = Progress(f"{topic.local_name}:{index}", is_copying=True)
+        self.position: int | None = None
+        self.epoch = NO_EPOCH
+        self.is_truncated = False
+        self.awaits_transaction = False
+        self.retry_at = 0.0
+        self.was_truncated: bool | None = None  # before this run
+        self.changed: Callable[[], object] = int
+        self._run = run
+        self._queued = queued
+        self._writes: deque[_Write] = deque()
+        self._has_writes = asyncio.Event()
+        self._is_begun = False
+        self._first_offset = self._missed = self._missed_until = self._source_end = 0
+        self._samples: deque[tuple[int, int]] = deque()  # ends of the source, with their times
+        self._complete_ms = 0  # The copy has all that the source had at this time.
+        self._failures = 0
+        self._is_unwritable = False
+        self.progress.silence_ms = lambda: run.context.now_ms() - self._complete_ms
+        self.progress.behind_since_ms = run.context.now_ms()
+
+    @property
+    def is_busy(self) -> bool:
+        return len(self._writes) >= _WRITES_MAX
+
+    def is_ready(self, now: float) -> bool:
+        is_stopped = self.position is None or self.is_truncated
+        return not (is_stopped or self.is_busy) and self.retry_at <= now
+
+    def has_reached(self, end: int) -> bool:
+        is_idle = self.position is not None and not (self._writes or self.progress.problem)
+        return is_idle and self.sink.stored.next_offset == end
+
+    def fail(self, problem: str, pause_s: float = 0.0) -> None:
+        """Shows a problem until the next successful fetch, which it delays."""
+        self._failures += 1
+        pause_s = pause_s or backoff_s(self._failures, RETRY_S, _RETRY_S_MAX)
+        self.retry_at = asyncio.get_running_loop().time() + pause_s
+        self.progress.fail(problem, self._run.context.now_ms())
+
+    # --- storing ---------------------------------------------------------------------------------
+
+    async def store(self) -> None:
+        """Runs until it is cancelled. After any doubt it asks the partition where it ends."""
+        with self._run.showing(self.progress):
+            while True:
+                try:
+                    await self.sink.open()
+                    self._resume()
+                    await self._write_queued()
+                except RequestRefused as refused:
+                    is_ending = self._run.current.revision != self._run.row.revision
+                    # A repeated write is refused for its offset, which is no problem.
+                    if refused.reason != "EXPECTED_OFFSET" and not is_ending:
+                        self.fail(f"the copy cannot be written: {refused.error.message}")
+                        self._is_unwritable = True
+                finally:
+                    self.position = None
+                    self._queued.count -= sum(write.size for write in self._writes)
+                    self._writes.clear()
+                await asyncio.sleep(backoff_s(self._failures, RETRY_S, _RETRY_S_MAX))
+
+    def _resume(self) -> None:
+        stored = self.sink.stored
+        self.position, self._first_offset = stored.next_offset, stored.first_offset
+        self._missed, self._missed_until = stored.missed_records, stored.cursor_index
+        self._is_begun, self.is_truncated = bool(stored.lineage), stored.lineage == _TRUNCATED
+        self.epoch = int(stored.lineage) if stored.lineage.isdigit() else NO_EPOCH
+        if self.was_truncated is None:
+            self.was_truncated = self.is_truncated
+        self._show()
+        self.changed()
+
+    async def _write_queued(self) -> None:
+        while True:
+            await self._has_writes.wait()
+            self._has_writes.clear()
+            while self._writes:
+                write = self._writes[0]
+                await self.sink.write(write.commands)
+                if self.sink.stored.next_offset != write.next_offset:
+                    return  # A former leader of the controller has written too.
+                self._writes.popleft()
+                self._queued.count -= write.size
+                self._is_unwritable = False
+                self._show(write.time_ms)
+                self.changed()
+
+    def _queue(self, write: _Write) -> None:
+        self._writes.append(write)
+        self.position = write.next_offset
+        self._queued.count += write.size
+        self._has_writes.set()
+
+    def _note(self, lineage: object) -> Command:
+        self._is_begun = True
+        return self.sink.note(str(lineage), self._missed_until, self._missed)
+
+    def _show(self, time_ms: int = 0) -> None:
+        """Without a sample that the copy has reached, its last timestamp tells its age."""
+        progress, stored = self.progress, self.sink.stored
+        while self._samples and self._samples[0][0] <= stored.next_offset:
+            self._complete_ms = self._samples.popleft()[1]
+        progress.next_offset = stored.next_offset
+        progress.lag_records = max(0, self._source_end - stored.next_offset)
+        if self._complete_ms:
+            is_level = not (progress.lag_records or progress.problem)
+            progress.behind_since_ms = None if is_level else self._complete_ms
+        elif self._samples and 0 < time_ms < self._samples[0][1]:
+            progress.behind_since_ms = time_ms
+        progress.is_copying = not self._complete_ms
+        if stored.missed_records:
+            progress.notice = (
+                f"the source deleted {stored.missed_records} offsets below {stored.cursor_index}"
+                " before they were copied"
+            )
+        if self.is_truncated:
+            progress.fail(
+                f"the source has lost records below offset {stored.next_offset} that were already"
+                " copied; promote by force to keep this copy, or resume with --replace",
+                self._run.context.now_ms(),
+            )
+
+    # --- fetched data ----------------------------------------------------------------------------
+
+    async def receive(
+        self, fetched: Any, position: int, asked_ms: int, brokers: Brokers, pace: WorkPace
+    ) -> None:
+        """Takes this partition's part of the answer to a fetch from `position`."""
+        try:
+            if self.position != position:
+                return
+            if fetched.error_code == KafkaCode.OFFSET_OUT_OF_RANGE:
+                await self._find_range(position, brokers)
+            elif fetched.error_code:
+                raise SourceError(f"it cannot be fetched: {code_name(fetched.error_code)}")
+            elif (diverging := fetched.diverging_epoch) and diverging.end_offset >= 0:
+                if diverging.end_offset < position:
+                    self._stop(position)
+                self.epoch = diverging.epoch
+            else:
+                stable_offset = fetched.last_stable_offset
+                self.awaits_transaction = position >= stable_offset < fetched.high_watermark
+                self._sample(fetched.high_watermark, asked_ms)
+                await self._accept(fetched, position, pace)
+        except SourceError as error:
+            self.fail(str(error))
+
+    def _sample(self, end: int, asked_ms: int) -> None:
+        samples, self._source_end = self._samples, end
+        if len(samples) == _SAMPLES_MAX:
+            self._samples = samples = deque(list(samples)[::2])
+        if samples and samples[-1][0] == end:
+            samples.pop()
+        samples.append((end, asked_ms))
+        if not self._is_unwritable or self.sink.stored.next_offset == end:
+            self._failures, self.progress.problem = 0, ""
+        self._show()
+
+    async def _accept(self, fetched: Any, position: int, pace: WorkPace) -> None:
+        writes: list[tuple[int, _Write]] = []
+        if fetched.records:
+            for cost_us in self._convert(fetched, position, writes):
+                await pace.spend(cost_us)
+        if self.position != position:
+            return
+        for epoch, write in writes:
+            if epoch != self.epoch or not self._is_begun:
+                self.epoch = epoch
+                write.commands.insert(0, self._note(epoch))
+            self._queue(write)
+        if not self._is_begun:
+            self._queue(_Write([self._note(self.epoch)], position))
+        if self._first_offset < fetched.log_start_offset <= self.position:
+            self._first_offset = fetched.log_start_offset
+            self._queue(_Write([self.sink.trim(self._first_offset)], self.position))
+
+    def _convert(
+        self, fetched: Any, position: int, into: list[tuple[int, _Write]]
+    ) -> Iterator[int]:
+        """Adds the writes, each with its epoch, up to the first record that cannot be stored."""
+        converter, why = BatchConverter(position), ""
+        try:
+            for size in converter.steps(fetched.records, fetched.aborted_transactions or ()):
+                yield size // _BYTES_PER_US
+        except KafkaRefused as refused:
+            why = str(refused)
+        yield from (size // _BYTES_PER_US for size in converter.flush())
+        try:
+            for epoch, batches in groupby(converter.batches, itemgetter(0)):
+                write = _Write([], position)
+                for _, batch in batches:
+                    command = yield from self.sink.append(batch)
+                    if not write.commands or write.size > _WRITE_BYTES:
+                        write = _Write([], position)
+                    else:
+                        into.pop()
+                    write.commands.append(command)
+                    position, size = batch.next_offset, write.size + len(batch.batch)
+                    write = _Write(
+                        write.commands, position, size, max(write.time_ms, batch.time_ms)
+                    )
+                    into.append((epoch, write))
+        except RequestRefused as refused:
+            why = refused.error.message
+        if why:
+            text = f"a batch from offset {position} on cannot be stored: {why}"
+            self.fail(text, _UNSTORABLE_RETRY_S)
+
+    async def _find_range(self, position: int, brokers: Brokers) -> None:
+        place = self.topic, self.index
+        first = (await list_offsets(brokers, [place], EARLIEST))[place]
+        end = (await list_offsets(brokers, [place], LATEST))[place]
+        if self.position != position:
+            return
+        if end < position:
+            self._stop(position)
+        elif first <= position:
+            raise SourceError(f"the source refuses offset {position}, although it has it")
+        else:
+            if self._is_begun and first > self._missed_until:
+                self._missed += first - max(position, self._missed_until)
+                subject = self.progress.subject
+                logger.warning("%s: offsets %d to %d were missed", subject, position, first - 1)
+            self._missed_until = self._first_offset = first
+            self.epoch = NO_EPOCH
+            self._queue(_Write([self._note(NO_EPOCH), *self.sink.skip(position, first)], first))
+
+    def _stop(self, position: int) -> None:
+        logger.warning("%s: the source was truncated below %d", self.progress.subject, position)
+        self.is_truncated = True
+        self._queue(_Write([self._note(_TRUNCATED)], position))

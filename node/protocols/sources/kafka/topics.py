@@ -1,0 +1,180 @@
+"""Reads which topics a Kafka source has, and translates their names and configs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+from uuid import UUID
+
+from kafka.protocol.admin import DescribeConfigsRequest
+from kafka.protocol.metadata import MetadataRequest
+
+from node.api.context import DEFAULT_NAMESPACE
+from node.api.mirrors.log_sink import PARTITIONS_PER_TOPIC_MAX, CopiedTopic
+from node.api.mirrors.sources import MirrorRun, SourceError
+from node.api.topics.topology import BYTES_LIMIT
+from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import WorkPace
+from node.base.work.steps import slices
+from node.protocols.kafka.admin.config_types import DEFAULTS, POLICY, ConfigSource
+from node.protocols.kafka.admin.tiering_configs import LOCAL_FIELDS, TIERING_CONFIGS
+from node.protocols.kafka.admin.topic_configs import TopicConfigs, new_configs
+from node.protocols.kafka.errors import KafkaRefused
+from node.protocols.kafka.names import kafka_name, topic_name
+from node.protocols.sources.kafka.connection import Brokers, code_name
+
+_TOPIC_RESOURCE = 2
+_TOPICS_PER_REQUEST = 10
+_CONFIGS_S = 30.0
+_TOPIC_US = 20
+_OFFSETS_TOPIC = "__consumer_offsets"
+_MESSAGE_BYTES = "max.message.bytes"
+# These are also copied if the source has changed the default for all of its topics.
+_INHERITED = (
+    *(POLICY, "retention.ms", "retention.bytes", "delete.retention.ms", "min.compaction.lag.ms"),
+    *(_MESSAGE_BYTES, "message.timestamp.type", *LOCAL_FIELDS),
+)
+
+
+@dataclass(eq=False)
+class SourceTopic:
+    """Describes a selected topic. `leaders` has the node id and the epoch for each partition.
+
+    `obstacle` says why it cannot be copied, and `omissions` what of its configs cannot be.
+    """
+
+    name: str
+    uuid: UUID | None
+    leaders: list[tuple[int, int]] = field(default_factory=list)
+    local_name: str = ""
+    obstacle: str = ""
+    configs: TopicConfigs | None = None
+    omissions: list[str] = field(default_factory=list)
+    described_at: float = 0.0
+
+    @property
+    def topic_id(self) -> str:
+        """Before Kafka 2.8, a topic has only its name."""
+        return self.uuid.hex if self.uuid else self.name
+
+    def copied(self) -> CopiedTopic | None:
+        if self.obstacle or self.configs is None:
+            return None
+        settings, stored = self.configs.settings, self.configs.stored()
+        return CopiedTopic(self.local_name, len(self.leaders), settings, stored)
+
+
+class SourceTopics:
+    """Holds the latest view of the source's topics, by name. Its methods raise SourceError."""
+
+    def __init__(self, run: MirrorRun, brokers: Brokers) -> None:
+        self.by_name: dict[str, SourceTopic] = {}
+        self.cluster_id = ""
+        self.has_all_coordinators = True
+        self._run = run
+        self._brokers = brokers
+        self._pace = WorkPace()
+        namespace = run.config.target_namespace or DEFAULT_NAMESPACE
+        self.prefix = "" if namespace == DEFAULT_NAMESPACE else f"{namespace}/"
+
+    def source_name(self, local_name: str) -> str:
+        return (kafka_name(local_name) or local_name).removeprefix(self.prefix)
+
+    async def read(self) -> None:
+        response = await self._metadata(None)
+        self.cluster_id = response.cluster_id or ""
+        self._brokers.addresses = {one.node_id: (one.host, one.port) for one in response.brokers}
+        found = {}
+        for listed in response.topics:
+            if listed.name == _OFFSETS_TOPIC:
+                self.has_all_coordinators = all(one.leader_id >= 0 for one in listed.partitions)
+            if not listed.is_internal and self._run.selection.has_name(listed.name):
+                found[listed.name] = self._updated(listed)
+            await self._pace.spend(_TOPIC_US + len(listed.partitions))
+        self.by_name = found
+
+    async def describe(self, max_age_s: float = _CONFIGS_S) -> None:
+        """Reads the configs that are missing or older than this."""
+        now = asyncio.get_running_loop().time()
+        due = [
+            topic
+            for topic in self.by_name.values()
+            if not topic.obstacle and (not topic.configs or topic.described_at + max_age_s <= now)
+        ]
+        resource = DescribeConfigsRequest.DescribeConfigsResource
+        for topics in slices(due, _TOPICS_PER_REQUEST):
+            asked = {topic.name: topic for topic in topics}
+            resources = [
+                resource(resource_type=_TOPIC_RESOURCE, resource_name=n, configuration_keys=None)
+                for n in asked
+            ]
+            response = await self._brokers.ask_any(DescribeConfigsRequest(resources=resources))
+            for result in response.results:
+                topic = asked[result.resource_name]
+                if result.error_code:
+                    topic.obstacle = f"its configs cannot be read: {code_name(result.error_code)}"
+                else:
+                    topic.configs, topic.omissions = _translated(result.configs)
+                    topic.described_at = now
+
+    async def errors_of(self, names: Sequence[str]) -> dict[str, int]:
+        """Asks for topics by name, which tells a deleted one from one that may not be seen."""
+        response = await self._metadata(
+            [MetadataRequest.MetadataRequestTopic(name=n) for n in names]
+        )
+        return {one.name: one.error_code for one in response.topics}
+
+    async def _metadata(self, topics: list[Any] | None) -> Any:
+        request = MetadataRequest(topics=topics, allow_auto_topic_creation=False)
+        response = await self._brokers.ask_any(request)
+        if not response.brokers:
+            raise SourceError("the source lists no brokers")
+        return response
+
+    def _updated(self, listed: Any) -> SourceTopic:
+        uuid = listed.topic_id if listed.topic_id and listed.topic_id.int else None
+        topic = self.by_name.get(listed.name)
+        if topic is None or (topic.uuid != uuid and not listed.error_code):
+            topic = SourceTopic(listed.name, uuid)
+        topic.obstacle = ""
+        try:
+            topic.local_name = topic_name(self.prefix + listed.name)
+        except RequestRefused as refused:
+            topic.obstacle = refused.error.message
+        if listed.error_code or not listed.partitions:
+            topic.obstacle = f"the source does not describe it: {code_name(listed.error_code)}"
+        elif len(listed.partitions) > PARTITIONS_PER_TOPIC_MAX:
+            topic.obstacle = f"it has more than {PARTITIONS_PER_TOPIC_MAX} partitions"
+        else:
+            partitions = sorted(listed.partitions, key=lambda one: one.partition_index)
+            topic.leaders = [(one.leader_id, one.leader_epoch) for one in partitions]
+        return topic
+
+
+def _translated(described: Iterable[Any]) -> tuple[TopicConfigs, list[str]]:
+    """Returns the configs as the Kafka listener would accept them, and what it would refuse."""
+    given, omissions = {}, []
+    for config in described:
+        name, value = config.name, config.value
+        is_inherited = name in _INHERITED and value != DEFAULTS[name]
+        if value is None or not (is_inherited or config.config_source == ConfigSource.TOPIC):
+            continue
+        try:
+            new_configs({name: value}, partitions=1)
+        except KafkaRefused as refused:
+            omissions.append(f"the config {name}={value[:100]} is not copied: {refused}")
+        else:
+            given[name] = value
+    if int(given.get(_MESSAGE_BYTES, 0)) > BYTES_LIMIT:
+        omissions.append(
+            f"{_MESSAGE_BYTES} is {given[_MESSAGE_BYTES]}, but a record of more than"
+            f" {BYTES_LIMIT} bytes would stop the copy of its partition"
+        )
+    try:
+        return new_configs(given, partitions=1), omissions
+    except KafkaRefused as refused:  # Only these configs can contradict others.
+        given = {name: value for name, value in given.items() if name not in TIERING_CONFIGS}
+        omissions.append(f"the configs of tiered storage are not copied: {refused}")
+        return new_configs(given, partitions=1), omissions

@@ -1,0 +1,1 @@
+"""Copies the streams of a Redis server, with their groups and pending entries."""

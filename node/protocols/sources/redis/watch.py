@@ -1,0 +1,313 @@
+"""Finds the streams that differ from their copies, and gives them turns.
+
+A sweep lists the keys and looks at every stream. None is needed while the server's counters show no
+write. Sweeps of many streams are slowed down, and XREAD finds new entries meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from itertools import islice
+
+from cluster.tasks import TaskGroup
+from node.api.mirrors.sources import Progress
+from node.base.background.timing import wait_at_most
+from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import PacedItems
+from node.base.work.steps import slices
+from node.protocols.redis.entry_ids import format_id
+from node.protocols.sources.redis import replies
+from node.protocols.sources.redis.link import Link
+from node.protocols.sources.redis.replies import TIME, Moved, Obstacle, StreamView
+from node.protocols.sources.redis.stream import Parts, StreamCopier
+
+QUIET_S = 3.0  # A promotion ends when the source has not changed for so long.
+_POLL_S, _RETRY_S, _OBSTACLE_RETRY_S = 0.25, 0.5, 5.0
+_TURNS_AT_ONCE, _TURN_S = 32, 0.05
+_SCANNED_AT_ONCE, _VIEWS_AT_ONCE, _READS_AT_ONCE = 1_000, 50, 500
+# Looking for changes rests this many times as long as it works, once a sweep is no longer short.
+_SWEEP_REST, _READ_REST, _IDLE_REST = 3, 10, 100
+_SHORT_SWEEP_S, _READ_EVERY_S = 0.05, 0.5
+_IDLE_SWEEP_S = 30.0  # The counters miss a few changes, such as a consumer's last attempt.
+_SKEW_MS_MAX = 2_000
+
+
+class _Phase(Enum):
+    QUEUED = auto()
+    RUNNING = auto()
+    OVERTAKEN = auto()  # It is running, but a sweep that began later relies on it.
+    RESTING = auto()
+
+
+@dataclass(slots=True)
+class _Behind:
+    """Schedules a stream whose copy may differ."""
+
+    phase: _Phase = _Phase.QUEUED
+    due_at: float = 0.0
+    has_had_turn: bool = False
+
+
+@dataclass(slots=True)
+class _Shown:
+    part: Progress
+    showing: ExitStack = field(default_factory=ExitStack)
+
+
+async def scanned(link: Link, *options: str) -> AsyncIterator[list[bytes]]:
+    """Yields the keys in pages, which may be empty or repeat a key."""
+    cursor = b"0"
+    while True:
+        cursor, keys = await link.call("SCAN", cursor, "COUNT", _SCANNED_AT_ONCE, *options)
+        yield keys
+        if cursor == b"0":
+            return
+
+
+class SourceWatch:
+    """Serves one connection to the source. Only streams that are behind or have a notice are parts
+    of the mirror's status."""
+
+    def __init__(self, parts: Parts) -> None:
+        self._parts = parts
+        self._run, self._link, self._whole = parts.run, parts.link, parts.run.whole
+        self._now, self._now_ms = asyncio.get_running_loop().time, parts.run.context.now_ms
+        self._streams: dict[bytes, StreamCopier] = {}
+        self._behind: dict[bytes, _Behind] = {}
+        self._shown: dict[bytes, _Shown] = {}
+        self._queue = asyncio.Queue[StreamCopier]()
+        self._sweeps = 0
+        self._swept_ms = 0  # The streams that are not behind have all that the source had then.
+        self._worked_s = self._read_at = 0.0
+        self._changed_key, self._changed_at = b"", self._now()
+
+    async def copy(self) -> None:
+        """Returns only if the mirror is draining. Raises SourceError and RequestRefused."""
+        whole, sink = self._whole, self._parts.sink
+        if whole.behind_since_ms is None:  # Nothing is known about an earlier driver.
+            whole.behind_since_ms, whole.is_copying = self._now_ms(), True
+        self._swept_ms = whole.behind_since_ms
+        await self._link.change_mark()
+        whole.problem = ""
+        await sink.forget_problems()
+        async for key in PacedItems(sink.copied_keys(), 100):
+            self._streams[key] = StreamCopier(self._parts, key, sink.is_listed)
+        try:
+            async with TaskGroup("redis") as tasks:
+                workers = [tasks.start(self._work(), name=str(n)) for n in range(_TURNS_AT_ONCE)]
+                await (self._drain() if self._run.is_draining else self._follow())
+                for worker in workers:
+                    worker.cancel()
+        finally:
+            self._hand_over_lag()
+
+    def _hand_over_lag(self) -> None:
+        """Leaves the lag of the streams with the mirror, which shows it until the next attempt."""
+        parts = [one.part for one in self._shown.values()]
+        times = (part.behind_since_ms for part in parts if part.behind_since_ms is not None)
+        self._whole.behind_since_ms = min((self._swept_ms, *times))
+        self._whole.lag_records = max(self._whole.lag_records, sum(p.lag_records for p in parts))
+        for shown in self._shown.values():
+            shown.showing.close()
+
+    async def _follow(self) -> None:
+        swept_mark, due_at = None, 0.0
+        while True:
+            began_ms, mark = self._now_ms(), await self._link.change_mark()
+            if mark is None or mark != swept_mark or self._now() >= due_at:
+                await self._sweep()
+                swept_mark = mark
+                due_at = self._now() + max(_IDLE_SWEEP_S, _IDLE_REST * self._worked_s)
+            await self._note_swept(began_ms)
+            await asyncio.sleep(_POLL_S)
+
+    async def _drain(self) -> None:
+        """Returns after a sweep that has found no difference, QUIET_S after the last one."""
+        while True:
+            began, began_ms = self._now(), self._now_ms()
+            await self._link.change_mark()
+            if began >= self._changed_at + QUIET_S:
+                async for stream in PacedItems(list(self._streams.values()), 1_000):
+                    stream.doubt_pending()
+            await self._sweep()
+            await self._note_swept(began_ms)
+            # A stream whose producers outrun the mirror would never end its turns.
+            await wait_at_most(QUIET_S + len(self._behind) * _TURN_S, self._queue.join())
+            if not self._behind and began >= self._changed_at + QUIET_S:
+                self._sum_up_losses()
+                return
+            self._whole.problem = ""
+            if self._sweeps > 1 and self._changed_key and began < self._changed_at + QUIET_S:
+                self._whole.problem = (
+                    f"the source still changes, last in the key {replies.shown(self._changed_key)};"
+                    " a mirror cannot stop Redis, so stop its producers and consumers"
+                )
+            elif self._sweeps == 1:
+                self._changed_key = b""  # That was only the lag.
+            await asyncio.sleep(_POLL_S)
+
+    def _sum_up_losses(self) -> None:
+        """The notices of the streams end with the driver, but that of the mirror outlasts it."""
+        states = (one.state for one in self._streams.values())
+        if missed := [state.missed_entries for state in states if state and state.missed_entries]:
+            self._whole.notice = (
+                f"{sum(missed)} entries of {len(missed)} streams were trimmed or deleted before"
+                " they were copied"
+            )
+
+    async def _note_swept(self, began_ms: int) -> None:
+        whole, sink = self._whole, self._parts.sink
+        self._swept_ms, whole.behind_since_ms, whole.lag_records = began_ms, None, 0
+        whole.silence_ms = lambda: self._now_ms() - self._swept_ms
+        whole.is_copying = whole.is_copying and self._has_unverified()
+        for key, behind in self._behind.items():
+            if behind.phase is _Phase.RESTING and behind.due_at <= self._now():
+                behind.phase = _Phase.QUEUED
+                self._queue.put_nowait(self._streams[key])
+        if not sink.is_listed and all(one.has_had_turn for one in self._behind.values()):
+            await sink.note_listed()
+
+    def _has_unverified(self) -> bool:
+        return any(self._shown[key].part.is_copying for key in self._behind)
+
+    # --- finding changes -------------------------------------------------------------------------
+
+    async def _sweep(self) -> None:
+        selection, streams = self._run.selection, self._streams
+        is_late = self._sweeps > 0 or self._parts.sink.is_listed
+        self._worked_s, began = 0.0, self._now()
+        self._read_at = max(self._read_at, began + _READ_EVERY_S)
+        async for keys in scanned(self._link, "TYPE", "stream"):
+            for key in keys:
+                if key not in streams and selection.has_name(key.decode(errors="replace")):
+                    streams[key] = StreamCopier(self._parts, key, is_late)
+            began = await self._rest(began)
+        for some in slices(list(streams.values()), _VIEWS_AT_ONCE):
+            await self._compare(some)
+            began = await self._rest(began)
+        self._sweeps += 1
+
+    async def _rest(self, began: float) -> float:
+        """Takes and returns the time at which a step of a sweep begins."""
+        worked_s = self._now() - began
+        self._worked_s += worked_s
+        if self._sweeps and self._worked_s > _SHORT_SWEEP_S and not self._run.is_draining:
+            await asyncio.sleep(_SWEEP_REST * worked_s)
+            if (began := self._now()) >= self._read_at:
+                await self._find_new_entries()
+                self._read_at = self._now() + max(_READ_EVERY_S, _READ_REST * (self._now() - began))
+        return self._now()
+
+    async def _compare(self, streams: Sequence[StreamCopier]) -> None:
+        commands = [one for stream in streams for one in replies.view_commands(stream.key)]
+        asked_ms, (now, *described) = self._now_ms(), await self._link.ask(TIME, *commands)
+        views: dict[StreamCopier, StreamView] = {}
+        for stream, own in zip(streams, slices(described, 3), strict=True):
+            with suppress(Moved, Obstacle):
+                if (view := replies.view_of(0, own)) is not None:
+                    stream.note_lag(view)
+                    views[stream] = view
+        known = {s: v for s, v in views.items() if s.state and s.key not in self._behind}
+        commands = [("XINFO", "CONSUMERS", s.key, g.name) for s in known for g in known[s].groups]
+        consumers: list[object] = []
+        if commands:
+            now, *consumers = await self._link.ask(TIME, *commands)
+        equal, rest = set[StreamCopier](), iter(consumers)
+        with suppress(Obstacle):  # Each stream will report that.
+            self._note_clock(asked_ms, at_ms := replies.time_of(now))
+            for stream, view in known.items():
+                own, view.at_ms = list(islice(rest, len(view.groups))), at_ms
+                with suppress(Moved, Obstacle):
+                    if stream.is_equal(view, own):
+                        equal.add(stream)
+        for stream in streams:
+            if stream not in equal or stream.key in self._behind:
+                self._wake(stream)
+
+    def _note_clock(self, asked_ms: int, source_ms: int) -> None:
+        skew_ms = max(asked_ms - source_ms, source_ms - self._now_ms())
+        self._whole.notice = ""
+        if skew_ms > _SKEW_MS_MAX:
+            self._whole.notice = (
+                f"the clock of the source is off by {skew_ms // 1000} s, which shifts the idle"
+                " times and the expiry of keys"
+            )
+
+    async def _find_new_entries(self) -> None:
+        quiet = [one for key, one in self._streams.items() if key not in self._behind and one.state]
+        for some in slices(quiet, _READS_AT_ONCE):
+            keys, ids = [one.key for one in some], [format_id(one.last_id) for one in some]
+            (found,) = await self._link.ask(("XREAD", "COUNT", 1, "STREAMS", *keys, *ids))
+            for key, _ in found if isinstance(found, list) else ():  # The sweep meets any error.
+                if (stream := self._streams.get(key)) is not None:
+                    self._wake(stream)
+
+    # --- turns -----------------------------------------------------------------------------------
+
+    def _wake(self, stream: StreamCopier) -> None:
+        if self._streams.get(key := stream.key) is not stream:
+            return
+        if (shown := self._shown.get(key)) is None:
+            shown = self._shown[key] = _Shown(Progress(replies.shown(key) or '""'))
+            shown.showing.enter_context(self._run.showing(shown.part))
+        shown.part.lag_records = stream.lag_entries
+        if (behind := self._behind.get(key)) is None:
+            self._behind[key] = _Behind()
+            shown.part.behind_since_ms = self._swept_ms
+            shown.part.is_copying = self._whole.is_copying and not self._sweeps
+            self._queue.put_nowait(stream)
+        elif behind.phase is _Phase.RUNNING:
+            behind.phase = _Phase.OVERTAKEN
+        elif behind.phase is _Phase.RESTING and not shown.part.problem:
+            behind.phase = _Phase.QUEUED
+            self._queue.put_nowait(stream)
+
+    async def _work(self) -> None:
+        while True:
+            stream = await self._queue.get()
+            behind, part = self._behind[stream.key], self._shown[stream.key].part
+            behind.phase, began_ms, changes = _Phase.RUNNING, self._now_ms(), stream.changes
+            try:
+                wait_s, part.problem = await stream.take_turn(), ""
+            except Obstacle as obstacle:
+                wait_s, part.problem = _OBSTACLE_RETRY_S, str(obstacle)
+            except RequestRefused as refused:
+                wait_s = _OBSTACLE_RETRY_S if refused.reason == "BAD_CONFIG" else _RETRY_S
+                part.problem = refused.error.message
+            behind.has_had_turn = True
+            if stream.changes != changes:
+                self._changed_key, self._changed_at = stream.key, self._now()
+            _describe(stream, part)
+            if wait_s is None:
+                part.behind_since_ms, part.is_copying = began_ms, False
+            if wait_s:
+                behind.phase, behind.due_at = _Phase.RESTING, self._now() + wait_s
+            elif wait_s is not None or behind.phase is _Phase.OVERTAKEN:
+                behind.phase = _Phase.QUEUED
+                self._queue.put_nowait(stream)
+            else:
+                self._note_equal(stream, part)
+            self._queue.task_done()
+
+    def _note_equal(self, stream: StreamCopier, part: Progress) -> None:
+        del self._behind[stream.key]
+        part.behind_since_ms, part.lag_records = None, 0
+        if stream.is_gone:
+            del self._streams[stream.key]
+        if stream.is_gone or not part.notice:
+            self._shown.pop(stream.key).showing.close()
+
+
+def _describe(stream: StreamCopier, part: Progress) -> None:
+    part.lag_records = stream.lag_entries
+    if (state := stream.state) is not None:
+        notices = []
+        if missed := state.missed_entries:
+            notices.append(f"{missed} entries were trimmed or deleted before they were copied")
+        if stream.replacement:
+            notices.append(f"the source {stream.replacement}, so it was copied anew")
+        part.next_offset, part.notice = state.next_offset, "; ".join(notices)

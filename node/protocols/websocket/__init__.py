@@ -1,0 +1,1 @@
+"""Carries a protocol over WebSocket, for STOMP and MQTT."""

@@ -1,0 +1,64 @@
+"""Hashes the keys of transactions or groups to coordinators, which it creates at first use."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable
+
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.commands import CreateTopic, TopicCreated
+from node.store.metadata.topics.model import COORDINATOR_VERSIONS, Topic
+from quorumq.v1.admin_pb2 import TopicConfig
+
+COORDINATORS = 8
+
+# Places the replicas of a new topic, with the default replication factor.
+TopicPlanner = Callable[[str, TopicConfig], CreateTopic]
+
+
+class CoordinatorPlacement:
+    """The coordinators are the partitions of the internal topic `name`, which holds no records."""
+
+    def __init__(
+        self, router: PartitionRouter, access: CatalogAccess, plan: TopicPlanner, name: str
+    ) -> None:
+        self._name = name
+        self._router = router
+        self._access = access
+        self._plan = plan
+
+    @property
+    def known(self) -> Topic | None:
+        """The internal topic, if this node has learned of it."""
+        return self._router.catalog.internal_topic(self._name)
+
+    async def existing(self, deadline: Deadline) -> tuple[int, ...]:
+        """Returns the groups of all coordinators, or none before their first use."""
+        if self.known is None:
+            await self._access.current(deadline)
+        return () if (topic := self.known) is None else topic.group_ids
+
+    async def group_of(self, key: str, deadline: Deadline) -> int:
+        """Raises RequestRefused, for example FEATURE_NOT_ENABLED while a node is too old."""
+        return group_among((self.known or await self.create(deadline)).group_ids, key)
+
+    async def create(self, deadline: Deadline) -> Topic:
+        await self._router.ensure_cluster_version(COORDINATOR_VERSIONS[self._name])
+        config = TopicConfig(partitions=COORDINATORS)
+        try:
+            await self._access.command(
+                lambda: self._plan(self._name, config), TopicCreated, deadline
+            )
+        except RequestRefused as refused:
+            if self.known is None and refused.error.outcome_known:
+                raise
+        if (topic := self.known) is None:
+            raise RequestRefused("NO_LEADER", f"{self._name} is being created")
+        return topic
+
+
+def group_among(group_ids: tuple[int, ...], key: str) -> int:
+    return group_ids[zlib.crc32(key.encode()) % len(group_ids)]

@@ -1,0 +1,1 @@
+"""Stores mirrors in the catalog, with the rows that they copy from their sources."""

@@ -1,0 +1,187 @@
+"""Applies the commands on mirrors, and keeps other commands from changing read-only topics."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from cluster.controller.catalog import Handlers
+from cluster.controller.commands import (
+    CatalogCommand,
+    CatalogReason,
+    CatalogRefused,
+    CatalogReply,
+    Done,
+)
+from node.store.metadata.mirrors import commands as m
+from node.store.metadata.mirrors.conflicts import note_leftovers, settle_conflicts
+from node.store.metadata.mirrors.model import (
+    MIRRORS_MAX,
+    OUTGOING_PHASES,
+    SET_ASIDE_TOPICS_MAX,
+    MirrorCounters,
+    MirrorPhase,
+    StoredMirror,
+)
+from node.store.metadata.mirrors.rows import copy_rows
+from node.store.metadata.mirrors.tables import COPIED, NOTE, PROBLEM, PRODUCER, MirrorTables
+from node.store.metadata.mirrors.topics import release, set_aside
+from node.store.metadata.objects import commands as o
+from node.store.metadata.objects.model import SCHEDULE_KIND
+from node.store.metadata.renaming.commands import RenameTopic
+from node.store.metadata.shared.commands import BeginMove
+from node.store.metadata.shared.model import SHARED_GROUPS
+from node.store.metadata.sweeps.model import WakeAll
+from node.store.metadata.sweeps.tables import wake_all
+from node.store.metadata.topics import apply as apply_topics
+from node.store.metadata.topics import commands as t
+from node.store.metadata.topics.model import Topic
+
+_TIDIED_TOPICS, _TIDIED_PAGES = 32, 1_000  # by one command
+_ENDED_PHASES = MirrorPhase.PROMOTED, MirrorPhase.DELETING
+_ENDED_PAGES = COPIED, PRODUCER, PROBLEM
+
+
+def put_mirror(tables: MirrorTables, command: m.PutMirror) -> CatalogReply:
+    new = command.mirror
+    old = tables.mirror_by_name.get(new.name)
+    if (new.number, new.revision) != ((old.number, old.revision) if old else (0, 0)):
+        return CatalogRefused(reason=CatalogReason.STALE, message=f"mirror {new.name} has changed")
+    if old is not None:
+        if old.phase is MirrorPhase.HANDED_OVER and new.phase is not old.phase:
+            wake_all(tables, WakeAll())  # Read-only instances were parked without a due time.
+        tables.put(
+            replace(
+                old,
+                revision=old.revision + 1,
+                phase=new.phase,
+                config=new.config,
+                secrets=new.secrets,
+                peer_cluster_id=new.peer_cluster_id,
+                peer_revision=new.peer_revision,
+                taken_back=new.taken_back,
+                promotion=new.promotion,
+                rescans=new.rescans,
+            )
+        )
+        return Done()
+    if len(tables.mirrors) >= MIRRORS_MAX:
+        message = f"the limit mirrors_max of {MIRRORS_MAX} is reached"
+        return CatalogRefused(reason=CatalogReason.QUOTA, message=message)
+    if new.phase in OUTGOING_PHASES and not tables.is_mirrored:
+        tables.forget_changes()
+    if tables.counters.next_operation == 1:  # A promoted partition remembers a redrive as 1.
+        tables.take_number("next_operation")
+    number = tables.take_number("next_mirror", of=MirrorCounters)
+    tables.put(replace(new, number=number, revision=1, created_at_ms=tables.counters.wall_ms))
+    return Done()
+
+
+def set_topics_aside(tables: MirrorTables, command: m.SetAside) -> CatalogReply:
+    for topic in map(tables.topic_by_id, command.topic_ids):
+        if topic is None or topic.is_hidden or topic.is_internal or topic.kept_until_ms:
+            continue
+        if topic.mirror in (0, command.mirror):
+            set_aside(tables, topic, command.keep_ms)
+    return Done()
+
+
+def release_topics(tables: MirrorTables, command: m.ReleaseTopics) -> CatalogReply:
+    for topic in map(tables.topic, command.numbers):
+        if topic is not None and topic.mirror == command.mirror and not topic.kept_until_ms:
+            release(tables, topic)
+    return Done()
+
+
+def tidy_mirror(tables: MirrorTables, command: m.TidyMirror) -> CatalogReply:
+    if (row := tables.mirrors.get(command.mirror)) is None:
+        return Done()
+    for topic in map(tables.topic, _unwanted_topics(tables, row, tables.counters.wall_ms)):
+        if topic is not None:
+            apply_topics.delete_topic(tables, t.DeleteTopic(topic_id=topic.topic_id))
+    notes = (NOTE,) if row.phase is MirrorPhase.DELETING else ()
+    for kind in (*_ENDED_PAGES, *notes) if row.phase in _ENDED_PHASES else ():
+        for name, _ in tables.mirror_pages(row.number, kind, _TIDIED_PAGES):
+            tables.put_mirror_page(row.number, kind, name, None)
+    if row.phase is MirrorPhase.DELETING and not tables.changed:
+        tables.drop(row)
+    return Done()
+
+
+def needs_tidying(tables: MirrorTables, row: StoredMirror, now_ms: int) -> bool:
+    if row.phase is MirrorPhase.DELETING or _unwanted_topics(tables, row, now_ms):
+        return True
+    kinds = _ENDED_PAGES if row.phase in _ENDED_PHASES else ()
+    return any(tables.mirror_pages(row.number, kind, 1) for kind in kinds)
+
+
+def _unwanted_topics(tables: MirrorTables, row: StoredMirror, now_ms: int) -> list[int]:
+    kept = tables.set_aside_until(row.number, _TIDIED_TOPICS) if row.set_aside_topics else []
+    if row.phase is not MirrorPhase.DELETING:
+        excess = row.set_aside_topics - SET_ASIDE_TOPICS_MAX
+        return [number for at, (ms, number) in enumerate(kept) if ms <= now_ms or at < excess]
+    numbers = [number for _, number in kept]
+    numbers += [topic.number for topic in tables.dedicated_copies(row.number)]
+    for slot in range(SHARED_GROUPS):
+        numbers += tables.shared_copies(row.number, slot, _TIDIED_TOPICS)
+    return numbers[:_TIDIED_TOPICS]
+
+
+def refuse_read_only(tables: MirrorTables, command: CatalogCommand) -> CatalogRefused | None:
+    """Returns a refusal if the command would change a read-only topic."""
+    topic = _changed_topic(tables, command)
+    if topic is None or (why := tables.why_read_only(topic)) is None:
+        return None
+    if isinstance(command, t.DeleteTopic) and (topic.kept_until_ms or _is_lost(tables, topic)):
+        return None
+    if isinstance(command, t.AlterTopic) and command.settings == topic.settings:
+        return None  # The replication factor is this cluster's own.
+    updated_kind = command.kind if isinstance(command, o.PutObject) and command.revision else ""
+    if updated_kind == SCHEDULE_KIND and not topic.mirror:
+        return None  # A source that has handed over still records what its schedules published.
+    return CatalogRefused(reason=t.TopicReason.READ_ONLY, message=why)
+
+
+def _is_lost(tables: MirrorTables, topic: Topic) -> bool:
+    """Returns whether all replicas of a partition were on nodes that have been removed."""
+    return any(
+        not any(
+            tables.is_current(one.node_id, one.incarnation)
+            for one in group.replicas
+            if one.replica_id in group.observed.members()
+        )
+        for group in filter(None, map(tables.host_group, topic.group_ids))
+    )
+
+
+def _changed_topic(tables: MirrorTables, command: CatalogCommand) -> Topic | None:
+    match command:
+        case t.CreateSubscription():
+            topic = tables.topic_by_id(command.topic_id)
+            is_known = topic and tables.subscription_by_name(topic.number, command.name)
+            return None if is_known else topic
+        case t.AlterTopic() | t.BeginGrowth() | t.DeleteTopic() | BeginMove() | o.PutObject():
+            return tables.topic_by_id(command.topic_id)
+        case RenameTopic():
+            replaced = tables.topic_by_id(command.replaced_id)
+            is_read_only = replaced is not None and tables.why_read_only(replaced)
+            return replaced if is_read_only else tables.topic_by_id(command.topic_id)
+        case t.AlterSubscription() | t.DeleteSubscription():
+            row = tables.subscription_by_id(command.subscription_id)
+            return None if row is None else tables.topic(row.topic)
+        case o.DeclareQueue() | o.ChangeQueue():
+            return tables.topic_by_id(command.put.topic_id)
+        case o.DeleteObject():
+            stored = tables.objects.get((command.kind, command.name))
+            return None if stored is None else tables.topic_by_id(stored.topic_id)
+    return None
+
+
+HANDLERS: Handlers = {
+    m.PutMirror: put_mirror,
+    m.CopyRows: copy_rows,
+    m.SetAside: set_topics_aside,
+    m.NoteLeftovers: note_leftovers,
+    m.SettleConflicts: settle_conflicts,
+    m.ReleaseTopics: release_topics,
+    m.TidyMirror: tidy_mirror,
+}

@@ -1,0 +1,282 @@
+"""Applies the rows of a source to this catalog, deterministically.
+
+The source's row replaces a local one of the same name, except that a local topic, queue or user is
+never taken over. Only rows that a mirror has copied are deleted with the source's.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from typing import Any
+
+from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
+from node.store.metadata.mirrors import keys
+from node.store.metadata.mirrors.commands import CopyRows, MirroredRow
+from node.store.metadata.mirrors.model import COPYING_PHASES, StoredMirror
+from node.store.metadata.mirrors.tables import COPIED, PROBLEM, PRODUCER, MirrorTables
+from node.store.metadata.mirrors.topics import NotCopied, TopicCopier, require, set_aside
+from node.store.metadata.objects.apply import put_object
+from node.store.metadata.objects.commands import PutObject
+from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
+from node.store.metadata.restore.apply import refuse_rows
+from node.store.metadata.restore.commands import ImportRows
+from node.store.metadata.routing.apply import import_topology
+from node.store.metadata.routing.commands import ImportTopology
+from node.store.metadata.routing.model import StoredBinding, StoredExchange
+from node.store.metadata.security.model import (
+    StoredAcl,
+    StoredQuota,
+    StoredToken,
+    StoredUser,
+    is_user_principal,
+)
+from node.store.metadata.topics.apply import (
+    create_subscription,
+    delete_subscription,
+    subscription_limits,
+)
+from node.store.metadata.topics.commands import CreateSubscription, DeleteSubscription
+from node.store.metadata.topics.model import (
+    PRODUCER_ID_MARGIN,
+    NamedProducer,
+    Subscription,
+    Topic,
+    TopicCounters,
+)
+
+_SecurityRow = StoredUser | StoredToken | StoredAcl | StoredQuota
+_NO_ROWS = ImportRows(
+    backup_id="", next_producer_id=0, producers=(), users=(), tokens=(), acls=(), quotas=()
+)
+_TABLES = {StoredUser: "users", StoredToken: "tokens", StoredAcl: "acls", StoredQuota: "quotas"}
+
+
+class _NoParent(Exception):
+    """The row belongs to one that is not copied, which has a problem of its own."""
+
+
+def copy_rows(tables: MirrorTables, command: CopyRows) -> CatalogReply:
+    mirror = tables.mirrors.get(command.mirror)
+    if mirror is None or mirror.phase not in COPYING_PHASES or mirror.step != command.step:
+        message = "the mirror has changed meanwhile"
+        return CatalogRefused(reason=CatalogReason.OPERATION_CONFLICT, message=message)
+    tables.update_mirror(mirror.number, step=mirror.step + 1, position=command.position)
+    if command.next_producer_id > mirror.end_producer_id:
+        _reserve_producer_ids(tables, mirror, command.next_producer_id)
+    copier = _RowCopier(tables, command)
+    for one in command.rows:
+        copier.apply(one)
+    return Done()
+
+
+def _reserve_producer_ids(tables: MirrorTables, mirror: StoredMirror, source_next_id: int) -> None:
+    """Reserves again only if the source has jumped to the ids that this cluster is issuing. Two
+    clusters that mirror each other would otherwise keep overtaking one another."""
+    first = tables.numbers.next_producer_id
+    if not mirror.end_producer_id or abs(source_next_id - first) < PRODUCER_ID_MARGIN // 2:
+        end = max(first, source_next_id + PRODUCER_ID_MARGIN)
+        tables.put(replace(tables.numbers, next_producer_id=end))
+        tables.update_mirror(mirror.number, first_producer_id=first, end_producer_id=end)
+
+
+class _RowCopier:
+    def __init__(self, tables: MirrorTables, command: CopyRows) -> None:
+        self._tables = tables
+        self._mirror = command.mirror
+        self._keep_ms = command.keep_deleted_ms
+        self._topics = TopicCopier(tables, command)
+
+    def apply(self, one: MirroredRow) -> None:
+        tables, name, problem, row = self._tables, one.key.encode(), None, None
+        try:
+            if one.row:
+                number = self._put(row := tables.decode_page(one.row), one)
+                tables.put_mirror_page(self._mirror, COPIED, name, number.to_bytes(8))
+            elif tables.mirror_page(self._mirror, COPIED, name) is not None:
+                self._drop(keys.parts_of(one.key))
+                tables.put_mirror_page(self._mirror, COPIED, name, None)
+        except _NoParent:
+            pass
+        except NotCopied as error:
+            subject = f"{keys.parts_of(one.key)[0]} {getattr(row, 'name', '')}".strip()
+            problem = json.dumps((subject, str(error), error.topic_id)).encode()
+        tables.put_mirror_page(self._mirror, PROBLEM, name, problem)
+
+    def _put(self, row: object, one: MirroredRow) -> int:
+        """Returns the local number by which the row is found later, or 0 if its key suffices."""
+        match row:
+            case Topic():
+                return self._topics.put(row)
+            case Subscription():
+                return self._put_subscription(row, self._topic(one.topic_id))
+            case StoredObject():
+                self._put_object(row)
+            case StoredExchange():
+                self._put_exchange(row)
+            case StoredBinding():
+                self._put_binding(row)
+            case NamedProducer():
+                self._put_producer(row)
+            case StoredUser() | StoredToken() | StoredAcl() | StoredQuota():
+                self._put_security(row, keys.find(self._tables, keys.parts_of(one.key)))
+            case _:
+                raise NotCopied("this release does not know that kind of row")
+        return 0
+
+    def _topic(self, source_id: str) -> Topic:
+        if (topic := self._tables.copied_topic(self._mirror, source_id)) is None:
+            raise _NoParent
+        return topic
+
+    def _subscription_id(self, source_id: str) -> str:
+        if not source_id:
+            return ""
+        if (row := self._tables.copied_subscription(self._mirror, source_id)) is None:
+            raise _NoParent
+        return row.subscription_id
+
+    def _put_subscription(self, source: Subscription, topic: Topic) -> int:
+        tables = self._tables
+        row = tables.subscription_by_name(topic.number, source.name)
+        if row is not None and row.source_id != source.subscription_id:
+            delete_subscription(tables, DeleteSubscription(subscription_id=row.subscription_id))
+            row = None
+        if row is None:
+            if not topic.is_shared:
+                self._topics.make_room(lambda: _lacks_subscriptions(tables, topic, source))
+            creation = CreateSubscription(
+                topic_id=topic.topic_id,
+                name=source.name,
+                kind=source.kind,
+                settings=source.settings,
+                start=source.start,
+            )
+            require(create_subscription(tables, creation))
+            row = tables.subscription_by_name(topic.number, source.name)
+            assert row is not None, f"{source.name} was not created"
+        copy = replace(
+            row,
+            settings=source.settings,
+            settings_version=row.settings_version + (row.settings != source.settings),
+            created_at_ms=source.created_at_ms,
+            source_id=source.subscription_id,
+        )
+        if copy != row:
+            tables.put(copy)
+        return row.number
+
+    def _put_object(self, source: StoredObject) -> None:
+        tables = self._tables
+        topic_id = self._topic(source.topic_id).topic_id if source.topic_id else ""
+        owner = topic_id, self._subscription_id(source.subscription_id)
+        if (old := tables.objects.get((source.kind, source.name))) is not None:
+            if self._is_foreign(old):
+                raise NotCopied(f"this cluster has another {old.kind} of that name", old.topic_id)
+            if (old.topic_id, old.subscription_id) != owner:
+                tables.drop(old)
+                old = None
+            elif old.value == source.value:
+                return
+        put = PutObject(
+            kind=source.kind,
+            name=source.name,
+            value=source.value,
+            revision=old.revision if old else 0,
+            topic_id=owner[0],
+            subscription_id=owner[1],
+            request_id=old.request_id + 1 if old else 1,
+        )
+        require(put_object(tables, put))
+
+    def _is_foreign(self, row: StoredObject) -> bool:
+        if (topic := self._tables.topic_by_id(row.topic_id)) is None:
+            return row.kind == QUEUE_KIND
+        return topic.mirror != self._mirror
+
+    def _put_exchange(self, source: StoredExchange) -> None:
+        if (old := self._tables.exchange(source.namespace, source.name)) is None:
+            require(import_topology(self._tables, ImportTopology(exchanges=(source,), bindings=())))
+        elif old.difference(source):
+            if not self._is_copied(old):
+                raise NotCopied(f"this cluster has one with another {old.difference(source)}")
+            self._tables.drop(old)  # The source has replaced it, and its bindings follow.
+            self._put_exchange(source)
+        elif old.default_alternate != source.default_alternate:
+            self._tables.put(replace(old, default_alternate=source.default_alternate))
+
+    def _put_binding(self, source: StoredBinding) -> None:
+        tables = self._tables
+        row = replace(source, subscription_id=self._subscription_id(source.subscription_id))
+        old = tables.binding_by_identity.get(row.identity)
+        if old is not None and old.subscription_id != row.subscription_id:
+            bound = tables.subscription_by_id(old.subscription_id)
+            if bound and (topic := tables.topic(bound.topic)) and topic.mirror == self._mirror:
+                tables.drop(old)  # The source has replaced the queue.
+        require(import_topology(tables, ImportTopology(exchanges=(), bindings=(row,))))
+
+    def _put_producer(self, source: NamedProducer) -> None:
+        """The copy keeps its id if it can. Otherwise a page has the id for the promotion."""
+        tables, mirror = self._tables, self._tables.mirrors[self._mirror]
+        if (row := tables.producer(source.name)) is None:
+            require(refuse_rows(tables, replace(_NO_ROWS, producers=(source,))))
+            producer_id = source.producer_id
+            is_free = mirror.first_producer_id <= producer_id < mirror.end_producer_id
+            if not is_free or tables.producer_by_id(producer_id):
+                producer_id = tables.take_number("next_producer_id", of=TopicCounters)
+            row = replace(source, producer_id=producer_id)
+        tables.put(replace(row, epoch=max(row.epoch, source.epoch), owner=source.owner))
+        name = source.producer_id.to_bytes(8)
+        tables.put_mirror_page(self._mirror, PRODUCER, name, row.producer_id.to_bytes(8))
+
+    def _put_security(self, source: _SecurityRow, old: _SecurityRow | None) -> None:
+        tables = self._tables
+        if isinstance(source, StoredUser):
+            is_same = isinstance(old, StoredUser) and old.created_at_ms == source.created_at_ms
+            if old is not None and not is_same and not self._is_copied(old):
+                raise NotCopied("this cluster has another user of that name, which is kept")
+        elif not self._has_principal(source):
+            raise _NoParent
+        added: dict[str, Any] = {_TABLES[type(source)]: (source,)}
+        require(refuse_rows(tables, replace(_NO_ROWS, **added)))
+        copy = replace(source, number=old.number if old else tables.take_row_number())
+        if copy != old:
+            tables.put(copy)
+
+    def _has_principal(self, source: StoredToken | StoredAcl | StoredQuota) -> bool:
+        """A local user gains the copied rights of `*`, so it gets the deny entries of its name."""
+        name = _principal(source)
+        if (user := self._tables.users.get(name)) is None:
+            return not is_user_principal(name)
+        return self._is_copied(user) or (isinstance(source, StoredAcl) and source.rule.is_deny)
+
+    def _is_copied(self, row: object) -> bool:
+        return self._tables.is_copied(self._mirror, row)
+
+    def _drop(self, parts: list[str]) -> None:
+        tables, mirror = self._tables, self._mirror
+        if parts[0] == keys.TOPIC:
+            set_aside(tables, self._topic(parts[1]), self._keep_ms)
+        elif parts[0] == keys.SUBSCRIPTION:
+            if (one := tables.copied_subscription(mirror, parts[1])) is not None:
+                delete_subscription(tables, DeleteSubscription(subscription_id=one.subscription_id))
+        elif (row := keys.find(tables, parts)) is not None and self._is_same(row, parts):
+            tables.drop(row)
+
+    def _is_same(self, row: object, parts: list[str]) -> bool:
+        """Returns whether a local row is still the copy of the deleted one."""
+        if isinstance(row, StoredBinding) and row.subscription_id:
+            bound = self._tables.subscription_by_id(row.subscription_id)
+            return bound is not None and bound.source_id == keys.bound_subscription(parts)
+        return not isinstance(row, StoredObject) or not self._is_foreign(row)
+
+
+def _lacks_subscriptions(tables: MirrorTables, topic: Topic, source: Subscription) -> bool:
+    _, (_, limit, count) = subscription_limits(tables, topic.number, source.kind)
+    return count >= limit
+
+
+def _principal(row: StoredToken | StoredAcl | StoredQuota) -> str:
+    if isinstance(row, StoredToken):
+        return row.user
+    return row.rule.principal if isinstance(row, StoredAcl) else row.principal

@@ -1,0 +1,237 @@
+"""Holds the catalog's mirrors, what they have copied, and the recent changes that they ask for.
+
+The pages of a mirror begin with `m` and its number as a u64, followed by one of these:
+
+    i  id of a source's producer u64     the local id of that named producer
+    k  key of a source's row             the local number of a topic or subscription
+    n  topic number u64                  what only a local topic that it has set aside holds
+    p  key of a source's row             why it is not copied: a JSON list, as in RowProblem
+    s  slot u8, topic number u64         a shared topic that it fills
+    z  wall time u64, topic number u64   a topic that it has set aside until then
+"""
+
+from __future__ import annotations
+
+import json
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
+from itertools import islice
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+from cluster.controller.table import Table
+from node.store.metadata.mirrors import keys
+from node.store.metadata.mirrors.model import (
+    COPYING_PHASES,
+    FOLLOWING_PHASES,
+    OUTGOING_PHASES,
+    MirrorCounters,
+    MirrorPhase,
+    StoredMirror,
+)
+from node.store.metadata.mirrors.selection import selection_of
+from node.store.metadata.routing.model import StoredBinding
+from node.store.metadata.sweeps.tables import SweepTables
+from node.store.metadata.topics.model import Subscription, Topic
+
+PRODUCER, COPIED, NOTE, PROBLEM, SLOT, SET_ASIDE = b"i", b"k", b"n", b"p", b"s", b"z"
+REMEMBERED_CHANGES_MAX = 50_000
+_SKIPPED_CHANGES = 1 << 32
+_PROBLEMS_PER_PAGE = 64
+_selected_by = attrgetter("name", "is_hidden", "mirror")
+
+
+class RowProblem(NamedTuple):
+    """`topic_id` is that of a local topic which is in the way, if any."""
+
+    subject: str
+    message: str
+    topic_id: str = ""
+    key: str = ""
+
+
+class MirrorTables(SweepTables):
+    """Counts the changes of rows while other clusters copy them, and remembers the latest keys.
+    All nodes have the same count, but one that has restarted remembers fewer."""
+
+    def _clear(self) -> None:
+        super()._clear()
+        counters = Table("mirror_numbers", MirrorCounters, lambda _: 0, block_rows=1)
+        self._mirror_counters = self._add(counters)
+        self._mirrors = self._add(
+            Table("mirrors", StoredMirror, lambda row: row.number, block_rows=1)
+        )
+        self.mirrors: Mapping[int, StoredMirror] = self._mirrors.rows
+        self.mirror_by_name: Mapping[str, StoredMirror] = self._mirrors.unique(lambda row: row.name)
+        self._mirrors_by_phase = self._mirrors.grouped(lambda row: row.phase)
+        self._changed_keys: deque[str] = deque(maxlen=REMEMBERED_CHANGES_MAX)
+
+    # --- as a source -----------------------------------------------------------------------------
+
+    @property
+    def is_mirrored(self) -> bool:
+        """Whether another cluster copies this one."""
+        return any(phase in self._mirrors_by_phase for phase in OUTGOING_PHASES)
+
+    @property
+    def mirror_counters(self) -> MirrorCounters:
+        return self._mirror_counters.rows.get(0) or MirrorCounters()
+
+    def changed_keys(self, after: int, count_max: int) -> list[str] | None:
+        """Returns the keys of the changes after so many, or None if they are not known."""
+        behind = self.mirror_counters.changes - after
+        if not 0 <= behind <= len(self._changed_keys):
+            return None
+        return list(islice(reversed(self._changed_keys), behind))[::-1][:count_max]
+
+    def forget_changes(self, count: int = _SKIPPED_CHANGES) -> None:
+        """Makes every standby list all rows again."""
+        self._count_changes(count)
+        self._changed_keys.clear()
+
+    def _count_changes(self, count: int) -> None:
+        counters = self.mirror_counters
+        self._mirror_counters.put(replace(counters, changes=counters.changes + count))
+
+    def note_change(self, row: object) -> None:
+        if not self._mirrors_by_phase or not self.is_mirrored:
+            return
+        rows = [row]
+        old = self.topic(row.number) if isinstance(row, Topic) else None
+        if old is not None and _selected_by(old) != _selected_by(row):
+            rows += self._parts_of(old)  # A mirror may select them from now on.
+        changed = list(filter(None, map(keys.key_of, rows)))
+        if changed:
+            self._changed_keys.extend(changed)
+            self._count_changes(len(changed))
+
+    def _parts_of(self, topic: Topic) -> Iterator[object]:
+        yield from self.subscriptions_of(topic.number)
+        yield from self.objects_of_topic(topic.topic_id)
+        for queue in self.queues_of(topic.number):
+            yield from (row for _, row in sorted(self.bindings_to(queue).items()))
+
+    # --- read-only topics ------------------------------------------------------------------------
+
+    def why_read_only(self, topic: Topic) -> str | None:
+        if topic.kept_until_ms:
+            return f"{topic.name} is a read-only copy that a mirror has set aside"
+        if topic.mirror:
+            name = self.mirrors[topic.mirror].name
+            return f"{topic.name} is read-only until the mirror {name} is promoted"
+        for _, row in sorted(self._mirrors_by_phase.get(MirrorPhase.HANDED_OVER, {}).items()):
+            is_back = any(selection_of(config).has_topic(topic) for config in row.taken_back)
+            if selection_of(row.config).has_topic(topic) and not is_back:
+                return f"{topic.name} is read-only because the standby {row.name} has taken over"
+        return None
+
+    def is_filled(self, number: int) -> bool:
+        """Returns whether a restore or a mirror fills the topic with another cluster's state."""
+        topic = self.topic(number)
+        return topic is not None and (topic.is_hidden or topic.mirror > 0)
+
+    def is_passive(self, number: int) -> bool:
+        """Returns whether the topic's leaders must not act by themselves."""
+        topic = self.topic(number)
+        if topic is None or topic.is_hidden:
+            return topic is not None
+        return bool(self.mirrors and self.why_read_only(topic))
+
+    def is_filling(self, topic: Topic, is_from_source: bool) -> bool:
+        """Returns whether the topic's mirror may propose a command of the source, or its own."""
+        if not topic.mirror or topic.kept_until_ms:
+            return False
+        phase = self.mirrors[topic.mirror].phase
+        is_promoting = phase in (MirrorPhase.HALTING, MirrorPhase.RELEASING)
+        return phase in COPYING_PHASES or (is_promoting and not is_from_source)
+
+    # --- as a standby ----------------------------------------------------------------------------
+
+    def _dependents(self, row: object) -> Iterable[object]:
+        """Only the source knows when an auto-delete exchange has lost its last binding."""
+        found = super()._dependents(row)
+        if not isinstance(row, StoredBinding):
+            return found
+        return [exchange for exchange in found if not self._is_followed(exchange)]
+
+    def _is_followed(self, row: object) -> bool:
+        mirrors = (one for one in self.mirrors.values() if one.phase in FOLLOWING_PHASES)
+        return any(self.is_copied(one.number, row) for one in mirrors)
+
+    def is_copied(self, mirror: int, row: object) -> bool:
+        """Takes a row whose key contains no id."""
+        return self.mirror_page(mirror, COPIED, (keys.key_of(row) or "").encode()) is not None
+
+    def update_mirror(self, number: int, **values: Any) -> None:
+        """Does not count among the `edits`, each of which makes services review their caches."""
+        self._mirrors.put(replace(self.mirrors[number], **values))
+        self.changed = True
+
+    def mirror_page(self, mirror: int, kind: bytes, name: bytes) -> bytes | None:
+        page: bytes | None = self.pages.get(_prefix(mirror) + kind + name)
+        return page
+
+    def put_mirror_page(self, mirror: int, kind: bytes, name: bytes, value: bytes | None) -> None:
+        if self.mirror_page(mirror, kind, name) != value:
+            self.pages.put(_prefix(mirror) + kind + name, value)
+            self.changed = True
+
+    def mirror_pages(
+        self, mirror: int, kind: bytes, count_max: int, after: bytes = b""
+    ) -> list[tuple[bytes, bytes]]:
+        """Returns the next pages of a kind, with the rest of their names."""
+        first = _prefix(mirror) + kind
+        pages = self.pages.scan(first + after + b"\0", first + b"\xff" * 9)
+        return [(name[len(first) :], value) for name, value in islice(pages, count_max)]
+
+    def copied_number(self, mirror: int, key: str) -> int:
+        return int.from_bytes(self.mirror_page(mirror, COPIED, key.encode()) or b"")
+
+    def copied_topic(self, mirror: int, source_id: str) -> Topic | None:
+        return self.topic(self.copied_number(mirror, keys.key(keys.TOPIC, source_id)))
+
+    def copied_subscription(self, mirror: int, source_id: str) -> Subscription | None:
+        """Ignores those of a topic that is set aside, whose pages go with the source's rows."""
+        row = self.subscription(self.copied_number(mirror, keys.key(keys.SUBSCRIPTION, source_id)))
+        topic = None if row is None else self.topic(row.topic)
+        return None if topic is None or topic.kept_until_ms else row
+
+    def copied_producer_id(self, mirror: int, source_id: int) -> int:
+        """Returns 0 unless the source's producer has a name."""
+        return int.from_bytes(self.mirror_page(mirror, PRODUCER, source_id.to_bytes(8)) or b"")
+
+    def dedicated_copies(self, mirror: int) -> list[Topic]:
+        """Returns the topics with Raft groups of their own that a mirror fills."""
+        return [row for row in self.topics() if row.mirror == mirror and not row.kept_until_ms]
+
+    def shared_copies(self, mirror: int, slot: int, count_max: int, after: int = 0) -> list[int]:
+        """Returns the next numbers of the topics that a mirror fills in a shared group."""
+        pages = self.mirror_pages(mirror, SLOT + slot.to_bytes(), count_max, after.to_bytes(8))
+        return [int.from_bytes(name) for name, _ in pages]
+
+    def put_problem(self, mirror: int, key: str, problem: RowProblem) -> None:
+        self.put_mirror_page(mirror, PROBLEM, key.encode(), json.dumps(problem[:3]).encode())
+
+    def row_problems(self, mirror: int, count_max: int) -> list[RowProblem]:
+        pages = self.mirror_pages(mirror, PROBLEM, count_max)
+        return [RowProblem(*json.loads(value)) for _, value in pages]
+
+    def row_problem_pages(self, mirror: int) -> Iterator[list[RowProblem]]:
+        """Yields all problems with their keys. The catalog may change between two pages."""
+        after = b""
+        while pages := self.mirror_pages(mirror, PROBLEM, _PROBLEMS_PER_PAGE, after):
+            after = pages[-1][0]
+            yield [RowProblem(*json.loads(value))._replace(key=k.decode()) for k, value in pages]
+
+    def set_aside_until(
+        self, mirror: int, count_max: int, after: tuple[int, int] = (0, 0)
+    ) -> list[tuple[int, int]]:
+        """Returns the times and the numbers of the topics that a mirror will delete first."""
+        name = b"".join(number.to_bytes(8) for number in after)
+        pages = self.mirror_pages(mirror, SET_ASIDE, count_max, name)
+        return [(int.from_bytes(name[:8]), int.from_bytes(name[8:])) for name, _ in pages]
+
+
+def _prefix(mirror: int) -> bytes:
+    return b"m" + mirror.to_bytes(8)

@@ -1,0 +1,268 @@
+"""Creates, changes and sets aside the topics of a mirror, deterministically."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable
+from dataclasses import replace
+
+from cluster.controller.apply_groups import create_groups, refuse_groups
+from cluster.controller.commands import CatalogReason, CatalogRefused
+from cluster.controller.model import PARTITIONS_MAX, REPLICAS_MAX
+from node.store.metadata.mirrors import keys
+from node.store.metadata.mirrors.commands import CopyRows
+from node.store.metadata.mirrors.model import FOLLOWING_PHASES, SET_ASIDE_NAMESPACE
+from node.store.metadata.mirrors.tables import COPIED, SET_ASIDE, SLOT, MirrorTables, RowProblem
+from node.store.metadata.shared.apply import choose_slot
+from node.store.metadata.shared.commands import BeginMove
+from node.store.metadata.shared.model import slot_of_instance
+from node.store.metadata.shared.moving import begin_move, exceeded_limit
+from node.store.metadata.topics.apply import create_topic, delete_topic
+from node.store.metadata.topics.commands import CreateTopic, DeleteTopic
+from node.store.metadata.topics.model import (
+    PARTITIONS_PER_TOPIC_MAX,
+    SETTINGS_BYTES_MAX,
+    TOPICS_MAX,
+    Topic,
+    is_topic_name,
+    namespace_of,
+)
+
+_KEPT_CHARACTERS = 180
+
+
+class NotCopied(Exception):
+    """A row of the source cannot be applied. `topic_id` names a local topic that is in the way."""
+
+    def __init__(self, message: str, topic_id: str = "") -> None:
+        super().__init__(message)
+        self.topic_id = topic_id
+
+
+def require(reply: object) -> None:
+    """A stale plan is made again by the next listing of the source."""
+    if isinstance(reply, CatalogRefused):
+        is_stale = reply.reason == CatalogReason.STALE
+        raise NotCopied(reply.message + ("; resume the mirror to try again" if is_stale else ""))
+
+
+class TopicCopier:
+    """Serves one command, whose nodes for new partitions it uses up."""
+
+    def __init__(self, tables: MirrorTables, command: CopyRows) -> None:
+        self._tables = tables
+        self._command = command
+        self._nodes = command.assignment
+        self._expendable: list[Topic] = []  # the oldest last
+
+    def put(self, source: Topic) -> int:
+        """Returns the number of the copy. Raises NotCopied."""
+        tables, command = self._tables, self._command
+        _check(source)
+        topic = tables.copied_topic(command.mirror, source.topic_id)
+        if topic is not None and topic.created_at_ms != source.created_at_ms:
+            set_aside(tables, topic, command.keep_deleted_ms)  # A recovery has reused the id.
+            topic = None
+        self._free_name(source.name, topic)
+        topic = self._create(source) if topic is None else self._follow_move(topic, source)
+        group_ids = topic.group_ids + self._grow(topic, source.partitions - topic.partitions)
+        copy = replace(
+            topic,
+            name=source.name,
+            partitions=len(group_ids),
+            group_ids=group_ids,
+            settings=source.settings,
+            settings_version=topic.settings_version + (topic.settings != source.settings),
+            partition_epoch=source.partition_epoch,
+            slot_map=source.slot_map,
+            growths=source.growths,
+        )
+        if copy != topic:
+            tables.put(copy)
+            tables.edits += copy.name != topic.name  # See renaming/apply.py.
+        return topic.number
+
+    def make_room(self, is_full: Callable[[], object]) -> None:
+        """Deletes the oldest dedicated copies that are set aside, until a limit is not reached."""
+        while is_full():
+            if not self._expendable:
+                topics = self._tables.topics_in(SET_ASIDE_NAMESPACE)
+                kept = [t for t in topics if t.kept_until_ms and t.mirror == self._command.mirror]
+                self._expendable = sorted(kept, key=lambda one: (-one.kept_until_ms, one.number))
+            if not self._expendable:
+                return
+            delete_topic(self._tables, DeleteTopic(topic_id=self._expendable.pop().topic_id))
+
+    def _lacks_groups(self, count: int) -> bool:
+        tables, replicas = self._tables, count * self._command.replication_factor
+        return (
+            tables.partition_count + count > PARTITIONS_MAX
+            or tables.replica_count + replicas > REPLICAS_MAX
+        )
+
+    def _free_name(self, name: str, topic: Topic | None) -> None:
+        tables = self._tables
+        holder = tables.topic_by_name(name) or tables.hidden_topic(name)
+        if holder is None or holder == topic:
+            return
+        if holder.mirror != self._command.mirror:
+            raise NotCopied("this cluster has another topic of that name", holder.topic_id)
+        # The source has renamed or deleted it, which one of the next rows will say.
+        _rename(tables, holder)
+
+    def _create(self, source: Topic) -> Topic:
+        tables, command, is_shared = self._tables, self._command, source.is_shared
+        factor = command.shared_factor if is_shared else command.replication_factor
+        if not is_shared:
+            self.make_room(
+                lambda: tables.topic_count >= TOPICS_MAX or self._lacks_groups(source.partitions)
+            )
+        creation = CreateTopic(
+            name=source.name,
+            partitions=source.partitions,
+            replication_factor=factor,
+            settings=source.settings,
+            assignment=command.shared_assignment if is_shared else self._take(source.partitions),
+            is_shared=is_shared,
+            group_settings=command.group_settings,
+        )
+        # One leader then follows each shared group of a quorumq source.
+        slot = slot_of_instance(source.group_ids[0]) if is_shared and source.group_ids else None
+        while slot is not None and (count := self._shared_group_count()) <= slot:
+            require(choose_slot(tables, creation))
+            if self._shared_group_count() == count:
+                raise NotCopied("a shared group cannot be created; resume the mirror to try again")
+        require(create_topic(tables, creation, slot))
+        topic = tables.topic_by_name(source.name)
+        assert topic is not None, f"{source.name} was not created"
+        topic = replace(
+            topic,
+            mirror=command.mirror,
+            source_id=source.topic_id,
+            created_at_ms=source.created_at_ms,
+        )
+        tables.put(topic)
+        _list(tables, topic, is_listed=True)
+        number = topic.number.to_bytes(8)  # A later step may fail.
+        tables.put_mirror_page(topic.mirror, COPIED, _key(keys.TOPIC, topic.source_id), number)
+        return topic
+
+    def _shared_group_count(self) -> int:
+        return 0 if (pool := self._tables.shared_groups()) is None else pool.partitions
+
+    def _follow_move(self, topic: Topic, source: Topic) -> Topic:
+        if source.is_shared or not topic.is_shared:
+            return topic
+        self.make_room(lambda: exceeded_limit(self._tables, topic))
+        require(begin_move(self._tables, BeginMove(topic_id=topic.topic_id)))
+        self._tables.put_mirror_page(topic.mirror, SLOT, _slot_name(topic), None)
+        return self._tables.topic(topic.number) or topic
+
+    def _grow(self, topic: Topic, count: int) -> tuple[int, ...]:
+        if count <= 0:
+            return ()
+        factor, nodes = self._command.replication_factor, self._take(count)
+        tables = self._tables
+        self.make_room(lambda: self._lacks_groups(count))
+        require(
+            refuse_groups(tables, partitions=count, replication_factor=factor, assignment=nodes)
+        )
+        return create_groups(
+            tables,
+            owner=topic.number,
+            replication_factor=factor,
+            assignment=nodes,
+            first_partition=topic.partitions,
+        )
+
+    def _take(self, partitions: int) -> tuple[int, ...]:
+        count = partitions * self._command.replication_factor
+        taken, self._nodes = self._nodes[:count], self._nodes[count:]
+        return taken
+
+
+def _check(source: Topic) -> None:
+    """A copy takes these values without the checks of the commands that set them."""
+    if not is_topic_name(source.name) or namespace_of(source.name) == SET_ASIDE_NAMESPACE:
+        raise NotCopied(f"not a topic name: {source.name[:401]!r}")
+    if not 1 <= source.partitions <= (most := 1 if source.is_shared else PARTITIONS_PER_TOPIC_MAX):
+        raise NotCopied(f"partitions is not within 1 to {most}")
+    if len(source.settings) > SETTINGS_BYTES_MAX:
+        raise NotCopied(f"the settings have more than {SETTINGS_BYTES_MAX} bytes")
+    slots, rest = divmod(len(source.slot_map), 2)
+    if rest or max(struct.unpack(f"<{slots}H", source.slot_map), default=0) >= source.partitions:
+        raise NotCopied("its slot map does not match its partitions")
+
+
+def set_aside(tables: MirrorTables, topic: Topic, keep_ms: int) -> None:
+    """Renames a topic, and drops the queues, bindings and schedules that refer to its name."""
+    if topic.mirror:
+        _list(tables, topic, is_listed=False)
+        tables.put_mirror_page(topic.mirror, COPIED, _key(keys.TOPIC, topic.source_id), None)
+        topic = expire(tables, topic, topic.mirror, keep_ms)
+    for stored in tables.objects_of_topic(topic.topic_id):
+        tables.drop(stored)
+    for queue in tables.queues_of(topic.number):
+        for _, binding in sorted(tables.bindings_to(queue).items()):
+            tables.drop(binding)
+    _rename(tables, topic)
+
+
+def expire(tables: MirrorTables, topic: Topic, mirror: int, keep_ms: int) -> Topic:
+    """Makes a topic read-only, and lets a mirror delete it later."""
+    topic = replace(topic, mirror=mirror, kept_until_ms=tables.counters.wall_ms + keep_ms)
+    tables.put(topic)
+    _list(tables, topic, is_listed=True)
+    return topic
+
+
+def release(tables: MirrorTables, topic: Topic) -> None:
+    """Makes a copy an ordinary topic. It keeps the source's ids, which older dead letters name."""
+    _list(tables, topic, is_listed=False)
+    # As after a restore, a subscription that has not opened an added partition reads all of it.
+    number = tables.numbers.next_subscription
+    growths = tuple(replace(growth, next_subscription=number) for growth in topic.growths)
+    tables.put(replace(topic, mirror=0, growths=growths))
+
+
+def unlist_deleted(tables: MirrorTables, topic: Topic) -> None:
+    """An operator can delete a copy whose replicas are lost. It must then be copied again."""
+    _list(tables, topic, is_listed=False)
+    phase = tables.mirrors[topic.mirror].phase
+    if not topic.kept_until_ms and phase in FOLLOWING_PHASES:
+        key = keys.key(keys.TOPIC, topic.source_id)
+        tables.put_mirror_page(topic.mirror, COPIED, key.encode(), None)
+        text = "its copy was lost and deleted; resume the mirror to copy it again"
+        tables.put_problem(topic.mirror, key, RowProblem(f"topic {topic.name}", text))
+
+
+def _rename(tables: MirrorTables, topic: Topic) -> None:
+    name = topic.name
+    if not name.startswith(f"{SET_ASIDE_NAMESPACE}/"):
+        name = f"{SET_ASIDE_NAMESPACE}/{name.replace('/', '.')[:_KEPT_CHARACTERS]}.{topic.number}"
+        while tables.topic_by_name(name) or tables.hidden_topic(name):
+            name = f"{SET_ASIDE_NAMESPACE}/{tables.take_row_number()}.{topic.number}"
+    tables.put(replace(topic, name=name))
+    tables.edits += 1
+
+
+def _list(tables: MirrorTables, topic: Topic, *, is_listed: bool) -> None:
+    """Adds a topic to its mirror's counts and pages, or removes it."""
+    row = tables.mirrors[topic.mirror]
+    step, value = (1, b"") if is_listed else (-1, None)
+    if topic.kept_until_ms:
+        name = topic.kept_until_ms.to_bytes(8) + topic.number.to_bytes(8)
+        tables.put_mirror_page(row.number, SET_ASIDE, name, value)
+        tables.update_mirror(row.number, set_aside_topics=row.set_aside_topics + step)
+        return
+    if topic.is_shared:
+        tables.put_mirror_page(row.number, SLOT, _slot_name(topic), value)
+    tables.update_mirror(row.number, topics=row.topics + step)
+
+
+def _slot_name(topic: Topic) -> bytes:
+    return slot_of_instance(topic.group_ids[0]).to_bytes() + topic.number.to_bytes(8)
+
+
+def _key(kind: str, source_id: str) -> bytes:
+    return keys.key(kind, source_id).encode()

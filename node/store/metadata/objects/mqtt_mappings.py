@@ -1,0 +1,137 @@
+"""Finds the MQTT mappings in this node's catalog.
+
+One object holds all filters of a topic or an exchange in one direction, so a message crosses once
+however many of them match. An outbound object belongs to the subscription that feeds it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from operator import attrgetter
+
+from google.protobuf.message import DecodeError
+
+from node.base.filters.topic_filters import (
+    SHARE_PREFIX,
+    FilterTrie,
+    filter_fault,
+    matches_topic,
+    name_fault,
+)
+from node.base.work.steps import Steps
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.objects.model import MQTT_INBOUND_KIND, MQTT_OUTBOUND_KIND, StoredObject
+from node.store.metadata.topics.model import Topic, namespace_of
+from node.v1.mqtt_topics_pb2 import MappedFilter, StoredMappings
+
+_MATCH_US = 3
+_SWAP = str.maketrans("/.", "./")
+
+
+def translated(name: str, mapped: MappedFilter) -> str:
+    """Turns an MQTT topic into a subject, or a subject into an MQTT topic."""
+    return name.translate(_SWAP) if mapped.swaps_dots else name
+
+
+def mapped_filter_fault(topic_filter: str) -> str:
+    """Returns why a mapping cannot have this filter, or an empty string."""
+    if topic_filter.startswith(SHARE_PREFIX):
+        return "a mapping cannot have a shared filter"
+    return filter_fault(topic_filter)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class TargetMappings:
+    """Holds one revision of an object. Instances are shared, and must not be modified."""
+
+    row: StoredObject
+    namespace: str
+    exchange: str  # It is empty if the target is the row's topic.
+    filters: Sequence[MappedFilter]  # oldest first
+
+    def outgoing(self, subject: str) -> tuple[str, MappedFilter] | None:
+        """Returns the MQTT topic for a subject, and the oldest filter that matches it."""
+        for mapped in self.filters if not name_fault(subject) else ():
+            name = translated(subject, mapped)
+            if matches_topic(mapped.topic_filter, name) and not name_fault(name):
+                return name, mapped
+        return None
+
+    def outgoing_key(self, key: bytes) -> tuple[str, MappedFilter] | None:
+        """Does the same for a key, which is never translated."""
+        try:
+            name = key.decode()
+        except UnicodeDecodeError:
+            return None
+        filters = self.filters if not name_fault(name) else ()
+        return next(((name, one) for one in filters if matches_topic(one.topic_filter, name)), None)
+
+
+InboundMatch = tuple[TargetMappings, int]  # with the place of a filter
+
+
+class MappingDirectory:
+    """Decodes the objects again only after one of them has changed."""
+
+    def __init__(self, catalog: TopicCatalog) -> None:
+        self._catalog = catalog
+        self._edits = -1
+        self._rows: list[StoredObject] = []
+        self._all: list[TargetMappings] = []
+        self._inbound: dict[str, FilterTrie[int, InboundMatch]] = {}  # by namespace
+        self._outbound: dict[str, TargetMappings] = {}  # by topic id
+        self._exchanges: dict[tuple[str, str], TargetMappings] = {}  # outbound ones
+
+    def all(self) -> Sequence[TargetMappings]:
+        self._update()
+        return self._all
+
+    def inbound(self, namespace: str) -> FilterTrie[int, InboundMatch] | None:
+        self._update()
+        return self._inbound.get(namespace)
+
+    def outbound(self) -> Mapping[str, TargetMappings]:
+        """Returns the mappings by the id of the topic that they read."""
+        self._update()
+        return self._outbound
+
+    def outbox(self, namespace: str, exchange: str, keys: Iterable[str]) -> Steps[Topic | None]:
+        """Returns the topic that takes a message from an exchange to MQTT, if any."""
+        self._update()
+        if (target := self._exchanges.get((namespace, exchange))) is not None:
+            for key in keys:
+                if target.outgoing(key):
+                    return self._catalog.topic_by_id(target.row.topic_id)
+                yield _MATCH_US * len(target.filters)
+        return None
+
+    def _update(self) -> None:
+        catalog = self._catalog
+        if self._edits == catalog.alterations:
+            return
+        self._edits = catalog.alterations
+        rows = catalog.objects_of(MQTT_INBOUND_KIND) + catalog.objects_of(MQTT_OUTBOUND_KIND)
+        if rows == self._rows:
+            return
+        self._rows, self._inbound, self._outbound, self._exchanges = rows, {}, {}, {}
+        self._all = list(filter(None, map(_decoded, sorted(rows, key=attrgetter("number")))))
+        for target in self._all:
+            if target.row.kind == MQTT_INBOUND_KIND:
+                trie = self._inbound.setdefault(target.namespace, FilterTrie())
+                for place, mapped in enumerate(target.filters):
+                    trie.add(mapped.topic_filter, target.row.number, (target, place))
+            elif target.row.subscription_id:
+                self._outbound[target.row.topic_id] = target
+                if target.exchange:
+                    self._exchanges[target.namespace, target.exchange] = target
+
+
+def _decoded(row: StoredObject) -> TargetMappings | None:
+    """Only a restore can store an unchecked value."""
+    try:
+        stored = StoredMappings.FromString(row.value)
+    except DecodeError:
+        return None
+    filters = [one for one in stored.filters if not mapped_filter_fault(one.topic_filter)]
+    return TargetMappings(row, namespace_of(row.name), stored.exchange, filters)

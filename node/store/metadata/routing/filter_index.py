@@ -1,0 +1,199 @@
+"""Indexes the MQTT topic filters of queues in the catalog's pages.
+
+The filters themselves are an attribute of their queue, so they are deleted, backed up and mirrored
+with it. These pages are derived from that attribute:
+
+    f  space, path                   how many filters end at the path or continue with a wildcard
+    g  space, filter, 0, topic id    the options of one subscription, and the key of its queue
+
+A *space* is a namespace and a `FilterKind`. A *path* is the beginning of a filter, with a slash
+before each level. Only the paths that precede a wildcard or end a filter have a page, so a name is
+matched with one lookup per level, and as many again behind each `+` that it reaches.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from enum import Enum
+from itertools import islice
+from typing import NamedTuple
+
+from google.protobuf.message import DecodeError
+
+from cluster.pages import Pages
+from node.store.metadata.objects.model import StoredObject
+from node.store.metadata.topics.model import namespace_of
+from node.v1.mqtt_filters_pb2 import StoredFilters
+from node.v1.objects_pb2 import QueueDefinition
+
+FILTERS_ATTRIBUTE = "mqtt-filters"
+SHARE_SUBSCRIPTION = "mqtt-share"  # is the name of the subscription in a share's queue
+CACHED_BYTES_MAX = 4 << 20
+
+_MARK = FILTERS_ATTRIBUTE.encode()
+_COUNTS, _OPTIONS = struct.Struct(">4I"), struct.Struct(">B??I")
+_EXACT, _HASH, _PLUS, _ALL = range(4)  # Only the empty path counts all filters of its space.
+_NO_COUNTS = (0, 0, 0, 0)
+_CACHE_ENTRY_BYTES = 150
+_SUBSCRIBERS_PER_SCAN = 256
+_LOOKUP_US, _LOOKUPS_PER_STEP = 5, 64
+
+
+class FilterKind(Enum):
+    SESSION = b"\0"
+    SHARE = b"\1"
+    MEMBER = b"\2"  # A persistent session's "filter" is the `share_queue` that it keeps alive.
+
+
+class Subscriber(NamedTuple):
+    """Describes one subscription of a queue."""
+
+    topic_id: str
+    queue_key: str
+    qos: int
+    no_local: bool
+    retain_as_published: bool
+    identifier: int
+
+
+class _Entry(NamedTuple):
+    namespace: str
+    kind: FilterKind
+    filter: str
+    topic_id: str
+
+
+class FilterIndex:
+    """Caches recently used counts, which never affects a result. Reads raise CorruptRow."""
+
+    def __init__(self, pages: Pages) -> None:
+        self._pages = pages
+        self._cached: dict[bytes, tuple[int, ...]] = {}
+        self._cached_bytes = 0
+
+    def has_any(self, namespace: str, kind: FilterKind) -> bool:
+        return self._counts(b"f" + namespace.encode() + kind.value)[_ALL] > 0
+
+    def has_members(self, share_key: str) -> bool:
+        """Returns whether a persistent session takes part in the share that has this queue key."""
+        namespace, _, name = share_key.encode().partition(b"/")
+        return self._counts(b"f" + namespace + FilterKind.MEMBER.value + b"/" + name)[_EXACT] > 0
+
+    def find(self, namespace: str, kind: FilterKind, name: str, found: list[str]) -> Iterator[int]:
+        """Adds the filters that match a topic name to `found`. It yields the microseconds of long
+        work, and the catalog may change meanwhile."""
+        root = b"f" + namespace.encode() + kind.value
+        if not self._counts(root)[_ALL]:
+            return
+        levels, start, lookups = name.encode().split(b"/"), len(root) + 1, 0
+        branches = [(root, 0)]
+        while branches:
+            path, first = branches.pop()
+            for depth in range(first, len(levels) + 1):
+                counts, is_last = self._counts(path), depth == len(levels)
+                if depth or not name.startswith("$"):
+                    if counts[_HASH]:
+                        found.append((path + b"/#")[start:].decode())
+                    if counts[_PLUS] and not is_last:
+                        branches.append((path + b"/+", depth + 1))
+                if not is_last:
+                    path += b"/" + levels[depth]
+                elif counts[_EXACT]:
+                    found.append(path[start:].decode())
+            if (lookups := lookups + len(levels) - first + 1) >= _LOOKUPS_PER_STEP:
+                yield lookups * _LOOKUP_US
+                lookups = 0
+
+    def subscribers(self, namespace: str, kind: FilterKind, filter_: str) -> Iterator[Subscriber]:
+        """Yields the subscribers of a filter by topic id. The catalog may change meanwhile."""
+        prefix = begin = _entry_page(_Entry(namespace, kind, filter_, ""))
+        while True:
+            pages = list(islice(self._pages.scan(begin, prefix + b"\xff"), _SUBSCRIBERS_PER_SCAN))
+            for name, value in pages:
+                topic_id, key = name[len(prefix) :].decode(), value[_OPTIONS.size :].decode()
+                yield Subscriber(topic_id, key, *_OPTIONS.unpack_from(value))
+            if len(pages) < _SUBSCRIBERS_PER_SCAN:
+                return
+            begin = pages[-1][0] + b"\0"
+
+    def replace(self, old: StoredObject | None, new: StoredObject | None) -> list[str]:
+        """Follows a change of a queue's object, and may be repeated. Returns the keys of the shares
+        that have got their first persistent member or lost their last."""
+        before, after = _entries(old), _entries(new)
+        changes = {**dict.fromkeys(before), **after}
+        shares = []
+        for entry, value in changes.items():
+            if value == before.get(entry):
+                continue
+            page = _entry_page(entry)
+            step = (value is not None) - (self._pages.get(page) is not None)
+            self._pages.put(page, value)
+            if step and self._count(entry, step) and entry.kind is FilterKind.MEMBER:
+                shares.append(f"{entry.namespace}/{entry.filter}")
+        return shares
+
+    def _count(self, entry: _Entry, step: int) -> bool:
+        """Returns whether the subscription is the first or the last of its filter."""
+        path = b"f" + entry.namespace.encode() + entry.kind.value
+        self._add(path, _ALL, step)
+        *leading, last = levels = entry.filter.encode().split(b"/")
+        for level in leading if last == b"#" else levels:
+            if level == b"+":
+                self._add(path, _PLUS, step)
+            path += b"/" + level
+        return self._add(path, _HASH if last == b"#" else _EXACT, step) == max(step, 0)
+
+    def _add(self, path: bytes, place: int, step: int) -> int:
+        counts = list(self._counts(path))
+        counts[place] += step
+        self._cached[path] = tuple(counts)
+        self._pages.put(path, _COUNTS.pack(*counts) if any(counts) else None)
+        return counts[place]
+
+    def _counts(self, path: bytes) -> tuple[int, ...]:
+        if (counts := self._cached.get(path)) is None:
+            if self._cached_bytes > CACHED_BYTES_MAX:
+                self._cached, self._cached_bytes = {}, 0
+            page = self._pages.get(path)
+            counts = self._cached[path] = _NO_COUNTS if page is None else _COUNTS.unpack(page)
+            self._cached_bytes += len(path) + _CACHE_ENTRY_BYTES
+        return counts
+
+
+def has_filters(value: bytes) -> bool:
+    """Returns False if the value of a queue's object certainly has none."""
+    return _MARK in value
+
+
+def decode_filters(attribute: bytes) -> StoredFilters:
+    try:
+        return StoredFilters.FromString(attribute)
+    except DecodeError:  # Only a restore can store an unchecked value.
+        return StoredFilters()
+
+
+def _entries(row: StoredObject | None) -> dict[_Entry, bytes]:
+    if row is None or not row.topic_id or not has_filters(row.value):
+        return {}
+    try:
+        attributes = QueueDefinition.FromString(row.value).attributes
+    except DecodeError:
+        return {}
+    stored, namespace = (
+        decode_filters(attributes.get(FILTERS_ATTRIBUTE, b"")),
+        namespace_of(row.name),
+    )
+    own_kind, entries = FilterKind.SHARE if stored.is_share else FilterKind.SESSION, {}
+    for one in stored.filters:
+        kind = FilterKind.MEMBER if one.share_queue else own_kind
+        if "\0" not in (text := one.share_queue or one.filter):
+            options = min(one.qos, 2), one.no_local, one.retain_as_published, one.identifier
+            value = _OPTIONS.pack(*options) + row.name.encode()
+            entries[_Entry(namespace, kind, text, row.topic_id)] = value
+    return entries
+
+
+def _entry_page(entry: _Entry) -> bytes:
+    space = entry.namespace.encode() + entry.kind.value
+    return b"g" + space + f"{entry.filter}\0{entry.topic_id}".encode()

@@ -1,0 +1,65 @@
+"""Keeps the leaders of read-only topics from proposing commands."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from cluster.api import Cluster, ControllerUnavailable, RaftRefused, Transferring
+from cluster.tasks import TaskGroup
+from node.base.background.keyed_tasks import KeyedTasks
+from node.base.rpc.errors import ReadOnly
+from node.partition.commands import (
+    AwaitPlaces,
+    EndTransaction,
+    NoteDecision,
+    Offload,
+    Promote,
+    RequireCatalog,
+    SetMachineVersion,
+)
+from node.store.metadata.catalog import TopicCatalog
+from node.store.replica import codec
+from node.store.replica.store import PartitionStore
+
+# With these, a source that has handed over still finishes its transactions and serves its log.
+_ENDINGS = EndTransaction, NoteDecision, AwaitPlaces, SetMachineVersion
+
+
+class WriteGate:
+    """Every proposal of a partition passes `check`, so no service can write by mistake."""
+
+    def __init__(self, cluster: Cluster, catalog: TopicCatalog, tasks: TaskGroup) -> None:
+        self._controller = cluster.controller
+        self._catalog = catalog
+        self._refreshes = KeyedTasks(tasks, "catalog for group")
+        self._refreshed: dict[int, tuple[int, int]] = {}  # the term and the version, by group
+
+    def check(self, topic: int, host: PartitionStore, data: bytes) -> None:
+        """Takes the store of the Raft group. Raises RaftRefused."""
+        if host.machine.mirror.catalog_version > self._catalog.version:
+            self._require_refresh(host)
+        if not self._catalog.mirrors and not codec.is_mirrored(data):
+            return
+        row = self._catalog.topic(topic)
+        if codec.is_mirrored(data):
+            if row is not None and not row.mirror and isinstance(codec.decode(data), Promote):
+                return  # See `due_promotion` in node/log/maintenance.py.
+            if row is None or not self._catalog.is_filling(row, codec.source_index(data) > 0):
+                raise RaftRefused("the mirror has stopped")
+        elif row is not None and (why := self._catalog.why_read_only(row)):
+            command = codec.decode(data)
+            is_ending = isinstance(command, _ENDINGS) and not row.mirror
+            if not is_ending and not isinstance(command, RequireCatalog | Offload):
+                raise ReadOnly(why)
+
+    def _require_refresh(self, host: PartitionStore) -> None:
+        """A forced recovery of the controller may have lost that version, so a refresh counts."""
+        wanted = host.leader_term, host.machine.mirror.catalog_version
+        if self._refreshed.get(host.group_id) != wanted:
+            self._refreshes.start(host.group_id, self._refresh, host.group_id, wanted)
+            raise Transferring("the leader is catching up with the catalog")
+
+    async def _refresh(self, group_id: int, wanted: tuple[int, int]) -> None:
+        with suppress(ControllerUnavailable):
+            await self._controller.refresh()
+            self._refreshed[group_id] = wanted

@@ -1,0 +1,75 @@
+"""Lets long reads continue where they miss an offloaded record, instead of beginning again."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from typing import ParamSpec, TypeVar
+
+from node.partition.commands import RemoteBlock
+from node.store.replica.store import PartitionStore
+from node.store.storage.record_index import RecordRow
+from node.store.tiering.errors import NotCached
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_KEPT_MAX = 4  # the rows and the commands of two blocks
+
+
+class Fetcher:
+    """Fetches what one reader misses, and keeps the latest parts readable while it exists.
+
+    The cache serves whatever is referenced, so the reader advances however busy the cache is. The
+    methods raise NotCached, with its `failure`, if the store cannot supply a part.
+    """
+
+    def __init__(self, kept_max: int = _KEPT_MAX) -> None:
+        self._kept: deque[object] = deque(maxlen=kept_max)
+        self._needed: list[object] = []  # by the latest read that has missed anything
+
+    @property
+    def has_fetched(self) -> bool:
+        return bool(self._kept)
+
+    async def fetch(self, miss: NotCached) -> None:
+        self._kept.append(await miss.fetch())
+
+    async def read(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """Repeats a bounded read until it misses nothing. It suspends only after a miss."""
+        needed: list[object] = []
+        while True:
+            try:
+                return function(*args, **kwargs)
+            except NotCached as miss:
+                await self.fetch(miss)
+                needed.append(self._kept[-1])
+                self._needed = needed
+
+    async def rows(self, store: PartitionStore, offset: int, count_max: int) -> list[RecordRow]:
+        """Returns the next live rows, of which there is at least one unless none is left."""
+        return await self.read(lambda: list(islice(until_miss(store.live_rows(offset)), count_max)))
+
+    def release(self) -> None:
+        self._kept.clear()
+        self._needed = []
+
+
+def until_miss(items: Iterable[T]) -> Iterator[T]:
+    """Ends at a miss, unless that comes first. The caller's next step then begins with the miss."""
+    has_yielded = False
+    try:
+        for item in items:
+            has_yielded = True
+            yield item
+    except NotCached:
+        if not has_yielded:
+            raise
+
+
+def remote_blocks(store: PartitionStore, offset: int) -> Iterator[RemoteBlock]:
+    """Yields the summaries of the offloaded records from the offset on, which spare a search the
+    fetches of blocks that cannot match."""
+    for segment in store.remote_segments(offset):
+        yield from (block for block in segment.blocks if block.next_offset > offset)

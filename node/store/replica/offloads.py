@@ -1,0 +1,178 @@
+"""Finds the batches that exceed a partition's local retention, and copies them into a segment.
+
+The last batch always stays local, so that the end of a partition can be read without the store.
+"""
+
+from __future__ import annotations
+
+from cluster.interfaces import CorruptEntry, CorruptRow
+from node.base.records.ingest import FEATURES
+from node.partition.commands import RemoteBlock, RemoteSegment
+from node.partition.machine import PartitionMachine
+from node.store.replica.rows import row_bytes, row_columns, row_features, row_start_bytes
+from node.store.replica.store import PartitionStore
+from node.store.storage.record_index import RecordRow, decode_row
+from node.store.tiering.segment import SegmentBuilder
+from node.v1.command_pb2 import Columns
+
+SEGMENT_BYTES = 16 << 20
+BLOCK_BYTES = 1 << 20
+BLOCK_ROWS_MAX = 4_096
+BLOCKS_MAX = 24  # An Offload stays below 4 KiB, which a replica with a full disk still accepts.
+_STEP_ROWS, _STEP_BYTES = 200, 1 << 20
+# A segment takes this share of the local retention, so that objects are not needlessly small.
+_RETENTION_SHARES = 4
+_LATE_MS_MAX = 600_000
+
+
+def due_segment(
+    store: PartitionStore, *, local_bytes: int, local_ms: int, after: int = 0
+) -> SegmentDraft | None:
+    """Returns the next segment to upload, if any. A limit of 0 is disabled. `after` is the end of a
+    segment that is still being uploaded. Raises NotLeader or CorruptRow."""
+    if (first := first_movable(store, after)) is None:
+        return None
+    base_offset, end = max(store.machine.local_offset, after), _movable_end(store.machine)
+    size, wanted_bytes = store.stored_bytes(base_offset), 0
+    if 0 < local_bytes < size:
+        wanted_bytes = max(size - local_bytes, local_bytes // _RETENTION_SHARES)
+    cutoff_ms = store.confirmed_ms() - local_ms if local_ms else 0
+    is_due = wanted_bytes > 0
+    if not is_due and first.append_time_ms < cutoff_ms:
+        late_ms = min(local_ms // _RETENTION_SHARES, _LATE_MS_MAX)
+        kept = store.index.find_by_time(cutoff_ms)
+        aged_bytes = size - (store.stored_bytes(kept.base_offset) if kept else 0)
+        is_due = first.append_time_ms < cutoff_ms - late_ms or aged_bytes >= SEGMENT_BYTES
+    if not is_due:
+        return None
+    return SegmentDraft(store, min(base_offset, first.base_offset), end, wanted_bytes, cutoff_ms)
+
+
+def first_movable(store: PartitionStore, after: int = 0) -> RecordRow | None:
+    """Returns the first local batch from `after` on, unless it must stay. Raises CorruptRow."""
+    machine = store.machine
+    offset, end = machine.live_offset(max(machine.local_offset, after)), _movable_end(machine)
+    first = next(store.live_rows(offset), None) if store.can_offload and offset < end else None
+    return first if first is not None and first.next_offset <= end else None
+
+
+def _movable_end(machine: PartitionMachine) -> int:
+    # A mirror's first copy may exceed the disk, and none of its records is stable before the end.
+    end = machine.next_offset if machine.mirror.copy_index else machine.stable_offset
+    return min(end, machine.compacted.skip_back(machine.next_offset - 1))
+
+
+class SegmentDraft:
+    """Copies batches below `end` until it has `wanted_bytes`, and any more that are older than
+    `cutoff_ms`. Commands may be applied between its steps."""
+
+    def __init__(
+        self, store: PartitionStore, base_offset: int, end: int, wanted_bytes: int, cutoff_ms: int
+    ) -> None:
+        self.base_offset = self.next_offset = base_offset
+        self.size = 0  # of the commands and rows so far
+        self._store = store
+        self._end = end
+        self._wanted_bytes = wanted_bytes
+        self._cutoff_ms = cutoff_ms
+        self._builder = SegmentBuilder(base_offset)
+        self._block = _Block()
+
+    def fill(self) -> bool:
+        """Works for a few milliseconds. Returns whether the segment is complete. Raises
+        CorruptEntry or CorruptRow, and may be called again after the repair."""
+        store, machine, size = self._store, self._store.machine, self.size
+        if self.is_obsolete:
+            return True
+        offset = machine.live_offset(self.next_offset)
+        for count, row in enumerate(store.live_rows(offset) if offset < self._end else ()):
+            if count == _STEP_ROWS or self.size - size >= _STEP_BYTES:
+                return False
+            offset = machine.live_offset(self.next_offset)
+            if row.base_offset > offset and not machine.mirror.copy_index:  # A copy skips offsets.
+                raise CorruptRow(f"the index row of offset {offset} is missing")
+            is_wanted = self._wanted_bytes > 0 or row.append_time_ms < self._cutoff_ms
+            if row.next_offset > self._end or not is_wanted or self.size >= SEGMENT_BYTES:
+                break
+            if not self._block.has_room(row):
+                if len(self._builder.blocks) == BLOCKS_MAX - 1:
+                    break
+                self._close_block()
+            self._add(row)
+        return True
+
+    @property
+    def is_obsolete(self) -> bool:
+        """Whether the machine would refuse the segment, after a trim or another leader's upload."""
+        machine = self._store.machine
+        is_passed = self.size > 0 and machine.first_offset >= self.next_offset
+        return is_passed or machine.remote.end_offset > self.base_offset
+
+    def finish(self, name: str) -> tuple[RemoteSegment, bytes] | None:
+        """Returns the descriptor and the object, unless nothing is left to upload."""
+        if self.is_obsolete or not self.size:
+            return None
+        self._close_block()
+        return self._builder.finish(name)
+
+    def _add(self, row: RecordRow) -> None:
+        if (command := self._store.command_data(row)) is None:
+            raise CorruptEntry(f"entry {row.entry_index} is missing", index=row.entry_index)
+        key, value = self._store.index.stored(row)
+        is_corrected = bool(self._store.machine.time_corrections)
+        self._block.add(decode_row(key, value) if is_corrected else row, value, command)
+        self.size += len(command) + len(value)
+        self.next_offset = row.next_offset
+        self._wanted_bytes -= row_bytes(row)
+
+    def _close_block(self) -> None:
+        if (block := self._block).rows:
+            offsets = [row.base_offset for row in block.rows]
+            self._builder.add(block.summary(), offsets, block.values, block.commands)
+            self._block = _Block()
+
+
+class _Block:
+    def __init__(self) -> None:
+        self.rows: list[RecordRow] = []
+        self.values: list[bytes] = []
+        self.commands: list[bytes | memoryview] = []
+        self._size = self._features = self._delay_ms = self._deliver_at_ms = 0
+
+    def has_room(self, row: RecordRow) -> bool:
+        """Holes count too, since sizes within a block are interpolated."""
+        if not self.rows:
+            return True
+        span = row_start_bytes(row) + row_bytes(row) - row_start_bytes(self.rows[0])
+        is_small = self._size < BLOCK_BYTES and span <= 2 * BLOCK_BYTES
+        return is_small and len(self.rows) < BLOCK_ROWS_MAX
+
+    def add(self, row: RecordRow, value: bytes, command: bytes | memoryview) -> None:
+        self.rows.append(row)
+        self.values.append(value)
+        self.commands.append(command)
+        self._size += len(value) + len(command)
+        self._features |= (features := row_features(row))
+        if features & FEATURES["delay"]:
+            columns = Columns.FromString(row_columns(row))
+            self._delay_ms = max((self._delay_ms, *columns.delay_ms))
+            self._deliver_at_ms = max((self._deliver_at_ms, *columns.deliver_at_ms))
+
+    def summary(self) -> RemoteBlock:
+        first, last = self.rows[0], self.rows[-1]
+        return RemoteBlock(
+            base_offset=first.base_offset,
+            next_offset=last.next_offset,
+            start_bytes=row_start_bytes(first),
+            end_bytes=row_start_bytes(last) + row_bytes(last),
+            first_index=first.entry_index,
+            last_index=last.entry_index,
+            first_time_ms=first.append_time_ms,
+            last_time_ms=last.append_time_ms,
+            created_max_ms=max(row.created_max_ms for row in self.rows),
+            delay_ms=self._delay_ms,
+            deliver_at_ms=self._deliver_at_ms,
+            features=self._features,
+            commands_bytes=0,
+            rows_bytes=0,
+        )

@@ -1,0 +1,341 @@
+"""Serves the records of a partition that are only in the remote store.
+
+Rows and commands come from the node's cache, and a miss raises NotCached. Sizes, ages and retention
+must work while the store is down, so they never miss: where the rows of a block are not cached, its
+summary in the descriptor stands for them, as if the block were one batch.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from itertools import chain, islice
+from operator import attrgetter
+from typing import NamedTuple
+
+from cluster.interfaces import CorruptRow, EngineReader
+from node.partition.cleanup.delayed_batches import BatchDue
+from node.partition.cleanup.holes import Hole, Holes
+from node.partition.cleanup.retention import BatchPlace
+from node.partition.commands import RemoteBlock, RemoteSegment
+from node.partition.machine import PartitionMachine
+from node.store.replica.rows import batch_due, batch_place
+from node.store.replica.segment_list import SegmentList, page_name
+from node.store.storage.record_index import RecordRow, corrected_row, decode_row
+from node.store.tiering.cache import RemoteCache
+from node.store.tiering.errors import DamagedDescriptor
+from node.store.tiering.segment import Piece, PieceRef
+
+_READERS_MAX = 32  # So many sequential readers of one partition are recognized.
+_AHEAD_BLOCKS_MAX = 48
+_REFINE_INTERVAL_MS = 60_000
+
+_next_offset = attrgetter("next_offset")
+
+
+class _Extent(NamedTuple):
+    """The remote records have first <= offset < end, except for those in holes."""
+
+    first: int
+    end: int
+    holes: Holes
+
+
+_NOTHING = _Extent(0, 0, Holes())
+
+
+class RemotePart:
+    """Belongs to one machine of a store, from its first Offload on. Any method may raise
+    DamagedDescriptor. Iterators stay valid while the event loop runs, and follow the boundary."""
+
+    def __init__(
+        self, machine: PartitionMachine, segments: SegmentList, cache: RemoteCache
+    ) -> None:
+        self.list = segments
+        self._machine = machine
+        self._cache = cache
+        self.held: dict[EngineReader, _Extent | None] = {}  # None after a catch-up
+        self._is_replaced = False
+        self._read_ends: deque[int] = deque(maxlen=_READERS_MAX)  # of recently read blocks
+        self._reading: tuple[int, int, PieceRef] | None = None  # the last block, with its offsets
+        self._refined = 0, 0  # the end of the block whose rows retention last asked for, and when
+
+    # --- descriptors -----------------------------------------------------------------------------
+
+    def added(self, segment: RemoteSegment) -> None:
+        """Stores a descriptor. Its records may have become a hole during the upload."""
+        self.list.add(segment)
+        self.removed(self._machine.holes.within(segment.base_offset, segment.base_offset + 1))
+
+    def removed(self, holes: Iterable[Hole]) -> None:
+        """Drops the descriptors below the first offset and within these holes."""
+        self._reading = None
+        self.note_removed(holes)
+        self.drop_obsolete()
+
+    def note_removed(self, holes: Iterable[Hole]) -> None:
+        machine = self._machine
+        self.list.note_removed(0, machine.first_offset)
+        for hole in holes:
+            if hole.first_offset < machine.remote.end_offset:
+                for merged in machine.holes.within(hole.first_offset, hole.next_offset):
+                    self.list.note_removed(merged.first_offset, merged.next_offset)
+
+    def drop_obsolete(self) -> None:
+        if not self.held:
+            self.list.drop_obsolete()
+
+    def segments(self, offset: int, reader: EngineReader | None = None) -> Iterator[RemoteSegment]:
+        """Yields the segments that have records from the offset on."""
+        while (segment := self._segment(offset, self._extent(reader))) is not None:
+            yield segment
+            offset = segment.next_offset
+
+    def hold(self, snapshot: EngineReader) -> Callable[[], object]:
+        """Makes reads from a new snapshot see the present remote records, until the result is
+        called. Any other snapshot has only local records."""
+        first, end, holes = self._extent(None)
+        self.held[snapshot] = _Extent(first, end, kept := Holes())
+        kept.copy_from(holes)
+        return lambda: self.held.pop(snapshot, None)
+
+    def close(self) -> None:
+        """Ends the iterators and holds, because a catch-up has replaced the descriptors."""
+        self._is_replaced = True
+        self.held.update(dict.fromkeys(self.held))
+
+    def end_offset(self, reader: EngineReader | None = None) -> int:
+        return self._machine.remote.end_offset if reader is None else self._extent(reader).end
+
+    def _extent(self, reader: EngineReader | None) -> _Extent:
+        machine = self._machine
+        extent: _Extent | None
+        if reader is None:
+            extent = _Extent(machine.first_offset, machine.remote.end_offset, machine.holes)
+        else:
+            extent = self.held.get(reader, _NOTHING)
+        if extent is None or self._is_replaced:
+            raise CorruptRow("the replica has caught up during a read of remote records")
+        return extent
+
+    def _segment(self, offset: int, extent: _Extent) -> RemoteSegment | None:
+        if (offset := extent.holes.skip(max(offset, extent.first))) >= extent.end:
+            return None
+        segment = self.list.find(offset, extent.end)
+        end = extent.end if segment is None else segment.base_offset
+        if end <= offset:
+            return segment
+        if (live := self._machine.live_offset(offset)) >= end:
+            return self._segment(live, extent)  # A salvage has removed the lost records.
+        text = f"the descriptor of the remote offsets {offset} to {end - 1} is missing"
+        raise DamagedDescriptor(text, page_name(offset + 1), page_name(end + 1))
+
+    def _blocks(
+        self, offset: int, reader: EngineReader | None = None
+    ) -> Iterator[tuple[int, PieceRef, RemoteBlock]]:
+        """Yields the first offset that is not removed, the rows and the summary of each block."""
+        while True:
+            extent = self._extent(reader)
+            offset = extent.holes.skip(max(offset, extent.first))
+            if (segment := self._segment(offset, extent)) is None:
+                return
+            number = bisect_right(segment.blocks, offset, key=_next_offset)
+            block = segment.blocks[number]
+            if (offset := extent.holes.skip(max(offset, block.base_offset))) < block.next_offset:
+                yield offset, PieceRef(segment, number, is_rows=True), block
+                offset = block.next_offset
+
+    # --- reads, which may miss -------------------------------------------------------------------
+
+    def rows(self, offset: int, reader: EngineReader | None = None) -> Iterator[RecordRow]:
+        """Yields the remote rows from the one that holds the offset on."""
+        for first, ref, _ in self._blocks(offset, reader):
+            yield from self._rows_in(self._cache.get(ref), first, self._extent(reader))
+
+    def _rows_in(self, piece: Piece, offset: int, extent: _Extent) -> Iterator[RecordRow]:
+        offsets, corrections = piece.offsets, self._machine.time_corrections
+        place = piece.place(offset)
+        while place < len(offsets):
+            base = offsets[place]
+            if extent.holes and (end := extent.holes.skip(base)) > base:
+                place = bisect_left(offsets, end)
+                continue
+            row = decode_row(base.to_bytes(8), piece.item(place))
+            if row.next_offset > offset:
+                yield corrected_row(row, corrections.append_time_ms) if corrections else row
+            place += 1
+
+    def stored_row(self, row: RecordRow, reader: EngineReader | None) -> bytes | None:
+        """Returns a row's value as it was stored, unless the batch has been removed."""
+        if (ref := self._block_of(row, reader)) is None:
+            return None
+        return _item(self._cache.get(ref), row)
+
+    def command(self, row: RecordRow, reader: EngineReader | None) -> bytes | None:
+        """Returns the command that appended a row, unless the batch has been removed."""
+        if self._reading is None or not self._reading[0] <= row.base_offset < self._reading[1]:
+            if (ref := self._block_of(row, reader)) is None:
+                return None
+            ref, block = ref._replace(is_rows=False), ref.segment.blocks[ref.block]
+            self._reading = block.base_offset, block.next_offset, ref
+            self._read_ahead(ref, reader)
+        return _item(self._cache.get(self._reading[2]), row)
+
+    def _block_of(self, row: RecordRow, reader: EngineReader | None) -> PieceRef | None:
+        for first, ref, _ in self._blocks(row.base_offset, reader):
+            return ref if first < row.next_offset else None
+        return None
+
+    def _read_ahead(self, ref: PieceRef, reader: EngineReader | None) -> None:
+        """Fetches the next blocks if the one before has been read recently. It waits until half of
+        them are missing, so that one request takes several."""
+        blocks, ends = ref.segment.blocks, self._read_ends
+        start = blocks[ref.block - 1].next_offset if ref.block else ref.segment.base_offset
+        is_sequential = start in ends
+        if (end := blocks[ref.block].next_offset) not in ends:
+            ends.append(end)
+        if not is_sequential:
+            return
+        ahead, size = [ref], 0
+        with suppress(CorruptRow):  # The read that needs the descriptor has it repaired.
+            for _, rows, block in islice(self._blocks(end, reader), _AHEAD_BLOCKS_MAX):
+                if (size := size + block.commands_bytes) > self._cache.ahead_bytes:
+                    break
+                ahead.append(rows._replace(is_rows=False))
+        if not all(map(self._cache.has, ahead[: len(ahead) // 2 + 2])):
+            self._cache.prefetch(chain((one._replace(is_rows=True) for one in ahead), ahead))
+
+    def offset_appended_at(self, time_ms: int) -> int | None:
+        """Returns the first remote offset that was appended at or after the time, if any."""
+        return self._first_offset(
+            lambda block: self._times(block)[0] >= time_ms,
+            lambda block: self._times(block)[1] >= time_ms,
+            lambda row: row.append_time_ms >= time_ms,
+        )
+
+    def offset_after_entry(self, index: int) -> int | None:
+        """Returns the first remote offset that a later entry has appended, if any."""
+        return self._first_offset(
+            lambda block: block.first_index > index,
+            lambda block: block.last_index > index,
+            lambda row: row.entry_index > index,
+        )
+
+    def _first_offset(
+        self,
+        matches_first: Callable[[RemoteBlock], bool],
+        matches_last: Callable[[RemoteBlock], bool],
+        matches: Callable[[RecordRow], bool],
+    ) -> int | None:
+        """Searches by a property that all batches have from some batch on."""
+        extent = self._extent(None)
+        low, high = extent.first, extent.end
+        while low < high:
+            middle = (low + high) // 2
+            probe = next(self._blocks(middle), None)
+            if probe is None or matches_last(probe[2]):
+                high = middle if probe is None else min(middle, probe[2].base_offset)
+            else:
+                low = probe[2].next_offset
+        for first, ref, block in self._blocks(low):
+            if matches_first(block):
+                return first
+            rows = self._rows_in(self._cache.get(ref), first, extent)
+            if (found := next(filter(matches, rows), None)) is not None:
+                return found.base_offset
+        return None
+
+    def skip_created_before(self, time_ms: int, offset: int, blocks_max: int) -> tuple[int, bool]:
+        """Skips up to `blocks_max` blocks without a record that was created at or after the time.
+        Returns the offset reached, and whether all these blocks were skipped."""
+        count, is_corrected = 0, bool(self._machine.time_corrections)
+        for _, _, block in islice(self._blocks(offset), blocks_max):
+            if block.created_max_ms >= time_ms or (
+                is_corrected and self._times(block)[1] >= time_ms
+            ):
+                break
+            offset, count = block.next_offset, count + 1
+        return offset, count == blocks_max
+
+    # --- summaries, which never miss -------------------------------------------------------------
+
+    def place(self, offset: int) -> BatchPlace | None:
+        """Locates the first remote batch with a record from the offset on, or else its block."""
+        machine = self._machine
+        for first, ref, block in self._blocks(machine.live_offset(offset)):
+            if (live := machine.live_offset(first)) >= block.next_offset:
+                continue
+            if (piece := self._cache.peek(ref)) is None:
+                return self._block_place(live, block)
+            for row in self._rows_in(piece, live, self._extent(None)):
+                return batch_place(machine, row)
+        return None
+
+    def _block_place(self, offset: int, block: RemoteBlock) -> BatchPlace:
+        """Describes the part of a block between the holes around an offset."""
+        machine = self._machine
+        first, end = max(block.base_offset, machine.first_offset), block.next_offset
+        for hole in machine.holes.within(first, end):
+            if hole.first_offset > offset:
+                end = hole.first_offset
+                break
+            first = hole.next_offset
+        start_bytes = _bytes_before(block, first)
+        return batch_place(
+            machine,
+            RecordRow(first, block.first_index, end - first, self._times(block)[1], 0, 0, b""),
+            (start_bytes, _bytes_before(block, end) - start_bytes),
+        )._replace(is_block=True)
+
+    def appended_at_ms(self, offset: int) -> int | None:
+        """Returns the append time of a remote record, or else the earliest time in its block."""
+        for first, ref, block in self._blocks(offset):
+            if (piece := self._cache.peek(ref)) is not None:
+                for row in self._rows_in(piece, first, self._extent(None)):
+                    return row.append_time_ms
+            return self._times(block)[offset == block.next_offset - 1]
+        return None
+
+    def due_times(self, offset: int) -> Iterator[BatchDue]:
+        for first, ref, block in self._blocks(offset):
+            if not (block.delay_ms or block.deliver_at_ms):
+                yield BatchDue(first, block.next_offset, 0)
+            elif (piece := self._cache.peek(ref)) is not None:
+                yield from map(batch_due, self._rows_in(piece, first, self._extent(None)))
+            else:
+                due_at_ms = max(self._times(block)[1] + block.delay_ms, block.deliver_at_ms)
+                yield BatchDue(first, block.next_offset, due_at_ms)
+
+    def refine(self, offset: int, cutoff_ms: int | None, start_bytes: int, now_ms: int) -> None:
+        """Fetches the rows of the first block that retention keeps, if a limit lies within it. The
+        next trim then ends at the same batch as without tiering."""
+        for first, ref, block in islice(self._blocks(offset), 1):
+            is_aged = cutoff_ms is not None and self._times(block)[0] < cutoff_ms
+            is_large = self._block_place(first, block).start_bytes < start_bytes
+            end, asked_at_ms = self._refined
+            may_ask = end != block.next_offset or now_ms >= asked_at_ms + _REFINE_INTERVAL_MS
+            if (is_aged or is_large) and may_ask and not self._cache.has(ref):
+                self._refined = block.next_offset, now_ms
+                self._cache.request(ref)
+
+    def _times(self, block: RemoteBlock) -> tuple[int, int]:
+        """Returns the corrected append times of the first and the last batch."""
+        if not (corrections := self._machine.time_corrections):
+            return block.first_time_ms, block.last_time_ms
+        return (
+            corrections.append_time_ms(block.base_offset, block.first_time_ms),
+            corrections.append_time_ms(block.next_offset - 1, block.last_time_ms),
+        )
+
+
+def _item(piece: Piece, row: RecordRow) -> bytes | None:
+    place = piece.place(row.base_offset)
+    return piece.item(place) if piece.offsets[place] == row.base_offset else None
+
+
+def _bytes_before(block: RemoteBlock, offset: int) -> int:
+    """Interpolates the partition's `stored_bytes_ever` at an offset within a block."""
+    size, count = block.end_bytes - block.start_bytes, block.next_offset - block.base_offset
+    return block.start_bytes + size * (offset - block.base_offset) // count

@@ -1,0 +1,106 @@
+"""Builds the index rows of a partition's batches, and interprets their opaque columns."""
+
+from __future__ import annotations
+
+import struct
+
+from node.base.records.ingest import FEATURES
+from node.base.records.skipped import batch_without, columns_without, kept_places
+from node.partition.cleanup.delayed_batches import BatchDue
+from node.partition.cleanup.retention import BatchPlace
+from node.partition.commands import RecordsAppended
+from node.partition.machine import PartitionMachine
+from node.partition.offset_bits import bytes_of
+from node.store.replica import codec
+from node.store.storage.record_index import RecordRow
+
+# A row's opaque columns begin with the bytes stored before its batch, its size and its features.
+_ROW_HEAD = struct.Struct("<QIQ")
+# With this among the features, the head is followed by a length and the bits of skipped records.
+_HAS_SKIPPED = 1 << 63
+_SKIPPED_BYTES = struct.Struct("<I")
+
+
+def row_start_bytes(row: RecordRow) -> int:
+    """Returns the size of all batches that the partition had stored before the row's."""
+    return int(_ROW_HEAD.unpack_from(row.columns)[0])
+
+
+def row_bytes(row: RecordRow) -> int:
+    """Returns the size of the row's batch, including any skipped records."""
+    return int(_ROW_HEAD.unpack_from(row.columns)[1])
+
+
+def row_features(row: RecordRow) -> int:
+    """Returns the feature bits of the row's batch, as completed by the leader that ingested it."""
+    return int(_ROW_HEAD.unpack_from(row.columns)[2]) & ~_HAS_SKIPPED
+
+
+def row_columns(row: RecordRow) -> bytes:
+    """Returns the Columns message of the row's batch, which is empty if no feature needs it."""
+    return row.columns[_skipped_slice(row).stop :]
+
+
+def stored_batch(row: RecordRow, entry_data: bytes | memoryview) -> bytes:
+    """Returns the row's records from its entry, which may also hold skipped ones."""
+    batch, skipped = codec.batch_of(entry_data), row.columns[_skipped_slice(row)]
+    return batch_without(batch, codec.bits_of(skipped)) if skipped else batch
+
+
+def produced_place(row: RecordRow, offset: int) -> int:
+    """Returns the record's place in the batch as it was produced, with any skipped records."""
+    skipped = codec.bits_of(row.columns[_skipped_slice(row)])
+    return kept_places(row.record_count + skipped.bit_count(), skipped)[offset - row.base_offset]
+
+
+def _skipped_slice(row: RecordRow) -> slice:
+    if not _ROW_HEAD.unpack_from(row.columns)[2] & _HAS_SKIPPED:
+        return slice(_ROW_HEAD.size, _ROW_HEAD.size)
+    start = _ROW_HEAD.size + _SKIPPED_BYTES.size
+    return slice(start, start + _SKIPPED_BYTES.unpack_from(row.columns, _ROW_HEAD.size)[0])
+
+
+def index_row(appended: RecordsAppended) -> RecordRow:
+    features, columns = appended.features, appended.columns
+    if appended.ids:
+        columns = codec.with_entry_ids(columns, appended.ids)
+    if skipped := appended.skipped:
+        bits = bytes_of(skipped)
+        columns = columns_without(columns, appended.record_count, skipped)
+        features, columns = features | _HAS_SKIPPED, _SKIPPED_BYTES.pack(len(bits)) + bits + columns
+    return RecordRow(
+        appended.base_offset,
+        appended.index,
+        appended.record_count,
+        appended.append_time_ms,
+        appended.created_min_ms,
+        appended.created_max_ms,
+        _ROW_HEAD.pack(appended.start_bytes, appended.batch_bytes, features) + columns,
+    )
+
+
+def batch_due(row: RecordRow) -> BatchDue:
+    due_at_ms = 0
+    if row_features(row) & FEATURES["delay"]:
+        due_at_ms = codec.latest_due_ms(row_columns(row), row.append_time_ms)
+    return BatchDue(row.base_offset, row.next_offset, due_at_ms)
+
+
+def batch_place(
+    machine: PartitionMachine, row: RecordRow, sizes: tuple[int, int] | None = None
+) -> BatchPlace:
+    """Leaves out the removed records. `sizes` replaces the row's start bytes and size."""
+    start_bytes, stored_bytes = sizes or _ROW_HEAD.unpack_from(row.columns)[:2]
+    _, gone_bytes = machine.holes.above(row.base_offset)
+    if compacted := machine.compacted:
+        _, removed_bytes = compacted.above(row.base_offset)
+        gone_bytes += removed_bytes
+        stored_bytes -= min(stored_bytes, removed_bytes - compacted.above(row.next_offset)[1])
+    return BatchPlace(
+        row.base_offset,
+        row.next_offset,
+        start_bytes + gone_bytes,
+        row.append_time_ms,
+        stored_bytes,
+        row.entry_index,
+    )

@@ -1,0 +1,177 @@
+"""Removes the clear text from a database that was written before encryption was turned on.
+
+New values are sealed from the start. The conversion runs beside them, in three phases:
+
+1. It seals the old values, in short steps on the event loop.
+2. It compacts the whole database, which drops their clear versions from the tables.
+3. It compacts until every table, blob file and manifest that existed after phase 2 is gone. Blob
+   files may still hold clear values as garbage, and a manifest quotes the keys of earlier tables.
+
+No position is stored. After a restart, the conversion begins again and skips what is sealed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from cluster.interfaces import CorruptRow, StorageError
+from node.base.background.timing import backoff_s, poll_until
+from node.base.rpc.call import Deadline
+from node.store.storage.durability import sync_directory
+from node.store.storage.engine_sealed import END, SealedEngine
+
+logger = logging.getLogger(__name__)
+
+_PAUSE_FACTOR = 2  # Sealing takes at most a third of the event loop's time.
+_PRESSURE_MAX = 0.5
+_POLL_S = 0.1
+_RETRY_S, _RETRY_MAX_S = 10.0, 600.0
+_SEALING_SHARE = 0.7  # of the progress that is shown
+
+
+class Conversion:
+    """Converts the engine whose files are in `path`. It leaves `reserved_bytes` of the disk free.
+
+    `progress` rises from 0 to 1. `problem` says what the conversion waits for, if anything.
+    """
+
+    def __init__(self, engine: SealedEngine, path: Path, *, reserved_bytes: int) -> None:
+        self._engine = engine
+        self._path = path
+        self._reserved_bytes = reserved_bytes
+        self._cursor: bytes | None = b""
+        self._passed_bytes, self._total_bytes = 0, max(1, engine.stored_bytes())
+        self.progress = 0.0
+        self.problem = ""
+
+    async def run(self) -> None:
+        """Returns when the engine's files durably hold no clear text."""
+        failures = 0
+        while True:
+            try:
+                await self._convert()
+                return
+            except CorruptRow as error:
+                logger.error("the conversion cannot read a value: %s", error)
+                self.problem = (
+                    "a damaged value holds up the conversion: stop the node and run"
+                    " `quorumq salvage`, or let it rejoin empty"
+                )
+            except (StorageError, OSError) as error:
+                logger.error("the conversion has failed, and is tried again: %s", error)
+                self.problem = "the conversion has failed, and is tried again; see the node's log"
+            failures += 1
+            await asyncio.sleep(backoff_s(failures, _RETRY_S, _RETRY_MAX_S))
+            self.problem = ""
+
+    async def _convert(self) -> None:
+        await self._seal_values()
+        await self._await_space(0)
+        await self._engine.compact_range(b"", END, rewritten_bytes_max=0)
+        await self._replace_files(on_progress=self._show_replaced)
+        await asyncio.to_thread(self._erase_info_logs)
+        self.progress = 1.0
+
+    async def _seal_values(self) -> None:
+        """Uses half of the spare space at a time, and then frees that of the clear values."""
+        wanted_bytes = 0
+        while self._cursor is not None:
+            # The other half must suffice to rewrite any blob file.
+            least_bytes = 2 * await self._largest_blob_bytes()
+            wanted_bytes = max(wanted_bytes, least_bytes)
+            await self._replace_files(until_spare_bytes=wanted_bytes)
+            spare_bytes = await self._await_space(least_bytes)
+            wanted_bytes = max(wanted_bytes, spare_bytes * 3 // 4)
+            while self._cursor is not None and self._spare_bytes() >= spare_bytes // 2:
+                await self._seal_some(self._cursor)
+
+    async def _seal_some(self, begin: bytes) -> None:
+        began_at = time.perf_counter()
+        self._cursor, passed_bytes = self._engine.seal_clear_values(begin)
+        self._passed_bytes += passed_bytes
+        share = 1 if self._cursor is None else min(1, self._passed_bytes / self._total_bytes)
+        self.progress = share * _SEALING_SHARE
+        await asyncio.sleep((time.perf_counter() - began_at) * _PAUSE_FACTOR)
+        await poll_until(lambda: self._engine.pressure < _PRESSURE_MAX, _POLL_S)
+
+    async def _replace_files(
+        self,
+        *,
+        until_spare_bytes: int | None = None,
+        on_progress: Callable[[float], None] = lambda _: None,
+    ) -> None:
+        """Compacts until the present files are gone, or until there is enough space."""
+        old = await asyncio.to_thread(self._files)
+        total_bytes, delays = sum(old.values()), 0
+        while old and (until_spare_bytes is None or self._spare_bytes() < until_spare_bytes):
+            blobs = sorted((one for one in old if one.suffix == ".blob"), key=_number)
+            blob_bytes = sum(old[one] for one in blobs)
+            oldest_bytes = old[blobs[0]] if blobs else 0
+            # The result may be a single file, which a later compaction must find room for.
+            budget = max(oldest_bytes, await self._await_space(oldest_bytes) // 3)
+            await self._engine.compact_range(b"", END, rewritten_bytes_max=min(budget, blob_bytes))
+            # Files are deleted in the background, and only when no catch-up or backup reads them.
+            if not await _await_deletion(list(old) if budget >= blob_bytes else blobs[:1], delays):
+                delays += 1
+            present = await asyncio.to_thread(self._files)
+            old = {one: size for one, size in old.items() if one in present}
+            on_progress(1 - sum(old.values()) / max(1, total_bytes))
+
+    def _show_replaced(self, share: float) -> None:
+        self.progress = min(0.99, _SEALING_SHARE + share * (1 - _SEALING_SHARE))
+
+    def _spare_bytes(self) -> int:
+        engine = self._engine
+        return engine.room_bytes - self._reserved_bytes - engine.compaction_bytes()
+
+    async def _await_space(self, least_bytes: int) -> int:
+        """Returns the spare space, once there is enough."""
+        while (spare_bytes := self._spare_bytes()) < least_bytes:
+            missing_mib = ((least_bytes - spare_bytes) >> 20) + 1
+            self.problem = f"the conversion needs {missing_mib:,} MiB more free disk space"
+            await asyncio.sleep(_POLL_S)
+        self.problem = ""
+        return spare_bytes
+
+    async def _largest_blob_bytes(self) -> int:
+        files = await asyncio.to_thread(self._files)
+        return max((size for one, size in files.items() if one.suffix == ".blob"), default=0)
+
+    def _files(self) -> dict[Path, int]:
+        """Returns the files that can hold clear text, with their sizes. The write-ahead logs hold
+        none: RocksDB deletes the earlier ones when it opens, and recycles only its own."""
+        sizes = {}
+        for one in self._path.iterdir():
+            if one.suffix in (".sst", ".blob") or one.name.startswith("MANIFEST-"):
+                with contextlib.suppress(FileNotFoundError):
+                    sizes[one] = one.stat().st_size
+        return sizes
+
+    def _erase_info_logs(self) -> None:
+        """RocksDB logs the keys at which compactions stop."""
+        with contextlib.suppress(FileNotFoundError), (self._path / "LOG").open("r+b") as log:
+            log.truncate()
+            os.fsync(log.fileno())
+        for old in self._path.glob("LOG.old.*"):
+            old.unlink(missing_ok=True)
+        sync_directory(self._path)
+
+
+async def _await_deletion(files: list[Path], delays: int) -> bool:
+    def are_gone() -> bool:
+        while files and not files[-1].exists():
+            files.pop()
+        return not files
+
+    deadline = Deadline(backoff_s(delays + 1, _RETRY_S, _RETRY_MAX_S))
+    return await poll_until(are_gone, _POLL_S, deadline)
+
+
+def _number(file: Path) -> int:
+    return int(file.stem)

@@ -1,0 +1,177 @@
+"""Runs the encryption of an open data folder: its conversion, and the rotation of its keys.
+
+A rotation wraps the data keys anew, including those of set-aside data. It rewrites no value.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import shutil
+import threading
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from node.base.background.timing import every
+from node.base.encryption.key_source import KeySource
+from node.base.encryption.keys import Keyring
+from node.base.startup import StartupError
+from node.store.storage.conversion import Conversion
+from node.store.storage.data_key import load_key, wrapped_keys
+from node.store.storage.engine_sealed import SealedEngine
+from node.store.storage.folder import (
+    ENGINE,
+    MIGRATION_TRIAL,
+    PRESERVED_LOGS,
+    SALVAGED,
+    SET_ASIDE,
+    DataFolder,
+)
+
+logger = logging.getLogger(__name__)
+
+_INTERVAL_S = 1.0
+_COMMAND_INTERVAL_S = 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class EncryptionStatus:
+    """Has the fields of the API's `EncryptionInfo`."""
+
+    is_complete: bool
+    key_ids: list[str]
+    converted_percent: int
+    clear_text_paths: list[str]
+    problems: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class _Survey:
+    """Describes the key files of the folder, and of the databases that were set aside in it."""
+
+    key_ids: list[str]
+    clear_text_paths: list[str]
+    problems: list[str]
+
+
+class Encryption:
+    """Follows `source`, from which `folder` got its keys. Close it before the folder."""
+
+    def __init__(self, folder: DataFolder, source: KeySource, *, reserved_bytes: int) -> None:
+        assert isinstance(folder.engine, SealedEngine)
+        assert folder.data_key is not None
+        assert folder.keyring is not None
+        self._path, self._engine = folder.path, folder.engine
+        self._data_key, self.keyring = folder.data_key, folder.keyring
+        self._source = source
+        self._conversion = Conversion(
+            folder.engine, folder.path / ENGINE, reserved_bytes=reserved_bytes
+        )
+        self._reload_problem = ""
+        # A thread outlives its cancelled task, and must not write the key of a former database.
+        self._writing, self._is_closed = threading.Lock(), False
+        self._survey = _Survey([], [], [])
+        self._store_keys()
+
+    def status(self) -> EncryptionStatus:
+        survey, conversion = self._survey, self._conversion
+        is_converting = self._data_key.has_clear_text
+        problems = (conversion.problem, self._reload_problem, *survey.problems)
+        return EncryptionStatus(
+            is_complete=not (is_converting or survey.clear_text_paths),
+            key_ids=survey.key_ids,
+            converted_percent=min(99, int(100 * conversion.progress)) if is_converting else 100,
+            clear_text_paths=survey.clear_text_paths,
+            problems=list(filter(None, problems)),
+        )
+
+    async def convert(self) -> None:
+        """Removes the clear text. The node must have joined its cluster, because until then it may
+        be salvaging its data."""
+        for name in (SALVAGED, MIGRATION_TRIAL):  # An interrupted command has left them.
+            await asyncio.to_thread(shutil.rmtree, self._path / name, ignore_errors=True)
+        if self._data_key.has_clear_text:
+            logger.info("encrypting the existing data in %s", self._path)
+            await self._conversion.run()
+            self._engine.cipher.has_clear_text = False
+            self._data_key = replace(self._data_key, has_clear_text=False)
+            logger.info("the database in %s holds no more clear text", self._path)
+        await asyncio.to_thread(self._store_keys)
+
+    async def watch_keys(self) -> None:
+        """Follows the operator's keys and the set-aside data, until it is cancelled."""
+        interval_s = _COMMAND_INTERVAL_S if self._source.command else 0.0
+        read_at = time.monotonic()
+        async for _ in every(_INTERVAL_S):
+            if time.monotonic() >= read_at + interval_s:
+                await self.reload()
+                read_at = time.monotonic()
+            else:
+                await asyncio.to_thread(self._store_keys)
+
+    async def reload(self) -> None:
+        """Switches to the present keys if they are usable, and otherwise logs the reason once."""
+        try:
+            keyring = await self._source.fetch()
+        except StartupError as error:
+            # The status omits the cause, because it may quote what the command has printed.
+            self._report("the keys cannot be read; see the node's log", f": {error}")
+        else:
+            self._use(keyring)
+        await asyncio.to_thread(self._store_keys)
+
+    def close(self) -> None:
+        with self._writing:
+            self._is_closed = True
+
+    def _use(self, keyring: Keyring) -> None:
+        used = self.keyring.current
+        if used not in keyring.keys:
+            # These may be the wrong keys, which nobody would keep.
+            self._report(
+                f"key {used.id} is in use, but missing from {keyring.origin}. Put it back, or the"
+                " node cannot restart"
+            )
+            return
+        if keyring.current != used:
+            logger.info("rotating from key %s to key %s", used.id, keyring.current.id)
+        self.keyring, self._reload_problem = keyring, ""
+
+    def _report(self, problem: str, cause: str = "") -> None:
+        if problem != self._reload_problem:
+            logger.error("the previous keys remain in use: %s%s", problem, cause)
+        self._reload_problem = problem
+
+    def _store_keys(self) -> None:
+        """Brings all key files up to date, which also repairs them. Blocks."""
+        with self._writing:
+            if self._is_closed:
+                return
+            keyring, problems, clear = self.keyring, list[str](), list[str]()
+            try:
+                self._data_key.save(self._path, keyring)
+            except OSError as error:
+                problems.append(f"cannot write the key files in {self._path}: {error.strerror}")
+            key_ids = {one.key_id for one in wrapped_keys(self._path)}
+            for other in _other_databases(self._path):
+                with contextlib.suppress(StartupError, OSError):  # Its key's id stays listed.
+                    if other != self._path / SALVAGED and (key := load_key(other, keyring)):
+                        key.save(other, keyring)
+                copies = wrapped_keys(other)
+                key_ids.update(one.key_id for one in copies)
+                if not copies or any(one.has_clear_text for one in copies):
+                    clear.append(str(other.absolute()))
+            self._survey = _Survey(sorted(key_ids), sorted(clear), problems)
+
+
+def _other_databases(folder: Path) -> Iterator[Path]:
+    """Yields the directories with a database, except the folder's own and those of its workers."""
+    for top in (*folder.glob(f"{SET_ASIDE}*"), folder / SALVAGED, folder / MIGRATION_TRIAL):
+        for path, names, _ in os.walk(top):
+            if ENGINE in names or PRESERVED_LOGS in names:
+                yield Path(path)
+            names[:] = set(names) - {ENGINE, PRESERVED_LOGS}

@@ -1,0 +1,143 @@
+"""Implements an engine that encrypts the values which it stores in another.
+
+rocksdict offers no encrypted file system, so this happens above RocksDB. Keys stay readable.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from cluster.interfaces import Engine, EngineReader, EngineSnapshot, StorageError, WriteBatch
+from node.base.encryption.keys import Key
+from node.store.storage.iteration import Row
+from node.store.storage.value_cipher import ValueCipher
+
+END = b"\xff" * 9  # above all keys
+# One step of a conversion takes about a millisecond.
+_STEP_BYTES, _ROW_COST_BYTES = 256 << 10, 1 << 10
+
+
+class _Batch:
+    __slots__ = ("_seal", "delete", "delete_range", "inner")
+
+    def __init__(self, inner: WriteBatch, cipher: ValueCipher) -> None:
+        self.inner = inner
+        self._seal = cipher.seal
+        self.delete = inner.delete
+        self.delete_range = inner.delete_range
+
+    def put(self, key: bytes, value: bytes) -> None:
+        self.inner.put(key, self._seal(key, value))
+
+
+class _Reader:
+    def __init__(self, reader: EngineReader, cipher: ValueCipher) -> None:
+        self._reader = reader
+        self.cipher = cipher
+
+    def get(self, key: bytes) -> bytes | None:
+        stored = self._reader.get(key)
+        return None if stored is None else self.cipher.open(key, stored)
+
+    def scan(self, begin: bytes, end: bytes, *, reverse: bool = False) -> Iterator[Row]:
+        return _opened(self._reader.scan(begin, end, reverse=reverse), self.cipher.open)
+
+
+def _opened(rows: Iterator[Row], open_value: Callable[[bytes, bytes], bytes]) -> Iterator[Row]:
+    try:
+        for key, stored in rows:
+            yield key, open_value(key, stored)
+    finally:
+        del rows  # Through an error's traceback, its iterator would keep the database locked.
+
+
+class _Snapshot(_Reader):
+    def __init__(self, snapshot: EngineSnapshot, cipher: ValueCipher) -> None:
+        super().__init__(snapshot, cipher)
+        self._snapshot = snapshot
+
+    def close(self) -> None:
+        self._snapshot.close()
+
+
+class SealedEngine(_Reader):
+    """Implements `Engine`. A value that fails authentication raises CorruptRow, so the caller must
+    have established that `key` is the right one."""
+
+    is_encrypted = True
+
+    def __init__(self, inner: Engine, key: Key, *, has_clear_text: bool = False) -> None:
+        super().__init__(inner, ValueCipher(key, has_clear_text=has_clear_text))
+        self._inner = inner
+        self._open_batch = _Batch(inner.new_batch(), self.cipher)
+
+    def seal_clear_values(self, begin: bytes) -> tuple[bytes | None, int]:
+        """Seals a few rows from `begin` on. Returns where to continue, or None at the end, and the
+        size of the rows that it has passed. Raises CorruptRow or StorageError."""
+        clear, following, passed_bytes, cost_bytes = list[Row](), None, 0, 0
+        for key, stored in self._inner.scan(begin, END):
+            if self.cipher.needs_sealing(key, stored):
+                clear.append((key, stored))
+            passed_bytes += len(key) + len(stored)
+            cost_bytes += len(stored) + _ROW_COST_BYTES
+            if cost_bytes >= _STEP_BYTES:
+                following = key + b"\0"
+                break
+        if clear:
+            batch = self.new_batch()
+            for key, value in clear:
+                batch.put(key, value)
+            self.write(batch)
+        return following, passed_bytes
+
+    def snapshot(self) -> EngineSnapshot:
+        return _Snapshot(self._inner.snapshot(), self.cipher)
+
+    def new_batch(self) -> WriteBatch:
+        return _Batch(self._inner.new_batch(), self.cipher)
+
+    def open_batch(self) -> WriteBatch:
+        if (inner := self._inner.open_batch()) is not self._open_batch.inner:
+            self._open_batch = _Batch(inner, self.cipher)
+        return self._open_batch
+
+    def write(self, batch: WriteBatch) -> None:
+        assert isinstance(batch, _Batch), f"not a batch of this engine: {batch!r}"
+        self._inner.write(batch.inner)
+
+    @property
+    def pressure(self) -> float:
+        return self._inner.pressure
+
+    @property
+    def room_bytes(self) -> int:
+        return self._inner.room_bytes
+
+    async def sync(self) -> None:
+        await self._inner.sync()
+
+    def start_sync(self, done: Callable[[StorageError | None], None]) -> None:
+        self._inner.start_sync(done)
+
+    async def compact_range(
+        self, begin: bytes, end: bytes, *, rewritten_bytes_max: int | None = None
+    ) -> None:
+        await self._inner.compact_range(begin, end, rewritten_bytes_max=rewritten_bytes_max)
+
+    def compaction_bytes(self) -> int:
+        return self._inner.compaction_bytes()
+
+    async def collect_garbage(self, is_due: bool) -> None:
+        await self._inner.collect_garbage(is_due)
+
+    def stored_bytes(self) -> int:
+        return self._inner.stored_bytes()
+
+    def garbage_bytes(self) -> int:
+        return self._inner.garbage_bytes()
+
+    def disk_free_bytes(self) -> int:
+        return self._inner.disk_free_bytes()
+
+    def close(self) -> None:
+        self._inner.close()

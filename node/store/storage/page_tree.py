@@ -1,0 +1,286 @@
+"""Keeps the pages whose names hold users' text out of the keys of an encrypted engine.
+
+The engine encrypts only values, and listings need the order of the names. These pages therefore lie
+in a B+ tree, whose nodes are rows among the group's other pages, under numbers that say nothing
+about their content. The tree is local: machines and other replicas see ordinary pages.
+
+A node is split when it is written, and deleted when it is empty. Nodes are never merged.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_left, bisect_right
+from collections import OrderedDict
+from collections.abc import Iterator
+from dataclasses import dataclass
+from heapq import merge
+from itertools import accumulate, islice, pairwise
+
+from cluster.interfaces import CorruptRow, Engine, EngineReader, LostDurableData, WriteBatch
+from node.store.storage import keys
+from node.store.storage.log_meta import seal, unseal
+
+NODE_BYTES_MAX = 3_000  # A larger node has few entries. From 4 KiB on, it would go to a blob file.
+CACHED_NODES_MAX = 1_024
+_ROOT = bytes(8)
+_HEAD = struct.Struct("<?QI")  # whether it is a leaf, its serial number, the number of entries
+_ENTRY_OVERHEAD_BYTES = 8
+_PAGES_PER_BATCH = 4_096
+_PAGE_PREFIX_BYTES = len(keys.page_prefix(0, 0))
+_KINDS = tuple(bytes((kind,)) for kind in keys.TEXT_PAGE_KINDS)
+
+Page = tuple[bytes, bytes]
+
+
+@dataclass(slots=True)
+class _Node:
+    """Holds sorted `names`. The `values` are stored pages in a leaf, and otherwise the ids of the
+    children that begin at those names. The first child begins where its parent does.
+
+    A node that was written later has a higher `serial`, so the root has the highest.
+    """
+
+    is_leaf: bool
+    names: list[bytes]
+    values: list[bytes]
+    serial: int = 0
+
+    def child_at(self, name: bytes) -> int:
+        return bisect_right(self.names, name, 1) - 1
+
+    def encode(self) -> bytes:
+        items = self.names + self.values
+        sizes = struct.pack(f"<{len(items)}I", *map(len, items))
+        head = _HEAD.pack(self.is_leaf, self.serial, len(self.names))
+        return seal(b"".join((head, sizes, *items)))
+
+    @classmethod
+    def decode(cls, row: bytes) -> _Node:
+        """Raises ValueError."""
+        data = unseal(row)
+        is_leaf, serial, count = _HEAD.unpack_from(data)
+        sizes = struct.unpack_from(f"<{2 * count}I", data, _HEAD.size)
+        ends = accumulate(sizes, initial=_HEAD.size + count * _ENTRY_OVERHEAD_BYTES)
+        items = [data[begin:end] for begin, end in pairwise(ends)]
+        return cls(is_leaf, items[:count], items[count:], serial)
+
+    def split(self) -> list[_Node]:
+        """Returns parts of similar size. Those of an inner node have two children or more, so that
+        the tree stays shallow even with very long names."""
+        names, values, least = self.names, self.values, 1 if self.is_leaf else 2
+        size = sum(map(len, names + values)) + len(names) * _ENTRY_OVERHEAD_BYTES
+        if size <= NODE_BYTES_MAX or len(names) < 2 * least:
+            return [self] if names else []
+        half = len(names) // 2
+        left = _Node(self.is_leaf, names[:half], values[:half])
+        return left.split() + _Node(self.is_leaf, names[half:], values[half:]).split()
+
+
+class PageTree:
+    """Reads and changes the pages of one epoch, whether they belong into the tree or not.
+
+    Reads raise CorruptRow, or ValueError if a node is missing or damaged. They ignore the changes
+    that `write` has not taken yet. Only one object may change a tree. With `is_new`, it ignores
+    what is stored, because a batch that is not written yet deletes that.
+    """
+
+    def __init__(self, reader: EngineReader, prefix: bytes, *, is_new: bool = False) -> None:
+        self._reader = reader
+        self._prefix = prefix
+        self._node_prefix = prefix + keys.PAGE_TREE
+        self._root = _Node(True, [], []) if is_new else None
+        self._cached = OrderedDict[bytes, _Node]()  # These nodes are never modified.
+        self._opened: dict[bytes, _Node] = {}  # copies of the paths to the changed leaves
+        self._changed: set[bytes] = set()
+        self._serial = 0
+
+    def get(self, name: bytes) -> bytes | None:
+        if not keys.is_text_page(name):
+            return self._reader.get(self._prefix + name)
+        leaf, _ = self._leaf_of(name)
+        at = bisect_left(leaf.names, name)
+        return leaf.values[at] if leaf.names[at : at + 1] == [name] else None
+
+    def scan(self, begin: bytes, end: bytes) -> Iterator[Page]:
+        """Yields the pages with begin <= name < end in ascending order."""
+        end = min(end, keys.PAGE_TREE)
+        if begin[:1] in _KINDS and end <= keys.prefix_end(begin[:1]):
+            return self.scan_tree(begin, end)
+        rows = self._reader.scan(self._prefix + min(begin, end), self._prefix + end)
+        others = ((key[_PAGE_PREFIX_BYTES:], row) for key, row in rows)
+        if keys.has_text_pages(begin, end):
+            return merge(others, self.scan_tree(begin, end))
+        return others
+
+    def scan_tree(self, begin: bytes, end: bytes) -> Iterator[Page]:
+        """Yields only the pages in the tree, which may change between two steps."""
+        following: bytes | None = begin
+        while following is not None and following < end:
+            begin, (leaf, following) = following, self._leaf_of(following)
+            first, last = bisect_left(leaf.names, begin), bisect_left(leaf.names, end)
+            yield from zip(leaf.names[first:last], leaf.values[first:last], strict=True)
+
+    def put(self, name: bytes, row: bytes | None) -> None:
+        """Replaces a page of the tree at the next `write`. None deletes it."""
+        node = self._open(node_id := _ROOT)
+        while not node.is_leaf:
+            node = self._open(node_id := node.values[node.child_at(name)])
+        at = bisect_left(node.names, name)
+        place = slice(at, at + (node.names[at : at + 1] == [name]))
+        if node.values[place] != (rows := [] if row is None else [row]):
+            node.names[place], node.values[place] = [name] * len(rows), rows
+            self._changed.add(node_id)
+
+    def write(self, batch: WriteBatch) -> None:
+        """Adds the changes to the batch, which must be written before the next read."""
+        if self._changed:
+            root = self._opened[_ROOT]
+            self._serial = root.serial + 1
+            self._write_children(batch, root)
+            while len(parts := root.split()) > 1:
+                ids = [self._store(batch, self._new_id(), part) for part in parts]
+                root = _Node(False, [part.names[0] for part in parts], ids)
+            self._root = root if root.names else _Node(True, [], [])
+            self._store(batch, _ROOT, self._root)
+        self.discard()
+
+    def discard(self) -> None:
+        """Forgets the changes since the last `write`."""
+        self._opened, self._changed = {}, set()
+
+    def take_clear_pages(self, engine: Engine) -> None:
+        """Moves the pages that were written before the engine was encrypted into the tree."""
+        for kind in _KINDS:
+            begin = first = self._prefix + kind
+            end = keys.prefix_end(first)
+            while rows := list(islice(engine.scan(begin, end), _PAGES_PER_BATCH)):
+                for key, row in rows:
+                    self.put(key[_PAGE_PREFIX_BYTES:], row)
+                self.write(engine.open_batch())
+                begin = rows[-1][0] + b"\0"
+            if begin != first:
+                engine.open_batch().delete_range(first, end)  # Single deletions would hold names.
+
+    def mend(self, engine: Engine) -> bool:
+        """Builds the tree anew from its surviving leaves, unless it is whole. Returns whether it
+        was. The damaged rows must have been deleted."""
+        begin, end = self._node_prefix, keys.prefix_end(self._node_prefix)
+        nodes = ((key, _Node.decode(row)) for key, row in engine.scan(begin, end))
+        found = sorted((node.serial, node.is_leaf, key) for key, node in nodes)
+        try:
+            if not found or self._count(_ROOT, b"", keys.PAGE_TREE, found[-1][0]) == len(found):
+                return True
+        except ValueError:
+            pass
+        old_root = engine.get(begin + _ROOT)
+        self._root, self._serial = _Node(True, [], []), found[-1][0]
+        self._cached.clear()
+        self._store(engine.open_batch(), _ROOT, self._root)
+        for _, is_leaf, key in found:  # A page that is in two leaves is taken from the later one.
+            is_root = key == begin + _ROOT
+            if is_leaf:
+                leaf = _Node.decode((old_root if is_root else engine.get(key)) or b"")
+                for name, row in zip(leaf.names, leaf.values, strict=True):
+                    self.put(name, row)
+                self.write(engine.open_batch())
+            if not is_root:
+                engine.open_batch().delete(key)
+        return False
+
+    def _count(self, node_id: bytes, begin: bytes, end: bytes, last_serial: int) -> int:
+        """Counts a node and its descendants. Raises ValueError if they do not fit together."""
+        node = self._node(node_id)
+        names = node.names if node.is_leaf else node.names[1:]
+        if node_id == _ROOT and node.serial != last_serial:
+            raise ValueError("the root is outdated")
+        if names and not begin <= names[0] <= names[-1] < end:
+            raise ValueError("a node is outdated")
+        if node.is_leaf:
+            return 1
+        children = zip(node.values, pairwise((begin, *names, end)), strict=True)
+        return 1 + sum(self._count(child, *bounds, last_serial) for child, bounds in children)
+
+    def _leaf_of(self, name: bytes) -> tuple[_Node, bytes | None]:
+        """Returns the leaf for a name, and where the next leaf begins, if there is one."""
+        node, following = self._node(_ROOT), None
+        while not node.is_leaf:
+            at = node.child_at(name)
+            following = node.names[at + 1] if at + 1 < len(node.names) else following
+            node = self._node(node.values[at])
+        return node, following
+
+    def _node(self, node_id: bytes) -> _Node:
+        if node_id == _ROOT:
+            if self._root is None:
+                row = self._reader.get(self._node_prefix + _ROOT)
+                self._root = _Node(True, [], []) if row is None else _Node.decode(row)
+            return self._root
+        if (node := self._cached.get(node_id)) is not None:
+            self._cached.move_to_end(node_id)
+            return node
+        if (row := self._reader.get(self._node_prefix + node_id)) is None:
+            raise ValueError(f"node {node_id.hex()} of the tree is missing")
+        node = _Node.decode(row)
+        if len(row) <= 2 * NODE_BYTES_MAX:
+            self._cached[node_id] = node
+            if len(self._cached) > CACHED_NODES_MAX:
+                self._cached.popitem(last=False)
+        return node
+
+    def _open(self, node_id: bytes) -> _Node:
+        if (copy := self._opened.get(node_id)) is None:
+            node = self._node(node_id)
+            copy = _Node(node.is_leaf, node.names.copy(), node.values.copy(), node.serial)
+            self._opened[node_id] = copy
+        return copy
+
+    def _write_children(self, batch: WriteBatch, node: _Node) -> bool:
+        """Writes the changed descendants, and returns whether that has changed the node."""
+        is_changed = False
+        for child_id in [] if node.is_leaf else [one for one in node.values if one in self._opened]:
+            child = self._opened[child_id]
+            if not (self._write_children(batch, child) or child_id in self._changed):
+                continue
+            self._cached.pop(child_id, None)
+            if len(parts := child.split()) == 1:
+                self._store(batch, child_id, child)
+                continue
+            at, is_changed = node.values.index(child_id), True
+            if parts:
+                self._store(batch, child_id, parts[0])
+                ids = [self._store(batch, self._new_id(), part) for part in parts[1:]]
+                node.names[at + 1 : at + 1] = [part.names[0] for part in parts[1:]]
+                node.values[at + 1 : at + 1] = ids
+            else:
+                batch.delete(self._node_prefix + child_id)
+                del node.names[at], node.values[at]
+        return is_changed
+
+    def _new_id(self) -> bytes:
+        self._serial += 1
+        return self._serial.to_bytes(8)
+
+    def _store(self, batch: WriteBatch, node_id: bytes, node: _Node) -> bytes:
+        node.serial = self._serial
+        batch.put(self._node_prefix + node_id, node.encode())
+        return node_id
+
+
+def hide_names(engine: Engine) -> None:
+    """Moves the pages that were written before the engine was encrypted into their trees.
+
+    It must precede every CheckpointStore, and be repeated if it was interrupted. Raises
+    LostDurableData if a page is corrupt, or StorageError.
+    """
+    begin, end = b"", keys.COMMIT_NUMBER[:8]
+    try:
+        while key := next((key for key, _ in engine.scan(begin, end)), None):
+            pages = key[:8] + keys.CHECKPOINT_PAGE
+            if key.startswith(pages):
+                PageTree(engine, prefix := key[:_PAGE_PREFIX_BYTES]).take_clear_pages(engine)
+                begin = keys.prefix_end(prefix)
+            else:
+                begin = pages if key < pages else keys.prefix_end(key[:8])
+    except (CorruptRow, ValueError) as error:
+        raise LostDurableData(f"cannot encrypt the names of pages: {error}") from None

@@ -1,0 +1,1 @@
+"""Keeps the older records of partitions in an object store, and reads them from there."""

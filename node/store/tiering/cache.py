@@ -1,0 +1,233 @@
+"""Caches the pieces of remote objects for all partitions of a node, and fetches them.
+
+Reads are synchronous: they find a piece here or raise NotCached. A piece is fetched once, however
+many readers wait for it. Fetches in progress count toward the size limit, and may take half of it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
+from weakref import WeakValueDictionary
+
+from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.store.objects.store import StoreFailed
+from node.store.tiering.errors import NotCached, RemoteDamaged, RemoteFailure, RemoteUnavailable
+from node.store.tiering.remote import RemoteStore
+from node.store.tiering.segment import Piece, PieceRef, described
+
+_PIECE_OVERHEAD_BYTES = 600
+# So many pieces stay whatever their size, because one read may need several at the same time.
+_ROWS_KEPT_MIN, _COMMANDS_KEPT_MIN = 32, 2
+_ROWS_PER_REQUEST_BYTES = 256 << 10
+_REQUEST_BYTES_MAX = 4 << 20
+_AHEAD_BYTES_MAX = 12 << 20  # per reader
+
+_Key = tuple[bytes, int]
+_Results = dict[_Key, Piece | RemoteFailure]
+
+
+class _Recent:
+    """Holds pieces in the order of their last use."""
+
+    def __init__(self, kept_min: int) -> None:
+        self.pieces: OrderedDict[_Key, Piece] = OrderedDict()
+        self.bytes = 0
+        self.kept_min = kept_min
+
+    def use(self, key: _Key, piece: Piece) -> None:
+        if key in self.pieces:
+            self.pieces.move_to_end(key)
+        else:
+            self.pieces[key] = piece
+            self.bytes += piece.size + _PIECE_OVERHEAD_BYTES
+
+    def evict(self) -> _Key:
+        key, piece = self.pieces.popitem(last=False)
+        self.bytes -= piece.size + _PIECE_OVERHEAD_BYTES
+        return key
+
+
+class RemoteCache:
+    """Serves pieces from memory. `store` is None on a node without a remote store.
+
+    `on_fetch` is called for each piece that was requested, with the failure if any. `check_store`
+    is awaited when an object is absent, and raises StoreFailed if the whole store is to blame.
+    """
+
+    def __init__(self, store: RemoteStore | None, tasks: TaskGroup, *, bytes_max: int) -> None:
+        self.on_fetch: Callable[[PieceRef, RemoteFailure | None], None] = lambda _ref, _failure: (
+            None
+        )
+        self.check_store: Callable[[], Awaitable[None]] | None = None
+        self.requests = self.fetched_bytes = self.failures = 0
+        self.ahead_bytes = min(_AHEAD_BYTES_MAX, bytes_max // 4)
+        self._store = store
+        self._tasks = tasks
+        self._bytes_max = bytes_max
+        self._rows, self._commands = _Recent(_ROWS_KEPT_MIN), _Recent(_COMMANDS_KEPT_MIN)
+        self._referenced: WeakValueDictionary[_Key, Piece] = WeakValueDictionary()
+        self._fetches: dict[_Key, asyncio.Task[_Results]] = {}
+        self._wanted_bytes = 0  # of all fetches, including those that wait for room
+        self._fetching_bytes = 0
+        self._admission, self._fetch_ended = asyncio.Lock(), asyncio.Event()
+        self._unused: dict[_Key, int] = {}  # the sizes of fetched pieces that nobody has read
+        self._unused_bytes = 0
+        self._is_down = False
+
+    @property
+    def cached_bytes(self) -> int:
+        return self._rows.bytes + self._commands.bytes
+
+    def peek(self, ref: PieceRef) -> Piece | None:
+        """Returns a piece if it is in memory."""
+        if (piece := self._referenced.get(key := ref.key)) is not None:
+            (self._rows if ref.is_rows else self._commands).use(key, piece)
+            self._unused_bytes -= self._unused.pop(key, 0)
+        return piece
+
+    def get(self, ref: PieceRef) -> Piece:
+        """Raises NotCached."""
+        if (piece := self.peek(ref)) is None:
+            text = f"{described(ref)} has yet to be fetched"
+            raise NotCached(text, partial(self.request, ref), partial(self._load, ref))
+        return piece
+
+    def prefetch(self, refs: Iterable[PieceRef]) -> None:
+        """Starts to fetch those of the pieces that fit beside what other readers wait for."""
+        room = self._bytes_max // 2 - self._wanted_bytes - self._unused_bytes
+        runs: list[list[PieceRef]] = []
+        for ref in refs if self._store is not None and not self._is_down else ():
+            if self.has(ref):
+                continue
+            if (room := room - ref.size) < 0:
+                break
+            if runs and _continues(runs[-1], ref, _REQUEST_BYTES_MAX):
+                runs[-1].append(ref)
+            else:
+                runs.append([ref])
+        for run in runs:
+            self._start(run)
+
+    def has(self, ref: PieceRef) -> bool:
+        """Returns whether a piece is in memory or is being fetched."""
+        return ref.key in self._fetches or ref.key in self._referenced
+
+    def clear(self) -> None:
+        self._rows, self._commands = _Recent(_ROWS_KEPT_MIN), _Recent(_COMMANDS_KEPT_MIN)
+        self._unused, self._unused_bytes = {}, 0
+
+    async def _load(self, ref: PieceRef) -> Piece:
+        if (piece := self.peek(ref)) is not None:
+            return piece
+        self.request(ref)
+        if (fetch := self._fetches.get(ref.key)) is not None:
+            await asyncio.wait([fetch])
+        if fetch is None or fetch.cancelled():
+            raise RemoteUnavailable("the node is stopping")
+        if isinstance(result := fetch.result()[ref.key], RemoteFailure):
+            raise type(result)(*result.args)  # Each waiter needs its own traceback.
+        self.peek(ref)  # Other fetches may have evicted it already.
+        self._make_room()
+        return result
+
+    def request(self, ref: PieceRef) -> None:
+        """Starts to fetch a piece. Rows are small, so those of the next blocks come with it."""
+        if self.has(ref):
+            return
+        run, bytes_max = [ref], min(_ROWS_PER_REQUEST_BYTES, self.ahead_bytes)
+        for block in range(ref.block + 1, len(ref.segment.blocks)) if ref.is_rows else ():
+            following = ref._replace(block=block)
+            if self.has(following) or not _continues(run, following, bytes_max):
+                break
+            run.append(following)
+        self._start(run)
+
+    def _start(self, run: Sequence[PieceRef]) -> None:
+        size = sum(ref.size for ref in run)
+        try:
+            task = self._tasks.start(self._fetch(run, size), name="remote read")
+        except TaskGroupClosing:
+            return
+        self._wanted_bytes += size
+        self._fetches.update((ref.key, task) for ref in run)
+
+    async def _fetch(self, run: Sequence[PieceRef], size: int) -> _Results:
+        try:
+            async with self._admission:
+                while self._fetching_bytes and self._fetching_bytes + size > self._bytes_max // 2:
+                    self._fetch_ended.clear()
+                    await self._fetch_ended.wait()
+            self._fetching_bytes += size
+            try:
+                self._make_room()
+                results = await self._read(run, size)
+            finally:
+                self._fetching_bytes -= size
+                self._fetch_ended.set()
+        finally:
+            self._wanted_bytes -= size
+            for ref in run:
+                del self._fetches[ref.key]
+        self._keep(run, results)
+        return results
+
+    async def _read(self, run: Sequence[PieceRef], size: int) -> _Results:
+        first, results = run[0], _Results()
+        if self._store is None:
+            text = "the records are in a remote store, and this node has no remote_store setting"
+            return {ref.key: RemoteUnavailable(text) for ref in run}
+        self.requests += 1
+        try:
+            data = await self._store.get(first.segment.name, first.position, size)
+            if data is None and self.check_store is not None:
+                await self.check_store()
+        except StoreFailed as error:
+            return {ref.key: RemoteUnavailable(f"the remote store failed: {error}") for ref in run}
+        if data is None:
+            return {ref.key: RemoteDamaged(f"{described(ref)} is missing") for ref in run}
+        self.fetched_bytes += len(data)
+        rest = memoryview(data)
+        for ref in run:
+            try:
+                results[ref.key] = Piece(ref, rest[: ref.size])
+            except RemoteDamaged as error:
+                results[ref.key] = RemoteDamaged(*error.args)  # without the data in its traceback
+            rest = rest[ref.size :]
+        return results
+
+    def _keep(self, run: Sequence[PieceRef], results: _Results) -> None:
+        failure = None
+        for ref in run:
+            if isinstance(result := results[ref.key], RemoteFailure):
+                failure = result
+                self.on_fetch(ref, failure)
+                continue
+            self.on_fetch(ref, None)
+            self._referenced[ref.key] = result
+            (self._rows if ref.is_rows else self._commands).use(ref.key, result)
+            if not ref.is_rows:
+                self._unused_bytes += result.size - self._unused.get(ref.key, 0)
+                self._unused[ref.key] = result.size
+        self._make_room()
+        self._is_down = isinstance(failure, RemoteUnavailable)
+        self.failures += failure is not None
+
+    def _make_room(self) -> None:
+        """Commands never displace the first quarter of rows, since a search needs many of those."""
+        rows, commands = self._rows, self._commands
+        while rows.bytes + commands.bytes + self._fetching_bytes > self._bytes_max:
+            if len(rows.pieces) > rows.kept_min and rows.bytes > self._bytes_max // 4:
+                rows.evict()
+            elif len(commands.pieces) > commands.kept_min:
+                self._unused_bytes -= self._unused.pop(commands.evict(), 0)
+            else:
+                return
+
+
+def _continues(run: Sequence[PieceRef], ref: PieceRef, bytes_max: int) -> bool:
+    """Returns whether one request of that size can read the piece together with the others."""
+    key, number = run[-1].key
+    return ref.key == (key, number + 2) and ref.size + sum(one.size for one in run) <= bytes_max

@@ -1,0 +1,51 @@
+"""A live Kafka group moves from the controller to its partition with its members and offsets."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+
+from confluent_kafka import TopicPartition
+
+from node.local_cluster import LocalCluster
+from quorumq import Client
+from tests.kafka.confluent import ConfluentClients, numbers
+from tests.kafka.test_groups import PollingMember, settle
+from tests.kafka.waiting import PATIENCE_S
+
+NAME = "carried-over"
+_SETTINGS = {"enable_auto_commit": False, "max_poll_interval_ms": 1_800_000}
+
+
+async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
+    """The consumers stay open. Their own threads send heartbeats while the nodes restart."""
+    with ConfluentClients(cluster.kafka_bootstrap) as kafka:
+        await asyncio.to_thread(kafka.create, NAME, 2)
+        members = [PollingMember(kafka, [NAME], **_SETTINGS) for _ in range(2)]
+        await asyncio.to_thread(_consume, kafka, members, 0)
+        ids = {member.consumer.memberid() for member in members}
+        generation = (await client.admin.describe_consumer_group(NAME)).group.generation
+        yield
+        await asyncio.to_thread(_consume, kafka, members, 20)
+        yield
+        await asyncio.to_thread(_consume, kafka, members, 40)
+        assert len((await client.admin.describe_topic("$internal/groups")).partitions) == 8
+        described = await client.admin.describe_consumer_group(NAME)
+        assert (described.group.generation, described.group.lag_records) == (generation, 0)
+        assert {member.member_id for member in described.members} == ids
+        assert sorted(members[0].values + members[1].values, key=int) == numbers(0, 60)
+
+
+def _consume(kafka: ConfluentClients, members: list[PollingMember], done: int) -> None:
+    """Checks the offsets so far, and then receives and commits 20 more records."""
+    partitions = [TopicPartition(NAME, number) for number in range(2)]
+    committed = members[0].consumer.committed(partitions, PATIENCE_S)
+    assert sum(max(0, one.offset) for one in committed) == done
+    settle(members, [1, 1], done)
+    producer = kafka.producer(enable_idempotence=True)
+    for number, value in enumerate(numbers(done, done + 20)):
+        producer.produce(NAME, value, partition=number % 2)
+    assert not producer.flush(PATIENCE_S)
+    settle(members, [1, 1], done + 20)
+    for member in members:
+        member.consumer.commit(asynchronous=False)

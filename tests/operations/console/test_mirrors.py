@@ -1,0 +1,48 @@
+"""An operator watches, pauses, resumes and promotes a mirror in the console."""
+
+import pytest_asyncio
+from playwright.async_api import expect
+
+import quorumq
+from node.local_cluster import LocalCluster
+
+PATTERN = "orders|<b>x</b>"
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def cluster():
+    async with LocalCluster(1, http=True) as started:
+        yield started
+
+
+async def test_a_mirror_is_paused_resumed_and_promoted_after_its_source_is_lost(console, client):
+    async with LocalCluster(1) as source, quorumq.connect(source.servers) as there:
+        await there.admin.create_topic("orders")
+        await there.send("orders", b"1")
+        await client.mirrors.create_mirror("dr", f"quorumq://{source.servers}", pattern=PATTERN)
+        await console.open("mirrors")
+        await console.follow("dr")
+        await console.shows(PATTERN)
+        await expect(console.row("orders partition 0").get_by_role("cell").nth(1)).to_have_text("1")
+        for verb in ("Pause", "Resume"):
+            await console.press(verb)
+            await console.submit(verb)
+        await console.open("topics")
+        await expect(console.row("orders")).to_contain_text("Read-only")
+        await console.follow("orders")
+        await console.shows("read-only until the mirror dr is promoted")
+
+    await console.open("")
+    await console.shows("Mirror dr has stopped")
+    await console.open("mirrors")
+    await expect(console.row("dr")).to_contain_text("Stopped")
+    await console.photograph("mirrors")
+    await console.follow("dr")
+    await expect(console.page.get_by_role("alert")).to_contain_text(source.servers)
+    await console.photograph("mirror")
+    await console.press("Promote")
+    await console.dialog.get_by_label("Force").check()
+    await console.submit("Promote", {"Type dr to confirm": "dr"})
+    await console.shows("Complete until")
+    await console.photograph("mirror-promoted")
+    assert (await client.send("orders", b"2")).offset == 1

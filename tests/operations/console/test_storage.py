@@ -1,0 +1,46 @@
+"""An operator tiers a topic, limits its uploads and checks the encryption in the console."""
+
+import os
+
+import pytest
+import pytest_asyncio
+from playwright.async_api import expect
+
+from node.local_cluster import LocalCluster
+
+pytestmark = pytest.mark.exhaustive
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def cluster(tmp_path_factory):
+    settings = {"remote_store": str(tmp_path_factory.mktemp("remote"))}
+    async with LocalCluster(1, http=True, encrypted=True, settings=settings) as started:
+        yield started
+
+
+async def test_a_topic_is_tiered_under_a_transfer_limit(console, client):
+    await client.admin.create_topic("events")
+    for _ in range(20):
+        await client.send("events", os.urandom(500_000))
+    await console.open("nodes")
+    await expect(console.row("Node 1")).to_contain_text("Encrypted")
+    await console.press("Limit transfers")
+    await console.submit("Save", {"Size per second": "64 KiB"})
+    await console.shows("Saved the limit")
+
+    await console.open("topics/events")
+    await console.press("Edit")
+    await console.dialog.get_by_text("More settings").click()
+    await console.submit("Save", {"Local retention size": "1 MiB"})
+    await console.shows("local 1 MiB")
+    await console.open("nodes")
+    await expect(console.row("Uploads")).to_contain_text("64 KiB/s")
+    await console.photograph("transfers")
+    await console.press("Limit transfers")
+    await console.submit("Save", {"Size per second": "0"})
+
+    await console.open("topics/events")
+    await console.shows("MiB remote")
+    await console.follow("Partitions")
+    await console.shows("First local offset")
+    await console.photograph("tiered-partitions")

@@ -1,0 +1,1 @@
+from tests.simulation.shared.conftest import small_limits  # noqa: F401

@@ -1,0 +1,83 @@
+"""Checks that the status and the errors of a mirror tell an operator what to do next."""
+
+import asyncio
+
+import pytest
+
+from node.cli.mirrors.health import mirror_warnings
+from node.protocols.sources.drains import stomp
+from quorumq.errors import QuorumqError
+from tests.simulation.mirrors.harness import NAME, two_sites
+from tests.simulation.mirrors.test_failback import replace
+from tests.simulation.mirrors.test_standby import PLACEMENTS, create_queue
+
+pytestmark = pytest.mark.longer
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_a_pattern_that_matches_nothing_is_a_notice(force):
+    async def scenario(source, standby):
+        await create_queue(source, "jobs", "shared")
+        assert not (await standby.mirror(pattern="typo")).mirror.notices
+        (notice,) = (await standby.caught_up()).notices
+        assert "nothing at the source matches" in notice.message
+        promoted = await standby.promote(force=force)
+        assert (list(promoted.promotion.notes), list(promoted.notices)) == ([notice], [])
+
+    two_sites(scenario, nodes=(1, 1))
+
+
+class SlowEmptyBroker:
+    def __init__(self, _api, run):
+        self.run = run
+
+    async def log_in(self):
+        pass
+
+    async def queues(self):
+        await asyncio.sleep(1)
+        return []
+
+    async def copy_topology(self, _queues):
+        return []
+
+
+def test_a_new_drain_is_copying_until_it_finds_that_nothing_matches(monkeypatch):
+    async def scenario(_source, standby):
+        assert (await standby.mirror(source="stomp://node-1:61613", drain=True)).mirror.is_copying
+        await asyncio.sleep(0.5)
+        assert (await standby.status()).is_copying
+        (notice,) = (await standby.caught_up()).notices
+        assert "nothing at the source matches" in notice.message
+        assert list((await standby.promote()).promotion.notes) == [notice]
+
+    monkeypatch.setattr(stomp.StompSource, "BROKER", SlowEmptyBroker)
+    two_sites(scenario, nodes=(1, 1))
+
+
+@PLACEMENTS
+def test_a_hand_over_is_a_warning_only_while_it_keeps_a_topic_read_only(placement):
+    async def scenario(east, west):
+        await create_queue(east, "jobs", placement)
+        await west.mirror()
+        await west.promote()
+        (outgoing,) = east.catalog.mirror_by_name
+        (notice,) = (await east.status(outgoing)).notices
+        assert notice.subject == "topic default/jobs"
+        assert "has handed over" in (await mirror_warnings(east.client))[0]
+        with pytest.raises(QuorumqError, match=r"has ended; .* delete it and create it anew"):
+            await west.alter(paused=False)
+        with pytest.raises(QuorumqError, match=f"another mirror {NAME}; delete it first"):
+            await west.mirror()
+
+        await east.mirror("back")
+        (notice,) = (await east.caught_up("back")).notices
+        assert "mirror resume back --replace" in notice.message
+        with pytest.raises(QuorumqError, match="resume --replace"):
+            await east.promote("back")
+        await replace(east, "back")
+        (notice,) = (await east.status(outgoing)).notices
+        assert "none of its topics is left" in notice.message
+        assert not await mirror_warnings(east.client)
+
+    two_sites(scenario, nodes=(1, 1))

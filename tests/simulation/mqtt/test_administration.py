@@ -1,0 +1,122 @@
+"""Tests how operators see and delete sessions, and that MQTT's topics survive a move."""
+
+import asyncio
+
+import pytest
+
+from quorumq import errors, methods
+from quorumq.v1 import mqtt_pb2 as pb
+from tests.simulation.admin_harness import ask
+from tests.simulation.api.secured import refused, root, secured
+from tests.simulation.backup.harness import play
+from tests.simulation.mirrors.harness import two_sites
+from tests.simulation.mqtt.administered import administer
+from tests.simulation.mqtt.harness import MqttCluster
+
+
+def test_sessions_are_listed_in_pages_with_their_backlogs_and_deleted():
+    async def scenario(cluster, client):
+        await client.policies.set_policy("short", "^mqtt-session-", length_max=2)
+        await client.routing.declare_queue("mqtt-session-impostor")
+        online = await cluster.resume("a/online", auto_ack=False)
+        offline = await cluster.resume("a-offline", session_expiry=60)
+        await online.subscribe("t", 2, no_local=True, subscription_ids=[7])
+        for number in range(12):
+            await offline.subscribe(f"t/{number:02}" if number else "t")
+        await offline.disconnect()
+        await cluster.resume("b")
+        sender = await cluster.connect("clean")
+        for _ in range(5):
+            await sender.publish("t", b"x")
+            await online.take()
+        await asyncio.sleep(1)  # The leader trims a backlog in the background.
+
+        request, pages = pb.ListMqttSessionsRequest(prefix="a", page_size=1), []
+        while not pages or request.page_token:
+            pages.append(await ask(cluster, 1, methods.LIST_MQTT_SESSIONS, request))
+            request.page_token = pages[-1].next_page_token
+        ((away,), (there,)) = (page.sessions for page in pages)
+        assert (away.client_id, away.node_id, away.expiry_ms) == ("a-offline", 0, 60_000)
+        assert (away.ready_messages, away.dropped_messages) == (2, 3)
+        assert (away.subscription_count, len(away.subscriptions)) == (12, 10)
+        assert away.expires_at_ms
+        assert len((await client.mqtt.describe_session("a-offline")).subscriptions) == 12
+        assert (there.client_id, there.node_id, there.unacknowledged_messages) == ("a/online", 1, 5)
+        assert list(there.subscriptions) == [
+            pb.MqttSubscription(topic_filter="t", qos=2, no_local=True, subscription_identifier=7)
+        ]
+
+        assert await client.mqtt.delete_session("a/online")
+        await online.closing()
+        for client_id in ("a/online", "impostor", "clean"):
+            assert not await client.mqtt.delete_session(client_id)
+            with pytest.raises(errors.NotFound):
+                await client.mqtt.describe_session(client_id)
+        assert [one.client_id for one in await client.mqtt.list_sessions()] == ["a-offline", "b"]
+        assert not (await cluster.resume("a/online")).connack.session_present
+
+    administer(scenario)
+
+
+@secured
+async def test_mappings_need_the_whole_namespace_and_show_only_visible_targets(setup):
+    api = setup.api.mqtt_admin
+    owner = await setup.user("owner", "admin shop/*")
+    tenant = await setup.user("tenant", "admin shop/j*")
+    for target in ({"topic": "jobs"}, {"exchange": "amq.topic"}):
+        mapping = pb.MqttMapping(namespace="shop", topic_filter="#", **target)
+        with refused("PERMISSION_DENIED"):
+            await api.set_mqtt_mapping(pb.SetMqttMappingRequest(mapping=mapping), tenant())
+        await api.set_mqtt_mapping(pb.SetMqttMappingRequest(mapping=mapping), owner())
+    everything = pb.ListMqttMappingsRequest(all_namespaces=True)
+    for who, count in ((root, 2), (owner, 2), (tenant, 1)):
+        assert len((await api.list_mqtt_mappings(everything, who())).mappings) == count
+
+
+@pytest.mark.longer
+def test_a_backup_has_mappings_and_retained_messages():
+    async def scenario(scene):
+        await scene.client.admin.create_topic("mqtt.retained", compaction=True)
+        await scene.client.send("mqtt.retained", b"on", key=b"lamp")
+        await scene.client.admin.create_topic("data")
+        await scene.client.mqtt.set_mapping("a/#", topic="data")
+        await scene.client.mqtt.set_mapping("b/#", exchange="amq.topic")
+        mappings = await scene.client.mqtt.list_mappings()
+        await scene.create()
+        async with scene.restored() as client:
+            assert await client.mqtt.list_mappings() == mappings
+            assert [one.payload for one in await client.mqtt.list_retained()] == [b"on"]
+            assert await client.mqtt.delete_mapping("a/#", topic="data")
+        await scene.restore(scene.client, {"data": "copy"})
+        assert await scene.client.mqtt.list_mappings() == mappings
+
+    play(scenario)
+
+
+@pytest.mark.longer
+def test_a_promoted_standby_continues_the_mappings_and_has_the_retained_messages():
+    async def scenario(source, standby):
+        await source.client.admin.create_topic("data")
+        await source.client.mqtt.set_mapping("a/#", topic="data")
+        await source.client.mqtt.set_mapping("b/#", exchange="amq.topic")
+        await standby.mirror()
+        device = await source.cluster.resume("device")
+        await device.subscribe("+/set")
+        await device.publish("lamp", b"on", retain=True)
+        await device.disconnect()
+        await source.client.send("data", b"1", key=b"a/set")
+        await standby.caught_up()
+        assert [one.payload for one in await standby.client.mqtt.list_retained()] == [b"on"]
+        assert [one.client_id for one in await standby.client.mqtt.list_sessions()] == ["device"]
+
+        await standby.promote()
+        device = await standby.cluster.resume("device")
+        await standby.client.send("data", b"2", key=b"a/set")
+        assert await device.payloads(2) == [b"1", b"2"]
+        await standby.client.routing.publish("amq.topic", b"3", routing_key="b/set")
+        await device.subscribe("lamp")
+        assert sorted(one.payload for one in await device.take_within(2)) == [b"3", b"on"]
+        await device.publish("a/1", b"4")
+        assert [value for _, _, value in await standby.read("data")] == [b"1", b"2", b"4"]
+
+    two_sites(scenario, nodes=(1, 1), cluster=MqttCluster)

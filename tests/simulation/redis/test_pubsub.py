@@ -1,0 +1,155 @@
+"""Tests Pub/Sub across nodes, under faults and with slow subscribers. tests/redis/parity compares
+the replies themselves with those of Redis."""
+
+import asyncio
+
+import pytest
+
+from node.api import channels
+from node.messaging.live.forwarding import SILENCE_S_MAX
+from node.protocols.redis import subscriber
+from quorumq.v1.connections_pb2 import ListConnectionsRequest
+from tests.simulation.api.secured import root
+from tests.simulation.redis.harness import ErrorReply, encode_command, simulate
+
+
+def now():
+    return asyncio.get_running_loop().time()
+
+
+async def subscribed(cluster, node_id, *command):
+    client = cluster.connect(node_id)
+    await client.call(*command)
+    return client
+
+
+def counters(cluster, node_id):
+    return cluster.nodes[node_id].services._counters
+
+
+def test_messages_cross_nodes_in_order_and_only_to_those_with_subscribers():
+    async def scenario(cluster):
+        publisher = cluster.connect(1)
+        assert await publisher.call("PUBLISH", "a", "unheard") == 0
+        forwarded = counters(cluster, 1).live_forwarded_messages
+        assert await publisher.call("PUBLISH", "a", "unheard") == 0
+        assert counters(cluster, 1).live_forwarded_messages == forwarded == 2
+
+        exact = await subscribed(cluster, 2, "SUBSCRIBE", "a")
+        assert await publisher.call("PUBLISH", "a", "first") == 1
+        pattern = await subscribed(cluster, 3, "PSUBSCRIBE", "[ab]")
+        shard = await subscribed(cluster, 1, "SSUBSCRIBE", "a")
+        values = [b"%d" % number for number in range(300)]
+        assert await publisher.pipeline(*(["PUBLISH", "a", one] for one in values)) == [2] * 300
+        assert await cluster.connect(3).call("SPUBLISH", "a", b"\xff") == 1
+        assert exact.pushes() == [[b"message", b"a", one] for one in (b"first", *values)]
+        assert pattern.pushes() == [[b"pmessage", b"[ab]", b"a", one] for one in values]
+        assert shard.pushes() == [[b"smessage", b"a", b"\xff"]]
+
+        await subscribed(cluster, 3, "SUBSCRIBE", "a")
+        listings = ("CHANNELS", "NUMSUB a b", "NUMPAT", "SHARDCHANNELS b*", "SHARDNUMSUB a")
+        replies = await publisher.pipeline(*(["PUBSUB", *one.split()] for one in listings))
+        assert replies == [[b"a"], [b"a", 2, b"b", 0], 1, [], [b"a", 1]]
+        request = ListConnectionsRequest(filter={"protocol": "redis"})
+        listed = await cluster.nodes[1].services.api.admin.list_connections(request, root())
+        found = [(*one.sources, one.totals.delivered_messages) for one in listed.connections]
+        assert {("a", 301), ("[ab]", 300)} < set(found)
+
+    simulate(scenario)
+
+
+def test_a_silent_node_delays_one_publish_and_gets_the_others_once():
+    async def scenario(cluster):
+        near, far = [await subscribed(cluster, n, "SUBSCRIBE", "a") for n in (2, 3)]
+        publisher, began = cluster.connect(1), now()
+        assert await publisher.call("PUBLISH", "a", 0) == 2
+        cluster.network.block(3, 1)  # Requests still arrive, and are repeated.
+        assert [await publisher.call("PUBLISH", "a", n) for n in range(1, 20)] == [1] * 19
+        assert now() - began < 1.5
+        cluster.network.heal()
+        await asyncio.sleep(2.5)
+        assert near.pushes() == far.pushes() == [[b"message", b"a", b"%d" % n] for n in range(20)]
+
+        await cluster.nodes[3].crash()
+        assert await publisher.call("PUBLISH", "a", "lost") == 1
+        await asyncio.sleep(SILENCE_S_MAX + 1.5)
+        assert counters(cluster, 1).live_dropped_messages == 1
+        began = now()
+        assert await publisher.pipeline(["PUBLISH", "a", 1], ["PUBSUB", "NUMSUB", "a"]) == [
+            1,
+            [b"a", 1],
+        ]
+        assert now() - began < 0.1
+
+    simulate(scenario)
+
+
+def test_a_slow_subscriber_catches_up_or_is_closed_and_delays_nobody(monkeypatch):
+    monkeypatch.setattr(subscriber, "BACKLOG_BYTES_MAX", 100_000)
+    monkeypatch.setattr(subscriber, "NODE_BACKLOG_BYTES_MAX", 150_000)
+
+    async def scenario(cluster):
+        publisher, body = cluster.connect(), bytes(10_000)
+
+        async def publish(channel, count):
+            return await publisher.pipeline(*[["PUBLISH", channel, body]] * count)
+
+        fast, *slow = [await subscribed(cluster, 1, "SUBSCRIBE", "a") for _ in range(6)]
+        other = await subscribed(cluster, 1, "SUBSCRIBE", "b")
+        for client in (*slow, other):
+            client.stop_reading()
+        assert await publish("a", 1) + await publish("a", 8) == [6] * 9  # They share one copy.
+        slow[0].write(b"UNSUBSCRIBE\r\n")
+        await asyncio.sleep(0.01)
+        slow[0].resume_reading()
+        await asyncio.sleep(0.01)
+        assert [one[0] for one in slow[0].pushes()] == [b"message"] * 9 + [b"unsubscribe"]
+
+        await publish("b", 1)
+        await publish("b", 7)  # The node's limit closes those that are furthest behind.
+        assert [one.is_closed for one in (*slow[1:], other)] == [True] * 4 + [False]
+        assert (await publish("b", 4))[-1] == 0
+        assert (other.is_closed, len(fast.pushes())) == (True, 9)
+        assert cluster.nodes[1].redis._shared.backlogs.used_bytes == 0
+        assert counters(cluster, 1).live_subscriptions_now == 1
+
+    simulate(scenario, nodes=1)
+
+
+def test_exec_publishes_after_its_writes_and_not_after_a_failure():
+    async def scenario(cluster):
+        listener, client = await subscribed(cluster, 1, "SUBSCRIBE", "a"), cluster.connect()
+        publish, reader = ["PUBLISH", "a", "added"], cluster.connect()
+        done = asyncio.ensure_future(client.multi(publish, ["XADD", "s", "1", "f", "v"], publish))
+        await listener.expect()
+        assert await reader.call("XLEN", "s") == 1
+        assert await done == [1, b"1-0", 1]
+        listener.pushes()
+        failed = await client.multi(publish, ["XADD", "s", "*", "f", bytes(2 << 20)])
+        assert str(failed).startswith("EXECABORT")
+        assert listener.pushes() == []
+
+    simulate(scenario, nodes=1)
+
+
+@pytest.mark.longer
+def test_a_command_beyond_a_limit_fails_whole_and_many_subscriptions_end_with_reset(monkeypatch):
+    monkeypatch.setattr(channels, "SUBSCRIPTION_BYTES_MAX", 3_100_000)
+
+    async def scenario(cluster):
+        client, names = cluster.connect(), range(5_000)
+        refused = await client.pipeline(
+            ["SUBSCRIBE", "a", "x" * 1_025],
+            ["PSUBSCRIBE", *names],
+            ["PUBLISH", "x" * 1_025, 1],
+            ["PUBLISH", "a", bytes(channels.MESSAGE_BYTES_MAX + 1)],
+            ["PUBSUB", "CHANNELS", "x" * 1_025],
+        )
+        assert [isinstance(one, ErrorReply) and str(one)[:4] for one in refused] == ["ERR "] * 5
+        for _ in range(2):
+            client.write(encode_command("SUBSCRIBE", *names) + b"RESET\r\n")
+            await asyncio.sleep(0.1)
+            assert client.pushes()[-2:] == [[b"subscribe", b"4999", 5_000], "RESET"]
+            assert counters(cluster, 1).live_subscriptions_now == 0
+
+    simulate(scenario, nodes=1)

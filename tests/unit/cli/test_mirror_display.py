@@ -1,0 +1,44 @@
+"""Checks what the CLI says about empty plans, promotions and the standby of `quorumq dev`."""
+
+import re
+
+from node.cli.framework.output import Output
+from node.cli.mirrors.display import show_mirror, show_plan
+from node.cli.nodes.dev_standby import DevStandby
+from node.local_node import LocalNode
+from quorumq.v1 import mirrors_pb2 as pb
+
+
+def test_a_plan_without_topics_says_that_nothing_matches(capsys):
+    for kind in "user", "topic":
+        show_plan(pb.CreateMirrorResponse(plan=[pb.MirrorPlanItem(kind=kind)]), Output("table"))
+        assert ("Nothing at the source matches" in capsys.readouterr().out) == (kind == "user")
+
+
+def test_a_planned_promotion_shows_its_notes(capsys):
+    mirror = pb.Mirror(state=pb.MIRROR_STATE_PROMOTED)
+    mirror.promotion.notes.add(message="nothing matches")
+    show_mirror(mirror, Output("table"))
+    assert "At that time:\n  nothing matches" in capsys.readouterr().out
+
+
+def test_a_shared_group_misses_changes_and_has_no_offset(capsys):
+    report = pb.MirrorPromotion(is_forced=True, missing_records=7)
+    report.parts.add(subject="shared group 3", lag_records=7)
+    show_mirror(pb.Mirror(state=pb.MIRROR_STATE_PROMOTED, promotion=report), Output("table"))
+    printed = capsys.readouterr().out
+    assert "Changes known to be missing: about 7." in printed
+    assert re.search(r"shared group 3\D+7", printed)
+    assert "holds many small queues and streams" in printed
+
+
+def test_the_banner_has_the_protocols_that_the_standby_serves(tmp_path, monkeypatch):
+    monkeypatch.setattr(LocalNode, "pid", 1)
+    ports = {"listen": 10400, "kafka_listen": 10440, "amqp_listen": 10420}
+    settings = {name: f"127.0.0.1:{port}" for name, port in ports.items()}
+    node = LocalNode(node_id=1, base_dir=tmp_path, settings=settings, environment={})
+    banner = "\n".join(DevStandby(tmp_path, None, [node], []).banner_lines())
+    assert re.findall(r"standby ([A-Z]\w+) .*:(\d+)", banner) == [
+        ("Kafka", "10440"),
+        ("AMQP", "10420"),
+    ]
