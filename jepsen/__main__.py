@@ -25,6 +25,7 @@ from jepsen.suite import INVALID, SUITES, UNKNOWN, VALID, run_suite
 from jepsen.variants.catching import VARIANTS, catch
 from jepsen.verdict import check
 from jepsen.workloads import KAFKA_WORKLOADS, WORKLOADS, workload_class
+from jepsen.workloads.mirror import MirrorWorkload
 from jepsen.workloads.workload import KAFKA, LIBRARY, STUBS, WorkloadOptions
 
 
@@ -68,6 +69,8 @@ def cli() -> None:
 @click.option("--replication-factor", type=click.IntRange(1, 7), default=3, show_default=True)
 @click.option("--set", "settings", multiple=True, metavar="NAME=VALUE", help="A node setting.")
 @click.option("--secure", is_flag=True, help="Require TLS, and run clients as a user with ACLs.")
+@click.option("--tiered", is_flag=True, help="Offload the topics to a shared folder.")
+@click.option("--encrypted", is_flag=True, help="Encrypt the nodes' data.")
 @click.option("--keep-data", is_flag=True, help="Keep the nodes' data directories.")
 @click.option("--variant", default="", help="Inject this bug; see `variants`.")
 @click.option(
@@ -87,13 +90,15 @@ def run_command(
     replication_factor: int,
     settings: tuple[str, ...],
     secure: bool,
+    tiered: bool,
+    encrypted: bool,
     keep_data: bool,
     variant: str,
     folder: Path | None,
 ) -> int:
     """Run workloads with faults on a new cluster."""
     options = RunOptions(
-        workloads=_workloads(workload, client, secure=secure),
+        workloads=_workloads(workload, client, secure=secure, tiered=tiered),
         nemeses=[name for name in nemesis.split(",") if name],
         seconds=seconds,
         seed=seed,
@@ -108,10 +113,13 @@ def run_command(
             replication_factor=replication_factor,
         ),
         secure=secure,
+        tiered=tiered,
+        encrypted=encrypted,
         keep_data=keep_data,
         variant=VARIANTS[variant] if variant else None,
     )
     folder = folder or new_folder(workload, options.nemeses, seed)
+    folder.mkdir(parents=True, exist_ok=True)
     try:
         run(options, folder)
     except NodeFailed as error:
@@ -121,14 +129,19 @@ def run_command(
     return judge(folder)
 
 
-def _workloads(option: str, client: str, *, secure: bool) -> list[str]:
+def _workloads(option: str, client: str, *, secure: bool, tiered: bool) -> list[str]:
     names = option.split(",")
     if not set(names) <= WORKLOADS.keys() or len(set(names)) < len(names):
         raise click.UsageError(f"--workload takes each of {', '.join(WORKLOADS)} at most once")
     if client == KAFKA and not all(workload_class(name, client).client for name in names):
         raise click.UsageError(f"{KAFKA} runs only {', '.join(KAFKA_WORKLOADS)}")
-    if client == KAFKA and secure:
+    if secure and any(workload_class(name, client).client == KAFKA for name in names):
         raise click.UsageError(f"--secure does not support {KAFKA}")
+    has_two_sites = any(issubclass(WORKLOADS[name], MirrorWorkload) for name in names)
+    if has_two_sites and (secure or tiered or len(names) > 1):
+        raise click.UsageError(
+            "a workload with two clusters runs alone, and without --secure or --tiered"
+        )
     return names
 
 

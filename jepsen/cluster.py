@@ -7,6 +7,7 @@ network, its folder and its environment.
 from __future__ import annotations
 
 import asyncio
+import copy
 import os
 import re
 import shutil
@@ -183,9 +184,27 @@ class TestedCluster:
             node_id: TestedNode(hosts, node_id, program=program, folder=folder)
             for node_id in hosts.nodes
         }
+        self.sites: list[TestedCluster] = []  # See `divide`.
+        self._introduce_peers()
+        for node in self.nodes.values():
+            node.settings |= settings
+
+    def _introduce_peers(self) -> None:
         peers = ",".join(f"{i}={node.settings['peer_listen']}" for i, node in self.nodes.items())
         for node in self.nodes.values():
-            node.settings |= {"peers": peers, **settings}
+            node.settings["peers"] = peers
+
+    def divide(self, count: int) -> list[TestedCluster]:
+        """Makes the first `count` nodes one cluster and the rest another, before they start.
+
+        This object continues to start, watch and harm the nodes of both.
+        """
+        nodes, sites = list(self.nodes.items()), [copy.copy(self), copy.copy(self)]
+        for site, own in zip(sites, (nodes[:count], nodes[count:]), strict=True):
+            site.nodes = dict(own)
+            site._introduce_peers()
+        self.sites = sites
+        return sites
 
     @property
     def servers(self) -> str:
@@ -196,9 +215,10 @@ class TestedCluster:
         return ",".join(str(node.settings["kafka_listen"]) for node in self.nodes.values())
 
     def serve_kafka(self) -> None:
-        """Gives each node a Kafka listener from its next start on."""
+        """Gives each node a Kafka listener and a zone of its own, from its next start on."""
         for node_id, node in self.nodes.items():
             node.settings["kafka_listen"] = f"{address_of(node_id)}:{_KAFKA_PORT}"
+            node.settings.setdefault("zone", f"zone-{node_id}")
 
     def use_workers(self, count: int) -> None:
         """Gives each node workers, and each of them a port through which to read its replicas."""

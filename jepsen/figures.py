@@ -23,6 +23,7 @@ WRITES = (
     "redis-add",
     "reuse-add",
     "stomp-send",
+    "mqtt-publish",
 )
 LAST_LOOK = ("drain", "bank-close", "read-replica")
 SLICE_S = 0.5
@@ -213,7 +214,7 @@ class RunFigures:
                 part.latencies.append(took_ms)
             elif f == "settle":
                 part.ends["settled"] += len(event["value"])
-            elif f in ("sqs-delete", "amqp-ack") or (
+            elif f in ("sqs-delete", "amqp-ack", "mqtt-deliver") or (
                 f == "stomp-ack" and event["value"]["ending"] != "abort"
             ):
                 part.ends["settled"] += len(event["value"]["values"])

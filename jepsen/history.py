@@ -13,6 +13,7 @@ the other types. It is written down before its request leaves, and after its ans
     f, value   what is done, see below
     error      why it was not done, in words; may be missing
     workload   which workload the process belongs to; present only if the run has several
+    site       which cluster the process uses; present only if the run has two
 
 A process that ends in `info` does nothing more, because its operation may still take effect at any
 time. Who goes on in its place is a new process, with connections, identity and session of its own.
@@ -105,6 +106,12 @@ client sent it. A `fail` means that the node closed the channel or returned a me
     bank-close    null → {topic: {partition: end offset}} while no transaction is unfinished
     read-replica  as for log, up to those offsets
 
+**mirror, mirror-forced**: as bank, at the sites "primary" and "standby". The standby is promoted,
+and at the end the primary again, where the bank is then drained.
+
+    mirror-promote  {site, force} → the same and {complete_until: the reported `time` or null}
+    mirror-read     {site} → the same and {records: [[topic, partition, offset, value], …]}
+
 **redis**: each connection is a process and a consumer. Every value has a {stream}, and `entries`
 are [[id, value], …]. A `fail` means that the node replied with an error that is not temporary.
 
@@ -137,6 +144,16 @@ that the receipt has arrived.
     stomp-deliver   {inbox} → the same and {messages: [[value, redelivered], …]}
     stomp-ack       {inbox, values, sends, ending}
     drain           null → []: with its `ok` no inbox delivers any more
+
+**mqtt**: each connection, batch and delivery is a process. An inbox is a persistent session or a
+shared subscription. A batch is repeated on later connections, as the protocol demands.
+
+    mqtt-connect    {client, persistent, will: a value or null} → the same and {present}
+    mqtt-ping       {client}, on the connection of the process
+    mqtt-subscribe  {inbox, qos}, for all messages and wills
+    mqtt-publish    {client, qos, values} → the same and {confirmed}, which an `info` has too
+    mqtt-deliver    {inbox} → the same and {values} that the client passes to its application
+    drain           {}: with its `ok` no inbox delivers any more
 
 **registers**:
 
@@ -179,6 +196,7 @@ class HistoryEvent(TypedDict, total=False):
     value: Any
     error: str
     workload: str
+    site: str
 
 
 def read_history(path: Path) -> Iterator[HistoryEvent]:

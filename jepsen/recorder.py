@@ -25,12 +25,19 @@ class Recorder:
         self._began_ns = now_ns()
         self._indexes = count()
         self._processes = count()
-        self._workload = ""
+        self._marks: dict[str, str] = {}
 
     def for_workload(self, name: str) -> Recorder:
         """Returns a recorder that writes to the same history and marks its events with `name`."""
+        return self._marking(workload=name)
+
+    def for_site(self, name: str) -> Recorder:
+        """Does the same for the clients of one of two clusters."""
+        return self._marking(site=name)
+
+    def _marking(self, **marks: str) -> Recorder:
         recorder = copy.copy(self)
-        recorder._workload = name
+        recorder._marks = self._marks | marks
         return recorder
 
     def now_ns(self) -> int:
@@ -54,9 +61,7 @@ class Recorder:
         }
         if error:
             line["error"] = error
-        if self._workload:
-            line["workload"] = self._workload
-        self._file.write(json.dumps(line, separators=(",", ":")) + "\n")
+        self._file.write(json.dumps(line | self._marks, separators=(",", ":")) + "\n")
 
     def close(self) -> None:
         self._file.close()

@@ -16,7 +16,7 @@ from itertools import cycle
 from pathlib import Path
 from random import Random
 
-from jepsen import nemeses, security, variants
+from jepsen import nemeses, security, storage, variants
 from jepsen.cluster import NodeFailed, TestedCluster
 from jepsen.history import NEMESIS
 from jepsen.hosts import CLIENTS, Hosts
@@ -30,6 +30,7 @@ from jepsen.workloads.workload import WorkloadOptions, together
 
 RUNS = REPOSITORY / "results" / "jepsen"
 CALM_S = (0.5, 4.0)  # between two faults of a nemesis
+START_S = 60.0
 DRAIN_S = 60.0
 
 
@@ -48,6 +49,8 @@ class RunOptions:
     workload_options: WorkloadOptions = field(default_factory=WorkloadOptions)
     in_turn: bool = False  # one fault at a time
     secure: bool = False
+    tiered: bool = False
+    encrypted: bool = False
     keep_data: bool = False
     variant: Variant | None = None  # a wrong one, instead of quorumq as it is
 
@@ -88,6 +91,10 @@ class _Run:
             self._cluster.use_workers(options.workers)
         if options.secure:
             security.require_security(self._cluster, program, folder / "data" / "tls")
+        if options.tiered:
+            storage.use_remote_store(self._cluster, folder / "data" / "remote")
+        if options.encrypted:
+            storage.encrypt(self._cluster, folder / "data" / "keys")
         _tell(folder, {"began_at_ms": int(time.time() * 1000)})
         self._recorder = Recorder(folder / "history.jsonl")
         self._leaders = LeaderLog(self._cluster, self._recorder, folder / "leaders.jsonl")
@@ -102,7 +109,7 @@ class _Run:
                 self._cluster,
                 self._recorder.for_workload(name) if count > 1 else self._recorder,
                 Random(f"{options.seed} {name if count > 1 else 'workload'}"),
-                replace(whole, rate=whole.rate / count),
+                replace(whole, rate=whole.rate / count, seconds=options.seconds),
             )
             for name in options.workloads
         ]
@@ -137,9 +144,12 @@ class _Run:
         if self._options.secure:
             actions = {action for workload in self._workloads for action in workload.actions}
             await security.create_workload_user(self._cluster, sorted(actions))
+        if self._options.tiered:
+            await storage.tier_all_topics(self._cluster)
         await together(*(workload.set_up() for workload in self._workloads))
         async with asyncio.TaskGroup() as tasks:
             running = tasks.create_task(together(*(workload.run() for workload in self._workloads)))
+            await self._wait_until_working()
             await self._break_things()
             await self._cluster.wait_ready(self._cluster.nodes)
             for workload in self._workloads:
@@ -152,6 +162,17 @@ class _Run:
                     f"operations have no answer {DRAIN_S} s after the last fault"
                 ) from None
         await together(*(workload.finish() for workload in self._workloads))
+        if self._options.tiered:
+            await storage.require_remote_records(self._cluster)
+
+    async def _wait_until_working(self) -> None:
+        try:
+            async with asyncio.timeout(START_S):
+                await together(*(workload.wait_until_working() for workload in self._workloads))
+        except TimeoutError:
+            raise NodeFailed(
+                f"the clients made no progress in {START_S} s without faults"
+            ) from None
 
     async def _break_things(self) -> None:
         """Each nemesis takes its own turns, so faults overlap, unless they are to come in turn.
@@ -230,6 +251,8 @@ def _about(options: RunOptions) -> dict[str, object]:
         "workload": ",".join(options.workloads),
         "client": ",".join(clients),
         "secure": options.secure,
+        "tiered": options.tiered,
+        "encrypted": options.encrypted,
         "nemeses": options.nemeses,
         "in_turn": options.in_turn,
         "nodes": options.nodes,

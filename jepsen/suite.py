@@ -34,6 +34,7 @@ class Mix:
 
 STUBS = ("--client", "stubs")
 SECURE = ("--secure",)
+TIERED, ENCRYPTED = "--tiered", "--encrypted"
 KAFKA = ("--client", "confluent-kafka")
 # If these overlapped, the cluster would rarely be available and the clients would achieve little.
 THREE_FAULTS, IN_TURN = "partition,kill:leaders,power-loss-all", "--in-turn"
@@ -41,6 +42,15 @@ FOUR_FAULTS = f"pause,{THREE_FAULTS}"
 FIVE_REPLICAS = ("--replication-factor", "5")
 SOON_DEAD = ("--set", "dead_after_ms=3000")  # an empty node takes the place of the one before then
 WORKERS = ("--nodes=3", "--workers=2", "--partitions=6")
+SITE_FAULTS = "kill,site-cut,partition"
+# With these checkpoints, a standby that was cut off has to copy what it has missed.
+TWO_SITES = (
+    "--nodes=6",
+    "--partitions=2",
+    "--rate=600",
+    "--set=checkpoint_entries_max=100",
+    IN_TURN,
+)
 SUITES = {
     # Every protocol meets faults once. Kafka, AMQP and Redis share the third run.
     "ci": (
@@ -51,10 +61,11 @@ SUITES = {
             Mix(
                 "log,groups,compaction,growth,amqp,redis",
                 THREE_FAULTS,
-                (*KAFKA, IN_TURN, "--rate=900"),
+                (*KAFKA, IN_TURN, "--nodes=3", "--rate=600"),
                 30,
             ),
             Mix("stomp", THREE_FAULTS, (IN_TURN, "--nodes=3", "--rate=600"), 20),
+            Mix("mqtt", THREE_FAULTS, (IN_TURN, "--nodes=3", "--rate=400"), 20),
         ),
     ),
     "full": (
@@ -83,6 +94,8 @@ SUITES = {
             Mix("sqs", "kill:leader,partition", SECURE),
             Mix("log,groups", "kill,partition", KAFKA),
             Mix("log,groups", THREE_FAULTS, (*KAFKA, IN_TURN)),
+            Mix("consumer-groups,share-groups", "kill,partition", ("--rate=600",)),
+            Mix("consumer-groups,share-groups", FOUR_FAULTS, (IN_TURN, "--rate=600")),
             Mix("compaction", THREE_FAULTS, (*KAFKA, IN_TURN, "--rate=300")),
             Mix("growth,growth-groups", THREE_FAULTS, (IN_TURN, "--rate=300")),
             Mix("compaction,growth,growth-groups", "kill,partition", ("--rate=450",)),
@@ -92,6 +105,8 @@ SUITES = {
             Mix("redis", "kill,partition,clock", (*SECURE, IN_TURN)),
             Mix("stomp", THREE_FAULTS, (IN_TURN,)),
             Mix("stomp", "kill,partition,pause", (*SECURE, IN_TURN)),
+            Mix("mqtt", THREE_FAULTS, (IN_TURN, "--rate=900")),
+            Mix("mqtt", "partition:one-node,kill:one,pause:one,power-loss", (*SECURE, IN_TURN)),
             Mix("log", "kill,partition", FIVE_REPLICAS),
             Mix("keys", "partition,pause"),
             Mix("bank", FOUR_FAULTS, (IN_TURN,)),
@@ -103,6 +118,9 @@ SUITES = {
             ),
             Mix("reuse", FOUR_FAULTS, (IN_TURN,)),
             Mix("reuse", "kill,wipe,membership", (*SOON_DEAD, IN_TURN)),
+            Mix("mirror", SITE_FAULTS, TWO_SITES),
+            Mix("mirror-forced", SITE_FAULTS, TWO_SITES),
+            Mix("log,queue", f"wipe,{THREE_FAULTS}", (TIERED, ENCRYPTED, *SOON_DEAD, IN_TURN)),
         ),
     ),
 }

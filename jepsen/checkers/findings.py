@@ -35,6 +35,8 @@ KINDS = {
     "claimed-twice": "Two consumers won the claim of the same idle entry.",
     "inherited": "A queue or stream has a message of a deleted one with the same name.",
     "commit-lost": "A group's committed offset was lost or moved backwards.",
+    "two-owners": "A partition had two live members of a group, or a client id two connections.",
+    "session-lost": "A persistent MQTT session was missing when its client returned.",
     "removed-unsettled": "Compaction removed a record that a queue had not settled.",
     "tombstone-early": "Compaction removed a tombstone before its retention had passed.",
     "resurrected": "A deleted key has a value again, because only its tombstone was removed.",

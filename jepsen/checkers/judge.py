@@ -14,6 +14,8 @@ from jepsen.checkers.findings import Findings
 from jepsen.checkers.growth import GrowthChecker
 from jepsen.checkers.kafka import KafkaChecker
 from jepsen.checkers.logs import LogChecker
+from jepsen.checkers.mirror import MirrorChecker
+from jepsen.checkers.mqtt import MqttChecker
 from jepsen.checkers.names import NameChecker
 from jepsen.checkers.queues import QueueChecker
 from jepsen.checkers.records import Handler, Records
@@ -24,11 +26,16 @@ from jepsen.checkers.sqs import SqsChecker
 from jepsen.checkers.stomp import StompChecker
 from jepsen.history import NEMESIS, HistoryEvent
 
-GROUPS = "groups"  # the workload whose consumers get each partition in order
+GROUPS, CONSUMER_GROUPS = (
+    "groups",
+    "consumer-groups",
+)  # Their consumers get each partition in order.
 DEAD_LETTER = "dead-letter"
 SQS = "sqs"
 AMQP = "amqp"
 BANK = "bank"
+MIRROR, MIRROR_FORCED = "mirror", "mirror-forced"
+MQTT = "mqtt"
 REDIS = "redis"
 REUSE = "reuse"
 STOMP = "stomp"
@@ -83,6 +90,10 @@ def _checkers(workload: str, records: Records, faults: FaultLog) -> list[Checker
         return [AmqpChecker()]
     if workload == BANK:
         return [BankChecker()]
+    if workload in (MIRROR, MIRROR_FORCED):
+        return [MirrorChecker()]
+    if workload == MQTT:
+        return [MqttChecker()]
     if workload == REDIS:
         return [RedisChecker()]
     if workload == REUSE:
@@ -97,7 +108,7 @@ def _checkers(workload: str, records: Records, faults: FaultLog) -> list[Checker
         QueueChecker(
             records,
             faults,
-            in_order=workload in (GROUPS, GROWTH_GROUPS),
+            in_order=workload in (GROUPS, CONSUMER_GROUPS, GROWTH_GROUPS),
             by_key=workload not in (COMPACTION, GROWTH_GROUPS),
             has_dead_letters=workload == DEAD_LETTER,
         ),

@@ -152,8 +152,9 @@ class KafkaSender:
 class KafkaLogClient:
     """Implements LogClient. Its consumer is assigned partitions and joins no group."""
 
-    def __init__(self, bootstrap: str, topic: str) -> None:
+    def __init__(self, bootstrap: str, topic: str, *, zone: str = "") -> None:
         self._bootstrap = bootstrap
+        self._zone = zone
         self._topic = topic
         self._thread = ClientThread()
         self._sender: KafkaSender | None = None
@@ -206,6 +207,7 @@ class KafkaLogClient:
         assert self._consumer is None, "a client is assigned once"
         # Every start was acknowledged before, so no broker may report it as out of range.
         settings = {"auto.offset.reset": "error", "enable.partition.eof": reports_end}
+        settings["client.rack"] = self._zone
         self._consumer = Consumer(consumer_settings(self._bootstrap, "unused") | settings)
         self._consumer.assign([TopicPartition(self._topic, *start) for start in starts.items()])
 

@@ -1,45 +1,94 @@
-"""Takes part in a Kafka consumer group, and reads its committed offsets."""
+"""Takes part in Kafka's consumer groups and share groups, and reads committed offsets."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from threading import Thread
 
-from confluent_kafka import Consumer, KafkaException, Message, TopicPartition
+from confluent_kafka import (
+    AcknowledgeType,
+    Consumer,
+    KafkaException,
+    Message,
+    ShareConsumer,
+    TopicPartition,
+)
+from confluent_kafka.admin import (  # type: ignore[attr-defined]
+    AdminClient,
+    AlterConfigOpType,
+    ConfigEntry,
+    ConfigResource,
+    ResourceType,
+)
 
 from jepsen.clients.consumers import CALL_TIMEOUT_S, DELIVER_TIMEOUT_MS, DELIVERED_MAX, LEASE_MS
-from jepsen.clients.kafka import ClientThread, consumer_settings, failure_of, number_in, place_of
+from jepsen.clients.kafka import (
+    ClientThread,
+    client_settings,
+    consumer_settings,
+    failure_of,
+    number_in,
+    place_of,
+)
 from quorumq.errors import OutcomeUnknown
 
-_MEMBER = {
-    "auto.offset.reset": "earliest",
-    "session.timeout.ms": 6_000,  # the least that Kafka accepts by default
-    "heartbeat.interval.ms": 300,
-}
+SESSION_TIMEOUT_MS = 6_000  # the least that Kafka accepts by default
+_ACKNOWLEDGEMENTS = {"settle": AcknowledgeType.ACCEPT, "release": AcknowledgeType.RELEASE}
 _LEAVE_S = 0.2
 _DESTROY_S = 20.0
 
 
-class KafkaSession:
-    """Implements SessionClient. Settling records commits the offsets behind them."""
+def classic_member(assignor: str) -> dict[str, object]:
+    times = {"session.timeout.ms": SESSION_TIMEOUT_MS, "heartbeat.interval.ms": 300}
+    return {"partition.assignment.strategy": assignor, **times}
 
-    def __init__(self, bootstrap: str, topic: str, group: str, *, assignor: str) -> None:
+
+async def configure_group(bootstrap: str, group: str, configs: Mapping[str, object]) -> None:
+    entries = [
+        ConfigEntry(name, str(value), incremental_operation=AlterConfigOpType.SET)
+        for name, value in configs.items()
+    ]
+    resource = ConfigResource(ResourceType.GROUP, group, incremental_configs=entries)
+    admin = AdminClient(client_settings(bootstrap))
+    await ClientThread().close(admin.incremental_alter_configs([resource])[resource].result)
+
+
+class KafkaSession:
+    """Implements SessionClient. Settling records commits the offsets behind them.
+
+    `owned_since` has the time by `now` at which each of the member's partitions was assigned.
+    """
+
+    def __init__(
+        self,
+        bootstrap: str,
+        topic: str,
+        group: str,
+        settings: Mapping[str, object],
+        now: Callable[[], int],
+    ) -> None:
         self._topic = topic
         self._thread = ClientThread()
         self._places: dict[int, tuple[int, int]] = {}
         self._has_failed = False
         self._is_closed = False
-        # The callback must not refer to `self`: a cycle would keep a crashed consumer alive.
+        # The callbacks must not refer to `self`: a cycle would keep a crashed consumer alive.
         polled: list[Message] = []
-        self._polled = polled
+        owned_since: dict[int, int] = {}
+        self._polled, self.owned_since = polled, owned_since
+
+        def own(_consumer: Consumer, assigned: list[TopicPartition]) -> None:
+            owned_since.update((partition.partition, now()) for partition in assigned)
 
         def forget(_consumer: Consumer, revoked: list[TopicPartition]) -> None:
             lost = {partition.partition for partition in revoked}
             polled[:] = [message for message in polled if message.partition() not in lost]
+            for partition in lost:
+                owned_since.pop(partition, None)
 
-        settings = _MEMBER | {"partition.assignment.strategy": assignor}
-        self._consumer = Consumer(consumer_settings(bootstrap, group) | settings)
-        self._consumer.subscribe([topic], on_revoke=forget)
+        common = consumer_settings(bootstrap, group) | {"auto.offset.reset": "earliest"}
+        self._consumer = Consumer({**common, **settings})
+        self._consumer.subscribe([topic], on_assign=own, on_revoke=forget)
 
     async def deliver(self, *, lease_ms: int = LEASE_MS) -> list[int]:
         await self._thread.call(self._poll)
@@ -80,10 +129,7 @@ class KafkaSession:
             self._destroy()
 
     def _destroy(self) -> None:
-        """librdkafka's destructor can spin forever, so it runs where it cannot block the run."""
-        thread = Thread(target=delattr, args=(self, "_consumer"), daemon=True)
-        thread.start()
-        thread.join(_DESTROY_S)
+        _drop_consumer(self)
 
     def _poll(self) -> None:
         self._polled.clear()
@@ -107,6 +153,68 @@ class KafkaSession:
         if errors:
             self._has_failed = True
             raise OutcomeUnknown(errors[0])
+
+
+class KafkaShareSession:
+    """Implements SessionClient with a member of a share group, which acknowledges explicitly."""
+
+    def __init__(self, bootstrap: str, topic: str, group: str) -> None:
+        self._thread = ClientThread()
+        self._held: dict[int, Message] = {}
+        self._is_closed = False
+        settings = {"share.acknowledgement.mode": "explicit", "max.poll.records": DELIVERED_MAX}
+        self._consumer = ShareConsumer(client_settings(bootstrap) | {"group.id": group} | settings)
+        self._consumer.subscribe([topic])
+
+    async def deliver(self, *, lease_ms: int = LEASE_MS) -> list[int]:
+        try:
+            polled = await self._thread.call(lambda: self._consumer.poll(DELIVER_TIMEOUT_MS / 1000))
+        except KafkaException as error:
+            raise failure_of(error.args[0]) from None
+        for message in polled:
+            if failure := message.error():
+                raise failure_of(failure)
+        self._held = {int(number_in(message)): message for message in polled}
+        return list(self._held)
+
+    async def settle(self, how: str, values: Sequence[int]) -> list[int]:
+        await self._thread.call(lambda: self._acknowledge(_ACKNOWLEDGEMENTS[how], values))
+        return list(values)
+
+    async def close(self) -> None:
+        self._is_closed = True
+        await self._thread.close(self._leave)
+
+    async def crash(self) -> None:
+        if not self._is_closed:
+            self._is_closed = True
+            await self._thread.close(lambda: _drop_consumer(self))
+
+    def _leave(self) -> None:
+        try:
+            self._consumer.close()
+        except KafkaException as error:
+            raise OutcomeUnknown(str(error)) from None
+
+    def _acknowledge(self, kind: AcknowledgeType, values: Sequence[int]) -> None:
+        """A refusal is indeterminate, because some of the records may have been settled."""
+        try:
+            for value in values:
+                self._consumer.acknowledge(self._held[value], kind)
+            results = self._consumer.commit_sync(CALL_TIMEOUT_S)
+        except KafkaException as error:
+            raise OutcomeUnknown(str(error)) from None
+        errors = {where.partition: error for where, error in results.items()}
+        for partition in {place_of(self._held[value])[0] for value in values}:
+            if (problem := errors.get(partition, "no result")) is not None:
+                raise OutcomeUnknown(f"partition {partition}: {problem}")
+
+
+def _drop_consumer(session: KafkaSession | KafkaShareSession) -> None:
+    """librdkafka's destructor can spin forever, so it runs where it cannot block the run."""
+    thread = Thread(target=delattr, args=(session, "_consumer"), daemon=True)
+    thread.start()
+    thread.join(_DESTROY_S)
 
 
 class KafkaOffsetReader:

@@ -20,7 +20,7 @@ from jepsen.clients.consumers import (
     WINDOW_RECORDS,
 )
 from jepsen.clients.kafka import ClientThread, client_settings, place_of
-from jepsen.clients.kafka_groups import KafkaSession
+from jepsen.clients.kafka_groups import KafkaSession, classic_member
 from quorumq.errors import OutcomeUnknown, TransactionAborted
 
 TIMEOUT_MS = 5_000
@@ -116,7 +116,8 @@ class KafkaTeller:
     def __init__(self, bootstrap: str, name: str, source: tuple[str, str] | None) -> None:
         settings = {"transactional.id": name, "transaction.timeout.ms": TIMEOUT_MS}
         self._producer = Producer(client_settings(bootstrap) | settings)
-        self._member = source and _KafkaMember(bootstrap, *source, assignor="range")
+        member = classic_member("range")
+        self._member = source and _KafkaMember(bootstrap, *source, member, time.monotonic_ns)
         self._thread = ClientThread()
         self._is_initialized = self._is_broken = False
 

@@ -14,12 +14,15 @@ from jepsen.run import new_folder
 from jepsen.suite import INVALID, VALID
 from jepsen.variants import Variant
 from jepsen.variants.delivery import DELIVERY
+from jepsen.variants.mqtt import MQTT
 from jepsen.variants.replication import REPLICATION
 from jepsen.variants.stomp import STOMP
 from jepsen.variants.transactions import TRANSACTIONS
 from jepsen.verdict import read_verdict
 
-VARIANTS = {variant.name: variant for variant in (*REPLICATION, *DELIVERY, *TRANSACTIONS, *STOMP)}
+VARIANTS = {
+    variant.name: variant for variant in (*REPLICATION, *DELIVERY, *TRANSACTIONS, *STOMP, *MQTT)
+}
 RUNS_MAX = 3
 _HEAD = (
     "| variant | injected bug | options | anomalies | runs | seconds |\n|---|---|---|---|---|---|"

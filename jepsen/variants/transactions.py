@@ -15,7 +15,7 @@ TRANSACTIONS = (
         (
             Change(
                 "node/log/read/local.py",
-                "machine.next_offset if cursor.includes_uncommitted else machine.stable_offset\n",
+                "machine.visible_end if cursor.includes_uncommitted else machine.stable_offset\n",
                 "machine.next_offset\n",
             ),
         ),
@@ -66,7 +66,7 @@ TRANSACTIONS = (
         (
             Change(
                 "node/partition/transaction_steps.py",
-                "            _remove_records(machine, ended)\n",
+                "            remove_records(machine, ended.ranges())\n",
                 "            pass\n",
             ),
         ),

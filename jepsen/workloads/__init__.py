@@ -12,8 +12,16 @@ from jepsen.workloads.consuming import (
     QueueWorkload,
 )
 from jepsen.workloads.growth import GrowthGroupsWorkload, GrowthWorkload
-from jepsen.workloads.kafka import KafkaCompactionWorkload, KafkaGroupsWorkload, KafkaLogWorkload
+from jepsen.workloads.kafka import (
+    ConsumerGroupsWorkload,
+    KafkaCompactionWorkload,
+    KafkaGroupsWorkload,
+    KafkaLogWorkload,
+    ShareGroupsWorkload,
+)
 from jepsen.workloads.log import LogWorkload
+from jepsen.workloads.mirror import ForcedMirrorWorkload, MirrorWorkload
+from jepsen.workloads.mqtt import MqttWorkload
 from jepsen.workloads.producer_restart import ProducerRestartWorkload
 from jepsen.workloads.redis import RedisWorkload
 from jepsen.workloads.registers import RegistersWorkload
@@ -29,6 +37,8 @@ WORKLOADS: dict[str, type[Workload]] = {
     "dead-letter": DeadLetterWorkload,
     "delayed": DelayedWorkload,
     "groups": GroupsWorkload,
+    "consumer-groups": ConsumerGroupsWorkload,
+    "share-groups": ShareGroupsWorkload,
     "producer-restart": ProducerRestartWorkload,
     "compare-and-append": CompareAndAppendWorkload,
     "registers": RegistersWorkload,
@@ -37,10 +47,13 @@ WORKLOADS: dict[str, type[Workload]] = {
     "redis": RedisWorkload,
     "reuse": ReuseWorkload,
     "stomp": StompWorkload,
+    "mqtt": MqttWorkload,
     "compaction": CompactionWorkload,
     "growth": GrowthWorkload,
     "growth-groups": GrowthGroupsWorkload,
     "bank": BankWorkload,
+    "mirror": MirrorWorkload,
+    "mirror-forced": ForcedMirrorWorkload,
 }
 KAFKA_WORKLOADS: dict[str, type[Workload]] = {
     "log": KafkaLogWorkload,

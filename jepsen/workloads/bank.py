@@ -7,10 +7,11 @@ order to the clearing topic, and a consumer of that stream credits the payee in 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import count
+from random import Random
 from time import monotonic
 
 import quorumq
@@ -28,7 +29,17 @@ from jepsen.checkers.bank import (
 from jepsen.clients.kafka import KafkaLogClient
 from jepsen.clients.log import LibraryLogClient, LogClient
 from jepsen.clients.tellers import KafkaTeller, LibraryTeller, Output, Plan, Teller
-from jepsen.workloads.workload import KAFKA, NotDone, ProcessEnded, Workload, retry, together
+from jepsen.cluster import TestedCluster
+from jepsen.recorder import Recorder
+from jepsen.workloads.workload import (
+    KAFKA,
+    NotDone,
+    ProcessEnded,
+    Workload,
+    WorkloadOptions,
+    retry,
+    together,
+)
 
 SUBSCRIPTION = "bank"
 CUSTOMERS, WORKERS = 4, 2  # The latter is for each subscription.
@@ -51,14 +62,26 @@ NEXT_TOPIC = {ORDERS: CLEARING, CLEARING: LEDGER}
 
 
 class BankWorkload(Workload):
-    """Half of the processes have a transactional id, unless the run is secured."""
+    """Half of the processes have a transactional id, unless the run is secured.
+
+    The sites of one bank share the `serials` of its records.
+    """
+
+    def __init__(
+        self,
+        cluster: TestedCluster,
+        recorder: Recorder,
+        random: Random,
+        options: WorkloadOptions,
+        *,
+        serials: Iterator[int] | None = None,
+    ) -> None:
+        super().__init__(cluster, recorder, random, options)
+        self._serials = serials or count(1)
+        self._transactions = count(ABORTED_EVERY)  # Every run has an abort.
+        self._is_draining = self._is_drained = False
 
     async def set_up(self) -> None:
-        self._serials, self._transactions = (
-            count(1),
-            count(ABORTED_EVERY),
-        )  # Every run has an abort.
-        self._is_draining = self._is_drained = False
         async with await self.cluster.connect_as_root() as client:
             for topic in TOPICS:
                 await self.create_topic(client, topic)

@@ -38,6 +38,7 @@ class QueueWorkload(Workload):
     after at most `deliveries_max` deliveries."""
 
     topic: ClassVar[str] = "queue"
+    subscription: ClassVar[str] = SUBSCRIPTION
     kind: ClassVar[Literal["queue", "stream"]] = "queue"
     settings: ClassVar[SubscriptionConfig] = SubscriptionConfig()
     shares: ClassVar[Mapping[str, float]] = {"settle": 0.93, "retry": 0.04, "release": 0.03}
@@ -48,6 +49,7 @@ class QueueWorkload(Workload):
 
     async def set_up(self) -> None:
         self._values = count()
+        self._has_delivered = asyncio.Event()
         async with await self.cluster.connect_as_root() as client:
             for topic in self._topics():
                 await self.create_topic(client, topic)
@@ -58,6 +60,10 @@ class QueueWorkload(Workload):
             *(self.keep_going(self._enqueue) for _ in range(PROGRAMS)),
             *(self.keep_going(self._consume) for _ in range(self.sessions)),
         )
+
+    async def wait_until_working(self) -> None:
+        """A Kafka group needs seconds to form, which the faults of a short run may never allow."""
+        await self._has_delivered.wait()
 
     async def finish(self) -> None:
         # An indeterminate enqueue can still commit after the drain. It must not count as lost.
@@ -77,7 +83,7 @@ class QueueWorkload(Workload):
         if self.kind == "queue":
             config.MergeFrom(RETRIES)
         await client.admin.create_subscription(
-            self.topic, SUBSCRIPTION, kind=self.kind, start="earliest", config=config
+            self.topic, self.subscription, kind=self.kind, start="earliest", config=config
         )
 
     def _new_record(self, producer: int) -> dict[str, Any]:
@@ -154,10 +160,10 @@ class QueueWorkload(Workload):
     @asynccontextmanager
     async def _session(self) -> AsyncIterator[SessionClient]:
         if self.options.client == STUBS:
-            yield StubsSession(self.stubs(), self.topic, SUBSCRIPTION)
+            yield StubsSession(self.stubs(), self.topic, self.subscription)
             return
         async with await self.cluster.connect() as client:
-            yield LibrarySession(client, self.topic, SUBSCRIPTION)
+            yield LibrarySession(client, self.topic, self.subscription)
 
     async def _receive(self, process: int, session: SessionClient, lease_ms: int) -> list[int]:
         deliver = partial(session.deliver, lease_ms=lease_ms)
@@ -171,6 +177,8 @@ class QueueWorkload(Workload):
             await asyncio.sleep(SHORT_LEASE_MS / 1000 * self.random.uniform(1.0, 2.0))
             return values
 
+        if values:
+            self._has_delivered.set()
         if values and is_late:
             await self.operate(process, "lapse", values, lapse)
         return values
@@ -214,10 +222,10 @@ class QueueWorkload(Workload):
             await self.operate(process, "close", None, session.close)
 
     def _drain_session(self, client: quorumq.Client) -> AbstractAsyncContextManager[SessionClient]:
-        return nullcontext(LibrarySession(client, self.topic, SUBSCRIPTION))
+        return nullcontext(LibrarySession(client, self.topic, self.subscription))
 
     async def _is_empty(self, client: quorumq.Client) -> bool:
-        described = await client.admin.describe_subscription(self.topic, SUBSCRIPTION)
+        described = await client.admin.describe_subscription(self.topic, self.subscription)
         return not any(
             partition.HasField("error")
             or partition.backlog_records

@@ -1,32 +1,46 @@
-"""Runs the log, groups and compaction workloads through confluent-kafka."""
+"""Runs the log, queue, groups and compaction workloads through confluent-kafka."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from typing import ClassVar
 
 import quorumq
 from jepsen.clients.consumers import SessionClient
 from jepsen.clients.enqueuers import Enqueuer
 from jepsen.clients.kafka import KafkaLogClient, KafkaSender
-from jepsen.clients.kafka_groups import KafkaOffsetReader, KafkaSession
+from jepsen.clients.kafka_groups import (
+    SESSION_TIMEOUT_MS,
+    KafkaOffsetReader,
+    KafkaSession,
+    KafkaShareSession,
+    classic_member,
+    configure_group,
+)
 from jepsen.clients.log import LogClient
 from jepsen.workloads.compaction import CompactionWorkload
-from jepsen.workloads.consuming import SUBSCRIPTION, GroupsWorkload, QueueWorkload
+from jepsen.workloads.consuming import GroupsWorkload, QueueWorkload
 from jepsen.workloads.log import TOPIC, LogWorkload
 from jepsen.workloads.workload import KAFKA, together
 
 ASSIGNORS = ("range", "cooperative-sticky")
+SERVER_ASSIGNORS = ("uniform", "range")
 OBSERVE_S = 0.1
+HEARTBEAT_MS = 500
 
 
 class KafkaLogWorkload(LogWorkload):
+    """Most readers name a zone, and so fetch from a follower if it has one."""
+
     client = KAFKA
 
     @asynccontextmanager
     async def _client(self) -> AsyncIterator[LogClient]:
-        client = KafkaLogClient(self.cluster.kafka_bootstrap, TOPIC)
+        zones = [str(node.settings.get("zone", "")) for node in self.cluster.nodes.values()]
+        zone = self.random.choice(["", *zones])
+        client = KafkaLogClient(self.cluster.kafka_bootstrap, TOPIC, zone=zone)
         try:
             yield client
         finally:
@@ -53,14 +67,28 @@ class KafkaGroupsWorkload(_KafkaEnqueuing, GroupsWorkload):
     deliveries_max = 200
 
     async def set_up(self) -> None:
-        self._assignor = self.random.choice(ASSIGNORS)
+        self._member_settings = await self._prepare_group()
         await super().set_up()
+
+    async def _prepare_group(self) -> Mapping[str, object]:
+        """Returns the settings of the members."""
+        return classic_member(self.random.choice(ASSIGNORS))
 
     async def run(self) -> None:
         await together(super().run(), self.keep_going(self._observe))
 
     async def _subscribe(self, client: quorumq.Client) -> None:
         """A Kafka group is created by its first member."""
+
+    async def _settle(self, process: int, session: SessionClient, values: list[int]) -> None:
+        """A successful commit proves that the member had kept its partitions until it began."""
+        assert isinstance(session, KafkaSession)
+        now_ns = self.recorder.now_ns()
+        spans = [[partition, since, now_ns] for partition, since in session.owned_since.items()]
+        await super()._settle(process, session, values)
+        if values:
+            self.recorder.write(process, "invoke", "owned", None)
+            self.recorder.write(process, "ok", "owned", spans)
 
     async def _observe(self) -> None:
         process = self.recorder.new_process()
@@ -72,7 +100,9 @@ class KafkaGroupsWorkload(_KafkaEnqueuing, GroupsWorkload):
     @asynccontextmanager
     async def _session(self) -> AsyncIterator[SessionClient]:
         bootstrap = self.cluster.kafka_bootstrap
-        session = KafkaSession(bootstrap, self.topic, SUBSCRIPTION, assignor=self._assignor)
+        session = KafkaSession(
+            bootstrap, self.topic, self.subscription, self._member_settings, self.recorder.now_ns
+        )
         try:
             yield session
         finally:
@@ -81,7 +111,7 @@ class KafkaGroupsWorkload(_KafkaEnqueuing, GroupsWorkload):
     @asynccontextmanager
     async def _offset_reader(self) -> AsyncIterator[KafkaOffsetReader]:
         bootstrap = self.cluster.kafka_bootstrap
-        reader = KafkaOffsetReader(bootstrap, self.topic, SUBSCRIPTION, self.partitions)
+        reader = KafkaOffsetReader(bootstrap, self.topic, self.subscription, self.partitions)
         try:
             yield reader
         finally:
@@ -98,6 +128,54 @@ class KafkaGroupsWorkload(_KafkaEnqueuing, GroupsWorkload):
         return len(ends) == self.partitions and all(
             max(0, committed.get(partition, 0)) >= end for partition, end in ends.items()
         )
+
+
+class ConsumerGroupsWorkload(KafkaGroupsWorkload):
+    """The members use `group.protocol=consumer`, and the seed chooses the broker's assignor."""
+
+    topic = subscription = "consumer-groups"
+    # A rebalance stops only the partitions that move, so members can come and go more often.
+    sessions = 4
+    deliveries_max = 100
+
+    async def _prepare_group(self) -> Mapping[str, object]:
+        await configure_group(self.cluster.kafka_bootstrap, self.subscription, _timing("consumer"))
+        assignor = self.random.choice(SERVER_ASSIGNORS)
+        return {"group.protocol": "consumer", "group.remote.assignor": assignor}
+
+
+class ShareGroupsWorkload(_KafkaEnqueuing):
+    """The members of a share group accept or release each record.
+
+    The group takes over a queue without a delivery limit, so every record must be accepted.
+    """
+
+    topic = subscription = "share-groups"
+    shares: ClassVar[Mapping[str, float]] = {"settle": 0.95, "release": 0.05}
+    sessions = 4
+
+    async def _subscribe(self, client: quorumq.Client) -> None:
+        await super()._subscribe(client)
+        await configure_group(self.cluster.kafka_bootstrap, self.subscription, _timing("share"))
+
+    @asynccontextmanager
+    async def _session(self) -> AsyncIterator[SessionClient]:
+        session = KafkaShareSession(self.cluster.kafka_bootstrap, self.topic, self.subscription)
+        try:
+            yield session
+        finally:
+            await session.crash()
+
+    def _drain_session(self, client: quorumq.Client) -> AbstractAsyncContextManager[SessionClient]:
+        return self._session()
+
+
+def _timing(protocol: str) -> dict[str, int]:
+    """With the default of 45 s, a crashed member would hold its partitions for most of a run."""
+    return {
+        f"{protocol}.session.timeout.ms": SESSION_TIMEOUT_MS,
+        f"{protocol}.heartbeat.interval.ms": HEARTBEAT_MS,
+    }
 
 
 class KafkaCompactionWorkload(_KafkaEnqueuing, CompactionWorkload):

@@ -30,12 +30,13 @@ _AGAIN_S = 0.2
 @dataclass(frozen=True)
 class WorkloadOptions:
     """`client`: library, stubs or confluent-kafka. `rate`: operations that all processes together
-    begin in a second, at most."""
+    begin in a second, at most. `seconds`: how long there are faults."""
 
     client: str = LIBRARY
     rate: float = 1500.0
     partitions: int = 5
     replication_factor: int = 3
+    seconds: float = 60.0
 
 
 class ProcessEnded(Exception):
@@ -83,6 +84,9 @@ class Workload(ABC):
     @abstractmethod
     async def run(self) -> None:
         """Until `stop`, and until every operation has its end."""
+
+    async def wait_until_working(self) -> None:  # noqa: B027, most clients work at once
+        """Returns when `run` has made enough progress for the first fault to disturb it."""
 
     @abstractmethod
     async def finish(self) -> None:

@@ -32,6 +32,18 @@ def test_a_committed_offset_never_moves_back(reads: tuple[int, ...], expected: s
     assert history.outcome("groups") == expected
 
 
+@pytest.mark.parametrize(
+    ("second", "expected"),
+    [([0, 30, 40], "valid"), ([1, 5, 40], "valid"), ([0, 25, 26], "two-owners")],
+)
+def test_the_proven_owners_of_a_partition_take_turns(second: list[int], expected: str) -> None:
+    history = QueueScript(1)
+    history.consume(1, 0)
+    for process, span in ((1, [0, 10, 20]), (2, second), (1, [0, 10, 30])):
+        history.do(process, "owned", None, [span])
+    assert history.outcome("consumer-groups") == expected
+
+
 def test_a_read_may_miss_a_commit_that_overlaps_it() -> None:
     history = QueueScript(1)
     history.tell(2, "invoke", "committed")
