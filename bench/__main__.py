@@ -30,9 +30,11 @@ from bench.compare.command import compare
 from bench.counts.command import counts
 from bench.lines import short, table
 from bench.machine import NoYardstick
+from bench.object_store import STORE_KINDS
 from bench.profiler import NoProfiler, Profiler
 from bench.run import Options, measure
 from bench.security_cost import COMPARED, security_cost
+from bench.storage_cost import BULK_SCENARIOS, storage_cost
 from bench.targets import PHASES, SCENARIOS
 from bench.worst_input.command import worst_input
 from clients.conformance.driver import LANGUAGES, AdapterFailed, LibraryError
@@ -70,7 +72,7 @@ _DECORATORS = (
     click.option(
         "--kills",
         type=click.IntRange(1),
-        help="Number of node kills. [failover 30, restart 5, soak 10]",
+        help="Number of node kills. [failover 30, restart 5, soak 10, tiered 3]",
     ),
     click.option(
         "--scale",
@@ -84,6 +86,10 @@ _DECORATORS = (
     ),
     click.option("--set", "settings", multiple=True, metavar="NAME=VALUE", help="A node setting."),
     click.option("--secure", is_flag=True, help="Use TLS, and the token of a user with ACLs."),
+    click.option(
+        "--tiered", type=click.Choice(STORE_KINDS), help="Offload all topics to such a store."
+    ),
+    click.option("--encrypted", is_flag=True, help="Encrypt the nodes' data."),
     click.option(
         "--nodes-external",
         metavar="HOST:PORT,...",
@@ -164,6 +170,16 @@ def secured_ratios(scenarios: tuple[str, ...], rounds: int, as_json: bool, **giv
     sys.exit(max(_report_one(name, security_cost(name, options, rounds), form) for name in names))
 
 
+@main.command("storage-cost", context_settings=_HELP)
+@click.argument("scenario", type=click.Choice(BULK_SCENARIOS), default="produce")
+@click.option("--rounds", type=click.IntRange(1), default=3, show_default=True)
+@_with_options
+def storage_ratios(scenario: str, rounds: int, as_json: bool, **given: Any) -> None:
+    """Alternate plain, tiered and encrypted runs, and print the ratios of their throughput."""
+    measurement = storage_cost(scenario, _options(**given), rounds)
+    sys.exit(_report_one(scenario, measurement, json.dumps if as_json else table))
+
+
 @main.command("clients", context_settings=_HELP)
 @click.argument("languages", nargs=-1, type=click.Choice(LANGUAGES[1:]))
 @click.option("--rounds", type=click.IntRange(1), default=5, show_default=True)
@@ -209,6 +225,8 @@ def _options(
     nodes: int,
     settings: tuple[str, ...],
     secure: bool,
+    tiered: str | None,
+    encrypted: bool,
     nodes_external: str,
     protocol: str = "redis",
     phases: tuple[str, ...] = (),
@@ -227,6 +245,8 @@ def _options(
         settings=dict(setting.partition("=")[::2] for setting in settings),
         external=nodes_external,
         secure=secure,
+        tiered=tiered or "",
+        encrypted=encrypted,
         protocol=protocol,
         phases=phases,
     )

@@ -68,6 +68,10 @@ class MeasuredCluster(Protocol):
     def openwire_urls(self) -> dict[int, str]:
         """Where nodes serve JMS clients, by node id; empty unless it was asked for."""
 
+    @property
+    def mqtt_endpoints(self) -> dict[int, str]:
+        """Where nodes serve MQTT, by node id; empty unless it was asked for."""
+
     async def kill(self, node_id: int) -> None: ...
     async def start(self, node_id: int) -> None:
         """Returns before the node is ready."""
@@ -102,6 +106,7 @@ class LaunchedCluster:
         amqp: bool = False,
         redis: bool = False,
         activemq: bool = False,
+        mqtt: bool = False,
         environment: Mapping[str, str] | None = None,
     ) -> None:
         self.access = self.root_access = BenchAccess()
@@ -112,6 +117,7 @@ class LaunchedCluster:
         self._amqp = amqp
         self._redis = redis
         self._activemq = activemq
+        self._mqtt = mqtt
         self._nodes = nodes
         self._environment = dict(environment or {})
         self._settings = dict(settings or {})
@@ -168,6 +174,11 @@ class LaunchedCluster:
         nodes = self._status["nodes"] if self._activemq else {}
         return {int(i): node["openwire_url"] for i, node in nodes.items()}
 
+    @property
+    def mqtt_endpoints(self) -> dict[int, str]:
+        nodes = self._status["nodes"] if self._mqtt else {}
+        return {int(i): node["mqtt_url"].partition("://")[2] for i, node in nodes.items()}
+
     def node_status(self, node_id: int) -> dict[str, Any]:
         """Returns what the launcher reports about a node, such as all its addresses."""
         return dict(self._status["nodes"][str(node_id)])
@@ -194,6 +205,7 @@ class LaunchedCluster:
         arguments += ["--amqp"] if self._amqp else []
         arguments += ["--redis"] if self._redis else []
         arguments += ["--activemq"] if self._activemq else []
+        arguments += ["--mqtt"] if self._mqtt else []
         for name, value in self._settings.items():
             arguments += ["--set", f"{name}={value}"]
         self._process = await asyncio.create_subprocess_exec(
@@ -262,6 +274,7 @@ class ExternalCluster:
         self.amqp_urls: dict[int, str] = {}
         self.redis_endpoints: dict[int, str] = {}
         self.openwire_urls: dict[int, str] = {}
+        self.mqtt_endpoints: dict[int, str] = {}
 
     async def kill(self, node_id: int) -> None:
         raise ClusterFailed(f"node {node_id} of an external cluster is not ours to kill")

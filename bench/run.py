@@ -13,8 +13,10 @@ from typing import Any
 from bench.cluster import ClusterFailed, ExternalCluster, LaunchedCluster, MeasuredCluster
 from bench.loop_gaps import loop_gaps
 from bench.machine import yardstick
+from bench.object_store import S3
 from bench.profiler import Profiler
 from bench.setup import Result, Setup
+from bench.storage import prepared_storage, tier_all_topics
 from bench.targets import SCENARIOS, in_echoes, judge
 
 REPLICATION_FACTOR_MAX = 3
@@ -23,7 +25,8 @@ REPLICATION_FACTOR_MAX = 3
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
     """`kills` None = as the scenario thinks right. `external`: "host:port,..." of a cluster to
-    measure instead of a new one of `nodes` nodes, "" = none."""
+    measure instead of a new one of `nodes` nodes, "" = none. `tiered`: the kind of store to which
+    all topics are offloaded, "" = none."""
 
     seconds: float = 30.0
     warmup_s: float = 5.0
@@ -33,26 +36,30 @@ class Options:
     settings: Mapping[str, str] = field(default_factory=dict)
     external: str = ""
     secure: bool = False
+    tiered: str = ""
+    encrypted: bool = False
     http: bool = False
     sqs: bool = False
     kafka: bool = False
     amqp: bool = False
     redis: bool = False
+    mqtt: bool = False
     protocol: str = "redis"
     phases: tuple[str, ...] = ()
 
-    def cluster(self) -> MeasuredCluster:
+    def cluster(self, more_settings: Mapping[str, str]) -> MeasuredCluster:
         if self.external:
             return ExternalCluster(self.external)
         return LaunchedCluster(
             nodes=self.nodes,
-            settings=self.settings,
+            settings={**more_settings, **self.settings},
             secure=self.secure,
             http=self.http,
             sqs=self.sqs,
             kafka=self.kafka,
             amqp=self.amqp,
             redis=self.redis,
+            mqtt=self.mqtt,
         )
 
 
@@ -78,11 +85,19 @@ async def measure(
             raise ClusterFailed("this scenario uses SQS, so it needs a cluster of its own")
         options = replace(options, sqs=True)
     needs = SCENARIOS[scenario]
-    if needs.kafka or needs.amqp or needs.redis:
+    if needs.kafka or needs.amqp or needs.redis or needs.mqtt:
         if options.external or options.secure or options.nodes < REPLICATION_FACTOR_MAX:
             raise ClusterFailed("this scenario needs three or more plaintext nodes of its own")
         options = replace(options, kafka=needs.kafka, amqp=needs.amqp, redis=needs.redis)
-    async with options.cluster() as cluster:
+        options = replace(options, mqtt=needs.mqtt)
+    if needs.tiered:
+        options = replace(options, tiered=options.tiered or S3)
+    if options.external and (options.tiered or options.encrypted):
+        raise ClusterFailed("tiering and encryption need a cluster of their own")
+    async with (
+        prepared_storage(options.tiered, is_encrypted=options.encrypted) as storage,
+        options.cluster(storage.settings) as cluster,
+    ):
         setup = Setup(
             cluster=cluster,
             seconds=options.seconds,
@@ -91,9 +106,13 @@ async def measure(
             scale=options.scale,
             replication_factor=min(options.nodes, REPLICATION_FACTOR_MAX),
             profiler=profiler,
+            store=storage.store,
             protocol=options.protocol,
             phases=options.phases,
         )
+        if options.tiered and not needs.tiered:
+            async with setup.administrator() as client:
+                await tier_all_topics(client)
         result: Result = await module.run(setup)
         gaps = await loop_gaps(cluster)
     return _line(scenario, options, result, gaps, machine)
@@ -124,6 +143,8 @@ def _line(
             "nodes": "external" if options.external else options.nodes,
             "settings": dict(options.settings),
             "secure": options.secure,
+            "tiered": options.tiered,
+            "encrypted": options.encrypted,
             "warmup_s": options.warmup_s,
             "scale": options.scale,
             **result.config,

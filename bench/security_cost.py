@@ -6,8 +6,8 @@ from dataclasses import replace
 from statistics import median
 from typing import Any
 
-from bench.cluster import ClusterFailed
-from bench.run import Options, measure
+from bench.alternation import alternate, figures_of, throughput_ratios
+from bench.run import Options
 from bench.targets import Target
 
 COMPARED = ("produce", "queue")
@@ -15,38 +15,19 @@ TARGET = Target("ratio", ">=", 0.85)
 
 
 async def security_cost(scenario: str, options: Options, rounds: int) -> dict[str, Any]:
-    """Returns a line whose `ratio` is the median of secured over plaintext throughput per round.
-
-    Each run has a new cluster. The order changes with each round, so that a machine whose speed
-    drifts favours neither side.
-    """
-    runs: dict[bool, list[dict[str, Any]]] = {False: [], True: []}
-    for number in range(rounds):
-        for secure in (True, False) if number % 2 else (False, True):
-            run = await measure(scenario, replace(options, secure=secure))
-            if not run["records_per_s"]:
-                raise ClusterFailed(f"a run completed no record in {options.seconds:g} s")
-            runs[secure].append(run)
-    plaintext, secured = ([run["records_per_s"] for run in runs[secure]] for secure in runs)
-    ratios = [round(ours / theirs, 3) for ours, theirs in zip(secured, plaintext, strict=True)]
+    """Returns a line whose `ratio` is the median of secured over plaintext throughput per round."""
+    sides = {"plaintext": replace(options, secure=False), "secured": replace(options, secure=True)}
+    runs = await alternate(scenario, sides, rounds)
+    ratios = throughput_ratios(runs["secured"], runs["plaintext"])
     failures = sum(run["failures"] for side in runs.values() for run in side)
     return {
         "scenario": scenario,
-        "commit": runs[True][0]["commit"],
+        "commit": runs["secured"][0]["commit"],
         "config": {"rounds": rounds, "seconds": options.seconds, "warmup_s": options.warmup_s},
-        "plaintext": _side(runs[False]),
-        "secured": _side(runs[True]),
+        **{name: figures_of(side) for name, side in runs.items()},
         "ratios": ratios,
         "ratio": round(median(ratios), 3),
         "failures": failures,
         "target": {TARGET.figure: str(TARGET)},
         "ok": not failures and TARGET.holds(median(ratios)),
-    }
-
-
-def _side(runs: list[dict[str, Any]]) -> dict[str, list[float]]:
-    return {
-        "records_per_s": [run["records_per_s"] for run in runs],
-        "cpu_ms_per_record": [run["cpu_ms_per_record"] for run in runs],
-        "others_cpu_percent": [run["machine"]["others_cpu_percent"] for run in runs],
     }

@@ -10,7 +10,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from bench.cluster import MeasuredCluster
+from bench.object_store import RunningStore
 from bench.profiler import Profiler
+from bench.storage import metered_store
 from bench.usage import CLIENT, UsageMeter
 from quorumq import Client
 
@@ -30,6 +32,7 @@ class Setup:
     scale: float = 1.0
     replication_factor: int = 3
     profiler: Profiler | None = None
+    store: RunningStore | None = None
     protocol: str = "redis"  # This and the phases concern only many-queues.
     phases: tuple[str, ...] = ()
 
@@ -58,7 +61,12 @@ class Setup:
             if self.profiler is not None:
                 leader = await self._busiest_leader()
                 await stack.enter_async_context(self.profiled(leader))
-            yield await stack.enter_async_context(metered(self.cluster))
+            figures: dict[str, Any] = {}
+            if self.store is not None:
+                await stack.enter_async_context(metered_store(self.cluster, self.store, figures))
+            async with metered(self.cluster) as usage:
+                yield figures
+            figures |= usage
 
     @asynccontextmanager
     async def profiled(self, node_id: int) -> AsyncIterator[None]:

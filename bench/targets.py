@@ -42,7 +42,9 @@ class Scenario:
     """`sizes`: the shares of its full size that it is measured at, a line each. `settings`: node
     settings that it runs with, unless `--set` overrides them. `secure`: it implies `--secure`.
     `http`: its nodes serve the HTTP API. `sqs`: they serve the SQS protocol. `kafka`: they
-    serve the Kafka protocol. `amqp`: they serve AMQP 0-9-1. `redis`: they serve Redis Streams."""
+    serve the Kafka protocol. `amqp`: they serve AMQP 0-9-1. `redis`: they serve Redis Streams.
+    `mqtt`: they serve MQTT. `tiered`: they have a remote store, and the scenario chooses the topics
+    that use it."""
 
     meaning: str
     targets: tuple[Target, ...]
@@ -54,6 +56,8 @@ class Scenario:
     kafka: bool = False
     amqp: bool = False
     redis: bool = False
+    mqtt: bool = False
+    tiered: bool = False
 
 
 PHASES = ("create", "existing", "idle", "latency", "kill", "catch-up", "backup", "expire")
@@ -259,6 +263,11 @@ SCENARIOS: Mapping[str, Scenario] = {
         amqp=True,
         redis=True,
     ),
+    "mqtt-devices": Scenario(
+        "memory, a broadcast and a node's death with 15,000 MQTT clients and 200,000 offline ones",
+        (Target("rss_mb", "<=", 500), Target("reconnect_s", "<=", 30)),
+        mqtt=True,
+    ),
     "restart": Scenario(
         "restart time of a killed node with 1,000,000 records",
         (Target("max_ms", "<=", 3_000),),
@@ -271,13 +280,38 @@ SCENARIOS: Mapping[str, Scenario] = {
         "event loop stalls while an empty node catches up",
         (Target("loop_busy_max_ms", "<=", 50),),
     ),
+    "rebuild": Scenario(
+        "produce latency while a node with 10 GB is rebuilt, with and without a rate limit",
+        (Target("limited_ratio", "<=", 2),),
+        settings={"disk_ballast_bytes": "0", "transfer_bytes_per_s": "10MB"},
+    ),
     "backup": Scenario(
         "memory and produce throughput while 5 GB are backed up",
         (Target("added_rss_mb", "<=", 200), Target("produce_share", ">=", 0.6)),
     ),
+    "mirror": Scenario(
+        "a standby's copy rate, its lag at 10,000 records/s, and the promotion of 1,000 queues",
+        (
+            Target("copy_share", ">=", 0.5),
+            Target("lag_p99_ms", "<=", 2_000),
+            Target("distant_lag_p99_ms", "<=", 2_000),
+            Target("promotion_s", "<=", 10),
+            Target("dedicated_promotion_s", "<=", 10),
+        ),
+    ),
     "backlog": Scenario(
         "memory with a 1 GB backlog, a slow reader and a producer",
         (Target("rss_mb", "<=", 400),),
+    ),
+    "tiered": Scenario(
+        "memory, disk use, reads and node replacement with 20 GB in an S3 store and 1 GB local",
+        (
+            Target("rss_mb", "<=", 400),
+            Target("read_ratio", ">=", 0.5),
+            Target("replacement_ratio", "<=", 1.5),
+        ),
+        settings={"disk_ballast_bytes": "0"},
+        tiered=True,
     ),
     "soak": Scenario(
         "resource growth over an accelerated week; runs for 10 times --seconds",

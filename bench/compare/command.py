@@ -60,8 +60,9 @@ def compare(
     `rabbitmq` and `kafka` drive each broker with its own client. `kafka-protocol` drives quorumq
     and Kafka with the same Kafka client, and `amqp-protocol` drives quorumq and RabbitMQ with the
     same AMQP client. `redis-protocol` does likewise with Redis, which has two replicas and flushes
-    every write, and `activemq-protocol` with one ActiveMQ broker and its JMS client. `floor` is a
-    replicated, flushed write in Python without Raft or a broker.
+    every write, and `activemq-protocol` with one ActiveMQ broker and its JMS client.
+    `mqtt-protocol` drives quorumq, RabbitMQ with quorum queues and Mosquitto. `mirror-maker`
+    copies out of Kafka. `floor` is a replicated, flushed write in Python without Raft or a broker.
     """
     for peer in peers:
         if not selected_workloads(peer, names):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol, runtime_checkable
 
@@ -84,6 +84,12 @@ class KafkaProtocolDriver(BrokerDriver, Protocol):
 
     async def fetch_rate(self, topic: str, records: int) -> float:
         """Reads a topic once and returns records per second."""
+
+    async def share_rate(
+        self, topic: str, consumers: int, send: Callable[[int], Awaitable[None]], records: int
+    ) -> float:
+        """Lets share consumers join on an empty topic, has `send` store a backlog of `records`,
+        and returns how many of them are accepted per second."""
 
     def transactions(self, *, linger_ms: int) -> AbstractAsyncContextManager[TransactionalWriter]:
         """Creates a single-partition topic for the writer, and deletes it on exit."""

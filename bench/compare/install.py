@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
 import shutil
 import subprocess
@@ -28,12 +29,17 @@ PEERS = {
     "kafka": PeerRelease("Kafka", "4.4.0", "confluent-kafka", "2.16.2"),
 }
 # In these comparisons quorumq is driven by the peer's client too.
-SAME_CLIENT = ("kafka-protocol", "amqp-protocol", "redis-protocol", "activemq-protocol")
-KAFKA_PROTOCOL, AMQP_PROTOCOL, REDIS_PROTOCOL, ACTIVEMQ_PROTOCOL = SAME_CLIENT
+SAME_CLIENT = tuple(f"{name}-protocol" for name in ("kafka", "amqp", "redis", "activemq", "mqtt"))
+KAFKA_PROTOCOL, AMQP_PROTOCOL, REDIS_PROTOCOL, ACTIVEMQ_PROTOCOL, MQTT_PROTOCOL = SAME_CLIENT
 PEERS[KAFKA_PROTOCOL] = PEERS["kafka"]
 PEERS[AMQP_PROTOCOL] = replace(PEERS["rabbitmq"], client="amqp091-go", client_version="1.17.0")
 PEERS[REDIS_PROTOCOL] = PeerRelease("Redis", "8.8.0", "a minimal client", "")
 PEERS[ACTIVEMQ_PROTOCOL] = PeerRelease("ActiveMQ", "6.3.3", "activemq-client", "6.3.3")
+PEERS[MQTT_PROTOCOL] = replace(PEERS["rabbitmq"], client="a minimal client", client_version="")
+MOSQUITTO_VERSION = "2.0.20"
+MIRROR_MAKER = "mirror-maker"
+PEERS[MIRROR_MAKER] = PEERS["kafka"]
+MIRROR_MAKER_VERSION = "4.3.1"
 FLOOR = "floor"  # This peer is part of the benchmark, so it needs no installation.
 COMPARISONS = (*PEERS, FLOOR)
 AMQP_CLIENT_SOURCES = Path(__file__).with_name("amqp_client")
@@ -42,6 +48,10 @@ ACTIVEMQ_SOURCES = Path(__file__).with_name("activemq")
 
 def broker_folder(peer: str, cache: Path) -> Path:
     return cache / f"{PEERS[peer].name.lower()}-{PEERS[peer].version}"
+
+
+def mirror_maker_folder(cache: Path) -> Path:
+    return cache / f"{MIRROR_MAKER}-{MIRROR_MAKER_VERSION}"
 
 
 def client_folder(peer: str, cache: Path) -> Path:
@@ -56,25 +66,35 @@ def require(*programs: str) -> None:
 
 def install(peer: str, cache: Path) -> None:
     release, broker, client = PEERS[peer], broker_folder(peer, cache), client_folder(peer, cache)
-    if peer in ("rabbitmq", AMQP_PROTOCOL, REDIS_PROTOCOL):
+    if peer in ("rabbitmq", AMQP_PROTOCOL, REDIS_PROTOCOL, MQTT_PROTOCOL):
         command = ["micromamba", "create", "--quiet", "--yes", "--prefix", str(broker)]
         command += ["--override-channels", "--channel", "conda-forge"]
         command += [f"{release.name.lower()}-server=={release.version}"]
     else:
         require("java")
         sources = ACTIVEMQ_SOURCES if peer == ACTIVEMQ_PROTOCOL else Path(__file__).parent
-        command = ["mvn", "--quiet", "--batch-mode", "-f", str(sources / "pom.xml")]
-        command += ["dependency:copy-dependencies"]
-        command += [f"-D{release.name.lower()}.version={release.version}"]
-        command += [f"-DoutputDirectory={broker}"]
+        command = _jar_command(release, sources, broker)
     install_once(broker, command)
+    if peer == MIRROR_MAKER:
+        jars, sources = mirror_maker_folder(cache), Path(__file__).with_name("mirror_maker")
+        install_once(
+            jars, _jar_command(replace(release, version=MIRROR_MAKER_VERSION), sources, jars)
+        )
     if peer == AMQP_PROTOCOL:
         build_amqp_client(cache)
     elif peer == ACTIVEMQ_PROTOCOL:
         build_activemq_programs(cache)
+    elif peer == MQTT_PROTOCOL:
+        install_mosquitto(cache)
     elif peer != REDIS_PROTOCOL:
         pip = [sys.executable, "-m", "pip", "install", "--quiet", "--target", str(client)]
         install_once(client, [*pip, f"{release.client}=={release.client_version}"])
+
+
+def _jar_command(release: PeerRelease, sources: Path, folder: Path) -> list[str]:
+    command = ["mvn", "--quiet", "--batch-mode", "-f", str(sources / "pom.xml")]
+    command += ["dependency:copy-dependencies", f"-DoutputDirectory={folder}"]
+    return [*command, f"-D{release.name.lower()}.version={release.version}"]
 
 
 def amqp_client_program(cache: Path) -> Path:
@@ -101,6 +121,23 @@ def build_activemq_programs(cache: Path) -> str:
     command = ["javac", "--release", "17", "-proc:none", "-cp", f"{jars}/*", "-d", str(classes)]
     install_once(classes, [*command, *map(str, sources)])
     return f"{classes}:{jars}/*"
+
+
+def install_mosquitto(cache: Path) -> Path:
+    """Returns the path of the server."""
+    return install_from_conda("mosquitto", MOSQUITTO_VERSION, cache) / "sbin" / "mosquitto"
+
+
+def install_from_conda(package: str, version: str, cache: Path) -> Path:
+    """Returns the folder of this release of a package from conda-forge. It needs micromamba."""
+    folder = cache / f"{package}-{version}"
+    command = ["micromamba", "create", "--quiet", "--yes", "--prefix", str(folder)]
+    command += ["--override-channels", "--channel", "conda-forge", f"{package}=={version}"]
+    cache.mkdir(parents=True, exist_ok=True)
+    with (cache / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # pytest workers share the folder.
+        install_once(folder, command)
+    return folder
 
 
 def install_once(folder: Path, command: list[str]) -> None:

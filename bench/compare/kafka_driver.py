@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from time import monotonic, perf_counter
 from typing import Any
@@ -21,12 +21,14 @@ from confluent_kafka.cimpl import NewTopic
 
 from bench.cluster import ClusterFailed
 from bench.compare.driver import NODES, ConfirmedPublisher, KafkaNodes, TransactionalWriter
+from bench.compare.kafka_shares import SHARE_GROUP, ShareConsumers
 from bench.compare.kafka_transactions import KafkaTransactions
 
 _TIMEOUT_S = 60.0
 _POLL_S = 0.1
 _CONSUMED_MAX = 1_000
-_INTERNAL_TOPICS = ("__transaction_state", "__consumer_offsets")
+_TRANSACTION_TOPICS = ("__transaction_state", "__consumer_offsets")
+_SHARE_TOPIC = "__share_group_state"
 _CONSUMER = {
     "group.id": "bench",
     "enable.auto.commit": False,
@@ -65,8 +67,27 @@ class KafkaDriver:
             writer = KafkaTransactions(self._client, topic, linger_ms=linger_ms)
             if self._fsync and not self._flushes_internal_topics:
                 writer.create_offsets_topic()
-                await self._flush_internal_topics()
+                await self._flush(*_TRANSACTION_TOPICS)
+                self._flushes_internal_topics = True
             yield writer
+
+    async def share_rate(
+        self, topic: str, consumers: int, send: Callable[[int], Awaitable[None]], records: int
+    ) -> float:
+        await self._configure(
+            ResourceType.GROUP, SHARE_GROUP, "share.auto.offset.reset", "earliest"
+        )
+        with self._failures(), ShareConsumers(self._client, topic, consumers) as group:
+            sent = 0
+            while group.joined < consumers:
+                group.check()
+                await send(1)
+                await asyncio.sleep(_POLL_S)
+                sent += 1
+            if self._fsync:
+                await self._flush(_SHARE_TOPIC)
+            await send(records)
+            return await group.drain_rate(sent + records)
 
     @asynccontextmanager
     async def _topic(self, name: str) -> AsyncIterator[None]:
@@ -77,17 +98,16 @@ class KafkaDriver:
             yield
             await asyncio.wrap_future(admin.delete_topics([name])[name])
 
-    async def _flush_internal_topics(self) -> None:
-        """Makes Kafka's commit decisions and offsets as durable as its records."""
+    async def _flush(self, *internal_topics: str) -> None:
+        """Makes Kafka's commits, offsets or acknowledgements as durable as its records."""
+        for name in internal_topics:
+            await self._configure(ResourceType.TOPIC, name, "flush.messages", "1")
+
+    async def _configure(self, kind: ResourceType, name: str, config: str, value: str) -> None:
         admin = AdminClient(self._client)
-        entry = ConfigEntry("flush.messages", "1", incremental_operation=AlterConfigOpType.SET)
-        topics = [
-            ConfigResource(ResourceType.TOPIC, name, incremental_configs=[entry])
-            for name in _INTERNAL_TOPICS
-        ]
-        for altered in admin.incremental_alter_configs(topics).values():
-            await asyncio.wrap_future(altered)
-        self._flushes_internal_topics = True
+        entry = ConfigEntry(config, value, incremental_operation=AlterConfigOpType.SET)
+        resource = ConfigResource(kind, name, incremental_configs=[entry])
+        await asyncio.wrap_future(admin.incremental_alter_configs([resource])[resource])
 
     async def leader(self, topic: str) -> int:
         """Waits until all replicas are in sync, and returns the id of the leader."""

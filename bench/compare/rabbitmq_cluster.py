@@ -10,20 +10,53 @@ from pathlib import Path
 
 from bench.compare.driver import NODES
 from bench.compare.processes import spawned
+from bench.mqtt_client import RECEIVE_MAX
 
 _EPMD_PORT = 5000
 _AMQP_PORT = 5010
 _DISTRIBUTION_PORT = 5020
+MQTT_PORT = 5030
 _NAMES = [f"rabbit{index}@localhost" for index in range(NODES)]
 
 
 @asynccontextmanager
-async def rabbitmq_cluster(installation: Path, folder: Path) -> AsyncIterator[int]:
+async def rabbitmq_cluster(
+    installation: Path, folder: Path, *, mqtt: bool = False
+) -> AsyncIterator[int]:
     """Yields the AMQP port of the first node once all nodes are members of one cluster."""
     cookie = folder / ".erlang.cookie"
     cookie.touch(0o600)
     cookie.write_text(secrets.token_hex())
-    shared = {
+    shared = _environment(installation)
+    with ExitStack() as stack:
+        stack.enter_context(spawned(["epmd"], folder / "epmd.log", shared))
+        nodes = [
+            stack.enter_context(
+                spawned(
+                    ["rabbitmq-server"],
+                    folder / f"{name}.log",
+                    shared | _configure(folder, i, mqtt),
+                )
+            )
+            for i, name in enumerate(_NAMES)
+        ]
+        for node in nodes:
+            await node.logged("Server startup complete")
+        # A node that fails to join runs alone, and its queues would silently have one replica.
+        count = "length(rabbit_nodes:list_running())"
+        await check_rabbitmq_value(installation, folder, count, str(NODES))
+        yield _AMQP_PORT
+
+
+async def check_rabbitmq_value(installation: Path, folder: Path, term: str, value: str) -> None:
+    """Raises ClusterFailed unless an Erlang expression has this value on the first node."""
+    command = ["rabbitmqctl", "--node", _NAMES[0], "eval", f"{{found, {term}}}."]
+    with spawned(command, folder / "rabbitmqctl.log", _environment(installation)) as check:
+        await check.logged(f"{{found,{value}}}")
+
+
+def _environment(installation: Path) -> dict[str, str]:
+    return {
         "PATH": f"{installation}/lib/rabbitmq/sbin:{installation}/bin:{os.environ['PATH']}",
         "LANG": "C.UTF-8",
         "ERL_EPMD_ADDRESS": "127.0.0.1",
@@ -31,22 +64,6 @@ async def rabbitmq_cluster(installation: Path, folder: Path) -> AsyncIterator[in
         # Erlang would otherwise start epmd as a daemon that outlives the benchmark.
         "ERL_AFLAGS": "-start_epmd false -kernel inet_dist_use_interface {127,0,0,1}",
     }
-    with ExitStack() as stack:
-        stack.enter_context(spawned(["epmd"], folder / "epmd.log", shared))
-        nodes = [
-            stack.enter_context(
-                spawned(["rabbitmq-server"], folder / f"{name}.log", shared | _configure(folder, i))
-            )
-            for i, name in enumerate(_NAMES)
-        ]
-        for node in nodes:
-            await node.logged("Server startup complete")
-        # A node that fails to join runs alone, and its queues would silently have one replica.
-        count = "{members, length(rabbit_nodes:list_running())}."
-        command = ["rabbitmqctl", "--node", _NAMES[0], "eval", count]
-        with spawned(command, folder / "rabbitmqctl.log", shared) as check:
-            await check.logged(f"{{members,{NODES}}}")
-        yield _AMQP_PORT
 
 
 def rabbitmq_pids(folder: Path) -> dict[int, int]:
@@ -54,7 +71,7 @@ def rabbitmq_pids(folder: Path) -> dict[int, int]:
     return {i: int((folder / f"node-{i}" / "pid").read_text()) for i in range(NODES)}
 
 
-def _configure(folder: Path, index: int) -> dict[str, str]:
+def _configure(folder: Path, index: int, mqtt: bool) -> dict[str, str]:
     """Writes a node's configuration file and returns its environment."""
     lines = [
         f"listeners.tcp.1 = 127.0.0.1:{_AMQP_PORT + index}",
@@ -64,6 +81,13 @@ def _configure(folder: Path, index: int) -> dict[str, str]:
     ]
     home = folder / f"node-{index}"
     home.mkdir()
+    if mqtt:
+        (home / "enabled_plugins").write_text("[rabbitmq_mqtt].\n")
+        lines += [
+            f"mqtt.listeners.tcp.1 = 127.0.0.1:{MQTT_PORT + index}",
+            "mqtt.durable_queue_type = quorum",
+            f"mqtt.prefetch = {RECEIVE_MAX}",  # The default of 10 would override the client's.
+        ]
     (home / "rabbitmq.conf").write_text("\n".join(lines) + "\n")
     return {
         "RABBITMQ_NODENAME": _NAMES[index],

@@ -23,14 +23,19 @@ from bench.compare.install import (
     AMQP_PROTOCOL,
     FLOOR,
     KAFKA_PROTOCOL,
+    MIRROR_MAKER,
+    MQTT_PROTOCOL,
     REDIS_PROTOCOL,
     SAME_CLIENT,
     amqp_client_program,
     broker_folder,
     client_folder,
+    mirror_maker_folder,
 )
 from bench.compare.kafka_cluster import kafka_cluster
 from bench.compare.listener_nodes import ListenerNodes
+from bench.compare.mqtt_driver import mqtt_drivers
+from bench.compare.mqtt_workloads import mqtt_workloads
 from bench.compare.native_driver import QuorumqDriver
 from bench.compare.rabbitmq_cluster import rabbitmq_cluster, rabbitmq_pids
 from bench.compare.redis_driver import ListenerDriver, replicated_redis
@@ -40,12 +45,29 @@ from bench.compare.targets import RELATIVE_SPEEDS_MIN
 from bench.compare.workloads import ComparedWorkload, LeaderKill, workloads_for
 
 
+class KafkaBacklog:
+    """Implements ComparedWorkload. Its code is imported late, like the drivers."""
+
+    name, title, unit = "backlog", "Copy a backlog of 100 B records out of Kafka", "records/s"
+
+    async def measure(self, driver: NamedDriver, seconds: float) -> float:
+        from bench.compare.kafka_copy import copy_rate
+
+        return await copy_rate(driver, seconds)
+
+
+def _copy_workloads() -> list[ComparedWorkload]:
+    return [KafkaBacklog()]
+
+
 def selected_workloads(peer: str, names: Sequence[str]) -> list[ComparedWorkload]:
     """Returns the peer's workloads that have these names, or all of them without names."""
     special = {
         AMQP_PROTOCOL: amqp_workloads,
         REDIS_PROTOCOL: redis_workloads,
         ACTIVEMQ_PROTOCOL: activemq_workloads,
+        MQTT_PROTOCOL: mqtt_workloads,
+        MIRROR_MAKER: _copy_workloads,
     }
     workloads = special[peer]() if peer in special else workloads_for(peer)
     return [workload for workload in workloads if not names or workload.name in names]
@@ -72,12 +94,13 @@ async def compare_with(
                     await _measure(workload, driver, warmup_s, "warm-up")
             ours, *others = await alternate(workload, drivers, rounds, seconds)
             target = RELATIVE_SPEEDS_MIN.get(peer, {}).get(workload.name)
-            rows += [
-                ComparisonRow(
-                    workload.title, workload.unit, driver.name + remark, ours, theirs, target
+            for driver, theirs in zip(drivers[1:], others, strict=True):
+                name = driver.name + remark
+                rows.append(
+                    ComparisonRow(workload.title, workload.unit, name, ours, theirs, target)
                 )
-                for driver, theirs in zip(drivers[1:], others, strict=True)
-            ]
+                if peer == MQTT_PROTOCOL:
+                    target = None  # Mosquitto has no replica.
         if peaks_mb or not has_peaks:
             return rows, peaks_mb
         return rows, {driver.name: await _peak_memory_mb(driver) for driver in drivers}
@@ -125,9 +148,14 @@ async def _measure(
 @asynccontextmanager
 async def _drivers(peer: str, cache: Path) -> AsyncIterator[list[NamedDriver]]:
     """Starts both clusters and yields their drivers, quorumq's first."""
-    is_kafka, is_amqp, is_redis, is_activemq = (peer == name for name in SAME_CLIENT)
+    is_kafka, is_amqp, is_redis, is_activemq, is_mqtt = (peer == name for name in SAME_CLIENT)
     async with LaunchedCluster(
-        nodes=NODES, kafka=is_kafka, amqp=is_amqp, redis=is_redis, activemq=is_activemq
+        nodes=NODES,
+        kafka=is_kafka,
+        amqp=is_amqp,
+        redis=is_redis,
+        activemq=is_activemq,
+        mqtt=is_mqtt,
     ) as cluster:
         native = QuorumqDriver(cluster.servers)
         with TemporaryDirectory(prefix=f"bench-{peer}-") as folder:
@@ -142,6 +170,10 @@ async def _drivers(peer: str, cache: Path) -> AsyncIterator[list[NamedDriver]]:
             if is_activemq:
                 async with jms_drivers(cluster, cache, Path(folder)) as drivers:
                     yield [*drivers]
+                return
+            if is_mqtt:
+                async with mqtt_drivers(cluster, cache, Path(folder)) as brokers:
+                    yield [*brokers]
                 return
             # The drivers are imported late, so that they use the client libraries in the cache.
             sys.path.insert(0, str(client_folder(peer, cache)))
@@ -161,11 +193,16 @@ async def _drivers(peer: str, cache: Path) -> AsyncIterator[list[NamedDriver]]:
                 async with rabbitmq_cluster(installation, Path(folder)) as port:
                     yield [native, RabbitmqDriver(port)]
                 return
+            from bench.compare.kafka_copy import Mirror, MirrorMaker
             from bench.compare.kafka_driver import KafkaDriver
 
             async with kafka_cluster(installation, Path(folder)) as kafka:
                 durable = KafkaDriver(kafka, fsync=True)
-                if peer == KAFKA_PROTOCOL:
+                if peer == MIRROR_MAKER:
+                    jars, source = mirror_maker_folder(cache), kafka.bootstrap
+                    ours = Mirror("quorumq", source, cluster.servers)
+                    yield [ours, MirrorMaker("MirrorMaker 2", source, jars, Path(folder))]
+                elif peer == KAFKA_PROTOCOL:
                     yield [KafkaDriver(ListenerNodes(cluster), fsync=None), durable]
                 else:
                     yield [native, KafkaDriver(kafka, fsync=False), durable]

@@ -9,6 +9,8 @@ from bench.compare.install import (
     AMQP_PROTOCOL,
     FLOOR,
     KAFKA_PROTOCOL,
+    MIRROR_MAKER,
+    MQTT_PROTOCOL,
     REDIS_PROTOCOL,
 )
 
@@ -21,6 +23,7 @@ RELATIVE_SPEEDS_MIN: Mapping[str, Mapping[str, float]] = {
         "transaction": 1,
         "transaction-paced": 1,
         "transform": 1,
+        "shares": 1,
     },
     AMQP_PROTOCOL: {
         "single": 1,
@@ -32,5 +35,7 @@ RELATIVE_SPEEDS_MIN: Mapping[str, Mapping[str, float]] = {
         "creation": 10,
     },
     REDIS_PROTOCOL: {"bulk": 1, "64-connections": 0.7, "read-group": 0.9, "creation": 0.2},
+    MIRROR_MAKER: {"backlog": 1},
     ACTIVEMQ_PROTOCOL: {"64-producers": 1, "consume": 1, "16-workers": 1},
+    MQTT_PROTOCOL: {"64-publishers": 1},
 }

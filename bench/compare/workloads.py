@@ -7,6 +7,7 @@ import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from time import perf_counter
 from typing import Protocol
 from uuid import uuid4
@@ -28,6 +29,7 @@ _LINGER_MS = 5
 _BACKLOG_GROWTH_MAX = 50
 _FETCHED_PER_S, _FETCHED_MAX = 250_000, 2_000_000
 _TRANSFORMED_PER_S, _COMMIT_INTERVAL_S = 150_000, 0.1
+_SHARED_PER_S, _SHARE_CONSUMERS = 150_000, 16
 _BEFORE_KILL_RECORDS = 20
 
 
@@ -135,6 +137,21 @@ class Transform:
             return writer.transform_rate(source, records, _COMMIT_INTERVAL_S)
 
 
+class ShareDrain:
+    """Accepts each record of a backlog that has the same size for every broker."""
+
+    name = "shares"
+    title = f"{_SHARE_CONSUMERS} share consumers"
+    unit = "records/s"
+
+    async def measure(self, driver: NamedDriver, seconds: float) -> float:
+        assert isinstance(driver, KafkaProtocolDriver)
+        records, topic = min(round(_SHARED_PER_S * seconds), _FETCHED_MAX), uuid4().hex
+        async with driver.publisher(topic, linger_ms=_LINGER_MS) as publisher:
+            send = partial(_send_all, publisher)
+            return await driver.share_rate(topic, _SHARE_CONSUMERS, send, records)
+
+
 class LeaderKill:
     """Times one record that an open producer sends right after its leader is killed."""
 
@@ -221,9 +238,7 @@ async def backlog(driver: BrokerDriver, records: int) -> AsyncIterator[str]:
     """Yields the name of a new queue or topic that holds this many records."""
     queue = uuid4().hex
     async with driver.publisher(queue, linger_ms=_LINGER_MS) as publisher:
-        for sent in range(0, records, _BURST_RECORDS):
-            await _send_burst(publisher, min(_BURST_RECORDS, records - sent))
-        await publisher.wait(0)
+        await _send_all(publisher, records)
         yield queue
 
 
@@ -242,6 +257,7 @@ def workloads_for(peer: str) -> list[ComparedWorkload]:
                 "transaction-paced", "One-record transactions 20 ms apart, p50", 0.02
             ),
             Transform(),
+            ShareDrain(),
             LeaderKill(),
         ]
     if peer == "rabbitmq":
@@ -255,6 +271,12 @@ def workloads_for(peer: str) -> list[ComparedWorkload]:
 
 async def _send_one(publisher: ConfirmedPublisher) -> None:
     publisher.send(_BODY, 1)
+    await publisher.wait(0)
+
+
+async def _send_all(publisher: ConfirmedPublisher, records: int) -> None:
+    for sent in range(0, records, _BURST_RECORDS):
+        await _send_burst(publisher, min(_BURST_RECORDS, records - sent))
     await publisher.wait(0)
 
 

@@ -43,7 +43,7 @@ async def run(setup: Setup) -> Result:
             await setup.cluster.start(node_id)
             await setup.cluster.ready(node_id)
         await _all_whole(client)
-        await _begin_anew(setup, receiver)
+        await begin_anew(setup, receiver)
         async with setup.measured() as usage:
             began = perf_counter()
             await _all_whole(client)
@@ -65,7 +65,7 @@ async def _all_whole(client: Client) -> None:
         await whole(client, topic)
 
 
-async def _begin_anew(setup: Setup, node_id: int) -> None:
+async def begin_anew(setup: Setup, node_id: int) -> None:
     """Without data, and at once: it is removed first, else its place is kept for it for 30 s."""
     await setup.cluster.kill(node_id)
     async with setup.administrator() as client:  # one that has no connection to the node

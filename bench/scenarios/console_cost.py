@@ -32,11 +32,13 @@ class Poll:
     rpc: str
     body: Mapping[str, int]
     every_s: int
+    service: str = "admin"
 
 
 OVERVIEW_POLLS = (
     Poll("GetStatistics", {"max_items": 50}, 2),
     Poll("GetCluster", {}, 5),
+    Poll("ListMirrors", {}, 5, "mirrors"),
     Poll("ListOperations", {"page_size": 20}, 15),
     Poll("GetStatisticsHistory", {"range_ms": 3_600_000, "end_ms": 0}, 60),
 )
@@ -66,7 +68,8 @@ class ReplayedConsole:
     async def _call(self, poll: Poll, delay_s: float) -> None:
         await asyncio.sleep(delay_s)
         began = perf_counter()
-        async with self._session.post(f"/api/v1/admin/{poll.rpc}", json=poll.body) as response:
+        path = f"/api/v1/{poll.service}/{poll.rpc}"
+        async with self._session.post(path, json=poll.body) as response:
             await response.read()
         self.latencies.add(perf_counter() - began)
         self.requests += 1

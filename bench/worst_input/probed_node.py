@@ -27,6 +27,7 @@ _PORTS = {
     "openwire": "openwire_url",
     "stomp": "stomp_endpoint",
     "stomp_websocket": "stomp_websocket_url",
+    "mqtt": "mqtt_url",
 }
 _READER_BYTES_MAX = 64 << 20
 
@@ -88,5 +89,6 @@ async def probed_node(settings: Mapping[str, str]) -> AsyncIterator[ProbedNode]:
             amqp=True,
             redis=True,
             activemq=True,
+            mqtt=True,
         ) as cluster:
             yield ProbedNode(cluster, Path(folder))

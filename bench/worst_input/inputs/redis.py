@@ -275,3 +275,35 @@ async def largest_transactions(node: ProbedNode) -> str:
         *(multi, _command("PING") * _IDS, exec_),
         *(multi, _command("COMMAND") * 1_000, exec_),
     )
+
+
+async def most_channels(node: ProbedNode) -> str:
+    return await _send(
+        node,
+        _command("HELLO", 3),
+        _command("SUBSCRIBE", *range(_IDS)),
+        _command("PUBSUB", "CHANNELS", "*?" * 500),
+        _command("PUBSUB", "CHANNELS"),
+        _command("UNSUBSCRIBE"),
+        _command("SSUBSCRIBE", *range(_IDS)),
+        _command("RESET"),
+        expected=b"+RESET",
+    )
+
+
+async def costliest_channel_patterns(node: ProbedNode) -> str:
+    patterns = (f"*{'a' * 500}{number}*" for number in range(300))
+    return await _send(
+        node,
+        _command("HELLO", 3),
+        _command("PSUBSCRIBE", *patterns, *(f"*{'?' * n}" for n in range(200))),
+        _command("PUBLISH", "a" * 1_024, bytes(100_000)) * 2,
+        _command("PUNSUBSCRIBE"),
+        expected=b":200\r\n",
+    )
+
+
+async def most_publishes(node: ProbedNode) -> str:
+    publishes = _command("PUBLISH", "a", "") * _IDS
+    largest = _command("PUBLISH", "a", bytes(8 << 20))
+    return await _send(node, publishes, _command("MULTI"), publishes, _command("EXEC"), largest)

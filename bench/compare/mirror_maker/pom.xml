@@ -1,0 +1,24 @@
+<!-- Lists the jars of MirrorMaker 2. install.py sets kafka.version. -->
+<project>
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>quorumq</groupId>
+  <artifactId>bench-mirror-maker</artifactId>
+  <version>0</version>
+  <dependencies>
+    <dependency>
+      <groupId>org.apache.kafka</groupId>
+      <artifactId>connect-mirror</artifactId>
+      <version>${kafka.version}</version>
+    </dependency>
+    <dependency>
+      <groupId>org.apache.kafka</groupId>
+      <artifactId>connect-runtime</artifactId>
+      <version>${kafka.version}</version>
+    </dependency>
+    <dependency>
+      <groupId>org.slf4j</groupId>
+      <artifactId>slf4j-simple</artifactId>
+      <version>1.7.36</version>
+    </dependency>
+  </dependencies>
+</project>
