@@ -88,6 +88,18 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} has set damaged data aside: see `quorumq cluster health`."
+      - alert: QuorumqRemoteStoreFailing
+        expr: quorumq_remote_store_failing == 1
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }} cannot use the remote store, so its disk fills and old records may be unreadable: see `quorumq cluster health`."
+      - alert: QuorumqRemoteObjectDamaged
+        expr: quorumq_remote_damaged_objects > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }} has found objects of the remote store missing or damaged: see `quorumq cluster health`."
       - alert: QuorumqDiskFilling
         expr: predict_linear(quorumq_disk_free_bytes[6h], 24 * 3600) < 0
         for: 1h
@@ -144,14 +156,16 @@ groups:
           summary: "{{ $labels.instance }} refuses requests: more is asked of it than it can do."
       - alert: QuorumqNobodyConsumes
         # A delay queue needs no consumer, and one that pulls has no session between its pulls.
-        expr: sum by (job, topic, subscription) (quorumq_subscription_backlog_records) > 0 and max by (job, topic, subscription) (quorumq_subscription_consumers) == 0 unless max by (job, topic, subscription) (quorumq_subscription_delay_seconds or quorumq_subscription_polled)
+        # An MQTT session waits for its client on purpose, and the broker itself reads for a mapping.
+        expr: sum by (job, topic, subscription) (quorumq_subscription_backlog_records{topic!~".*/mqtt-session-.*",subscription!="mqtt-mapping"}) > 0 and max by (job, topic, subscription) (quorumq_subscription_consumers) == 0 unless max by (job, topic, subscription) (quorumq_subscription_delay_seconds or quorumq_subscription_polled)
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $value | humanize }} records of {{ $labels.topic }} wait for subscription {{ $labels.subscription }}, which has no consumer."
       - alert: QuorumqConsumersBehind
         # Where work takes longer, or records are delayed on purpose, it needs another limit.
-        expr: max by (job, topic, subscription) (quorumq_subscription_oldest_unsettled_seconds) > 1800 unless (max by (job, topic, subscription) (quorumq_subscription_oldest_unsettled_seconds) < max by (job, topic, subscription) (quorumq_subscription_delay_seconds) + 60 and max by (job, topic, subscription) (quorumq_subscription_consumers) == 0)
+        # MQTT sessions are left out, because they exist to wait for clients that are offline.
+        expr: max by (job, topic, subscription) (quorumq_subscription_oldest_unsettled_seconds{topic!~".*/mqtt-session-.*"}) > 1800 unless (max by (job, topic, subscription) (quorumq_subscription_oldest_unsettled_seconds) < max by (job, topic, subscription) (quorumq_subscription_delay_seconds) + 60 and max by (job, topic, subscription) (quorumq_subscription_consumers) == 0)
         for: 5m
         labels: {severity: ticket}
         annotations:
@@ -213,6 +227,18 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $value }} schedules cannot store their next occurrence. `quorumq schedule list --blocked` says why."
+      - alert: QuorumqMirrorStopped
+        expr: max by (job, mirror) (quorumq_mirror_stopped) > 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "Mirror {{ $labels.mirror }} or a part of it has stopped. `quorumq mirror status {{ $labels.mirror }}` says why."
+      - alert: QuorumqMirrorBehind
+        expr: max by (job, mirror) (quorumq_mirror_lag_seconds) > 60
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Mirror {{ $labels.mirror }} is {{ $value | humanizeDuration }} behind its source. A forced promotion would lose that much."
       - alert: QuorumqDamagedFrames
         expr: increase(quorumq_damaged_frames_total[1h]) > 0
         labels: {severity: ticket}
@@ -239,3 +265,9 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "The TLS files of {{ $labels.instance }} are invalid, and it would not start with them. Its log names the cause."
+      - alert: QuorumqEncryptionProblem
+        expr: quorumq_encryption_problems > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} cannot reload its encryption keys, or cannot finish encrypting its data. See `quorumq cluster encryption`."

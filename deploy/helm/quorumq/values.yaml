@@ -26,6 +26,20 @@ storage:
   # Empty selects the cluster's default class.
   className: ""
 
+# Tiered storage. See docs/operate/tiered-storage.md.
+remoteStore:
+  # s3://BUCKET/PREFIX, or the path of a shared volume in extraVolumeMounts. Empty disables it.
+  location: ""
+  # The URL of an S3-compatible server. Empty selects AWS.
+  endpoint: ""
+  # A Secret whose keys become variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  secretName: ""
+
+# Encryption at rest. See docs/operate/encryption.md.
+encryption:
+  # A Secret with the key `keys`, which is a key file. Nodes reload it. Empty disables encryption.
+  secretName: ""
+
 tls:
   # A Secret with ca.pem, and node-N.pem and node-N.key for each node. Empty disables TLS.
   secretName: ""
@@ -75,12 +89,22 @@ stompWebSocket:
   # The web pages that may connect, such as https://app.example.com.
   origins: []
 
+# MQTT, on port 1883 of the Service. With `tls`, that port takes mqtts://.
+mqtt:
+  enabled: false
+
+# MQTT over WebSocket, on port 8083 of the Service. With `tls`, that port takes wss://.
+mqttWebSocket:
+  enabled: false
+  # The web pages that may connect, such as https://app.example.com.
+  origins: []
+
 # Load balancers that send a PROXY protocol header, version 1 or 2.
 proxyProtocol:
   # Their networks, such as 10.0.1.0/24. Connections from there need the header. Empty disables it.
   networks: []
-  # The ports behind them: grpc, http, sqs, kafka, amqp, redis, openwire, stomp or stomp_websocket.
-  # Empty selects all.
+  # The ports behind them: grpc, http, sqs, kafka, amqp, redis, openwire, stomp, stomp_websocket,
+  # mqtt or mqtt_websocket. Empty selects all.
   listeners: []
   # Also accepts connections without the header from those networks.
   optional: false
@@ -112,6 +136,8 @@ nodeSelector: {}
 tolerations: []
 affinity: {}
 priorityClassName: ""
+# An existing account, such as one to which the cloud grants access to the remote store.
+serviceAccountName: ""
 podAnnotations: {}
 podLabels: {}
 

@@ -107,6 +107,24 @@ stomp_websocket_listen: "{{ .Values.listenHost }}:61614"
 stomp_websocket_origins: {{ join "," . | quote }}
 {{- end }}
 {{- end }}
+{{- if (.Values.mqtt).enabled }}
+mqtt_listen: "{{ .Values.listenHost }}:1883"
+{{- end }}
+{{- if (.Values.mqttWebSocket).enabled }}
+mqtt_websocket_listen: "{{ .Values.listenHost }}:8083"
+{{- with .Values.mqttWebSocket.origins }}
+mqtt_websocket_origins: {{ join "," . | quote }}
+{{- end }}
+{{- end }}
+{{- with (.Values.remoteStore).location }}
+remote_store: {{ quote . }}
+{{- with $.Values.remoteStore.endpoint }}
+remote_store_endpoint: {{ quote . }}
+{{- end }}
+{{- end }}
+{{- if (.Values.encryption).secretName }}
+encryption_key_file: /etc/quorumq/encryption/keys
+{{- end }}
 {{- if .Values.tls.secretName }}
 tls_mode: {{ .Values.tls.mode }}
 tls_ca_file: /etc/quorumq/tls/ca.pem

@@ -7,6 +7,12 @@
 {{- end }}
 
 {{- /* lookup finds nothing under `helm template`, or if the Secret is created later. */ -}}
+{{- with (.Values.encryption).secretName }}
+  {{- $files := (lookup "v1" "Secret" $.Release.Namespace .).data }}
+  {{- if and $files (not (hasKey $files "keys")) }}
+    {{- fail (printf "Secret %s lacks the key file, which must be named keys" .) }}
+  {{- end }}
+{{- end }}
 {{- with .Values.tls.secretName }}
   {{- $secret := . }}
   {{- with (lookup "v1" "Secret" $.Release.Namespace $secret).data }}

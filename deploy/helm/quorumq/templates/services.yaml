@@ -50,3 +50,9 @@ spec:
     {{- if (.Values.stompWebSocket).enabled }}
     - {name: stomp-websocket, port: 61614, targetPort: stomp-websocket}
     {{- end }}
+    {{- if (.Values.mqtt).enabled }}
+    - {name: mqtt, port: 1883, targetPort: mqtt}
+    {{- end }}
+    {{- if (.Values.mqttWebSocket).enabled }}
+    - {name: mqtt-websocket, port: 8083, targetPort: mqtt-websocket}
+    {{- end }}

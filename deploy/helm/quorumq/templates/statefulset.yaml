@@ -30,7 +30,7 @@ spec:
       enableServiceLinks: false
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
       securityContext: {{- toYaml .Values.podSecurityContext | nindent 8 }}
-      {{- range $field := list "imagePullSecrets" "nodeSelector" "tolerations" "affinity" "priorityClassName" }}
+      {{- range $field := list "imagePullSecrets" "nodeSelector" "tolerations" "affinity" "priorityClassName" "serviceAccountName" }}
       {{- with get $.Values $field }}
       {{ $field }}: {{- toYaml . | nindent 8 }}
       {{- end }}
@@ -88,6 +88,10 @@ spec:
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
+          {{- with (.Values.remoteStore).secretName }}
+          envFrom:
+            - secretRef: {name: {{ quote . }}}
+          {{- end }}
           ports:
             - {name: client, containerPort: 9400}
             - {name: peer, containerPort: 9500}
@@ -124,6 +128,12 @@ spec:
             {{- if (.Values.stompWebSocket).enabled }}
             - {name: stomp-websocket, containerPort: 61614}
             {{- end }}
+            {{- if (.Values.mqtt).enabled }}
+            - {name: mqtt, containerPort: 1883}
+            {{- end }}
+            {{- if (.Values.mqttWebSocket).enabled }}
+            - {name: mqtt-websocket, containerPort: 8083}
+            {{- end }}
           # /healthz succeeds while a node waits for its peers, which a restart would not help.
           startupProbe:
             httpGet:
@@ -153,8 +163,8 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/quorumq}
             - {name: tmp, mountPath: /tmp}
-            {{- range $volume := list "tls" "auth" }}
-            {{- if (get $.Values $volume).secretName }}
+            {{- range $volume := list "tls" "auth" "encryption" }}
+            {{- if (get $.Values $volume | default dict).secretName }}
             - {name: {{ $volume }}, mountPath: /etc/quorumq/{{ $volume }}, readOnly: true}
             {{- end }}
             {{- end }}
@@ -163,8 +173,8 @@ spec:
             {{- end }}
       volumes:
         - {name: tmp, emptyDir: {}}
-        {{- range $volume := list "tls" "auth" }}
-        {{- with (get $.Values $volume).secretName }}
+        {{- range $volume := list "tls" "auth" "encryption" }}
+        {{- with (get $.Values $volume | default dict).secretName }}
         - name: {{ $volume }}
           secret:
             secretName: {{ quote . }}
