@@ -18,6 +18,7 @@ from node.store.metadata.coordinator_placement import group_among
 from node.store.metadata.topics.model import MQTT_OWNERS_TOPIC
 from tests.simulation.api.adapters import simulate
 from tests.simulation.broker_faults import Faults
+from tests.simulation.network import NetworkFaults
 from tests.tiers import tiered
 
 
@@ -283,6 +284,16 @@ def test_connections_and_delayed_wills_outlast_the_loss_of_the_leader(owners, fa
 
 
 @pytest.mark.longer
+def test_a_slow_cluster_keeps_its_connections(owners):
+    async def scenario(cluster):
+        kept = await owners.connect((await owners.roles())[1])
+        cluster.network.faults = NetworkFaults.fixed_delay(300)
+        await asyncio.sleep(2 * LEASE_S)
+        assert (kept.loss, kept.claim.is_held) == (None, True)
+
+    owners.run(scenario)
+
+
 def test_a_new_leader_repeats_a_will_whose_outcome_is_unknown(owners):
     async def scenario(cluster):
         leader, second, _ = await owners.roles()

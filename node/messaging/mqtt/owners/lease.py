@@ -203,6 +203,8 @@ class HomeLease:
                 try:
                     await self._renew()
                 except RequestRefused:
+                    # The leader does not hold the next request, which a slow cluster may need.
+                    self._renewal.term = 0
                     if self._router.is_deleted(self._group_id):
                         self._cut_off()
                     await asyncio.sleep(QUICK_RETRY_S)
