@@ -6,6 +6,7 @@ import pytest
 
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from jepsen.clients import mqtt_packets as p
+from node.delivery.queue.leader.dispatcher import Dispatcher
 from node.messaging.mqtt.sessions import feed, keeper, names, receipts
 from node.messaging.transactions.participants import Participants
 from node.partition import mqtt_session
@@ -244,6 +245,22 @@ def test_an_operator_can_purge_move_and_delete_the_queue_of_a_connected_session(
             await native.routing.delete_queue("mqtt-session-device")
         await client.closing()
         assert not (await cluster.resume("device")).connack.session_present
+
+    simulate(scenario)
+
+
+def test_a_session_without_a_backlog_needs_no_dispatcher(monkeypatch):
+    created, construct = [], Dispatcher.__init__
+    monkeypatch.setattr(Dispatcher, "__init__", lambda *given: created.append(construct(*given)))
+
+    async def scenario(cluster):
+        await (await subscriber(cluster)).disconnect()
+        await until_parked(cluster)
+        client = await cluster.resume("device")
+        await until_parked(cluster)
+        assert not created
+        await publish(cluster, b"x")
+        assert await client.payloads(1) == [b"x"]
 
     simulate(scenario)
 

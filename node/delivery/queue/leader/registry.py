@@ -148,7 +148,19 @@ class DispatcherRegistry:
         self._router.attention.stirred.update(dict.fromkeys(changed))
 
     def _time_to_work_ms(self, local: LocalReplica) -> float:
-        return self._dispatcher(local).time_to_work_ms() if len(local.store.machine.queues) else inf
+        if not len(local.store.machine.queues) or self._is_empty_session(local):
+            return inf
+        return self._dispatcher(local).time_to_work_ms()
+
+    def _is_empty_session(self, local: LocalReplica) -> bool:
+        """An MQTT session reads without leases, so only its backlog needs a dispatcher."""
+        machine = local.store.machine
+        if not machine.mqtt.is_used or local.group_id in self._dispatchers:
+            return False
+        queue = machine.queues.get(machine.mqtt.state.subscription_id)
+        if queue is None or len(machine.queues) > 1:
+            return False
+        return not queue.sessions and queue.done_below >= machine.next_offset
 
     def close(self) -> None:
         while self._dispatchers:
@@ -197,7 +209,8 @@ class DispatcherRegistry:
             per_turn = 1_000 if policy_changes == catalog.policy_changes else MATCHED_PER_TURN
             edits, policy_changes = catalog.edits, catalog.policy_changes
             async for local in PacedItems(due, per_turn):
-                if self._has_served_queues(local) and local.group.is_leader:
+                is_served = self._has_served_queues(local) and local.group.is_leader
+                if is_served and not self._is_empty_session(local):
                     for leader in self._dispatcher(local).tick(elapsed_ms, self._run_ms):
                         on_abandoned(local, leader)
 
