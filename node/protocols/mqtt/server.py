@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from node.protocols.connection.budget import MemoryBudget
 from node.protocols.connection.listener import Port
+from node.protocols.connection.phased import LOGIN_S_MAX
 from node.protocols.connection.server import ProtocolServer, ServerParts
-from node.protocols.mqtt.connection import LOGIN_S_MAX, MqttConnection
+from node.protocols.mqtt.connection import MqttConnection
 from node.protocols.mqtt.websocket_connection import MqttWebSocketConnection
 from node.protocols.websocket.origins import OriginPolicy
 

@@ -12,7 +12,7 @@ from jepsen.clients import mqtt_packets as p
 from node.api.auth.options import AuthMode, SecurityOptions
 from node.api.mqtt.model import CLIENT_ID_BYTES_MAX
 from node.messaging.mqtt.retained.service import RetainedMessages
-from node.protocols.mqtt.connection import LOGIN_S_MAX
+from node.protocols.connection.phased import LOGIN_S_MAX
 from node.protocols.mqtt.parser import PACKET_BYTES_MAX
 from node.protocols.mqtt.server import MqttWebSocketServer
 from quorumq.v1 import connections_pb2, security_pb2

@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 from node.api.auth.options import AuthMode, SecurityOptions
-from node.protocols.activemq.stomp.connection import LOGIN_S_MAX, SHUTDOWN, UNREAD_BYTES_MAX
+from node.protocols.activemq.stomp.connection import UNREAD_BYTES_MAX
+from node.protocols.connection.phased import LOGIN_S_MAX, SHUTDOWN
 from node.protocols.connection.reservations import RESERVED_BYTES_MAX
 from quorumq.v1 import connections_pb2, security_pb2
 from tests.simulation.api.secured import ROOT_TOKEN, Secured, root

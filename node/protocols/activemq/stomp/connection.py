@@ -1,15 +1,13 @@
 """Runs one STOMP connection.
 
 Frames start in the order of their arrival. SEND and ACK overlap, and a frame that has to wait for
-the cluster holds back the later ones. A connection ends in these steps: its input ends, the
-frames that were started are answered, the session closes, and then the socket does.
+the cluster holds back the later ones.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Iterator
-from enum import Enum, auto
 from functools import partial
 
 from node.api.admin.connections.calls import ConsumerState, client_text
@@ -29,76 +27,41 @@ from node.protocols.activemq.stomp.frames import (
 )
 from node.protocols.activemq.stomp.parser import BODY_BYTES_MAX, FrameParser
 from node.protocols.activemq.stomp.session import Session
-from node.protocols.connection.client import ClientConnection
-from node.protocols.connection.heartbeats import HeartbeatTimer, enable_keepalive
-from node.protocols.connection.intake import Parser
+from node.protocols.connection.heartbeats import HeartbeatTimer
+from node.protocols.connection.phased import GOODBYE_S, SHUTDOWN, Phase, PhasedConnection
 from node.protocols.connection.reservations import LARGE_BODY_BYTES
 from node.protocols.connection.server import ProtocolServer
 from quorumq.channel import CLUSTER_ID_HEADER
 from quorumq.v1.connections_pb2 import ConnectionInfo
 
-LOGIN_S_MAX = 10.0
-# A client may send for a while without reading. Its frames wait once this much output is unread.
 UNREAD_BYTES_MAX = 1 << 20
-# A connection whose input has ended has this long to finish its frames.
-FINISHING_S_MAX = 30.0
-_EVICTION_S = 1.0
-_GOODBYE_S = 2.0
-_QUIET_S = 0.05
-_READ_AHEAD_BYTES = 64 << 10  # Reading goes on behind a frame that waits, to notice a disconnect.
-_TRANSPORT_BYTES_HIGH = 16 << 10
-_STEPS_PER_TURN = 512
 _HEADERS_PER_STEP, _SEARCHED_PER_STEP = 8, 512
-SHUTDOWN = "the node is shutting down"
 
 
-class _Phase(Enum):
-    TAKING = auto()
-    ANSWERING = auto()  # No further frame starts.
-    CLOSING = auto()  # The session is closing.
-    CLOSED = auto()  # Only the socket may be left.
-
-
-class StompConnection(ClientConnection):
+class StompConnection(PhasedConnection):
     """Serves STOMP over TCP. A subclass can put a layer between the frames and the socket."""
 
     closing_log_format = "closing the STOMP connection of %s: %a"
+    answers_max, unread_bytes_max = WAITING_MAX, UNREAD_BYTES_MAX
 
     def __init__(self, server: ProtocolServer, destinations: Destinations) -> None:
         self._frames = FrameParser()
-        super().__init__(server, self._new_input(), "StompConnect")
+        super().__init__(server, self._frames, "StompConnect")
         self.protocol = "stomp"
         self._destinations = destinations
         self._answers = Answers(self, server.tasks)
         self._session: Session | None = None
-        self._phase = _Phase.TAKING
         self._heartbeats = handshake.Heartbeats()
-        self._blocking: asyncio.Task[None] | None = None
-        self._closing: asyncio.Task[None] | None = None
         self._session_closed = asyncio.Event()
-        self._reserved_bytes = 0
-        self._steps_left = _STEPS_PER_TURN
-        self._has_eof = self._has_failed = False
-        self._give_up_at = float("inf")
-        self.set_deadline(LOGIN_S_MAX, partial(self.abort, "it has not logged in in time"))
+        self._has_failed = False
 
     # --- the layer below the frames
-
-    def _new_input(self) -> Parser:
-        return self._frames
-
-    def _decode(self) -> bool:
-        """Passes more input to the frame parser, and returns False if there is none."""
-        return False
 
     def _wrap(self, frame: bytes) -> bytes:
         return frame
 
     def _wrapped(self, steps: Steps[bytes]) -> Steps[bytes]:
         return steps
-
-    def _close_socket(self) -> None:
-        self.output.close()
 
     # --- what the session and the answers use
 
@@ -109,7 +72,8 @@ class StompConnection(ClientConnection):
     def send_frame(self, command: str, headers: SentHeaders, body: bytes = b"") -> None:
         steps = self._wrapped(frame_steps(command, headers, body, self._frames.version))
         self.output.send_steps(steps, len(body), self.server.node.api.work)
-        self._show_backlog()
+        if self.output.is_paused:  # The transport's buffer must show the whole backlog.
+            self.output.flush()
 
     def send_error(self, error: Failure, receipt: str | None, *, is_fatal: bool) -> None:
         code = error.problem.name if isinstance(error, DestinationError) else "PROTOCOL_ERROR"
@@ -126,26 +90,16 @@ class StompConnection(ClientConnection):
             self.log_closing(text)
             self._has_failed = True
             self._answers.end()
-            self._end_input()
+            self.end_input()
 
     def flush_settlements(self) -> Awaitable[None] | None:
         return None if self._session is None else self._session.client.flush()
-
-    def _write(self, data: bytes) -> None:
-        self.output.send(data)
-        self._show_backlog()
-
-    def _show_backlog(self) -> None:
-        if self.output.is_paused:  # The transport's buffer must show the whole backlog.
-            self.output.flush()
 
     # --- what operators see
 
     def add_details(self, info: ConnectionInfo) -> None:
         super().add_details(info)
         info.heartbeat_ms = min(self._heartbeats.receive_ms, (1 << 31) - 1)
-        if self._phase is not _Phase.TAKING:
-            info.state = "closing"
 
     def held_messages(self) -> int:
         return 0 if self._session is None else self._session.held_messages
@@ -155,97 +109,32 @@ class StompConnection(ClientConnection):
 
     # --- the connection layer
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        enable_keepalive(transport)
-        super().connection_made(transport)
-        self.transport.set_write_buffer_limits(_TRANSPORT_BYTES_HIGH)
-
-    def eof_received(self) -> bool:
-        """A script that pipes frames into a socket still waits for the receipts."""
-        self._has_eof = True
-        self._expect_end()
-        return True
-
     def on_lost(self) -> None:
-        self._give_up_at = float("inf")  # The layer has cleared the deadline.
         self._answers.end()
-        self._expect_end()
+        super().on_lost()
 
     def resume_output(self) -> None:
-        if self._session is not None and self._phase is _Phase.TAKING:
+        if self._session is not None and self._phase is Phase.TAKING:
             self._session.client.resume()
         self.advance()
 
-    def resume_writing(self) -> None:
-        super().resume_writing()
-        asyncio.get_running_loop().call_soon(self.advance)  # Deliveries may have ended.
-
-    def advance(self) -> None:
-        is_waiting = False
-        if self._phase is _Phase.TAKING:
-            is_waiting = not self.intake.is_discarding and self._take_frames()
-            if not is_waiting and (self.is_lost or self._has_eof or self.intake.is_discarding):
-                self._end_input()
-        if self._phase is _Phase.ANSWERING and self._blocking is None:
-            self._answers.is_watched = True
-            if not self._answers:
-                self._close_session()
-        if self._phase is _Phase.CLOSED and self.is_lost:
-            self.clear_deadline()
-            self.release()
-        is_full = is_waiting and self._parser.size >= _READ_AHEAD_BYTES
-        self.intake.settle(is_full=is_full or self._has_eof)
-
     # --- frames
 
-    def _take_frames(self) -> bool:
-        """Returns whether input has to wait."""
-        while self._phase is _Phase.TAKING:
-            if self._must_wait():
-                return True
-            if self._steps_left <= 0:  # The count spans reads, of which a turn can have many.
-                self._steps_left = _STEPS_PER_TURN
-                self.intake.yield_turn()
-                return True
-            self._steps_left -= 1
-            try:
-                if (frame := self._frames.next_frame()) is not None:
-                    self._start(frame)
-                elif not (self._reserve() or self._decode()):
-                    return False
-            except Exception as failure:
-                self._fail(failure_of(failure))
-        return False
-
-    def _must_wait(self) -> bool:
-        if self._blocking is not None or self.intake.is_stopped:
-            return True
-        if len(self._answers) >= WAITING_MAX:
+    def _awaits_answers(self, count: int) -> bool:
+        if is_waiting := len(self._answers) >= count:
             self._answers.is_watched = True
-            return True
-        return (
-            self.output.is_paused
-            and not self.is_lost
-            and self.transport.get_write_buffer_size() >= UNREAD_BYTES_MAX
-        )
+        return is_waiting
 
-    def _reserve(self) -> bool:
-        """Asks for room for a large incomplete frame, and returns whether it has just done so."""
+    def _expected_bytes(self) -> int:
+        """A large body without a length may grow to the limit."""
         frames = self._frames
-        if self._reserved_bytes or not frames.has_partial_body:
-            return False
-        if (frames.body_length or frames.size) <= LARGE_BODY_BYTES:
-            return False
-        self._reserved_bytes = frames.body_length or BODY_BYTES_MAX
-        self.intake.reserve(self._reserved_bytes)
-        return True
+        if not frames.has_partial_body:
+            return 0
+        return frames.body_length or (BODY_BYTES_MAX if frames.size > LARGE_BODY_BYTES else 0)
 
-    def _release_reservation(self) -> None:
-        if self._reserved_bytes:
-            self.intake.release(self._reserved_bytes)
-            self._reserved_bytes = 0
-
-    def _start(self, frame: Frame) -> None:
+    def _start_next(self) -> bool:
+        if (frame := self._frames.next_frame()) is None:
+            return False
         self.server.counted.count(frame.command)
         self._steps_left -= len(frame.headers) // _HEADERS_PER_STEP
         answer = self._answers.expect(frame.command, frame.name("receipt"))
@@ -258,37 +147,20 @@ class StompConnection(ClientConnection):
             self._reject(frame, answer, failure)
         else:
             if blocking is not None:
-                self.intake.hold_command(frame.size)
-                self._blocking = self.server.tasks.start(
-                    self._await(frame, answer, blocking), name="frame"
-                )
-                self._blocking.add_done_callback(partial(self._unblock, frame.size, blocking))
+                self._block(blocking, frame.size, partial(self._reject, frame, answer))
         if self._session is not None:
             searched, self._session.searched = self._session.searched, 0
             self._steps_left -= searched // _SEARCHED_PER_STEP
-        self._release_reservation()
         if frame.command == "DISCONNECT":
-            self._end_input()
-
-    async def _await(self, frame: Frame, answer: Answer, blocking: Awaitable[None]) -> None:
-        try:
-            await blocking
-        except Exception as failure:
-            self._reject(frame, answer, failure)
-
-    def _unblock(self, size: int, blocking: Awaitable[None], _task: object) -> None:
-        if asyncio.iscoroutine(blocking):
-            blocking.close()  # The task may have been cancelled before it began.
-        self._blocking = None
-        self.intake.hold_command(-size)
-        self.advance()
+            self.end_input()
+        return True
 
     def _reject(self, frame: Frame, answer: Answer, failure: Exception) -> None:
         if self._session is not None:
             self._session.note_failure(frame)
         answer.finish(failure_of(failure))
         if answer.is_fatal:
-            self._end_input()
+            self.end_input()
 
     async def _connect(self, frame: Frame, answer: Answer) -> None:
         if frame.command not in ("CONNECT", "STOMP"):
@@ -315,9 +187,7 @@ class StompConnection(ClientConnection):
         self.send_frame("CONNECTED", headers | {CLUSTER_ID_HEADER: node.cluster_id()})
         self._frames.version, self._frames.is_trusted = version, True
         self._begin_heartbeats(heartbeats)
-        if self._give_up_at == float("inf"):
-            self.clear_deadline()
-        self.server.listener.mark_busy(self.transport)
+        self.on_logged_in()
         answer.receipt = None
         answer.finish()
 
@@ -330,22 +200,22 @@ class StompConnection(ClientConnection):
 
     # --- closing
 
+    def fail(self, failure: Exception) -> None:
+        error = failure_of(failure)
+        if self._phase is Phase.TAKING:
+            self.end_input()
+            self._answers.expect("", None).finish(error)
+
     def close(self, why: str) -> None:
-        self._fail(FatalError(why))
+        self.fail(FatalError(why))
 
     def shut_down(self, within_s: float) -> None:
         self.close(SHUTDOWN)
         self._give_up_in(within_s)
 
     async def evict(self, why: str) -> None:
-        self.close(why)
-        self._give_up_in(_EVICTION_S)
+        await super().evict(why)
         await self._session_closed.wait()
-
-    def abort(self, why: str = "") -> None:
-        super().abort(why)
-        if self._blocking is not None:
-            self._blocking.cancel()
 
     def terminate(self) -> None:
         self.abort()
@@ -357,40 +227,6 @@ class StompConnection(ClientConnection):
     def _on_client_lost(self, error: DestinationError) -> None:
         asyncio.get_running_loop().call_soon(self.close, error.text)
 
-    def _fail(self, error: Failure) -> None:
-        """Closes with an ERROR frame, which follows the answers to the earlier frames."""
-        if self._phase is _Phase.TAKING:
-            self._end_input()
-            self._answers.expect("", None).finish(error)
-
-    def _expect_end(self) -> None:
-        """Executes the frames that have been received, as a client need not wait for receipts."""
-        self.output.stop_deliveries()
-        self.intake.stop_pausing()
-        self._give_up_in(FINISHING_S_MAX)
-        self.advance()
-
-    def _end_input(self) -> None:
-        if self._phase is _Phase.TAKING:
-            self._phase = _Phase.ANSWERING
-            self.intake.discard()
-            self._release_reservation()
-            self.intake.stop_pausing()
-            self.output.stop_deliveries()
-            self._give_up_in(FINISHING_S_MAX)
-        asyncio.get_running_loop().call_soon(self.advance)
-
-    def _give_up_in(self, delay_s: float) -> None:
-        if (at := asyncio.get_running_loop().time() + delay_s) < self._give_up_at:
-            self._give_up_at = at
-            self.set_deadline(delay_s, self.abort)
-
-    def _close_session(self) -> None:
-        if self._phase in (_Phase.TAKING, _Phase.ANSWERING):
-            self._phase = _Phase.CLOSING
-            self._closing = self.server.tasks.start(self._finish(), name="closing")
-            self._closing.add_done_callback(self._on_finished)
-
     async def _finish(self) -> None:
         if self._session is not None:
             # As in ActiveMQ, a restart does not count what the client has prefetched.
@@ -399,16 +235,10 @@ class StompConnection(ClientConnection):
         self.login.end()
         if (receipt := self._answers.last_receipt) is not None:
             self.send_frame("RECEIPT", {"receipt-id": receipt})
-        self._give_up_in(_GOODBYE_S)
-        # Closing a socket with unread input resets it, which can destroy the ERROR frame.
-        received_bytes = -1
-        while self._has_failed and not self.is_lost and received_bytes < self.intake.received_bytes:
-            received_bytes = self.intake.received_bytes
-            await asyncio.sleep(_QUIET_S)
+        self._give_up_in(GOODBYE_S)
+        if self._has_failed:
+            await self._linger()
 
-    def _on_finished(self, _task: object) -> None:
-        self._phase = _Phase.CLOSED
+    def _on_finished(self, task: object) -> None:
         self._session_closed.set()
-        if not self.is_lost:
-            self._close_socket()
-        self.advance()
+        super()._on_finished(task)

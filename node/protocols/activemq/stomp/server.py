@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from node.protocols.activemq.destinations.service import Destinations
-from node.protocols.activemq.stomp.connection import LOGIN_S_MAX, StompConnection
+from node.protocols.activemq.stomp.connection import StompConnection
 from node.protocols.activemq.stomp.websocket_connection import StompWebSocketConnection
 from node.protocols.connection.budget import MemoryBudget
 from node.protocols.connection.listener import Port
+from node.protocols.connection.phased import LOGIN_S_MAX
 from node.protocols.connection.server import ProtocolServer, ServerParts
 from node.protocols.websocket.origins import OriginPolicy
 

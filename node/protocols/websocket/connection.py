@@ -1,0 +1,40 @@
+"""Puts a WebSocket between the commands of a connection and its socket."""
+
+from __future__ import annotations
+
+from node.protocols.connection.intake import Parser
+from node.protocols.connection.phased import PhasedConnection
+from node.protocols.websocket.origins import OriginPolicy
+from node.protocols.websocket.stream import Carried, WebSocket, WebSocketClosed
+
+
+class WebSocketConnection(PhasedConnection):
+    """Precedes a protocol's connection among the bases of a class, which wraps the output."""
+
+    carried: Carried
+    _origins: OriginPolicy  # This must be set before the protocol's constructor runs.
+    _why_closed: str | None = None  # The commands before the end may still wait.
+
+    def _new_input(self, parser: Parser) -> WebSocket:
+        self._websocket = WebSocket(self.carried, parser, self._origins, self._write)
+        return self._websocket
+
+    def _decode(self) -> bool:
+        if self._decode_ahead():
+            return True
+        if self._why_closed is not None:
+            if self._why_closed:
+                self.log_closing(self._why_closed)
+            self.end_input()
+        return False
+
+    def _decode_ahead(self) -> bool:
+        try:
+            return self._why_closed is None and self._websocket.decode()
+        except WebSocketClosed as closed:
+            self._why_closed = str(closed)
+            return False
+
+    def _close_socket(self) -> None:
+        self._write(self._websocket.goodbye())
+        super()._close_socket()
