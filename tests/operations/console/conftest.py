@@ -11,7 +11,7 @@ from playwright.async_api import Browser, async_playwright, expect
 import quorumq
 from node.console import libraries
 from node.local_cluster import LocalCluster
-from tests.operations.console.driver import PATIENCE_MS, Console
+from tests.operations.console.driver import PATIENCE_MS, TRACK_ROUTES, Console
 
 _FLAGS = (
     "--disable-gpu",
@@ -57,6 +57,7 @@ async def console(browser: Browser, cluster: LocalCluster) -> AsyncIterator[Cons
         viewport={"width": 1440, "height": 900}, ignore_https_errors=cluster.secure
     )
     context.set_default_timeout(PATIENCE_MS)
+    await context.add_init_script(TRACK_ROUTES)
     opened = Console(await context.new_page(), cluster.nodes[1].http_url)
     yield opened
     await context.close()

@@ -9,10 +9,18 @@ from pathlib import Path
 from playwright.async_api import ConsoleMessage, Locator, Page, Request, expect
 
 PATIENCE_MS = 30_000
+# The URL changes at once, but the console keeps the old view until the `hashchange` event.
+TRACK_ROUTES = """navigation.addEventListener("navigate", ({ hashChange }) => {
+  if (!hashChange) return;
+  window.routed = new Promise((resolve) => addEventListener("hashchange", () => resolve()));
+});"""
 
 
 class Console:
-    """Wraps a tab and records its requests and errors. Chromium logs CSP violations as errors."""
+    """Wraps a tab and records its requests and errors. Chromium logs CSP violations as errors.
+
+    Playwright retries a locator that matches nothing, but fails at once if it matches twice. Steps
+    therefore return only when the old view or dialog is gone, and each row names its table."""
 
     def __init__(self, page: Page, url: str) -> None:
         self.page = page
@@ -39,6 +47,11 @@ class Console:
 
     async def open(self, route: str) -> None:
         await self.page.goto(f"{self.url}/#/{route}")
+        await self.until_routed()
+
+    async def until_routed(self) -> None:
+        """Waits until the view is that of the URL. The tab must run TRACK_ROUTES."""
+        await self.page.evaluate("window.routed")
 
     @property
     def main(self) -> Locator:
@@ -48,20 +61,35 @@ class Console:
     def dialog(self) -> Locator:
         return self.page.get_by_role("dialog").last
 
-    def row(self, text: str) -> Locator:
-        return self.page.get_by_role("row").filter(has_text=text)
+    def table(self, name: str) -> Locator:
+        return self.main.get_by_role("table", name=name, exact=True)
+
+    def row(self, table: str, text: str) -> Locator:
+        return self.table(table).get_by_role("row").filter(has_text=text)
 
     async def press(self, name: str, within: Locator | None = None) -> None:
         await (within or self.page).get_by_role("button", name=name, exact=True).click()
 
     async def follow(self, name: str, within: Locator | None = None) -> None:
         await (within or self.page).get_by_role("link", name=name, exact=True).click()
+        await self.until_routed()
 
-    async def submit(self, button: str, fields: dict[str, str] | None = None) -> None:
-        """Fills in the fields of the open dialog by their labels, and presses its button."""
+    async def submit(
+        self, button: str, fields: dict[str, str] | None = None, *, refusal: str | None = None
+    ) -> None:
+        """Fills in the open form by its labels and presses its button. Returns when the form has
+        closed or given way to another dialog, or else when it shows the expected `refusal`."""
+        title_id = await self.page.locator("dialog:has(form)").get_attribute("aria-labelledby")
+        form = self.page.locator(f'dialog[aria-labelledby="{title_id}"]')
         for label, value in (fields or {}).items():
-            await self.dialog.get_by_label(label, exact=True).fill(value)
-        await self.press(button, self.dialog)
+            await form.get_by_label(label, exact=True).fill(value)
+        await self.press(button, form)
+        if refusal is None:
+            # Unlike a count of 0, this reports the error in a form that stays open.
+            await expect(form).to_have_text([])
+            await self.until_routed()
+        else:
+            await expect(form.get_by_role("alert")).to_contain_text(refusal)
 
     async def shows(self, text: str) -> None:
         await expect(self.page.locator("#app")).to_contain_text(text)

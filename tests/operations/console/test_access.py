@@ -18,6 +18,11 @@ async def cluster():
 
 
 async def sign_in(console, fields):
+    async with console.page.expect_event("load"):
+        await try_to_sign_in(console, fields)
+
+
+async def try_to_sign_in(console, fields):
     for label, value in fields.items():
         await console.page.get_by_label(label, exact=True).fill(value)
     await console.press("Sign in")
@@ -27,12 +32,12 @@ async def grant_and_deny(console, client):
     await console.press("Grant access")
     await console.dialog.get_by_label("Action").select_option(label="Consume")
     await console.submit("Grant", {"Principal": "ada", "Topics": "ord*"})
-    await expect(console.row("ada")).to_contain_text("Consume")
+    await expect(console.row("ACL entries", "ada")).to_contain_text("Consume")
     await console.press("Grant access")
     await console.dialog.get_by_label("Action").select_option(label="Produce")
     await console.dialog.get_by_label("Deny").check()
     await console.submit("Grant", {"Principal": "*", "Topics": "orders"})
-    await expect(console.row("Deny produce")).to_contain_text("orders")
+    await expect(console.row("ACL entries", "Deny produce")).to_contain_text("orders")
     await client.security.grant("*", "produce", topic="orders")
     await console.photograph("acls")
 
@@ -47,7 +52,7 @@ async def test_an_administrator_grants_rights_that_bind_a_user(console, client, 
     await sign_in(console, {"API token, root token or JWT": root})
     await console.press("Create user")
     await console.submit("Create", {"Name": "ada", "Password": "correct horse"})
-    await expect(console.row("ada")).to_contain_text("Enabled")
+    await expect(console.row("Users", "ada")).to_contain_text("Enabled")
     await console.photograph("users")
     await console.follow("ACLs")
     await grant_and_deny(console, client)
@@ -56,16 +61,18 @@ async def test_an_administrator_grants_rights_that_bind_a_user(console, client, 
     await console.submit("Create", {"User": "ada", "Description": "<b>ci</b>"})
     secret = await console.page.locator("dialog pre").inner_text()
     await console.press("Done")
-    await expect(console.row("<b>ci</b>")).to_be_visible()
+    await expect(console.row("Tokens", "<b>ci</b>")).to_be_visible()
     await console.photograph("tokens")
     assert secret not in await console.page.content()
     await console.press("Revoke")
     await console.submit("Revoke")
     await console.shows("No tokens")
-    await console.press("Sign out")
+    # A rejected poll can show the login form before the reload, which empties it.
+    async with console.page.expect_event("load"):
+        await console.press("Sign out")
 
     console.expect_error("status of 401")
-    await sign_in(console, {"User": "ada", "Password": "wrong password"})
+    await try_to_sign_in(console, {"User": "ada", "Password": "wrong password"})
     await expect(console.page.get_by_role("alert")).to_be_visible()
     await console.photograph("login")
     await console.open("topics/orders/records")  # A deep link survives the login.
@@ -84,8 +91,11 @@ async def test_an_administrator_grants_rights_that_bind_a_user(console, client, 
 
     await console.follow("Access")
     await console.press("Change my password")
-    await console.submit("Set password", {"New password": "battery staple", "Repeat it": "battery"})
-    await expect(console.dialog.get_by_role("alert")).to_contain_text("The two passwords differ.")
+    await console.submit(
+        "Set password",
+        {"New password": "battery staple", "Repeat it": "battery"},
+        refusal="The two passwords differ.",
+    )
     await console.submit("Set password", {"Repeat it": "battery staple"})
     await sign_in(console, {"User": "ada", "Password": "battery staple"})
 

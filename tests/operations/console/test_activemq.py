@@ -47,8 +47,9 @@ async def test_a_queue_is_created_with_partitions_and_replicas(console, client):
     await console.press("Create queue")
     await console.dialog.get_by_text("More settings").click()
     console.expect_error("DeclareQueue")
-    await console.submit("Create", {"Name": "orders", "Partitions": "3", "Replicas": "3"})
-    await expect(console.dialog.get_by_role("alert")).to_contain_text("3")
+    await console.submit(
+        "Create", {"Name": "orders", "Partitions": "3", "Replicas": "3"}, refusal="3"
+    )
     await console.submit("Create", {"Replicas": "1"})
     await console.shows("Created orders.")
     config = (await client.admin.describe_topic("orders")).topic.config
@@ -73,15 +74,17 @@ async def test_consumers_show_their_selectors_groups_and_connections(console, cl
         await asyncio.to_thread(peer.subscribe, "/queue/parcels", id=MARKUP, selector="weight > 30")
         with closing(await jms_consumer(node.openwire_endpoint, "parcels")):
             await console.open("queues/default/parcels/consumers")
-            await expect(console.row("STOMP")).to_contain_text("weight > 30")
-            await expect(console.row("OpenWire")).to_contain_text(f"Selector {SELECTOR}")
-            prefetch = console.row("OpenWire").get_by_role("cell").nth(3)
+            await expect(console.row("Consumers", "STOMP")).to_contain_text("weight > 30")
+            await expect(console.row("Consumers", "OpenWire")).to_contain_text(
+                f"Selector {SELECTOR}"
+            )
+            prefetch = console.row("Consumers", "OpenWire").get_by_role("cell").nth(3)
             await expect(prefetch).to_have_text("7")
-            session = console.row("shared by").filter(has_text=SELECTOR)
+            session = console.row("Sessions", "shared by").filter(has_text=SELECTOR)
             await expect(session.get_by_role("cell").nth(2)).to_have_text("1")  # its groups
             await expect(console.main.locator("b")).to_have_count(0)
             await console.photograph("selectors")
-            await console.row("OpenWire").get_by_role("link").click()
+            await console.row("Consumers", "OpenWire").get_by_role("link").click()
             details = console.main.get_by_label("Details")
             await expect(details).to_contain_text(f"Client name{MARKUP}")
             await expect(details).to_contain_text("Heartbeat30 s")
@@ -129,7 +132,7 @@ async def test_the_bodies_of_dead_letters_are_readable_and_nothing_suggests_dele
             await console.open(route)
             for offset, text in enumerate(shown.values()):
                 link = console.page.get_by_role("link", name=f"0:{offset}", exact=True)
-                await expect(console.row("0:").filter(has=link)).to_contain_text(text)
+                await expect(console.main.get_by_role("row").filter(has=link)).to_contain_text(text)
         await console.follow("0:1")
         await expect(console.dialog.get_by_label("Value")).to_contain_text('"weight": 0.1')
         await expect(console.dialog).to_contain_text("JMS typeMapMessage")

@@ -74,17 +74,17 @@ async def test_a_stuck_amqp_consumer_is_found_by_its_address_and_closed(console,
             assert re.search(rf"healthy-1 +push +{QUEUE} +5 +0 ", shown)
 
         await console.open(f"queues/default/{quote(QUEUE)}/consumers")
-        await expect(console.row("healthy-1")).to_be_visible()
-        await expect(console.row(f"{MARKUP}-1")).to_contain_text(address)
+        await expect(console.row("Consumers", "healthy-1")).to_be_visible()
+        await expect(console.row("Consumers", f"{MARKUP}-1")).to_contain_text(address)
         await console.photograph("queue-consumers")
         await console.follow("Connections", console.page.get_by_role("navigation", name="Main"))
-        await expect(console.row("healthy")).to_contain_text(QUEUE)
+        await expect(console.row("Connections", "healthy")).to_contain_text(QUEUE)
         await console.photograph("connections")
         await console.main.get_by_label("Address, network or name").fill(address)
         await console.press("Search")
-        await expect(console.row("healthy")).to_have_count(0)
+        await expect(console.row("Connections", "healthy")).to_have_count(0)
         await console.follow(address)
-        await expect(console.row(f"{MARKUP}-1")).to_contain_text(QUEUE)
+        await expect(console.row("Consumers", f"{MARKUP}-1")).to_contain_text(QUEUE)
         await console.photograph("connection")
         await console.press("Close connection")
         await console.photograph("close-connection")
@@ -95,8 +95,8 @@ async def test_a_stuck_amqp_consumer_is_found_by_its_address_and_closed(console,
 
         assert {await completed.get() for _ in range(5)} == bodies
         assert "closed by an operator: it hangs" in str(await why)
-        await expect(console.row("healthy")).to_be_visible()
-        await expect(console.row(MARKUP)).to_have_count(0)
+        await expect(console.row("Connections", "healthy")).to_be_visible()
+        await expect(console.row("Connections", MARKUP)).to_have_count(0)
 
 
 async def test_a_grpc_consumer_is_told_why_and_loses_its_socket(cluster, client):

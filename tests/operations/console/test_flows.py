@@ -20,12 +20,14 @@ async def test_a_failed_job_is_found_redriven_and_completed(console, client):
     timeout, declined = "SMTP timeout", "Card declined"
     await fail_jobs(client, "invoices", {"job-1": timeout, "job-2": timeout, "job-3": declined})
 
+    # The console reports the result of a redrive only if it takes less than 4 s by this clock.
+    await console.page.add_init_script("performance.now = () => 0")
     await console.open("")
     problem = console.page.get_by_role("listitem").filter(has_text="3 dead letters in invoices")
     await console.follow("Review dead letters", problem)
-    await expect(console.row(timeout).get_by_role("cell").nth(2)).to_have_text("2")
+    await expect(console.row("Reasons", timeout).get_by_role("cell").nth(2)).to_have_text("2")
     await console.follow(timeout)
-    await console.row("job-2").get_by_role("link").click()
+    await console.row("Dead letters", "job-2").get_by_role("link").click()
     await expect(console.dialog).to_contain_text(re.compile(f"Why it failed{timeout}"))
     await console.press("Redrive", console.dialog)
     await console.submit("Redrive")
@@ -41,7 +43,7 @@ async def test_a_failed_job_is_found_redriven_and_completed(console, client):
     await expect(timeline.get_by_role("listitem")).to_contain_text([*steps, "Settled"])
 
     await console.open("dead-letters/invoices-failed")
-    await console.press("Redrive all", console.row(declined))
+    await console.press("Redrive all", console.row("Reasons", declined))
     await console.submit("Redrive")
     await console.shows("Redrove 1 dead letter")
     await console.follow(timeout)
@@ -50,7 +52,9 @@ async def test_a_failed_job_is_found_redriven_and_completed(console, client):
     await console.submit("Discard")
     await console.shows("No such dead letters")
     await console.follow("Operations")
-    await expect(console.row("invoices-failed").filter(has_text="Succeeded")).to_have_count(3)
+    await expect(
+        console.row("Operations", "invoices-failed").filter(has_text="Succeeded")
+    ).to_have_count(3)
 
 
 async def test_topics_and_subscriptions_are_created_edited_and_deleted(console, client):
@@ -58,10 +62,12 @@ async def test_topics_and_subscriptions_are_created_edited_and_deleted(console, 
     console.expect_error("status of 404")  # A poll can race with a deletion.
     await console.open("topics")
     await console.press("Create topic")
-    await console.submit("Create", {"Name": "shop/cart", "Retention time": "3600"})
-    await expect(console.dialog.get_by_role("alert")).to_contain_text("a duration with a unit")
-    await console.submit("Create", {"Retention time": "7 d", "Partitions": "5000"})
-    await expect(console.dialog.get_by_role("alert")).to_contain_text("partitions")
+    await console.submit(
+        "Create", {"Name": "shop/cart", "Retention time": "3600"}, refusal="a duration with a unit"
+    )
+    await console.submit(
+        "Create", {"Retention time": "7 d", "Partitions": "5000"}, refusal="partitions"
+    )
     await console.submit("Create", {"Partitions": "2"})
     await console.shows("2 partitions · 3 replicas · Dedicated · Retention 7 d")
     await console.press("Edit")
@@ -76,8 +82,10 @@ async def test_topics_and_subscriptions_are_created_edited_and_deleted(console, 
     await console.press("Edit")
     await console.submit("Save", {"First retry delay": "5 s"})
     await console.follow("Settings")
-    await expect(console.row("First retry delay")).to_contain_text("5 s")
-    await expect(console.row("Attempt limit").get_by_role("cell").nth(1)).to_have_text("4")
+    await expect(console.row("Settings", "First retry delay")).to_contain_text("5 s")
+    await expect(console.row("Settings", "Attempt limit").get_by_role("cell").nth(1)).to_have_text(
+        "4"
+    )
     await client.send("shop/cart", b"teapot")
     await console.press("Purge")
     await console.submit("Purge", {"Type checkout to confirm": "checkout"})
@@ -85,7 +93,7 @@ async def test_topics_and_subscriptions_are_created_edited_and_deleted(console, 
     await console.press("Seek")
     await console.submit("Seek", {"Type checkout to confirm": "checkout"})
     await console.follow("Unsettled records")
-    await expect(console.row("teapot")).to_contain_text("Waiting")
+    await expect(console.row("Unsettled records", "teapot")).to_contain_text("Waiting")
     await console.press("Delete")
     await console.submit("Delete", {"Type checkout to confirm": "checkout"})
     await console.shows("No subscriptions to show")
@@ -109,11 +117,10 @@ async def test_a_topic_is_compacted_and_gets_more_partitions(console, client):
     await console.press("Publish record")
     await console.dialog.get_by_label("Format").select_option("tombstone")
     await console.submit("Publish", {"Key": "ada"})
-    await expect(console.row("null")).to_contain_text("ada")
+    await expect(console.row("Records", "null")).to_contain_text("ada")
 
     await console.press("Add partitions")
-    await console.submit("Add", {"Partitions in total": "1"})
-    await expect(console.dialog.get_by_role("alert")).to_contain_text("Enter more than 1.")
+    await console.submit("Add", {"Partitions in total": "1"}, refusal="Enter more than 1.")
     await console.photograph("add-partitions")
     await console.submit("Add", {"Partitions in total": "3"})
     await console.shows("3 partitions · 3 replicas")
@@ -132,7 +139,7 @@ async def test_records_are_published_searched_and_shown_in_each_format(console, 
     await console.press("Publish record")
     value = '{"id":9007199254740993,"tags":["a:b"]}'
     await console.submit("Publish", {"Value": value, "Key": "k-1", "Headers": "source: a:b"})
-    await console.row("k-1").get_by_role("link").click()
+    await console.row("Records", "k-1").get_by_role("link").click()
     await console.page.reload()  # The link alone restores the open record.
     shown = console.dialog.get_by_label("Value", exact=True)
     await expect(shown).to_contain_text('"id": 9007199254740993')
@@ -142,7 +149,7 @@ async def test_records_are_published_searched_and_shown_in_each_format(console, 
     await console.press("Hex", console.dialog)
     await expect(shown).to_contain_text("00000000  7b 22 69 64")
     await console.page.keyboard.press("Escape")
-    await console.row("blob").get_by_role("link").click()
+    await console.row("Records", "blob").get_by_role("link").click()
     await expect(shown).to_contain_text("00 ff 10 62")
     await console.press("Close")
 
@@ -163,7 +170,7 @@ async def test_leases_are_released_and_consumers_disconnected(console, client):
     async with client.consumer("renders", "workers", name="gpu-7") as consumer:
         await anext(consumer)
         await console.open("subscriptions/renders/workers/consumers")
-        await console.follow("1", console.row("gpu-7"))
+        await console.follow("1", console.row("Sessions", "gpu-7"))
         await console.press("Release")
         await console.submit("Release")
         await console.shows("Released 1 record.")
@@ -180,18 +187,20 @@ async def test_a_record_is_cancelled_and_a_slow_redrive_stopped(console, client)
     for value in (b"unwanted", b"needed"):
         await client.send("exports", value)
     await console.open("subscriptions/exports/workers/records")
-    await console.press("Cancel", console.row("unwanted"))
+    await console.press("Cancel", console.row("Unsettled records", "unwanted"))
     await console.submit("Cancel record")
     await console.shows("Cancelled the record.")
     await expect(console.page.locator("tbody tr")).to_have_text([re.compile("needed")])
 
     await client.admin.redrive("exports-failed", records_per_s_max=1)
     await console.follow("Operations")
-    await expect(console.row("exports-failed")).to_contain_text(re.compile(r"Running\s*\d+ done"))
-    await console.press("Stop", console.row("exports-failed"))
+    await expect(console.row("Operations", "exports-failed")).to_contain_text(
+        re.compile(r"Running\s*\d+ done")
+    )
+    await console.press("Stop", console.row("Operations", "exports-failed"))
     await console.photograph("stop-operation")
     await console.submit("Stop operation")
-    await expect(console.row("exports-failed")).to_contain_text("Cancelled")
+    await expect(console.row("Operations", "exports-failed")).to_contain_text("Cancelled")
 
 
 async def test_a_leader_is_moved_and_a_node_drained_and_returned(console, client):
@@ -201,15 +210,15 @@ async def test_a_leader_is_moved_and_a_node_drained_and_returned(console, client
     target = await console.dialog.get_by_label("New leader").input_value()
     await console.submit("Move leader")
     await console.shows(f"Node {target} leads partition 0.")
-    await expect(console.row("Partition 0")).to_contain_text(f"Node {target}")
+    await expect(console.row("Partitions", "Partition 0")).to_contain_text(f"Node {target}")
 
     await console.open("nodes/3")
     await console.press("Drain")
     await console.submit("Drain")
     await console.follow("View progress")
-    await expect(console.row("Drain node")).to_contain_text("Running")
+    await expect(console.row("Operations", "Drain node")).to_contain_text("Running")
     await console.photograph("drain")
-    await console.follow("Node 3", console.row("Drain node"))
+    await console.follow("Node 3", console.row("Operations", "Drain node"))
     await console.shows("Draining")
     await console.press("Return to service")
     await console.submit("Return to service")
@@ -277,11 +286,12 @@ async def test_the_keyboard_reaches_a_topic_and_dialogs_return_the_focus(console
 async def test_the_overview_polls_as_the_benchmark_does_and_not_while_hidden(console):
     page = console.page
     await page.clock.install()
+    await page.add_init_script(_COUNT_OPEN_REQUESTS)
     await console.open("")
     await console.shows("All nodes")
     # Time then passes only between requests, so none is slow enough to delay the next.
     await page.clock.pause_at(await page.evaluate("Date.now() / 1000 + 3600"))
-    await page.evaluate(_COUNT_OPEN_REQUESTS)
+    await until_answered(page)
     await run_for(page, seconds=32)
     console.requests.clear()
     await run_for(page, seconds=30)
@@ -302,15 +312,18 @@ async def test_the_overview_polls_as_the_benchmark_does_and_not_while_hidden(con
 
 
 # A request counts as open until its body is read; the page sets its next timer in the same task.
-_COUNT_OPEN_REQUESTS = """() => {
+_COUNT_OPEN_REQUESTS = """{
   const original = fetch;
   window.openRequests = 0;
   window.fetch = async (url, options) => {
     window.openRequests++;
-    const response = await original(url, options);
-    const text = await response.text();
-    window.openRequests--;
-    return { ok: response.ok, status: response.status, text: async () => text };
+    try {
+      const response = await original(url, options);
+      const text = await response.text();
+      return { ok: response.ok, status: response.status, text: async () => text };
+    } finally {
+      window.openRequests--;
+    }
   };
 }"""
 _SET_HIDDEN = """(value) => {
@@ -322,8 +335,12 @@ _SET_HIDDEN = """(value) => {
 async def run_for(page, *, seconds):
     for _ in range(seconds):
         await page.clock.run_for(1000)
-        while await page.evaluate("window.openRequests"):  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+        await until_answered(page)
+
+
+async def until_answered(page):
+    while await page.evaluate("window.openRequests"):  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
 
 
 async def test_missing_libraries_are_explained(console):
@@ -344,13 +361,13 @@ async def test_the_console_is_useful_while_a_node_is_down(console, client, clust
     await console.shows("under-replicated partition")
     await console.photograph("node-down")
     await console.open("topics/survivor/partitions")
-    await expect(console.row("3 down")).to_have_count(3)
+    await expect(console.row("Partitions", "3 down")).to_have_count(3)
     await console.follow("Records")
     await console.shows("still here")
     await cluster.restart(3)
 
     await console.open("nodes")
-    await expect(console.row("Active")).to_have_count(3)
+    await expect(console.row("Nodes", "Active")).to_have_count(3)
     cluster.kill(1)
     banner = console.page.get_by_role("alert").filter(has_text="which serves this console")
     await expect(banner).to_contain_text(f"node 2 (clients at {cluster.nodes[2].client_endpoint})")

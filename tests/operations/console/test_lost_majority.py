@@ -26,7 +26,7 @@ async def test_figures_without_a_leader_are_unknown(console, client, cluster):
     await console.photograph("majority-lost")
     for view in ("Topics", "Subscriptions", "Queues"):
         await console.follow(view)
-        table = console.page.get_by_role("table", name=view)
+        table = console.table(view)
         await expect(table).to_contain_text("Unknown")
         await expect(table).not_to_contain_text("0 B")
     await console.follow("mail:outbound")

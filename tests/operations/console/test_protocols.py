@@ -39,9 +39,11 @@ async def test_the_listeners_and_their_activity_are_shown(console, cluster):
     async with asyncio.TaskGroup() as tasks:
         load = tasks.create_task(keep_sending(node.sqs_url))
         await console.open("protocols")
-        await expect(console.row("Node 1")).to_contain_text(node.settings["sqs_listen"])
-        for counted in ("SendMessage", "QueueDoesNotExist"):
-            await expect(console.row(counted)).to_contain_text(re.compile(r"[1-9].*/s"))
+        await expect(console.row("Listeners", "Node 1")).to_contain_text(
+            node.settings["sqs_listen"]
+        )
+        for table, counted in (("Operations", "SendMessage"), ("Codes", "QueueDoesNotExist")):
+            await expect(console.row(table, counted)).to_contain_text(re.compile(r"[1-9].*/s"))
         await console.photograph("protocols")
         load.cancel()
     await console.follow("Node 1", console.main)
@@ -69,7 +71,7 @@ async def test_an_access_key_is_shown_once_and_can_be_revoked(console, client):
     shown = dict(re.findall(r"(\w+)=(\S+)", await console.page.locator("dialog pre").inner_text()))
     await console.photograph("access-key")
     await console.press("Done")
-    await expect(console.row(shown["AWS_ACCESS_KEY_ID"])).to_contain_text("Access key")
+    await expect(console.row("Tokens", shown["AWS_ACCESS_KEY_ID"])).to_contain_text("Access key")
     assert shown["AWS_SECRET_ACCESS_KEY"] not in await console.page.content()
     await console.press("Revoke")
     await console.submit("Revoke")

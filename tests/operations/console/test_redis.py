@@ -14,7 +14,7 @@ async def cluster():
 
 
 async def test_a_consumer_is_present_until_it_disconnects(console, cluster):
-    session = console.row("worker-7").last
+    session = console.row("Sessions", "worker-7")
     async with Redis.from_url(cluster.nodes[1].redis_url) as redis:
         await redis.xgroup_create("jobs", "workers", mkstream=True)
         for number in range(2):
@@ -25,4 +25,6 @@ async def test_a_consumer_is_present_until_it_disconnects(console, cluster):
         await expect(console.main).not_to_contain_text("Disconnected")
     await expect(session).to_contain_text("Not reading")
     await console.open("")
-    await expect(console.row("workers on jobs")).to_contain_text("Polled")  # It is not "Active".
+    await expect(console.row("Largest backlogs", "workers on jobs")).to_contain_text(
+        "Polled"
+    )  # It is not "Active".

@@ -6,6 +6,7 @@ from playwright.async_api import expect
 
 from node.local_cluster import LocalCluster
 from tests.integration.command import quorumq
+from tests.integration.watching import until_none
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -27,6 +28,11 @@ async def test_routed_letters_are_listed_explained_and_redriven(console, cluster
             await client.send(name, b"job-%d" % number)
     pulled = await client.pull("jobs", "queue", 3)
     await client.settle([one.receipt for one in pulled], "dead_letter", reason="rejected")
+
+    async def unparked():
+        return 3 - (await routing.get_queue("parked")).ready_messages
+
+    await until_none(unparked)
     (first,) = await client.pull("parked", "queue", 1, wait_ms=20_000)
     await client.settle([first.receipt], "ack")
 
@@ -36,7 +42,9 @@ async def test_routed_letters_are_listed_explained_and_redriven(console, cluster
         ("default/jobs", "rejected", "job-2"),
     ]
     await console.open("dead-letters")
-    await expect(console.row("parked")).to_contain_text("A dead-letter exchange2")
+    await expect(console.row("Dead-letter topics", "parked")).to_contain_text(
+        "A dead-letter exchange2"
+    )
     await console.shows("Expired or delayed")
     await console.follow("parked", console.main)
     await console.follow("rejected", console.main)

@@ -30,7 +30,7 @@ async def cluster():
 
 async def publish(console, routing_key):
     await console.follow("Routing")
-    await console.press("Publish", console.row("orders"))
+    await console.press("Publish", console.row("Exchanges", "orders"))
     await console.submit("Publish", {"Routing key": routing_key, "Body": "teapot"})
 
 
@@ -39,7 +39,7 @@ async def test_a_message_follows_the_topology_that_was_created(console, client, 
     await console.press("Create exchange")
     await console.dialog.get_by_label("Type").select_option("EXCHANGE_TYPE_TOPIC")
     await console.submit("Create", {"Name": "orders"})
-    await expect(console.row("orders")).to_contain_text("Topic")
+    await expect(console.row("Exchanges", "orders")).to_contain_text("Topic")
     await console.photograph("routing-exchanges")
     await console.follow("Queues")
     await console.press("Create queue")
@@ -48,7 +48,7 @@ async def test_a_message_follows_the_topology_that_was_created(console, client, 
     await console.follow("Bindings")
     await console.press("Create binding")
     await console.submit("Create", {"From exchange": "orders", "Routing key": "order.*"})
-    await expect(console.row(QUEUE)).to_contain_text("order.*")
+    await expect(console.row("Bindings", QUEUE)).to_contain_text("order.*")
     await console.photograph("routing-bindings")
 
     await publish(console, "refund")
@@ -65,21 +65,22 @@ async def test_a_message_follows_the_topology_that_was_created(console, client, 
     assert (await client.routing.get_queue(QUEUE)).ready_messages == 1
 
     await console.follow("Bindings")
-    await console.press("Delete", console.row(QUEUE))
+    await console.press("Delete", console.row("Bindings", QUEUE))
     await console.submit("Delete")
     await console.shows("No bindings")
+    console.expect_error("status of 404")  # A poll can race with the deletion.
     await console.press("Delete", console.main)
     await console.submit("Delete", {f"Type {QUEUE} to confirm": QUEUE})
     await console.shows("No queues to show")
     await console.follow("Routing")
-    await console.press("Delete", console.row("orders"))
+    await console.press("Delete", console.row("Exchanges", "orders"))
     await console.submit("Delete", {"Type orders to confirm": "orders"})
-    await expect(console.row("orders")).to_have_count(0)
+    await expect(console.row("Exchanges", "orders")).to_have_count(0)
     assert await client.routing.list_queues() == []
 
     await console.open("protocols")
     await console.shows("AMQP")
-    await expect(console.row("Node 1")).to_contain_text(cluster.nodes[1].amqp_endpoint)
+    await expect(console.row("Listeners", "Node 1")).to_contain_text(cluster.nodes[1].amqp_endpoint)
 
 
 async def jump(console, text, kind):
@@ -99,11 +100,11 @@ async def test_queues_keep_their_names_and_their_figures_in_view(console, client
 
     await console.open("overview")
     await console.shows(f"{LONG} has no consumers")
-    await expect(console.row("mail:outbound")).to_contain_text("Polled")
+    await expect(console.row("Largest backlogs", "mail:outbound")).to_contain_text("Polled")
     await expect(console.main).not_to_contain_text("mail:outbound has no consumers")
     for view in ("Topics", "Subscriptions", "Queues"):
         await console.follow(view)
-        table = console.page.get_by_role("table", name=view)
+        table = console.table(view)
         await expect(table).to_contain_text(LONG)
         await expect(console.main).not_to_contain_text(ESCAPED)
         await expect(table.get_by_role("columnheader").last).to_be_in_viewport(ratio=0.9)
@@ -112,14 +113,15 @@ async def test_queues_keep_their_names_and_their_figures_in_view(console, client
     await jump(console, "amq.topic", "Exchange")
     await console.shows("From amq.topic")
     await console.follow("Overview")
-    await console.follow(LONG, console.main)
+    await console.follow(LONG, console.table("Largest backlogs"))
     await expect(console.page.get_by_role("heading", level=1)).to_have_text(LONG)
     await console.follow("Messages")
     await console.main.get_by_label("Start").select_option("offset")
     await console.main.get_by_label("Offset").fill("1")
     await console.press("Show")
-    await expect(console.row("0:")).to_have_text([re.compile("second")])
-    await console.follow("Trace", console.row("second"))
+    await console.until_routed()
+    await expect(console.row("Unsettled records", "0:")).to_have_text([re.compile("second")])
+    await console.follow("Trace", console.row("Unsettled records", "second"))
     await console.main.get_by_label("Topic").fill("mail:outbound")
     await console.press("Trace")
     await console.shows("mail:outbound 0:1")
@@ -142,13 +144,13 @@ async def test_a_consumer_group_is_found_and_moved_to_an_offset(console, client,
 
     await asyncio.to_thread(commit)
     await console.open("groups")
-    await expect(console.row(name).get_by_role("cell").nth(1)).to_have_text("4")
+    await expect(console.row("Consumer groups", name).get_by_role("cell").nth(1)).to_have_text("4")
     await console.photograph("groups")
     await jump(console, name, "Consumer group")
     await console.press("Seek")
     await console.dialog.get_by_label("Move to").select_option("offset")
     await console.submit("Seek", {"Offset": "3", f"Type {name} to confirm": name})
-    await expect(console.row("invoices").get_by_role("cell").nth(2)).to_have_text("2")
+    await expect(console.row("Partitions", "invoices").get_by_role("cell").nth(2)).to_have_text("2")
     await console.photograph("group")
     assert (await client.admin.describe_consumer_group(name)).group.lag_records == 2
 
@@ -163,12 +165,12 @@ async def test_a_share_group_shows_what_its_member_holds(console, client, cluste
         while not await asyncio.to_thread(member.poll, 1):
             pass
         await console.open("groups/resizers")
-        await expect(console.row("resizer-1")).to_contain_text("images: 0")
+        await expect(console.row("Members", "resizer-1")).to_contain_text("images: 0")
         await console.photograph("share-group")
         await console.follow("Unsettled records")
         await console.shows("teapot.png")
         await console.open("subscriptions/images/resizers/consumers")
-        sessions = console.page.get_by_role("table", name="Sessions")
+        sessions = console.table("Sessions")
         await expect(sessions).to_contain_text("resizer-1")
         await expect(sessions).not_to_contain_text("Disconnected")
         await console.photograph("share-sessions")

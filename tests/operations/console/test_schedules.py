@@ -11,8 +11,8 @@ async def test_the_console_shows_and_ends_a_blocked_schedule(console, client):
         b"run", queue="reports", schedule_id=MARKUP, period_ms=200
     )
     await console.open("schedules")
-    await expect(console.row(MARKUP)).to_contain_text("Blocked")
-    await expect(console.row(MARKUP)).to_contain_text("every 200")
+    await expect(console.row("Schedules", MARKUP)).to_contain_text("Blocked")
+    await expect(console.row("Schedules", MARKUP)).to_contain_text("every 200")
     await console.photograph("schedules")
     await console.press("End")
     await console.submit("End schedule")

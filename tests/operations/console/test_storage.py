@@ -23,7 +23,7 @@ async def test_a_topic_is_tiered_under_a_transfer_limit(console, client):
     for _ in range(20):
         await client.send("events", os.urandom(500_000))
     await console.open("nodes")
-    await expect(console.row("Node 1")).to_contain_text("Encrypted")
+    await expect(console.row("Nodes", "Node 1")).to_contain_text("Encrypted")
     await console.press("Limit transfers")
     await console.submit("Save", {"Size per second": "64 KiB"})
     await console.shows("Saved the limit")
@@ -34,7 +34,7 @@ async def test_a_topic_is_tiered_under_a_transfer_limit(console, client):
     await console.submit("Save", {"Local retention size": "1 MiB"})
     await console.shows("local 1 MiB")
     await console.open("nodes")
-    await expect(console.row("Uploads")).to_contain_text("64 KiB/s")
+    await expect(console.row("Transfers", "Uploads")).to_contain_text("64 KiB/s")
     await console.photograph("transfers")
     await console.press("Limit transfers")
     await console.submit("Save", {"Size per second": "0"})

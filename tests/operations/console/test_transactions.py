@@ -23,10 +23,10 @@ async def stall(client, queue, name=None):
 async def test_the_console_leads_from_a_queue_to_its_transaction(console, client):
     tx = await stall(client, "mail", MARKUP)
     await console.open("transactions")
-    await expect(console.row(tx.id)).to_contain_text(MARKUP)
+    await expect(console.row("Transactions", tx.id)).to_contain_text(MARKUP)
     await console.photograph("transactions")
     await console.open("topics/mail/partitions")
-    await expect(console.row("Partition 0")).to_contain_text(f"From 0 by {tx.id}")
+    await expect(console.row("Partitions", "Partition 0")).to_contain_text(f"From 0 by {tx.id}")
     await console.shows("keep 2 records from consumers")
     await console.photograph("withheld-topic")
     await console.open("trace?topic=mail&position=0:1")
@@ -36,8 +36,9 @@ async def test_the_console_leads_from_a_queue_to_its_transaction(console, client
     await console.shows(f"Transaction {tx.id} has held back partition 0")
     await console.photograph("withheld-queue")
     await console.follow(tx.id)
-    await expect(console.row("mail")).to_be_visible()
+    await expect(console.row("Partitions", "mail")).to_be_visible()
     await console.photograph("transaction")
+    console.expect_error("404.*DescribeTransaction")  # A poll can race with the abort.
     await console.press("Abort")
     await console.submit("Abort transaction")
     await console.shows("No open transactions")

@@ -26,9 +26,9 @@ async def cluster():
 async def test_a_worker_that_is_down_is_named_with_its_node(console, client, cluster):
     await client.admin.create_topic("orders", partitions=6, replication_factor=2)
     await console.open("connections")
-    await expect(console.row("quorumq console").first).to_contain_text("HTTP")
+    await expect(console.row("Connections", "quorumq console").first).to_contain_text("HTTP")
     await console.open("nodes/2")
-    table = console.page.get_by_role("table", name="Workers")
+    table = console.table("Workers")
     await expect(table.get_by_role("row").filter(has_text="Active")).to_have_count(3)
     await table.scroll_into_view_if_needed()
     await console.photograph("workers")
