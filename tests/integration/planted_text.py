@@ -173,7 +173,7 @@ def found_in(
     it. Files may come and go meanwhile."""
     found = {}
     secrets = {one for one in secrets if not one.startswith(_MARK)}
-    for path in set(folder.rglob("*")) - set(omitted):
+    for path in set(_paths(folder)) - set(omitted):
         with suppress(FileNotFoundError):
             for data in _contents(path, folder):
                 hits = _PLANTED.findall(data) if _MARK in data else []
@@ -184,9 +184,16 @@ def found_in(
 
 
 def table_keys(folder: Path) -> Iterator[bytes]:
-    for path in folder.rglob("*.sst"):
-        with suppress(FileNotFoundError):
-            yield from (row.key for row in Table(path, Damage()).versions())
+    for path in _paths(folder):
+        if path.suffix == ".sst":
+            with suppress(FileNotFoundError):
+                yield from (row.key for row in Table(path, Damage()).versions())
+
+
+def _paths(folder: Path) -> Iterator[Path]:
+    """Unlike `rglob`, this skips a directory that is deleted meanwhile."""
+    for parent, directories, files in os.walk(folder):
+        yield from (Path(parent, name) for name in (*directories, *files))
 
 
 def _contents(path: Path, folder: Path) -> Iterator[bytes]:

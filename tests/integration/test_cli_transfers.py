@@ -38,8 +38,9 @@ async def test_a_move_shows_its_progress_and_ends_when_the_limit_is_lifted():
         moving = await begun(cluster, "cluster", "move-replica", "t", "0", *nodes)
         try:
             async with asyncio.timeout(60):
-                line = await anext(one async for one in moving.stderr if b"copied" in one)
-                assert re.match(rb"copied .* of 5\.\d MiB at .* KiB/s, .* remaining", line)
+                # The first reports may have no rate yet.
+                report = re.compile(rb"copied .* of 5\.\d MiB at .* KiB/s, .* remaining")
+                await anext(line async for line in moving.stderr if report.match(line))
                 shown = (await quorumq(cluster, "cluster", "throttle")).out
                 assert re.search(rf"{target} +catch-up +\S*t 0 .* 5\.\d MiB", shown)
                 assert "1 running" in (await quorumq(cluster, "cluster", "status")).out

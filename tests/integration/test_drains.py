@@ -207,7 +207,7 @@ async def test_a_full_queue_drops_and_reorders_nothing(old, new, name, limit):
     mirror = await drains.problem(new.client, name, "is full")
     assert (mirror.state, await drains.length(new.client, name)) == (MIRROR_STATE_DRAINING, 7)
     assert 13 <= mirror.lag_records <= 20
-    assert mirror.lag_ms > 0
+    await drains.mirror_when(new.client, name, lambda one: one.lag_ms > 0)
     assert await asyncio.to_thread(bodies, new, name, 20) == numbered(20)
     assert [await drains.length(new.client, one) for one in (name, dead)] == [0, 0]
     await new.client.mirrors.resume_mirror(name)
@@ -222,7 +222,11 @@ async def test_an_oversized_message_stays_at_the_source_with_its_successors(old,
     await create(new, old, "amqp", name)
 
     await drains.problem(new.client, name, "stays at the source")
-    assert [await drains.length(one.client, name) for one in (new, old)] == [5, 6]
+
+    async def is_divided():  # The source does not confirm acknowledgements.
+        return [await drains.length(one.client, name) for one in (new, old)] == [5, 6]
+
+    await drains.eventually(is_divided)
     await new.client.admin.alter_topic(name, record_bytes_max=10_000)
     await new.client.mirrors.resume_mirror(name)
     await drains.reaches(new.client, name, len(sent))

@@ -1,5 +1,8 @@
 """A real node turns encryption on, rotates its key, refuses wrong ones and salvages its data."""
 
+import os
+from contextlib import suppress
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -27,8 +30,14 @@ async def until_encrypted(client, key):
 
 
 def files_with_secret(directory):
-    files = (one for one in directory.rglob("*") if one.is_file())
-    return [one for one in files if SECRET.encode() in one.read_bytes()]
+    """A running node may delete files meanwhile."""
+    found = []
+    for parent, _, names in os.walk(directory):
+        for path in (Path(parent, name) for name in names):
+            with suppress(FileNotFoundError):
+                if path.is_file() and SECRET.encode() in path.read_bytes():
+                    found.append(path)
+    return found
 
 
 async def check_refused(node, error, words):

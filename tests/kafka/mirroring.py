@@ -67,7 +67,10 @@ def group_offsets(kafka: ConfluentClients, group: str) -> dict[tuple[str, int], 
 
 
 async def mirror_when(
-    client: Client, name: str, is_ready: Callable[[pb.Mirror], object], patience_s: float = 30
+    client: Client,
+    name: str,
+    is_ready: Callable[[pb.Mirror], object],
+    patience_s: float = PATIENCE_S,
 ) -> pb.Mirror:
     deadline = asyncio.get_running_loop().time() + patience_s
     while not is_ready(mirror := await client.mirrors.get_mirror(name)):
@@ -169,7 +172,8 @@ async def move_share_groups(source: str, target: str, here: Client, name: str) -
             await here.mirrors.create_mirror(name, f"kafka://{source}", **how)
             await here.mirrors.promote_mirror(name)
             await mirror_when(here, name, has_problem(f"{done} have active members"))
-        await mirror_when(here, name, is_promoted, 60)
+        # A member whose leave was lost to a move of its coordinator expires after 45 s.
+        await mirror_when(here, name, is_promoted, 75)
 
         assert group_configs(copy, done) == group_configs(copy, busy) == configs
         queues = await here.admin.list_subscriptions(name)

@@ -14,9 +14,15 @@ from tests.kafka.wire import WireConnection
 
 @pytest.fixture
 def group(cluster, name):
-    """Has a short heartbeat interval, since each step of a rebalance waits for a heartbeat."""
-    config = {"name": "consumer.heartbeat.interval.ms", "config_operation": 0, "value": "200"}
-    resource = {"resource_type": 32, "resource_name": name, "configs": [config]}
+    """Has a short heartbeat interval, since each step of a rebalance waits for a heartbeat.
+
+    Clients do not repeat a leave, which is lost if the coordinator has just moved. The member must
+    then expire within the tests' patience."""
+    configs = [
+        {"name": f"consumer.{key}.ms", "config_operation": 0, "value": value}
+        for key, value in (("heartbeat.interval", "200"), ("session.timeout", "20000"))
+    ]
+    resource = {"resource_type": 32, "resource_name": name, "configs": configs}
     with WireConnection(cluster.nodes[1].kafka_endpoint) as connection:
         response = connection.call("IncrementalAlterConfigs", 1, resources=[resource])
     assert response.responses[0].error_code == 0

@@ -21,6 +21,7 @@ def rows(shown: str, group: str) -> list[list[str]]:
     return [row[1:] for row in map(str.split, shown.splitlines()) if row[:1] == [group]]
 
 
+@pytest.mark.timeout(300)
 def test_a_share_group_is_configured_described_reset_and_deleted(run, name) -> None:
     def offsets() -> list[list[str]]:
         return [row[-2:] for row in rows(groups("--describe"), name)]
@@ -36,6 +37,8 @@ def test_a_share_group_is_configured_described_reset_and_deleted(run, name) -> N
     run("console-producer", f"--topic {name}", "a\nb\nc\n")
     read = f"--topic {name} --group {name} --max-messages 3"
     assert run("console-share-consumer", read) == "a\nb\nc\n"
+    # The leave is lost if the coordinator has just moved, and the member then expires after 45 s.
+    until(lambda: rows(run("share-groups", "--list --state Empty"), name), patience_s=75)
     assert offsets() == [["3", "0"]]
     assert rows(run("groups", "--list --share"), name) == [["Share", "share"]]
     groups(f"--topic {name} --reset-offsets --to-earliest --execute")

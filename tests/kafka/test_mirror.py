@@ -106,6 +106,7 @@ async def test_a_group_resumes_where_it_stopped(cluster, kafka, here, copy, name
     assert values(receive(resumed, 34)) == [*numbers(8, 20), *numbers(0, 20), b"last", b"new"]
 
 
+@pytest.mark.timeout(300)
 async def test_share_groups_resume_with_their_configs(cluster, destination, here, name) -> None:
     addresses = cluster.kafka_bootstrap, destination.kafka_bootstrap
     assert await move_share_groups(*addresses, here, name) == list(range(20, 31))

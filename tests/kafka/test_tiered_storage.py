@@ -33,4 +33,4 @@ def test_the_tools_tier_a_topic_and_find_its_parts(java, bootstrap) -> None:
     off = "--alter --add-config remote.storage.enable=false"
     assert "delete.on.disable" in java.attempt("configs", bootstrap, f"--topic t {off}").errors
     run("configs", f"{off},remote.log.delete.on.disable=true")
-    assert [offset(which) for which in ("earliest", "latest-tiered")] == ["2", ""]
+    until(lambda: [offset(which) for which in ("earliest", "latest-tiered")] == ["2", ""])

@@ -69,7 +69,7 @@ def test_mosquitto_tools(cluster, name, version):
     run("mosquitto_sub", 1, *session, "-E")
     run("mosquitto_pub", 2, "-q", "2", "-t", f"{name}/stored", "-l", text="a\nb\nc\n")
     assert run("mosquitto_sub", 3, *session, "-C", "3") == "a\nb\nc\n"
-    run("mosquitto_pub", 1, "-r", "-t", f"{name}/state", "-m", "on")
+    run("mosquitto_pub", 1, "-q", "1", "-r", "-t", f"{name}/state", "-m", "on")
     shown = run("mosquitto_sub", 2, "-t", f"{name}/+", "-v", "-C", "1", "-W", "60")
     assert shown == f"{name}/state on\n"
 

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from tests.integration.watching import until_none
 
-def test_a_session_its_backlog_and_its_will_survive_their_node(cluster, device, name):
+
+async def test_a_session_its_backlog_and_its_will_survive_their_node(cluster, client, device, name):
+    async def is_unretained():
+        return not await client.mqtt.list_retained(f"{name}/status")
+
     urls = [node.mqtt_url for node in cluster.nodes.values()]
     will = {"topic": f"{name}/status", "payload": "offline", "qos": 1, "retain": True}
     watcher = device(urls[2], f"{name}-watcher", persistent=True)
@@ -19,5 +24,6 @@ def test_a_session_its_backlog_and_its_will_survive_their_node(cluster, device, 
     assert resumed.is_present
     assert resumed.payloads(len(payloads)) == payloads
     assert watcher.payloads(1) == [b"offline"]
+    await until_none(is_unretained)  # The retained copy is stored beside the watcher's.
     resumed.subscribe(f"{name}/status")
     assert [(one.payload, one.retain) for one in resumed.take()] == [(b"offline", True)]

@@ -43,7 +43,10 @@ public final class PahoScenarios {
     first.disconnect();
 
     MqttClient publisher = new MqttClient(urls[1], name + "-publisher", new MemoryPersistence());
-    publisher.connect();
+    // Paho frees a message's slot on another thread, possibly after publish has returned.
+    MqttConnectOptions roomy = new MqttConnectOptions();
+    roomy.setMaxInflight(MESSAGES);
+    publisher.connect(roomy);
     for (int number = 0; number < MESSAGES; number++) {
       publisher.publish(name + "/" + number, bytes("missed"), 1 + number / (MESSAGES / 2), false);
     }
