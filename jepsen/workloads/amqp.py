@@ -60,6 +60,7 @@ class AmqpWorkload(Workload):
 
     actions = ("admin",)  # The clients declare their topology.
     client = "pika"
+    milestones = frozenset({"amqp-publish", "amqp-ack", "amqp-reject"})
 
     def __init__(
         self, cluster: TestedCluster, recorder: Recorder, random: Random, options: WorkloadOptions
@@ -130,6 +131,7 @@ class AmqpWorkload(Workload):
             self._record(process, kind, function, asked, str(error))
             raise
         self._record(process, "ok", function, asked)
+        self.achieved.add(function)
 
     async def _publish(self, process: int, link: AmqpLink) -> None:
         is_transactional = self.random.random() < TRANSACTIONAL

@@ -67,6 +67,8 @@ class BankWorkload(Workload):
     The sites of one bank share the `serials` of its records.
     """
 
+    milestones = frozenset({ORDERS, CLEARING})  # A transaction has consumed from each.
+
     def __init__(
         self,
         cluster: TestedCluster,
@@ -152,6 +154,7 @@ class BankWorkload(Workload):
 
         try:
             await self.operate(process, "transact", value, transact)
+            self.achieved.update(topic for topic, _ in inputs)
         except NotDone as error:
             if plan is Plan.ABANDON or "PRODUCER_FENCED" in str(error):
                 raise

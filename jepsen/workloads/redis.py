@@ -48,6 +48,7 @@ class RedisWorkload(Workload):
 
     actions = ("admin",)  # The clients create their streams and groups.
     client = "redis-py"
+    milestones = frozenset({"redis-add", "redis-ack", "a won claim"})
 
     def __init__(
         self, cluster: TestedCluster, recorder: Recorder, random: Random, options: WorkloadOptions
@@ -125,6 +126,7 @@ class RedisWorkload(Workload):
             self.recorder.write(process, kind, function, asked, str(error))
             raise
         self.recorder.write(process, "ok", function, asked)
+        self.achieved.add(function)
 
     async def _add(self, stream: str, process: int, link: RedisLink) -> None:
         async for _ in self._turns(WRITERS / ADD_SHARE):
@@ -203,6 +205,8 @@ class RedisWorkload(Workload):
             else:
                 reply = (await link.call("XAUTOCLAIM", *claim, ids[0]))[1]
             won = op["entries"] = entries_of(reply)
+        if won:
+            self.achieved.add("a won claim")
         done = [entry_id for entry_id, _ in won if self.random.random() >= KEPT]
         await self._acknowledge(stream, process, link, done)
 

@@ -61,6 +61,7 @@ class SqsWorkload(Workload):
 
     actions = ("admin",)  # The clients create their queues.
     client = "boto3"
+    milestones = frozenset(QUEUES)  # Messages have been deleted from each.
 
     def __init__(
         self, cluster: TestedCluster, recorder: Recorder, random: Random, options: WorkloadOptions
@@ -153,6 +154,8 @@ class SqsWorkload(Workload):
             gives_up = receipts and draw < ABANDONED + RELEASED
             done = self.random.randrange(len(receipts)) if gives_up else len(receipts)
             is_deleted = await self._settle(process, "sqs-delete", queue, dict(receipts[:done]))
+            if is_deleted and done:
+                self.achieved.add(queue)
             if is_deleted and draw < RELEASED:
                 await self._settle(process, "sqs-release", queue, dict(receipts[done:]))
 

@@ -43,6 +43,9 @@ class StompWorkload(Workload):
 
     actions = ("admin",)  # Destinations are created on first use.
     client = "STOMP 1.2"
+    milestones = frozenset(
+        {("stomp-send", None), ("stomp-send", ABORT), ("stomp-ack", None), ("stomp-ack", COMMIT)}
+    )
 
     def __init__(
         self, cluster: TestedCluster, recorder: Recorder, random: Random, options: WorkloadOptions
@@ -118,6 +121,7 @@ class StompWorkload(Workload):
             record("info", str(error))
             raise
         record("ok")
+        self.achieved.add((function, asked.get("ending")))
 
     async def _send(self, process: int, link: StompLink) -> None:
         ends_at, endings = monotonic() + self.random.uniform(*LIFE_S), next(self._endings)

@@ -58,6 +58,9 @@ class Workload(ABC):
     # Node settings that it needs, unless `--set` overrides them, and settings of its topics.
     node_settings: ClassVar[Mapping[str, object]] = {}
     topic_settings: ClassVar[Mapping[str, Any]] = {}
+    # What must be in `achieved` before the first fault. The checkers give no verdict without it,
+    # and on a slow machine the faults of a short run may leave no time for it.
+    milestones: ClassVar[frozenset[object]] = frozenset()
 
     def __init__(
         self,
@@ -72,6 +75,7 @@ class Workload(ABC):
         self.options = replace(options, client=self.client or options.client)
         self.partitions = options.partitions
         self.stopping = False
+        self.achieved: set[object] = set()
         for node in cluster.nodes.values():
             node.settings = {**self.node_settings, **node.settings}
         if self.client == KAFKA:
@@ -85,8 +89,10 @@ class Workload(ABC):
     async def run(self) -> None:
         """Until `stop`, and until every operation has its end."""
 
-    async def wait_until_working(self) -> None:  # noqa: B027, most clients work at once
+    async def wait_until_working(self) -> None:
         """Returns when `run` has made enough progress for the first fault to disturb it."""
+        while not self.milestones <= self.achieved:  # noqa: ASYNC110
+            await asyncio.sleep(_AGAIN_S)
 
     @abstractmethod
     async def finish(self) -> None:
