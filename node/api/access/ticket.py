@@ -43,6 +43,7 @@ class Ticket:
         return self
 
     def __exit__(self, *_exception: object) -> None:
+        self.on_revoked = None  # It usually refers to this ticket.
         if self._on_exit is not None:
             self._on_exit(self)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 from cluster.tasks import TaskGroupClosing
@@ -34,6 +34,12 @@ def _refusal(loss: Loss) -> RequestRefused:
     if loss is Loss.TAKEN_OVER:
         return RequestRefused("SESSION_REPLACED", "another connection has the same client id")
     return RequestRefused("NO_LEADER", "this node has lost contact with the cluster")
+
+
+def _check_held(claim: Claim) -> None:
+    """After a pause of the process, input may precede the timer that ends the claim."""
+    if not claim.is_held:
+        raise _refusal(claim.loss)
 
 
 def _owner(principal: Principal) -> str:
@@ -76,14 +82,13 @@ class MqttClient:
         self._will_delay_s = request.will.delay_s if request.will else 0
         self._outbox = Outbox(receiver, access, request.receive_max, parts)
         self._session: PersistentSession | None = None
-        self._loss = Loss.CUT_OFF
 
     async def open(self, request: ConnectRequest) -> None:
-        parts, access, will = self._parts, self._access, request.will
+        parts, access, will, lose = self._parts, self._access, request.will, self._receiver.lose
         self._claim = await parts.owners.claim(
             access.namespace,
             self.client_id,
-            self._on_lost,
+            lambda loss: lose(_refusal(loss)),
             clean_start=request.clean_start,
             will=stored_will(will.message, will.ttl_ms) if will else b"",
             will_delay_ms=min(self._will_delay_s, self.expiry_s) * 1000,
@@ -122,21 +127,16 @@ class MqttClient:
 
     def _new_subscriptions(self) -> Subscriptions:
         session, lose = self._session, self._receiver.lose
-        fence = ChangeFence(self.check_held, 0 if session is None else session.doubtful_epoch)
+        doubtful_epoch = 0 if session is None else session.doubtful_epoch
+        fence = ChangeFence(partial(_check_held, self._claim), doubtful_epoch)
         return Subscriptions(self._parts, self._access, self._outbox, session, fence, lose)
 
     def renew(self, context: RequestContext) -> None:
         """Continues with newer credentials of the same user."""
         self._access.renew(context)
 
-    def _on_lost(self, loss: Loss) -> None:
-        self._loss = loss
-        self._receiver.lose(_refusal(loss))
-
     def check_held(self) -> None:
-        """After a pause of the process, input may precede the timer that ends the claim."""
-        if not self._claim.is_held:
-            raise _refusal(self._loss)
+        _check_held(self._claim)
 
     # --- messages from the client
 

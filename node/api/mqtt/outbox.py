@@ -215,7 +215,7 @@ class Outbox:
 
     def close(self) -> None:
         """Drops what is waiting, and returns the messages of shares to the other members."""
-        self._is_closed = True
+        self._is_closed, self.on_room = True, None
         if self._pause is not None:
             self._pause.cancel()
         receipts: dict[ShareMember, list[Any]] = {}

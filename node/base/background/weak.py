@@ -1,7 +1,7 @@
 """Lets a part call back its owner without forming a reference cycle.
 
 A node collects its old objects very rarely (node/store/replica/collector.py). What it creates for
-each of a million queues must therefore be freed by reference counting.
+each of a million queues or connections must therefore be freed by reference counting.
 """
 
 from __future__ import annotations
@@ -24,3 +24,7 @@ def weakly(method: Callable[P, None]) -> Callable[P, None]:
             function(alive, *args, **kwargs)
 
     return call
+
+
+def ignore(*_arguments: object) -> None:
+    """Replaces a callback that is no longer needed."""

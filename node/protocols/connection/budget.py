@@ -27,6 +27,19 @@ class BudgetedConnection(Requester, Protocol):
         """Continues to send, because the connection has become writable."""
 
 
+class _ReleasedConnection:
+    """Takes the place of a released connection in its parts, which may still get late calls."""
+
+    account = ""
+
+    def abort(self, why: str) -> None: ...
+    def advance(self) -> None: ...
+    def resume_output(self) -> None: ...
+
+
+RELEASED: BudgetedConnection = _ReleasedConnection()
+
+
 class MemoryBudget:
     """Counts input and output, and evicts the clients that keep memory from others.
 

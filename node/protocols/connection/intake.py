@@ -6,7 +6,7 @@ import asyncio
 from typing import Protocol
 
 from node.base.work.runners import InputTurns
-from node.protocols.connection.budget import BudgetedConnection, MemoryBudget
+from node.protocols.connection.budget import RELEASED, BudgetedConnection, MemoryBudget
 from node.protocols.connection.reservations import LARGE_BODY_BYTES
 
 # Reading pauses while the commands that wait to be executed exceed this size.
@@ -126,6 +126,9 @@ class Intake:
     def stop_counting(self) -> None:
         self._is_counted = False
         self._budget.receiving.hold(self, 0)
+
+    def detach(self) -> None:
+        self._connection = RELEASED
 
     def abort(self, why: str) -> None:
         self._connection.abort(why)

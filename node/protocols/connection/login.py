@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 
 from node.api.auth import scram
@@ -14,6 +15,7 @@ from node.api.auth.permissions import ANONYMOUS
 from node.api.auth.scram_exchange import ScramExchange
 from node.api.auth.tokens import token_id_of
 from node.api.context import RequestContext
+from node.base.background.weak import ignore
 from node.base.rpc.errors import RequestRefused
 from node.protocols.connection.server import ProtocolServer
 
@@ -50,7 +52,7 @@ class Login:
         self._slots = server.slots
         self._turns = server.node.turns
         self._scram: ScramExchange | None = None
-        self._ticket = ExitStack()
+        self._held: list[ExitStack] = []
         self._has_password = self._has_ended = False
 
     @property
@@ -79,7 +81,7 @@ class Login:
         with ExitStack() as held:
             ticket = held.enter_context(await self._callers.connect(self._operation, context))
             held.enter_context(self._slots.taken(context.principal.restricted_name))
-            self._ticket.push(held.pop_all())
+            self._held.append(held.pop_all())
         ticket.on_revoked = lambda: self._on_revoked(
             ticket.revocation.error.message if ticket.revocation else ""
         )
@@ -116,7 +118,12 @@ class Login:
 
     def end(self) -> None:
         self._has_ended = True
-        self._ticket.close()
+        while self._held:
+            self._held.pop().close()
+
+    def detach(self) -> None:
+        """Forgets the connection, which has been released."""
+        self.context, self._on_revoked = replace(self.context, origin=Origin), ignore
 
     def _context_for(self, credentials: Credentials | None) -> RequestContext:
         return RequestContext(

@@ -9,7 +9,12 @@ from enum import IntEnum, auto
 
 from node.base.work.runners import PacedWork
 from node.base.work.steps import Steps
-from node.protocols.connection.budget import LARGE_OUTPUT_BYTES, BudgetedConnection, MemoryBudget
+from node.protocols.connection.budget import (
+    LARGE_OUTPUT_BYTES,
+    RELEASED,
+    BudgetedConnection,
+    MemoryBudget,
+)
 
 # Deliveries stop when a turn has produced this much, or when the socket takes no more.
 TURN_BYTES_HIGH = 128 << 10
@@ -165,6 +170,9 @@ class Output:
         self._frames, self._size, self._later_bytes = [], 0, 0
         self._later.clear()
         self._hold(0)
+
+    def detach(self) -> None:
+        self._connection = RELEASED
 
     def _hold_unsent(self) -> None:
         unread = self._transport.get_write_buffer_size() if self.is_paused else 0

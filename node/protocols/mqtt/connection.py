@@ -257,6 +257,13 @@ class MqttConnection(PhasedConnection):
             return self._conversation.farewell(error)
         return Encoder(self._packets.level == V5, {}).refusal(error)
 
+    def release(self) -> None:
+        """Devices reconnect often, so a connection must not wait for the garbage collector."""
+        super().release()
+        self._conversation = self._session = self._keep_alive = self._error = None
+        for part in (self.login, self.intake, self.output):
+            part.detach()
+
     def _on_finished(self, task: object) -> None:
         super()._on_finished(task)
         if not self.is_lost:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from node.base.background.weak import weakly
 from node.protocols.connection.intake import Parser
 from node.protocols.connection.phased import PhasedConnection
 from node.protocols.websocket.origins import OriginPolicy
@@ -16,7 +17,7 @@ class WebSocketConnection(PhasedConnection):
     _why_closed: str | None = None  # The commands before the end may still wait.
 
     def _new_input(self, parser: Parser) -> WebSocket:
-        self._websocket = WebSocket(self.carried, parser, self._origins, self._write)
+        self._websocket = WebSocket(self.carried, parser, self._origins, weakly(self._write))
         return self._websocket
 
     def _decode(self) -> bool:

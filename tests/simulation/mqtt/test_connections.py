@@ -1,9 +1,11 @@
 """Tests the life of an MQTT connection: CONNECT, logins, keep-alive, bad input and WebSocket."""
 
 import asyncio
+import gc
 import hashlib
 import hmac
 from base64 import b64decode, b64encode
+from collections import Counter
 
 import pytest
 from wsproto import ConnectionType, WSConnection, events
@@ -216,6 +218,33 @@ def test_passwords_tokens_and_sasl_log_a_client_in(tmp_path, monkeypatch):
     (tmp_path / "root.token").write_text(ROOT_TOKEN)
     security = SecurityOptions(mode=AuthMode.REQUIRED, root_token_file=tmp_path / "root.token")
     simulate(scenario, security=security)
+
+
+@pytest.mark.parametrize("expiry_s", [0, 60])
+def test_an_ended_connection_is_freed_without_the_garbage_collector(expiry_s):
+    def parts():
+        kinds = {"MqttConnection", "Claim", "PersistentSession", "Outbox", "RecordFeed", "Login"}
+        return Counter(name for one in gc.get_objects() if (name := type(one).__name__) in kinds)
+
+    async def scenario(cluster):
+        before = parts()
+        clients = [await cluster.resume("c", session_expiry=expiry_s) for _ in range(2)]
+        await clients[1].subscribe("t", 2)
+        await clients[1].publish("t", b"x", 2)
+        await clients[1].payloads(1)
+        assert parts() - before
+        await clients[1].disconnect()
+        await asyncio.sleep(LOGIN_S_MAX)
+        for client in clients:
+            client.socket.end.connection = None  # A real transport does this too.
+        assert not parts() - before
+
+    gc.collect()
+    gc.disable()
+    try:
+        simulate(scenario)
+    finally:
+        gc.enable()
 
 
 class Browser:

@@ -64,13 +64,17 @@ class HomeOperations:
 class Claim:
     """Is one connection's right to a client id. Each later claim has a higher `epoch`."""
 
-    __slots__ = ("_lease", "_on_lost", "_serial", "_state", "_will_delay_ms", "epoch", "has_will")
+    __slots__ = (
+        *("_lease", "_on_lost", "_serial", "_state", "_will_delay_ms"),
+        *("epoch", "has_will", "loss"),
+    )
 
     def __init__(
         self, lease: HomeLease, serial: int, on_lost: Callable[[Loss], None], will_delay_ms: int
     ) -> None:
         self.epoch = 0
         self.has_will = True  # Once this is cleared, no release publishes the will.
+        self.loss = Loss.CUT_OFF  # This is the reason once it is not held.
         self._lease = lease
         self._serial = serial
         self._on_lost = on_lost
@@ -100,7 +104,7 @@ class Claim:
             self._lease.forget(change, was_sent=state is not _State.UNSENT)
 
     def _lose(self, loss: Loss) -> None:
-        self._state = _State.LOST
+        self._state, self.loss = _State.LOST, loss
         self._on_lost(loss)
 
 

@@ -9,6 +9,7 @@ from contextlib import suppress
 
 from cluster.tasks import TaskGroupClosing
 from node.base.background.timing import RETRY_S, SLOW_RETRY_S
+from node.base.background.weak import ignore
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.messaging.mqtt.sessions.context import SessionContext, is_temporary
@@ -58,7 +59,7 @@ class RecordFeed:
         self._is_behind |= has_backlog
 
     def close(self) -> None:
-        self._is_open = False
+        self._is_open, self._arrived = False, ignore
         self.records.clear()
         self.free(self._bytes)
 

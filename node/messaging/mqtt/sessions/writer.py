@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 from cluster.tasks import TaskGroupClosing
 from node.base.background.timing import RETRY_S
+from node.base.background.weak import ignore
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.messaging.mqtt.sessions.context import SessionContext, is_temporary
@@ -112,7 +113,8 @@ class ProgressWriter:
             self.has_ended = True
             if self._timer is not None:
                 self._timer.cancel()
-            self._ended(why)
+            ended, self._ended = self._ended, ignore
+            ended(why)
 
     def _send(self) -> None:
         self._is_due = True
