@@ -55,6 +55,8 @@ class LiveLink(OrderedLink[_Forwarded, pb.LiveForwardRequest, pb.LiveForwardResp
 
     def submit(self, message: LiveMessage, done: Counted | None) -> None:
         parcel = _Forwarded(size_of(message), self._now(), False, message, done)
+        if not self.used_bytes:  # The node may have returned since the latest attempt.
+            self.is_answered = True
         try:
             if not self._fits(parcel):
                 return self._drop(parcel)

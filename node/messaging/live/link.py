@@ -134,13 +134,13 @@ class OrderedLink(ABC, Generic[P, Q, R]):
                 )
             except PeerError as error:
                 self._end_attempt(is_answered=False)
-                await asyncio.sleep(RETRY_S)
                 self._unanswered([one for one in (*batch, *waiting) if not one.is_ended], error)
                 remaining = [parcel for parcel in waiting if not parcel.is_ended]
                 waiting.clear()
                 waiting.extend(remaining)
                 if all(parcel.is_ended for parcel in batch):
                     return
+                await asyncio.sleep(RETRY_S)
             else:
                 self._end_attempt(is_answered=True)
                 return self._answered(batch, response)

@@ -81,7 +81,23 @@ def test_a_silent_node_delays_one_publish_and_gets_the_others_once():
         ]
         assert now() - began < 0.1
 
+        cluster.nodes[3].start()
+        await cluster.until(lambda: cluster.nodes[1].broker.cluster.is_alive(3), "a heartbeat")
+        await subscribed(cluster, 3, "SUBSCRIBE", "a")
+        assert await publisher.pipeline(*[["PUBLISH", "a", "counted"]] * 2) == [2, 2]
+
     simulate(scenario)
+
+
+def test_messages_cross_the_workers_of_a_node():
+    async def scenario(cluster):
+        listeners = [await subscribed(cluster, n, "SUBSCRIBE", "a") for n in cluster.nodes]
+        for member_id in cluster.nodes:
+            commands = ["PUBLISH", "a", "x"], ["PUBSUB", "NUMSUB", "a"]
+            assert await cluster.connect(member_id).pipeline(*commands) == [2, [b"a", 2]]
+        assert [one.pushes() for one in listeners] == [[[b"message", b"a", b"x"]] * 2] * 2
+
+    simulate(scenario, nodes=1, workers=2)
 
 
 def test_a_slow_subscriber_catches_up_or_is_closed_and_delays_nobody(monkeypatch):
