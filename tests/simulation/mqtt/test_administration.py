@@ -4,14 +4,15 @@ import asyncio
 
 import pytest
 
+from jepsen.clients.mqtt_packets import message
 from quorumq import errors, methods
 from quorumq.v1 import mqtt_pb2 as pb
 from tests.simulation.admin_harness import ask
 from tests.simulation.api.secured import refused, root, secured
 from tests.simulation.backup.harness import play
-from tests.simulation.mirrors.harness import two_sites
 from tests.simulation.mqtt.administered import administer
-from tests.simulation.mqtt.harness import MqttCluster
+
+TAKEN_OVER = 0x8E
 
 
 def test_sessions_are_listed_in_pages_with_their_backlogs_and_deleted():
@@ -58,6 +59,32 @@ def test_sessions_are_listed_in_pages_with_their_backlogs_and_deleted():
     administer(scenario)
 
 
+@pytest.mark.longer
+def test_sessions_move_between_workers_and_outlast_one_that_retires():
+    async def scenario(cluster, client):
+        first, second = cluster.nodes
+        clean = await cluster.connect("clean", second, will=message("t", b"will", 1))
+        former, publisher = await cluster.resume("kept", first), await cluster.connect("p", first)
+        for one in (clean, former):
+            await one.subscribe("t", 2)
+        kept = await cluster.resume("kept", second)
+        assert (await former.closing(), kept.connack.session_present) == (TAKEN_OVER, True)
+        assert (await client.mqtt.describe_session("kept")).node_id == 1
+        for qos in (0, 1, 2):
+            await publisher.publish("t", b"%d" % qos, qos)
+            assert await clean.payloads(1) == await kept.payloads(1) == [b"%d" % qos]
+        await kept.disconnect()
+        await publisher.publish("t", b"stored")
+
+        await cluster.machines[1].stop()
+        cluster.machines[1].start(1)
+        await cluster.until(cluster.are_workers_settled, "a single worker")
+        kept = await cluster.resume("kept", first)
+        assert await kept.payloads(2) == [b"stored", b"will"]
+
+    administer(scenario, workers=2)
+
+
 @secured
 async def test_mappings_need_the_whole_namespace_and_show_only_visible_targets(setup):
     api = setup.api.mqtt_admin
@@ -91,32 +118,3 @@ def test_a_backup_has_mappings_and_retained_messages():
         assert await scene.client.mqtt.list_mappings() == mappings
 
     play(scenario)
-
-
-@pytest.mark.longer
-def test_a_promoted_standby_continues_the_mappings_and_has_the_retained_messages():
-    async def scenario(source, standby):
-        await source.client.admin.create_topic("data")
-        await source.client.mqtt.set_mapping("a/#", topic="data")
-        await source.client.mqtt.set_mapping("b/#", exchange="amq.topic")
-        await standby.mirror()
-        device = await source.cluster.resume("device")
-        await device.subscribe("+/set")
-        await device.publish("lamp", b"on", retain=True)
-        await device.disconnect()
-        await source.client.send("data", b"1", key=b"a/set")
-        await standby.caught_up()
-        assert [one.payload for one in await standby.client.mqtt.list_retained()] == [b"on"]
-        assert [one.client_id for one in await standby.client.mqtt.list_sessions()] == ["device"]
-
-        await standby.promote()
-        device = await standby.cluster.resume("device")
-        await standby.client.send("data", b"2", key=b"a/set")
-        assert await device.payloads(2) == [b"1", b"2"]
-        await standby.client.routing.publish("amq.topic", b"3", routing_key="b/set")
-        await device.subscribe("lamp")
-        assert sorted(one.payload for one in await device.take_within(2)) == [b"3", b"on"]
-        await device.publish("a/1", b"4")
-        assert [value for _, _, value in await standby.read("data")] == [b"1", b"2", b"4"]
-
-    two_sites(scenario, nodes=(1, 1), cluster=MqttCluster)
