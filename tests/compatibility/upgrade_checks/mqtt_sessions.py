@@ -1,4 +1,4 @@
-"""MQTT is refused until all nodes know it. A session then moves between the upgraded nodes."""
+"""MQTT and its mappings are refused until all nodes know them. A session then moves around."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from jepsen.clients import mqtt_packets as p
 from jepsen.clients.mqtt import MqttIndeterminate, MqttLink
 from node.local_cluster import LocalCluster
 from node.local_node import LocalNode, free_ports
-from quorumq import Client
+from quorumq import Client, connect, errors
 
 _PATIENCE_S = 60.0
 
@@ -41,12 +41,18 @@ def listen_after_restart(*nodes: LocalNode) -> None:
 async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
     first, second, third = cluster.nodes.values()
     listen_after_restart(first)
+    await client.admin.create_topic("mqtt-mapped")
     yield
     with pytest.raises(MqttIndeterminate, match="older version"):
         async with connected(first, "upgraded-device"):
             pass
+    for node in (first, second):
+        async with await connect(node.client_endpoint) as direct:
+            with pytest.raises(errors.FeatureNotEnabled):
+                await direct.mqtt.set_mapping("upgraded/#", topic="mqtt-mapped")
     listen_after_restart(second, third)
     yield
+    await client.mqtt.set_mapping("upgraded/#", topic="mqtt-mapped")
     async with connected(first, "upgraded-device") as device:
         device.send(p.Packet(p.SUBSCRIBE, 1, topic="upgraded/#", payload=b"\x02"))
         await device.expect(p.SUBACK, _PATIENCE_S)
@@ -56,3 +62,7 @@ async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
     assert (await client.routing.get_queue("mqtt-session-upgraded-device")).shared
     async with connected(third, "upgraded-device") as device:
         assert (await device.expect(p.PUBLISH, _PATIENCE_S)).payload == b"kept"
+        await client.send("mqtt-mapped", b"out", key=b"upgraded/b")
+        assert (await device.expect(p.PUBLISH, _PATIENCE_S)).payload == b"out"
+    async with client.reader("mqtt-mapped", start="earliest", follow=False) as reader:
+        assert [record.value async for record in reader] == [b"kept", b"out"]
