@@ -16,10 +16,13 @@ _FOREIGN = (
     *("bill.{}.log", "bill.{}.jobs", "bill.{}.fan", "bill.{}.private", "bill.{}:odd"),
     *("bill.{}.both", "bill.{}.both__queue", "bill.{}.late", "vault/{}.log"),
     *("VirtualTopic.bill.{}", "Consumer.bill.VirtualTopic.bill.{}", "durable:bill.{}:d"),
+    *("mqtt-session-bill.{}", "mqtt.retained"),
 )
 # Reply addresses reveal these unless the cluster hides names.
 _FIRST_WORDS = ("{}.log", "{}.none", "{}", "{}/log", "{}@host")
 _PATTERNS = ("bill.{}.*", "bill.{}.jobs.>", "*.{}.>", "bill.>", "shop.>", "lent.*", "*.*.*")
+_CHANNELS = (("shop/a", "shop/b"), ("lent/eu", "lent/us"), ("bill/{}/log", "bill/{}/jobs"))
+_FILTERS = ("shop/#", "lent/#", "lent/+", "bill/{}/#", "bill/#", "+/{}/log", "+/+/log", "+/eu", "#")
 
 
 class Draw(Random):
@@ -84,6 +87,15 @@ class Draw(Random):
         elif self.chance(0.6):
             address = address.removeprefix("queue://")
         return self.choice(["{}", "{}", "{}?a=b", " {} ", "queue://{}", "{}/key"]).format(address)
+
+    def channel(self, *, with_lent=True):
+        """Returns an MQTT topic or a Redis channel."""
+        own, lent, foreign = self._weights
+        pool = self.choices(_CHANNELS, [own, lent * with_lent, foreign])[0]
+        return self._filled(self.choice(pool))
+
+    def topic_filter(self):
+        return self.channel() if self.chance(0.3) else self._filled(self.choice(_FILTERS))
 
     def _filled(self, template):
         self.is_foreign |= "{}" in template

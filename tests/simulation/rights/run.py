@@ -11,6 +11,7 @@ from node.api.auth.options import AuthMode, SecurityOptions
 from tests.node_exceptions import logged_exceptions
 from tests.simulation.api.secured import ROOT_TOKEN
 from tests.simulation.loop import run_simulation
+from tests.simulation.rights.channels import LENT
 from tests.simulation.rights.names import EXISTING, MISSING, Draw
 from tests.simulation.rights.protocols import PROTOCOLS
 from tests.simulation.rights.session import Session
@@ -70,10 +71,13 @@ class _Run:
             self._check_output(self.lasting, "a change of rights")
             world.rights = rights
             await world.refill()
+            for prefix in LENT:
+                await world.channels.broadcast(prefix)
             await asyncio.sleep(_PUSH_S)
             self._check_output(self.lasting, "a revocation")
             for protocol in self.protocols:
-                await self._check_grants(protocol)
+                has_channels = hasattr(PROTOCOLS[protocol], "CHANNELS")
+                await (self._check_channels if has_channels else self._check_grants)(protocol)
             self.state = world.protected_state()
             for _ in range(commands):
                 await self._step(self.random.choice(self.protocols))
@@ -82,6 +86,8 @@ class _Run:
             if not self.report.facts[f"equal answers of {protocol}"]:
                 await self._step(protocol)
         self.lasting.close()
+        if not await world.channels.has_retained_messages():
+            self._violate("a command changes what it may not", "retained messages")
 
     async def _step(self, protocol):
         seed, node_id = self.random.getrandbits(32), self.random.choice(list(self.world.http))
@@ -148,6 +154,22 @@ class _Run:
         self._expect(protocol, "read", b"WANTED" in session.output, enough & world.rights, session)
         session.close()
         await asyncio.sleep(_PUSH_S)
+
+    async def _check_channels(self, protocol):
+        """Does the same for publishing and subscribing."""
+        channels, client, rights = self.world.channels, PROTOCOLS[protocol], self.world.rights
+        prefix, session = client.CHANNELS, self._new_session()
+        before = channels.heard.count((prefix, PROBE))
+        await client.publish(self.lasting, PROBE)
+        await asyncio.sleep(_PUSH_S)
+        has_sent = channels.heard.count((prefix, PROBE)) > before
+        self._expect(protocol, "send", has_sent, f"produce {prefix}{PROBE}" in rights, self.lasting)
+        await client.subscribe(session, PROBE)
+        await channels.publish(prefix, PROBE, b"WANTED")
+        await asyncio.sleep(_PUSH_S)
+        has_read = b"WANTED" in session.output
+        self._expect(protocol, "read", has_read, f"consume {prefix}{PROBE}" in rights, session)
+        session.close()
 
     def _expect(self, protocol, action, has_worked, is_granted, session):
         self.report.facts[f"{protocol} {'may' if is_granted else 'may not'} {action}"] += 1

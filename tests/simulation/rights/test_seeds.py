@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from node.api.access import admission, reply_topics
+from node.api.access.channel_rights import ChannelRights
 from node.api.access.rules import denied
 from node.api.auth.authorizer import Authorizer
 from node.api.context import RequestContext
@@ -59,6 +60,14 @@ DEFECTS = {
         "allows",
         lambda self, who, right: _allows(self, who, replace(right, subscription=None)),
         *("sqs", "cannot read with the right"),
+    ),
+    "deliveries of a wildcard are not checked": (
+        *(ChannelRights, "may_receive", lambda *_: True),
+        *("mqtt", "shows SECRET"),
+    ),
+    "anybody may publish on a channel": (
+        *(ChannelRights, "may_publish", lambda *_: True),
+        *("pubsub", "changes what it may not"),
     ),
 }
 _WITH_HIDDEN_NAMES = {

@@ -25,14 +25,19 @@ from tests.simulation.api.secured import Secured, caller, root
 from tests.simulation.groups.harness import controller_of, coordinator_for
 from tests.simulation.openwire.client import JmsClient
 from tests.simulation.protocol_servers import NO_PORT, server_parts
+from tests.simulation.rights.channels import LENT, LENT_MARKERS, MQTT, REDIS, ChannelUsers
 from tests.simulation.rights.names import EXISTING, HIDDEN
 from tests.simulation.stomp.client import StompClient, StompFailure
 
 USER = "shop"
-PROBE = "probe"  # No random command names this queue.
-_FIXED_RIGHTS = ("produce default/lent.requests", "produce transactional-id:shop.*")
+PROBE = "probe"  # No random command names this queue or channel.
+_FIXED_RIGHTS = (
+    *("produce default/lent.requests", "produce transactional-id:shop.*"),
+    f"produce {MQTT}lent/requests",
+)
 _WHOLE_LOG, _EU = "consume default/lent.log", "consume default/lent.log eu"
 _JOBS = ("consume default/lent.jobs", "consume default/lent.jobs queue")
+_BOTH = ("produce", "consume")
 # The user holds each of these with the given probability.
 _CHANGING_RIGHTS = {
     "admin default/shop.*": 0.85,
@@ -44,6 +49,11 @@ _CHANGING_RIGHTS = {
     f"produce default/{PROBE}": 0.6,
     f"consume default/{PROBE}": 0.4,
     f"consume default/{PROBE} queue": 0.4,
+    f"admin {MQTT}${{user}}/#": 0.85,
+    f"admin {REDIS}${{user}}/*": 0.85,
+    **{f"{action} {lent}": 0.5 for action in _BOTH for lent in LENT.values()},
+    **{f"{action} {prefix}{PROBE}": 0.6 for action in _BOTH for prefix in LENT},
+    **{f"consume {prefix}lent/eu": 0.5 for prefix in LENT},
 }
 # The user also has each of these at times. It is listed with the rights that it takes away.
 _DENIES = {
@@ -53,7 +63,15 @@ _DENIES = {
     "deny produce default/lent.l*": ("produce default/lent.log",),
     f"deny produce default/{PROBE}": (f"produce default/{PROBE}",),
     f"deny read default/{PROBE}": (f"consume default/{PROBE}", f"consume default/{PROBE} queue"),
-    "deny admin default/p*": tuple(right for right in _CHANGING_RIGHTS if PROBE in right),
+    "deny admin default/p*": tuple(right for right in _CHANGING_RIGHTS if " default/p" in right),
+    **{
+        f"deny consume {lent}": (f"consume {lent}", f"consume {prefix}lent/eu")
+        for prefix, lent in LENT.items()
+    },
+    **{
+        f"deny admin {prefix}{PROBE}": tuple(f"{action} {prefix}{PROBE}" for action in _BOTH)
+        for prefix in LENT
+    },
 }
 _DENY_CHANCE, _EVERYBODY_CHANCE, _MASK_CHANCE = 0.12, 0.25, 0.5
 # Together these allow nothing that exists, so only deny entries then protect the other team.
@@ -62,6 +80,10 @@ _MASKED = {
     (USER, "deny admin default/bill.*"),
     (USER, "admin vault/*"),
     (USER, "deny admin vault/*"),
+    ("*", f"admin {MQTT}+/+/log"),
+    (USER, f"deny admin {MQTT}bill/#"),
+    ("*", f"admin {REDIS}b*"),
+    (USER, f"deny admin {REDIS}bill/*"),
 }
 # Each marker is the value of some records, and is listed with the rights that may reveal it.
 _MARKERS = {
@@ -70,6 +92,10 @@ _MARKERS = {
     b"LOG-US": (_WHOLE_LOG,),
     b"BEFORE": (_WHOLE_LOG,),  # These match the filter, but are older than the subscription.
     b"AT-JOB": _JOBS,
+    **{
+        marker: (f"consume {LENT[prefix]}", f"consume {prefix}{name}")
+        for (prefix, name), marker in LENT_MARKERS.items()
+    },
 }
 _FOREIGN = re.compile(r"bill\.|^vault/|^default/shop$")
 _QUEUE, _STREAM = admin.SUBSCRIPTION_KIND_QUEUE, admin.SUBSCRIPTION_KIND_STREAM
@@ -88,6 +114,7 @@ class World(Secured):
         self.hides_names = cluster.service_options.security.hides_names
         self.ids = {}
         self.http = {}
+        self.channels = ChannelUsers(self)
         self._has_read_whole_log = False
 
     @property
@@ -105,6 +132,7 @@ class World(Secured):
         for word in (EXISTING, HIDDEN):
             await self._build_foreign(word)
         await self._build_hidden()
+        await self.channels.build()
         self._responder = asyncio.create_task(self._respond())
 
     async def close(self):
@@ -300,10 +328,21 @@ class World(Secured):
         for (kind, name), row in (objects | dict(catalog.objects)).items():
             if re.search(rf"bill\.(2E)?({EXISTING}|{HIDDEN})", name) and "client-id" not in name:
                 state[kind, name] = row.number, row.value
+        state["mappings"] = [
+            row for row in catalog.objects.values() if row.kind.startswith("mqtt-")
+        ]
         state["exchanges"] = [row for row in catalog.exchanges.values() if "bill." in row.name]
         state["bindings"] = [row for row in catalog.bindings.values() if "bill." in row.destination]
         state["users"] = [(name, len(catalog.acls_of(name))) for name in catalog.users]
         state["exclusive queues"] = len(self._channel.events), self._channel.closed
+        state["subscribers"] = self.channels.is_connected
+        for prefix, lent in LENT.items():
+            closed = (
+                ("bill/",) if f"produce {lent}" in self.rights else ("bill/", "lent/e", "lent/u")
+            )
+            state[prefix] = sum(
+                k == prefix and name.startswith(closed) for k, name in self.channels.heard
+            )
         return state
 
     def machine_of(self, name):

@@ -1,8 +1,19 @@
 """Lists the user's clients."""
 
-from tests.simulation.rights.protocols import amqp, grpc, http, kafka, openwire, redis, sqs, stomp
+from tests.simulation.rights.protocols import (
+    amqp,
+    grpc,
+    http,
+    kafka,
+    mqtt,
+    openwire,
+    pubsub,
+    redis,
+    sqs,
+    stomp,
+)
 
 PROTOCOLS = {
     module.__name__.rpartition(".")[2]: module
-    for module in (amqp, grpc, http, kafka, openwire, redis, sqs, stomp)
+    for module in (amqp, grpc, http, kafka, mqtt, openwire, pubsub, redis, sqs, stomp)
 }

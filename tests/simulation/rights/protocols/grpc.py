@@ -28,6 +28,7 @@ _ALWAYS = {
     *("topic", "name", "subscription", "open", "produce", "config", "kind", "type", "bindings"),
     *("source", "records", "subject", "timing", "schedule_id", "request_id", "session", "number"),
     *("end", "settlements", "ack", "positions", "window_records", "queries", "start", "earliest"),
+    *("client_id", "topic_filter", "mapping"),
 }
 _OFTEN = {
     *_TOPICS,
@@ -98,6 +99,8 @@ def _text(name, draw, rpc):
         return draw.subscription()
     if name in _CLAIMED or (name == "name" and ("Producer" in rpc or "Group" in rpc)):
         return draw.claimed(needs_right=rpc.endswith("Transaction") or rpc.startswith("List"))
+    if name in ("client_id", "topic_filter"):
+        return draw.claimed(needs_right=True) if name == "client_id" else draw.topic_filter()
     if name in _TOPICS or name == "allowed_topics" or (name == "name" and "Topic" in rpc):
         return draw.topic()
     if name in _NAMES or name in _FORWARDING or name == "name":
