@@ -191,6 +191,11 @@ class MqttConnection(PhasedConnection):
             self.log_closing(str(error))
         self.end_input()
 
+    def log_closing(self, why: str) -> None:
+        """Names the client, because many devices can share an address."""
+        name = self.activity.name
+        super().log_closing(f"client id {name}: {why}" if name else why)
+
     def close(self, why: str) -> None:
         self.fail(MqttError(Reason.ADMINISTRATIVE_ACTION, why))
 

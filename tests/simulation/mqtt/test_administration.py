@@ -1,6 +1,7 @@
 """Tests how operators see and delete sessions, and that MQTT's topics survive a move."""
 
 import asyncio
+import logging
 
 import pytest
 
@@ -15,7 +16,9 @@ from tests.simulation.mqtt.administered import administer
 TAKEN_OVER = 0x8E
 
 
-def test_sessions_are_listed_in_pages_with_their_backlogs_and_deleted():
+def test_sessions_are_listed_in_pages_with_their_backlogs_and_deleted(caplog):
+    caplog.set_level(logging.DEBUG, "node.protocols.connection.client")
+
     async def scenario(cluster, client):
         await client.policies.set_policy("short", "^mqtt-session-", length_max=2)
         await client.routing.declare_queue("mqtt-session-impostor")
@@ -49,6 +52,7 @@ def test_sessions_are_listed_in_pages_with_their_backlogs_and_deleted():
 
         assert await client.mqtt.delete_session("a/online")
         await online.closing()
+        assert "client id a/online: " in caplog.text
         for client_id in ("a/online", "impostor", "clean"):
             assert not await client.mqtt.delete_session(client_id)
             with pytest.raises(errors.NotFound):
