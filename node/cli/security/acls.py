@@ -83,6 +83,7 @@ def grant(principal: str, actions: tuple[AclAction, ...], **given: Any) -> None:
     describe_configs, idempotent_write and cluster_action are Kafka's narrower operations.
     """
     on = _resource(**given)
+    _warn_of_mistakes(given["topic"], given["mqtt_topic"])
     added = run(lambda client: client.security.grant(principal, actions, **on), changes=True)
     current_output().one({"added": added})
 
@@ -96,6 +97,7 @@ def deny(principal: str, actions: tuple[AclAction, ...], **given: Any) -> None:
     so use --topic '*/*' for all topics. Streams that are denied end. root is never denied anything.
     """
     on = _resource(**given) | {"deny": True}
+    _warn_of_mistakes(given["topic"], given["mqtt_topic"])
     added = run(lambda client: client.security.grant(principal, actions, **on), changes=True)
     current_output().one({"added": added})
 
@@ -136,6 +138,18 @@ def show_entries(output: Output, entries: Iterable[pb.AclEntry]) -> None:
     output.items(rows, _COLUMNS)
 
 
+def _warn_of_mistakes(topic: str | None, mqtt_topic: str | None) -> None:
+    """Warns of valid patterns that are unlikely to cover the MQTT topics that were meant."""
+    if topic and {"+", "#"} & set(topic.split("/")):
+        failures.warn("+ and # are not wildcards in --topic; give MQTT filters with --mqtt-topic")
+    if mqtt_topic and {"%c", "%u"} & set(mqtt_topic.split("/")):
+        failures.warn("%c and %u match only themselves; the variables are ${client_id} and ${user}")
+    if mqtt_topic and ("//" in mqtt_topic or mqtt_topic.endswith("/")):
+        failures.warn(
+            f"{mqtt_topic!r} has an empty level; a variable needs single quotes in a shell"
+        )
+
+
 def _resource(
     topic: str | None,
     namespace: str | None,
@@ -163,7 +177,10 @@ def _resource(
     if "" in (topic, namespace, subscription):
         raise click.UsageError("--topic, --namespace and --subscription must not be empty")
     if (topic is not None) + (namespace is not None) + cluster != 1:
-        raise click.UsageError("give exactly one of --topic, --namespace and --cluster")
+        raise click.UsageError(
+            "give exactly one of --topic, --namespace, --cluster, --consumer-group,"
+            " --transactional-id, --mqtt-topic and --redis-channel"
+        )
     if cluster and subscription:
         raise click.UsageError("--subscription needs --topic or --namespace")
     if namespace is not None and ("/" in namespace or "*" in namespace):
