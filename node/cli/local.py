@@ -50,7 +50,7 @@ from node.local_node import NodeEnded
 @click.option("--sqs", is_flag=True, help="Serve the Amazon SQS API on every node.")
 @click.option("--kafka", is_flag=True, help="Serve the Kafka protocol on every node.")
 @click.option("--amqp", is_flag=True, help="Serve AMQP 0-9-1 on every node.")
-@click.option("--redis", is_flag=True, help="Serve Redis Streams on every node.")
+@click.option("--redis", is_flag=True, help="Serve Redis Streams and Pub/Sub on every node.")
 @click.option("--activemq", is_flag=True, help="Serve OpenWire and STOMP on every node.")
 @click.option("--mqtt", is_flag=True, help="Serve MQTT on every node.")
 def command(

@@ -93,4 +93,9 @@ async def test_the_command_line_lists_and_deletes_sessions_and_retained_messages
         quorumq(cluster, "mqtt", "delete-retained", f"{name}/#", "--yes", "-o", "json"),
     )
     assert (session.code, messages.json["deleted_count"]) == (failures.OK, 1)
-    assert (await quorumq(cluster, "mqtt", "session", name)).code == failures.NOT_FOUND
+    shown, deleted = await asyncio.gather(
+        quorumq(cluster, "mqtt", "session", name),
+        quorumq(cluster, "mqtt", "delete-session", name, "--yes"),
+    )
+    assert (shown.code, deleted.code) == (failures.NOT_FOUND, failures.NOT_FOUND)
+    assert shown.err == deleted.err

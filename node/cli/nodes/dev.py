@@ -89,7 +89,7 @@ _NODE_ENVIRONMENT = {
 @click.option(
     "--redis",
     is_flag=True,
-    help=f"Serve Redis Streams clients, from port {STANDARD_PORTS['redis_listen']} on, or from 120"
+    help=f"Serve Redis clients, from port {STANDARD_PORTS['redis_listen']} on, or from 120"
     " above another --port. Saved in --data-dir.",
 )
 @click.option(

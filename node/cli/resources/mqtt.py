@@ -117,8 +117,8 @@ def delete_session(client_id: str, namespace: str, yes: bool, if_exists: bool) -
         lambda client: client.mqtt.delete_session(client_id, namespace=namespace), changes=True
     )
     if not existed and not if_exists:
-        text = f"namespace {namespace} has no persistent session of {client_id!r}"
-        raise failures.CommandFailed("SESSION_NOT_FOUND", text)
+        text = f"there is no persistent session of {client_id!r}"
+        raise failures.CommandFailed("SUBSCRIPTION_NOT_FOUND", text)
     current_output().one({"client_id": client_id, "existed": existed})
 
 
