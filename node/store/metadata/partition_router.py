@@ -708,6 +708,8 @@ async def propose(local: LocalReplica, command: commands.Command) -> commands.Re
     if isinstance(reply, commands.CommandRefused):
         raise of_reply(reply)
     assert isinstance(reply, commands.Reply), f"{reply!r} is not a reply of a partition"
+    if not local.group.applied_index:  # The caller would take the empty state for the result.
+        raise ProposalOutcomeUnknown("the new instance was unloaded, because its term has ended")
     return reply
 
 

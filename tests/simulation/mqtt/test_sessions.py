@@ -11,6 +11,7 @@ from node.messaging.mqtt.sessions import feed, keeper, names, receipts
 from node.messaging.transactions.participants import Participants
 from node.partition import mqtt_session
 from node.store.metadata import instances
+from node.store.replica.instance_group import InstanceGroup
 from quorumq import QuorumqError, methods
 from quorumq.v1.admin_pb2 import PLACEMENT_DEDICATED, AlterTopicRequest, TopicConfig
 from tests.conformance.delivery_backends import ClusterBackend
@@ -244,7 +245,28 @@ def test_an_operator_can_purge_move_and_delete_the_queue_of_a_connected_session(
             assert await client.payloads(1) == [b"moved"]
             await native.routing.delete_queue("mqtt-session-device")
         await client.closing()
+        assert client.farewell.reason == 0x98
         assert not (await cluster.resume("device")).connack.session_present
+
+    simulate(scenario)
+
+
+def test_a_session_opens_although_the_term_ends_before_its_first_entry_is_applied(monkeypatch):
+    propose, ended = InstanceGroup.propose, []
+
+    def propose_and_end(group, *arguments, **named):
+        proposed = propose(group, *arguments, **named)
+        if not ended:  # The end of a term unloads an instance that has applied nothing.
+            ended.append(asyncio.get_running_loop().call_soon(group.end))
+        return proposed
+
+    async def scenario(cluster):
+        monkeypatch.setattr(InstanceGroup, "propose", propose_and_end)
+        client = await subscriber(cluster)
+        await publish(cluster, b"x")
+        assert ended
+        assert not client.connack.session_present
+        assert await client.payloads(1) == [b"x"]
 
     simulate(scenario)
 
