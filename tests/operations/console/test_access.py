@@ -42,6 +42,20 @@ async def grant_and_deny(console, client):
     await console.photograph("acls")
 
 
+async def create_and_revoke_a_token(console):
+    await console.follow("Tokens")
+    await console.press("Create token")
+    await console.submit("Create", {"User": "ada", "Description": "<b>ci</b>"})
+    secret = await console.page.locator("dialog pre").inner_text()
+    await console.press("Done")
+    await expect(console.row("Tokens", "<b>ci</b>")).to_be_visible()
+    await console.photograph("tokens")
+    assert secret not in await console.page.content()
+    await console.press("Revoke")
+    await console.submit("Revoke")
+    await console.shows("No tokens")
+
+
 async def test_an_administrator_grants_rights_that_bind_a_user(console, client, cluster):
     for topic in ("orders", "payroll"):
         await client.admin.create_topic(topic)
@@ -56,17 +70,7 @@ async def test_an_administrator_grants_rights_that_bind_a_user(console, client, 
     await console.photograph("users")
     await console.follow("ACLs")
     await grant_and_deny(console, client)
-    await console.follow("Tokens")
-    await console.press("Create token")
-    await console.submit("Create", {"User": "ada", "Description": "<b>ci</b>"})
-    secret = await console.page.locator("dialog pre").inner_text()
-    await console.press("Done")
-    await expect(console.row("Tokens", "<b>ci</b>")).to_be_visible()
-    await console.photograph("tokens")
-    assert secret not in await console.page.content()
-    await console.press("Revoke")
-    await console.submit("Revoke")
-    await console.shows("No tokens")
+    await create_and_revoke_a_token(console)
     # A rejected poll can show the login form before the reload, which empties it.
     async with console.page.expect_event("load"):
         await console.press("Sign out")
