@@ -11,7 +11,7 @@ from cluster import features
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.messaging.mqtt.owners import home as home_module
-from node.messaging.mqtt.owners.home import WILL_WAIT_S
+from node.messaging.mqtt.owners.home import SUCCESSOR_WAIT_S, WILL_WAIT_S
 from node.messaging.mqtt.owners.lease import HANDOVER_S, IDLE_S, LEASE_S, Loss
 from node.messaging.mqtt.owners.service import SessionOwners
 from node.store.metadata.coordinator_placement import group_among
@@ -154,6 +154,7 @@ def test_a_slow_connection_or_a_stuck_will_delays_the_successor_only_briefly(own
         await owners.connect()
         assert now() - began_at == pytest.approx(HANDOVER_S + WILL_WAIT_S, abs=0.3)
         assert [will.is_repeat for will in owners.wills[:2]] == [False, True]
+        await asyncio.sleep(SUCCESSOR_WAIT_S)
         assert len(owners.abandoned) == 1
 
     owners.run(scenario, nodes=1)
@@ -251,9 +252,10 @@ def test_a_node_that_is_cut_off_closes_its_connection_before_another_gets_it(own
         began_at, new = now(), await owners.connect(third)
         assert (old.loss, owners.published) == (Loss.CUT_OFF, [b"w"])
         assert now() - began_at < LEASE_S + 4
-        assert owners.abandoned == [("default", "a", old.claim.epoch)]
+        assert not owners.abandoned  # The successor normally makes that unnecessary.
         cluster.network.heal()
-        await asyncio.sleep(LEASE_S)
+        await asyncio.sleep(SUCCESSOR_WAIT_S)
+        assert owners.abandoned == [("default", "a", old.claim.epoch)]
         assert (new.claim.is_held, owners.published) == (True, [b"w"])
         assert (await owners.connect(holder)).claim.epoch > new.claim.epoch > old.claim.epoch
 
@@ -284,6 +286,23 @@ def test_connections_and_delayed_wills_outlast_the_loss_of_the_leader(owners, fa
 
 
 @pytest.mark.longer
+def test_a_new_leader_renews_leases_while_it_loads_the_claims(owners, monkeypatch):
+    async def slowly(items, _per_turn):
+        for item in items:
+            await asyncio.sleep(2 * LEASE_S)  # On a busy node, thousands of claims take as long.
+            yield item
+
+    async def scenario(cluster):
+        leader, second, _ = await owners.roles()
+        kept = await owners.connect(second)
+        monkeypatch.setattr(home_module, "PacedItems", slowly)
+        await cluster.nodes[leader].crash()
+        await asyncio.sleep(3 * LEASE_S)
+        assert kept.claim.is_held
+
+    owners.run(scenario)
+
+
 def test_a_slow_cluster_keeps_its_connections(owners):
     async def scenario(cluster):
         kept = await owners.connect((await owners.roles())[1])

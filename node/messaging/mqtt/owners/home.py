@@ -38,6 +38,8 @@ SMALL_CLAIM_BYTES = 2 << 10
 LARGE_CLAIMS_BYTES_MAX = 8 << 20
 # A new connection waits so long for the will of the old one, which should precede its messages.
 WILL_WAIT_S = 3.0
+# A successor closes an abandoned session itself, so the home first lets returning clients in.
+SUCCESSOR_WAIT_S = 30.0
 
 # The leader counts a lease as longer than its holder does, because clocks run at different rates.
 _OUTSTANDING_S = LEASE_S + 0.25
@@ -93,7 +95,7 @@ class HomeTerm:
         self._due: list[tuple[int, int]] = []  # a heap of times and epochs, some of them cancelled
         self._orphans: list[_Entry] = []  # claims whose tenure has ended
         self._large_bytes = 0
-        self._is_loaded = asyncio.Event()
+        self._has_tenures, self._is_loaded = asyncio.Event(), asyncio.Event()
         self._has_work = asyncio.Event()
 
     async def run(self) -> None:
@@ -112,6 +114,7 @@ class HomeTerm:
 
     def end(self) -> None:
         self.rows.end()
+        self._has_tenures.set()
         self._is_loaded.set()
         self._has_work.set()
         for tenure in self._tenures.values():
@@ -120,7 +123,8 @@ class HomeTerm:
     # Requests
 
     async def renew(self, request: pb.MqttLeaseRequest) -> pb.MqttLeaseResponse:
-        await self._ready()
+        # A busy node may need longer for the claims than a lease lasts.
+        await self._ready(self._has_tenures)
         if not request.tenure:
             return await self._begin_tenure(request)
         if (tenure := self._tenures.get(request.tenure)) is None:
@@ -145,7 +149,7 @@ class HomeTerm:
 
     async def change(self, request: pb.MqttClaimChanges) -> pb.MqttClaimsChanged:
         """The latest request is applied again, because a failover may have kept a part of it."""
-        await self._ready()
+        await self._ready(self._is_loaded)
         response = pb.MqttClaimsChanged()
         tenure = self._tenures.get(request.tenure)
         if tenure is not None and request.sequence >= tenure.row.sequence:
@@ -168,7 +172,7 @@ class HomeTerm:
         return response
 
     async def owners(self, request: pb.MqttOwnersRequest) -> pb.MqttOwners:
-        await self._ready()
+        await self._ready(self._is_loaded)
         await self.rows.local.group.read_index()
         response = pb.MqttOwners()
         async for key in PacedItems(request.keys, _CLAIMS_PER_TURN):
@@ -178,8 +182,8 @@ class HomeTerm:
                     break
         return response
 
-    async def _ready(self) -> None:
-        await self._is_loaded.wait()
+    async def _ready(self, loaded: asyncio.Event) -> None:
+        await loaded.wait()
         if not self.rows.is_current:
             raise NotLeader("the term has ended")
 
@@ -190,6 +194,7 @@ class HomeTerm:
         for number, value in sorted(stored.get(TENURES, {}).items()):
             if number:
                 self._tenures[number] = _Tenure(pb.MqttTenureRow.FromString(value), self._now())
+        self._has_tenures.set()
         async for key in PacedItems(sorted(stored.keys() - {TENURES}), _CLAIMS_PER_TURN):
             for epoch, value in sorted(stored.get(key, {}).items()):
                 self._restore(key, epoch, pb.MqttClaimRow.FromString(value))
@@ -212,6 +217,7 @@ class HomeTerm:
             self._start(self._publish_will, entry, True)
 
     async def _begin_tenure(self, request: pb.MqttLeaseRequest) -> pb.MqttLeaseResponse:
+        await self._ready(self._is_loaded)
         number = self.rows.next_epoch()
         row = pb.MqttTenureRow(node_id=request.node_id, incarnation=request.incarnation)
         self._tenures[number] = _Tenure(row, self._now())
@@ -364,6 +370,8 @@ class HomeTerm:
         self.rows.then(partial(self._start, self._close_session, entry.key, number, entry.epoch))
 
     async def _close_session(self, key: str, number: int, epoch: int) -> None:
+        if self._claims(key):
+            await asyncio.sleep(SUCCESSOR_WAIT_S)
         await self._duties.close_session(key, epoch)
         self.rows.put(key, number, b"")
 
