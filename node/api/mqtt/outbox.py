@@ -52,7 +52,8 @@ class Outbox:
         self, receiver: Receiver, access: MqttAccess, receive_max: int, parts: MqttParts
     ) -> None:
         self.in_flight: dict[int, Lease | None] = {}  # by packet id
-        self.retained: deque[MqttMessage] = deque()
+        # Short queues are lists, because even an empty deque takes 760 bytes.
+        self.retained: list[MqttMessage] = []
         self.retained_after = ""  # the topic of the last one that was taken
         self.awaits_retained = False
         self.has_asked = False  # The client would have taken a retained message.
@@ -62,7 +63,7 @@ class Outbox:
         self._parts = parts
         self._window = min(receive_max, IN_FLIGHT_MAX)
         # These already have their packet ids. The lease is that of a message of QoS 0.
-        self._ready: deque[tuple[Delivery, int, Lease | None]] = deque()
+        self._ready: list[tuple[Delivery, int, Lease | None]] = []
         self._live: deque[tuple[MqttMessage, int]] = deque()
         self._releasing: set[int] = set()  # A PUBREL for each is among the ready ones.
         self._ready_bytes = self._live_bytes = self._retained_bytes = self._ids_used = 0
@@ -168,7 +169,7 @@ class Outbox:
             self._pause = asyncio.get_running_loop().call_later(pause_s, self._end_pause)
             return None
         if self._ready:
-            delivery, size, lease = self._ready.popleft()
+            delivery, size, lease = self._ready.pop(0)
             self._ready_bytes -= size
             if delivery.message is None:
                 self._releasing.discard(delivery.packet_id)
@@ -187,7 +188,7 @@ class Outbox:
         while self.retained:
             if self.retained[0].qos and not has_window:
                 return None
-            message = self.retained.popleft()
+            message = self.retained.pop(0)
             self._hold_retained(-size_of(message))
             self.retained_after = message.topic
             if not message.has_expired(now_ms):

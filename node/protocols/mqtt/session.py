@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Coroutine
 from typing import Any, NamedTuple
 
@@ -52,7 +51,7 @@ class Session:
 
     def __init__(self, connection: Host, client: MqttClient, encoder: Encoder) -> None:
         self.client = client
-        self.answers: deque[_Answer] = deque()
+        self.answers: list[_Answer] = []
         self._connection = connection
         self._encoder = encoder
         self._wall_ms = connection.server.node.wall_ms
@@ -147,7 +146,7 @@ class Session:
                 if not outcome.done():
                     return
                 outcome = _error_in(outcome, kind)
-            answers.popleft()
+            answers.pop(0)
             connection.intake.hold_command(-size)
             if outcome is not None and outcome is not _NOT_FOUND:
                 if not self._can_answer(kind, outcome):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -45,7 +44,7 @@ class RecordFeed:
         arrived: Callable[[], None],
         failed: Callable[[RequestRefused], None],
     ) -> None:
-        self.records: deque[tuple[int, bytes]] = deque()
+        self.records: list[tuple[int, bytes]] = []
         self._context = context
         self._group_id = group_id
         self._epoch = epoch

@@ -188,7 +188,7 @@ class Outbox:
         flight = self._flights.get(packet_id := packet_id_of(offset))
         if offset in self._inherited:
             if flight is None or flight.offset != offset or flight.step is not _Step.INHERITED:
-                self.feed.free(buffered_size(self.feed.records.popleft()[1]))
+                self.feed.free(buffered_size(self.feed.records.pop(0)[1]))
                 return True  # The client has acknowledged it without waiting for the repeat.
         else:
             if self._inherited:
@@ -198,7 +198,7 @@ class Outbox:
             if self._writer.is_behind:
                 self._writer.now(self.wake)
                 return False
-        self.feed.records.popleft()
+        self.feed.records.pop(0)
         message = message_of(Record.FromString(data))
         flight = flight or self._new_flight(packet_id, offset, message, now_ms)
         if flight.step is _Step.INHERITED:
