@@ -95,8 +95,7 @@ class Fleet:
 
     async def kill(self) -> None:
         """All clients of one node reconnect at once. Samples then get a message each."""
-        if lost := sum(client.closed.done() for client in self.clients.values()):
-            raise ClusterFailed(f"{lost} idle connections were closed")
+        self._check_connected()
         peak_mb, began = self._peak_mb(), perf_counter()
         orphans = range(len(self._endpoints) - 1, self.connected, len(self._endpoints))
         await self._cluster.kill(max(self._cluster.pids))
@@ -105,6 +104,7 @@ class Fleet:
             for number in orphans:
                 group.create_task(self._reconnect(number))
         self._report(reconnect_s=perf_counter() - began)
+        self._check_connected()
         sender = await MqttClient.connect(self._endpoints[0], "sender")
         for number in _samples(range(self.connected)):
             await sender.publish(f"device/{number}/command", _BODY)
@@ -113,6 +113,10 @@ class Fleet:
         self._report(rss_mb=max(peak_mb, self._peak_mb()))
         await self._cluster.start(victim := max(self._cluster.pids))
         await self._cluster.ready(victim)
+
+    def _check_connected(self) -> None:
+        if lost := sum(client.closed.done() for client in self.clients.values()):
+            raise ClusterFailed(f"{lost} connections to running nodes were closed")
 
     async def _reconnect(self, number: int) -> None:
         give_up_at = perf_counter() + _WAIT_S_MAX

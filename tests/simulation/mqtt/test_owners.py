@@ -254,7 +254,7 @@ def test_a_node_that_is_cut_off_closes_its_connection_before_another_gets_it(own
         assert now() - began_at < LEASE_S + 4
         assert not owners.abandoned  # The successor normally makes that unnecessary.
         cluster.network.heal()
-        await asyncio.sleep(SUCCESSOR_WAIT_S)
+        await asyncio.sleep(2 * SUCCESSOR_WAIT_S)  # A new leader begins the wait again.
         assert owners.abandoned == [("default", "a", old.claim.epoch)]
         assert (new.claim.is_held, owners.published) == (True, [b"w"])
         assert (await owners.connect(holder)).claim.epoch > new.claim.epoch > old.claim.epoch
