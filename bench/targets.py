@@ -266,6 +266,8 @@ SCENARIOS: Mapping[str, Scenario] = {
     "mqtt-devices": Scenario(
         "memory, a broadcast and a node's death with 15,000 MQTT clients and 200,000 offline ones",
         (Target("rss_mb", "<=", 500), Target("reconnect_s", "<=", 30)),
+        # With 20,000 open files, the TCP port would otherwise get fewer than 7,500 of them.
+        settings={"mqtt_websocket_connections_max": "16"},
         mqtt=True,
     ),
     "restart": Scenario(
