@@ -1,9 +1,9 @@
 """Calls every public RPC of a secured cluster anonymously, and with each level of rights."""
 
+import asyncio
 import importlib
 
 import grpc
-import grpc.aio
 import pytest
 import pytest_asyncio
 from google.protobuf.message_factory import GetMessageClass
@@ -186,16 +186,14 @@ async def secured():
                     )
                 tokens[level] = (await client.security.create_token(user)).secret
         credentials = grpc.ssl_channel_credentials(cluster.tls.ca_file.read_bytes())
-        async with grpc.aio.secure_channel(cluster.servers, credentials) as channel:
+        with grpc.secure_channel(cluster.servers, credentials) as channel:
             yield channel, tokens
 
 
 async def outcome(channel, method, fields, token):
     """Returns the reason with which one request fails, or OK."""
     requests = [GetMessageClass(method.input_type)(**fields)]
-    if method.client_streaming and not token:
-        # The node ends such a stream unread. If that beats a write, grpc.aio reports INTERNAL.
-        requests = []
+    # The channel is synchronous, because grpc.aio reports INTERNAL if the answer beats a write.
     call = channel.stream_stream(
         f"/{method.containing_service.full_name}/{method.name}",
         lambda request: request.SerializeToString(),
@@ -206,8 +204,8 @@ async def outcome(channel, method, fields, token):
         timeout=30,
     )
     try:
-        responses = [response async for response in call]
-    except grpc.aio.AioRpcError as error:
+        responses = await asyncio.to_thread(list, call)
+    except grpc.RpcError as error:
         return dict(tuple(error.trailing_metadata())).get("quorumq-reason", error.code().name)
     if method.name == "ProduceStream":
         return reason_of(responses[0].produced.error)
