@@ -21,6 +21,12 @@ async def fail(message: str, *, after_s: float = 0.0) -> None:
     raise ValueError(message)
 
 
+async def a_few_turns() -> None:
+    """On a busy machine, a short sleep can end after a single turn of the event loop."""
+    for _ in range(10):
+        await asyncio.sleep(0)
+
+
 async def test_children_are_cancelled_in_creation_order() -> None:
     ended: list[str] = []
     group = TaskGroup("order")
@@ -129,7 +135,7 @@ async def test_on_failure_reads_every_exception_at_once_and_the_others_go_on() -
     group.start(forever(ended, "other"), name="other")
     group.start(fail("one"), name="a")
     group.start(fail("two"), name="b")
-    await asyncio.sleep(0.01)
+    await a_few_turns()
     assert read == [("node/a", "one"), ("node/b", "two")]
     assert ended == []
     await group.cancel_and_wait()
@@ -161,7 +167,7 @@ async def test_a_cancelled_join_cancels_the_children_and_waits_for_them() -> Non
 
     outer = TaskGroup("outer")
     task = outer.start(owner(), name="owner")
-    await asyncio.sleep(0.01)
+    await a_few_turns()
     await outer.cancel_and_wait()
     assert ended == ["slow"]
     assert task.cancelled()
@@ -192,7 +198,7 @@ async def test_a_closing_group_starts_nothing() -> None:
 async def test_cancel_and_wait_raises_what_nobody_read_once() -> None:
     group = TaskGroup("loose")
     group.start(fail("unread"), name="failing")
-    await asyncio.sleep(0.01)
+    await a_few_turns()
     with pytest.raises(ValueError, match="unread"):
         await group.cancel_and_wait()
     await group.cancel_and_wait()
