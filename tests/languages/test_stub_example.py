@@ -40,6 +40,7 @@ async def built_example() -> None:
     await succeeds(["go", "build", "-o", "gen/", "."], EXAMPLE)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("built_example")
 async def test_an_example_goes_on_when_the_node_that_it_talks_to_and_that_leads_is_killed(
     cluster: LocalCluster,

@@ -448,6 +448,7 @@ def wait_until_healthy(kubelet):
     kubelet.run_until(is_healthy, "a healthy cluster")
 
 
+@pytest.mark.exhaustive
 async def test_the_secured_chart_survives_a_rolling_update(image, network):
     plane = ControlPlane(network)
     files = TlsDirectory(network.folder / "tls")
