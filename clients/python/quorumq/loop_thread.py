@@ -6,7 +6,7 @@ import asyncio
 import os
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from concurrent.futures import CancelledError
+from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from functools import partial, wraps
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
@@ -56,26 +56,32 @@ class LoopThread:
         if threading.current_thread() is self._thread:
             coroutine.close()
             raise RuntimeError("on_assigned and on_revoked can not use the client: it calls them")
+        future = None
+        try:
+            future = self._submit(coroutine)
+            return future.result()
+        except CancelledError:
+            if self.is_closed:
+                raise Closed("the client was closed meanwhile") from None
+            raise
+        except BaseException:
+            if self.is_closed or (future is not None and future.done()):
+                raise
+            # An interrupt within `_submit` leaves no future, although the coroutine may be running.
+            try:
+                if stop is not None:
+                    stop()
+                    (future or self._submit(_join(coroutine))).result()
+            finally:
+                self.tell(_cancel, coroutine)
+            raise
+
+    def _submit(self, coroutine: Coroutine[Any, Any, R]) -> Future[R]:
         with self._lock:
             if self.is_closed:
                 coroutine.close()
                 raise Closed("the client is closed")
-            future = asyncio.run_coroutine_threadsafe(coroutine, self.loop)
-        try:
-            try:
-                return future.result()
-            except CancelledError:
-                if self.is_closed:
-                    raise Closed("the client was closed meanwhile") from None
-                raise
-            except BaseException:
-                if stop is not None and not future.done():
-                    stop()
-                    future.result()
-                raise
-        except BaseException:
-            future.cancel()
-            raise
+            return asyncio.run_coroutine_threadsafe(coroutine, self.loop)
 
     def call(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Its result, from where the loop runs. That may be here: to wait would take for ever."""
@@ -114,6 +120,23 @@ def _report_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> N
     is_poller = "PollerCompletionQueue" in context["message"]
     if not (is_poller and str(context.get("exception")) == "Event loop is closed"):
         loop.default_exception_handler(context)
+
+
+def _task_of(coroutine: Coroutine[Any, Any, object]) -> asyncio.Task[object] | None:
+    """Returns the task of the coroutine, or None if it has ended or was never submitted."""
+    return next((task for task in asyncio.all_tasks() if task.get_coro() is coroutine), None)
+
+
+async def _join(coroutine: Coroutine[Any, Any, object]) -> None:
+    if task := _task_of(coroutine):
+        await task
+
+
+def _cancel(coroutine: Coroutine[Any, Any, object]) -> None:
+    if task := _task_of(coroutine):
+        task.cancel()
+    else:
+        coroutine.close()
 
 
 async def _end_others() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import itertools
+import queue
 import signal
 import sys
 import threading
@@ -272,7 +273,9 @@ def test_who_is_told_of_an_error_can_use_the_client(client: BlockingClient) -> N
 def heeds_interrupts() -> Iterator[None]:
     """Tests run in the background inherit that Ctrl-C is ignored."""
     inherited = signal.signal(signal.SIGINT, signal.default_int_handler)
+    waking = signal.signal(signal.SIGUSR1, lambda *_: None)
     yield
+    signal.signal(signal.SIGUSR1, waking)
     signal.signal(signal.SIGINT, inherited)
 
 
@@ -285,6 +288,8 @@ def test_ctrl_c_lets_those_end_that_are_at_it(client: BlockingClient) -> None:
     def handle(record: quorumq.ConsumedRecord) -> None:
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)  # it is in `run`
         while not consumer.stopped:
+            # CPython defers a signal that arrives just before a thread blocks until the next one.
+            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
             time.sleep(0.001)
         done.append(record.value)
 
@@ -296,6 +301,49 @@ def test_ctrl_c_lets_those_end_that_are_at_it(client: BlockingClient) -> None:
     with client.consumer("t", "q") as rest:
         left = list(itertools.islice(rest, 9))
         assert done[0] not in [record.value for record in left]
+
+
+def interrupt_next_submission(monkeypatch, after=None):
+    """Raises KeyboardInterrupt once the call has set the event `after`, or before it is sent."""
+    submit = asyncio.run_coroutine_threadsafe
+
+    def interrupted(coroutine, loop):
+        monkeypatch.setattr(asyncio, "run_coroutine_threadsafe", submit)
+        if after is not None:
+            submit(coroutine, loop)
+            assert after.wait(30)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(asyncio, "run_coroutine_threadsafe", interrupted)
+
+
+@pytest.mark.parametrize("can_stop", [False, True])
+def test_ctrl_c_ends_a_call_that_is_still_being_submitted(client, monkeypatch, can_stop):
+    thread = client._thread
+    started, stopping, outcomes = threading.Event(), asyncio.Event(), queue.SimpleQueue()
+
+    async def call():
+        started.set()
+        try:
+            await stopping.wait()
+            outcomes.put("stopped")
+        except asyncio.CancelledError:
+            outcomes.put("cancelled")
+            raise
+
+    interrupt_next_submission(monkeypatch, after=started)
+    with pytest.raises(KeyboardInterrupt):
+        thread.run(call(), stop=(lambda: thread.tell(stopping.set)) if can_stop else None)
+    assert outcomes.get(block=not can_stop, timeout=30) == ("stopped" if can_stop else "cancelled")
+
+
+@pytest.mark.parametrize("stop", [None, lambda: None])
+def test_ctrl_c_discards_a_call_that_was_not_submitted(client, monkeypatch, stop):
+    call = asyncio.sleep(1_000)
+    interrupt_next_submission(monkeypatch)
+    with pytest.raises(KeyboardInterrupt):
+        client._thread.run(call, stop=stop)
+    assert client._thread.call(inspect.getcoroutinestate, call) == inspect.CORO_CLOSED
 
 
 def test_a_block_settles_its_record(client: BlockingClient) -> None:
