@@ -275,16 +275,19 @@ class StreamEntriesApi:
     async def _change(
         self, topic: str, partition: int, change: pb.EntryChange, context: RequestContext
     ) -> pb.EntryResult:
-        request, deadline = pb.ChangeEntriesRequest(change=change), Deadline.of(context)
+        deadline = Deadline.of(context)
+
+        def send(found: Topic, group_id: int) -> Awaitable[pb.EntryResult]:
+            request = pb.ChangeEntriesRequest(change=change, topic=found.name)
+            return self._service.change(group_id, request, deadline)
+
         if change.WhichOneof("kind") in ("configure", "remember"):
             with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
-                _, group_id = await self._find(ticket, topic, partition, _CONFIGURE)
-                return await self._service.change(group_id, request, deadline)
+                return await send(*await self._find(ticket, topic, partition, _CONFIGURE))
         with AS_REFUSALS, await self._admission.admit("DeleteRecords", context) as ticket:
             await authorize_removal(self._admission, ticket, topic)
             found, group_id = await self._find(ticket, topic, partition, (_QUALIFY,))
-            run = partial(self._service.change, group_id, request, deadline)
-            return await remove(self._admission, ticket, found, run)
+            return await remove(self._admission, ticket, found, partial(send, found, group_id))
 
     def deleted_at_once(self, topic: str) -> int:
         """Returns how many ids one change of the topic, given by its full name, should delete."""
@@ -362,7 +365,7 @@ class StreamEntriesApi:
             return await self._in_current(topic.name, ask)
 
     async def _in_current(self, name: str, run: Callable[[], Awaitable[T]]) -> T:
-        """Runs again if the stream has expired, because it may already have a successor."""
+        """Runs again if the stream has expired or was renamed, because it may have a successor."""
         known = self._router.catalog.topic_by_name(name)
         try:
             return await run()
@@ -419,8 +422,8 @@ class StreamEntriesApi:
         async def write(ref: TransactionRef, _: int, deadline: Deadline, commits: bool) -> None:
             within = pb.ExpiryTransaction(**asdict(ref), commits=commits)
             change = pb.EntryChange(set_expiry=within, expiry_rules=expiry.rules)
-            request, group_id = pb.ChangeEntriesRequest(change=change), expiry.topic.group_ids[0]
-            result = await self._service.change(group_id, request, deadline)
+            request = pb.ChangeEntriesRequest(change=change, topic=expiry.topic.name)
+            result = await self._service.change(expiry.topic.group_ids[0], request, deadline)
             expiry.outcomes[:] = result.expiry_outcomes
 
         return PlannedBatch(expiry.topic, 0, b"", is_keyed=False, write=write)
@@ -450,7 +453,8 @@ def _as_one_change(
     if len(groups) != 1 or len(additions) > 1 or len(expiries) > 1:
         return None
     if not additions:
-        request = pb.ChangeEntriesRequest(change=pb.EntryChange(set_expiry=pb.ExpiryTransaction()))
+        change = pb.EntryChange(set_expiry=pb.ExpiryTransaction())
+        request = pb.ChangeEntriesRequest(change=change, topic=expiries[0].topic.name)
     elif len(batch := next(_batches(*additions[0]))) == len(additions[0].entries):
         request = batch.request()
     else:

@@ -49,8 +49,8 @@ _AWAIT_REMOVALS = peer_method("expiry.await", Empty, Empty)
 
 
 class StreamExpiry:
-    """Has a timer for each stream with a deadline that this node leads. `change_entries` makes the
-    changes that concern more than the deadline."""
+    """Has a timer for each stream with a deadline that this node leads. `change_entries` proposes
+    the changes that clients request."""
 
     def __init__(
         self,
@@ -88,8 +88,6 @@ class StreamExpiry:
                 if not rule.is_relative and NEVER < rule.ms <= store.confirmed_ms():
                     rule.ms = EXPIRED
         try:
-            if change.HasField("set_expiry"):
-                return await propose_change(local, change)
             return await self._change_entries(local, request)
         except RequestRefused:
             self._refuse_if_due(local)

@@ -23,6 +23,7 @@ from node.log.read.held_back import (
 )
 from node.log.redis_streams import index
 from node.log.redis_streams.batch import pause_if_large
+from node.log.redis_streams.expiry import propose_change
 from node.log.redis_streams.pages import fill_between
 from node.log.redis_streams.renaming import (
     await_proposals,
@@ -89,6 +90,9 @@ class RedisStreamLeader:
             await require_name(self._router, local, request.topic)
         if change.HasField("add"):
             return await self._add_when_decided(local, request)
+        if change.HasField("set_expiry"):
+            self._check_name(local, request)
+            return await propose_change(local, change)
         end = store.machine.entries.added_end
         if not change.HasField("delete"):  # A deletion is retried while its entries are hidden.
             await _await_transactions(store)
@@ -97,6 +101,7 @@ class RedisStreamLeader:
             _check_trim_reach(store, change.trim)
         if RefPolicy.ACKED in (change.trim.policy, change.delete.policy):
             add_needed_offset(self._router, local, change)
+        self._check_name(local, request)
         command = ChangeEntries(store.stamp(), change.SerializeToString())
         return pb.EntryResult.FromString((await _propose(local, command, term)).result)
 
@@ -145,6 +150,11 @@ class RedisStreamLeader:
                 page.CopyFrom(pb.EntryPage(is_full=True))
         return description
 
+    def _check_name(self, local: LocalReplica, request: pb.ChangeEntriesRequest) -> None:
+        """Runs in the turn of the proposal, because a renaming may complete during any wait."""
+        if has_other_name(self._router, local, request.topic):
+            raise LeaderNotReady("the stream has just been renamed")
+
     async def _begin_read(self, local: LocalReplica) -> None:
         await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
         await local.group.read_index()
@@ -190,8 +200,7 @@ class RedisStreamLeader:
                 miss.start()  # A later XADD trims, so that this one need not wait for the store.
         if any(trim.policy == RefPolicy.ACKED for trim in request.change.add.trims):
             add_needed_offset(self._router, local, request.change)
-        if has_other_name(self._router, local, request.topic):
-            raise LeaderNotReady("the stream has just been renamed")
+        self._check_name(local, request)
         append.stamp, append.entries = store.stamp(), request.change.SerializeToString()
         if request.transaction:
             append.transaction = ref = codec.decode_transaction(request.transaction)

@@ -32,7 +32,7 @@ def is_shared(request, monkeypatch):
 
 
 def hold_entries(cluster):
-    """Delays the XADDs of node 1 until the returned event is set."""
+    """Delays node 1's changes of streams until the returned event is set."""
     service, resumed = cluster.nodes[1].services._entries, asyncio.Event()
     send = service._send
 
@@ -176,6 +176,29 @@ def test_an_entry_that_a_rename_has_overtaken_goes_to_the_old_name():
         assert await late == b"2-0"
         assert await client.call("XRANGE", "b", "-", "+") == [ENTRY]
         assert await client.call("XLEN", "a") == 1
+
+    simulate(scenario, nodes=1)
+
+
+def test_a_change_that_a_rename_has_overtaken_spares_the_renamed_stream():
+    async def scenario(cluster):
+        client = cluster.connect()
+        await client.call("XADD", "a", 1, "f", "v")
+        resumed = hold_entries(cluster)
+        late = asyncio.gather(
+            cluster.connect().send("XTRIM", "a", "MAXLEN", 0),
+            cluster.connect().send("XDEL", "a", 1),
+            cluster.connect().send("XSETID", "a", 9),
+            cluster.connect().send("EXPIRE", "a", 40),
+            cluster.connect().multi(["XADD", "other", 1, "f", "v"], ["EXPIRE", "a", 40]),
+        )
+        await asyncio.sleep(0.5)
+        await client.call("RENAME", "a", "b")
+        resumed.set()
+        assert await late == [0, 0, NO_KEY, 0, [b"1-0", 0]]
+        for key in "b", "other":
+            assert await client.call("XRANGE", key, "-", "+") == [ENTRY]
+        assert await client.call("TTL", "b") == -1
 
     simulate(scenario, nodes=1)
 
