@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from itertools import count
 
 from node.api.admin.connections.calls import LiveConnection, TrafficCounts
+from node.protocols.connection.garbage import ClosedConnections
 
 SAMPLE_S = 5.0
 _SAMPLES_PER_TURN = 1_000
@@ -33,6 +34,7 @@ class ConnectionRegistry:
     def __init__(self) -> None:
         self.sweeps: list[Callable[[], Awaitable[None]]] = []
         self._entries: dict[int, _Entry] = {}
+        self._closed = ClosedConnections()
         self._ids = count(1)
         self._timer: asyncio.TimerHandle | None = None
 
@@ -46,7 +48,7 @@ class ConnectionRegistry:
         return number
 
     def remove(self, number: int) -> None:
-        del self._entries[number]
+        self._closed.add(self._entries.pop(number).connection, len(self._entries))
         if not self._entries and self._timer is not None:
             self._timer.cancel()
             self._timer = None
