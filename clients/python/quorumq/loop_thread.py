@@ -71,7 +71,8 @@ class LoopThread:
             try:
                 if stop is not None:
                     stop()
-                    (future or self._submit(_join(coroutine))).result()
+                    ending: Future[Any] = future or self._submit(_join(coroutine))
+                    ending.result()
             finally:
                 self.tell(_cancel, coroutine)
             raise
