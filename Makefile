@@ -31,9 +31,12 @@ help: ## List these targets
 
 setup: .venv/.installed .venv/.generated ## Create .venv with the locked dependencies and this checkout (default)
 
+# The locked pip comes first, because the one of Python 3.11 takes twice as long to install the rest.
 $(PY):
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed")'
 	$(PYTHON) -m venv .venv
+	sed -n '/^pip==/,/# via/p' requirements.lock > .venv/pip.lock
+	$(PY) -m pip install --quiet --disable-pip-version-check --require-hashes -r .venv/pip.lock
 
 # The build requirements are in the lock, so that the second line needs no network.
 # The client's __init__.py holds the version.

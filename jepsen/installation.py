@@ -66,13 +66,14 @@ def _fill(environment: Path) -> None:
             shutil.copytree(known.parent, environment, symlinks=True, ignore=skipped)
             break
     else:
-        _run(sys.executable, "-m", "venv", environment)
+        _run(sys.executable, "-m", "venv", "--without-pip", environment)
         (environment / "versions.txt").write_text(versions)
         options = ["--constraint", str(environment / "versions.txt")]
     with tempfile.TemporaryDirectory() as wheels:
         _run("make", "--silent", "-C", REPOSITORY, "wheels", f"WHEELS={wheels}")
-        pip = (environment / "bin/python", "-m", "pip", "install", "--disable-pip-version-check")
-        _run(*pip, "--quiet", *options, *sorted(Path(wheels).glob("*.whl")))
+        pip = (sys.executable, "-m", "pip", "--python", environment / "bin/python", "install")
+        options += ["--quiet", "--disable-pip-version-check"]
+        _run(*pip, *options, *sorted(Path(wheels).glob("*.whl")))
 
 
 def _forget_others(environment: Path) -> None:
