@@ -102,6 +102,7 @@ def command(
 
     The table format prints one line per record: partition:offset, key and value, separated by tabs.
     Unreadable records are reported on standard error and skipped, and the exit code is nonzero.
+    A missing or damaged object in the remote store ends the command instead.
     """
     settings = current_settings()
     printer = Printer(VALUE if value_only else settings.output)

@@ -49,7 +49,8 @@ class StoreAgreement:
         if await self._store.get(self._marker, 0, 1) is None and is_expected:
             raise StoreFailed(
                 f"{self._store.location} lacks {self._marker}, so it is not mounted or is not the"
-                " store that this cluster has used. If it replaces that store, create the file"
+                " store that this cluster has used. If that store is lost, note the first local"
+                " offsets, then create the file, and purge the records before those offsets"
             )
 
     async def prepare(self, group: Group) -> None:

@@ -98,8 +98,9 @@ async def describe(
         )
     if row.set_aside_topics:
         shown.notices.add(
-            message=f"{row.set_aside_topics} topics that the source has deleted or replaced are"
-            f" kept for a while in the namespace {SET_ASIDE_NAMESPACE}"
+            message=f"{row.set_aside_topics} topics that the source has deleted or replaced, or"
+            " that --replace has displaced, are kept for a while in the namespace"
+            f" {SET_ASIDE_NAMESPACE}"
         )
     _add_kept_topics(catalog, row, shown)
     shown.name, shown.state, shown.created_at_ms = row.name, _STATES[row.phase], row.created_at_ms
