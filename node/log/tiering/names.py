@@ -1,12 +1,14 @@
 """Names the objects of a cluster in the remote store. No name holds text of a user.
 
-Everything lies below the cluster's id, which a restored cluster and a mirror do not share.
+Everything lies below the cluster's public id, which a restored cluster and a mirror do not share.
 """
 
 from __future__ import annotations
 
 import re
 from typing import NamedTuple
+
+from cluster.interfaces import shown
 
 # A shared folder keeps an unfinished upload under the object's name and a suffix.
 _SEGMENT = re.compile(r"[^/]+/[0-9]+/[0-9]{20}-([0-9]{20})-([0-9]+)-[0-9a-f]{16}(\.part-\w+)?")
@@ -21,15 +23,16 @@ class Upload(NamedTuple):
 
 
 def cluster_folder(cluster_id: str) -> str:
-    return f"{cluster_id}/"
+    """Takes the secret id and hashes it, since names appear in errors, logs and listings."""
+    return f"{shown(cluster_id)}/"
 
 
 def marker_name(cluster_id: str) -> str:
-    return f"{cluster_id}/marker"
+    return f"{cluster_folder(cluster_id)}marker"
 
 
 def group_folder(cluster_id: str, group_id: int) -> str:
-    return f"{cluster_id}/{group_id}/"
+    return f"{cluster_folder(cluster_id)}{group_id}/"
 
 
 def segment_name(folder: str, base_offset: int, upload: Upload, random_bits: int) -> str:

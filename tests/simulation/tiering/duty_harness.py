@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 from node.cli.nodes.cluster import problems_of, warnings_of
 from node.log.tiering import collector
+from node.log.tiering.names import cluster_folder
 from node.store.replica import offloads
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.cluster import SimCluster
@@ -43,7 +44,7 @@ class Scene:
     def follow(self):
         catalog = max((one.catalog for one in self.cluster.brokers()), key=lambda one: one.version)
         self.group_ids = catalog.topic_by_name("default/t").group_ids
-        self.folder = f"{catalog.cluster_id}/"
+        self.folder = cluster_folder(catalog.cluster_id)
         earlier = self.store.on_delete
 
         def check(name):

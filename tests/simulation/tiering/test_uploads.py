@@ -304,6 +304,24 @@ def test_health_names_a_damaged_object_until_it_is_back_or_purged(harm, caplog):
     play(scenario, nodes=1)
 
 
+def test_names_and_errors_have_only_the_public_cluster_id(caplog):
+    async def scenario(scene):
+        await scene.create()
+        await scene.send(12)
+        await scene.offloaded()
+        public = (await scene.client.admin.get_cluster()).cluster_id
+        assert f"{public}/marker" in scene.store.objects
+        assert {name.partition("/")[0] for name in scene.store.objects} == {public}
+        scene.store.lose(name := scene.used()[0])
+        with pytest.raises(QuorumqError, match=name) as raised:
+            await scene.read()
+        await scene.reports(name)
+        texts = str(raised.value), *await scene.health(), caplog.text
+        assert scene.cluster.brokers()[0].catalog.cluster_id not in "".join(texts)
+
+    play(scenario, nodes=1)
+
+
 def test_an_object_that_is_put_back_during_an_outage_is_noticed_without_a_reader():
     async def scenario(scene):
         await scene.create()

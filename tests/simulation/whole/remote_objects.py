@@ -4,6 +4,7 @@ import asyncio
 from contextlib import asynccontextmanager, suppress
 
 from cluster.api import ControllerUnavailable
+from cluster.interfaces import shown
 from cluster.raft.errors import RaftRefused
 from cluster.tasks import TaskGroup
 from tests.simulation.whole.ledger import now
@@ -87,7 +88,7 @@ class RemoteObjects:
 
     def _brokers(self, cluster_id):
         pairs = ((cluster, broker) for cluster in self._clusters for broker in cluster.brokers())
-        return [pair for pair in pairs if pair[1].catalog.cluster_id == cluster_id]
+        return [pair for pair in pairs if shown(pair[1].catalog.cluster_id) == cluster_id]
 
     async def check_at_end(self):
         """Waits until the running clusters have exactly the objects that their partitions need."""
@@ -109,7 +110,7 @@ class RemoteObjects:
             if None in leaders:
                 return "no leader at the end", catalog.cluster_id
             live = set().union(*map(_names, leaders))
-            stored = set(self._store.segments(f"{catalog.cluster_id}/"))
+            stored = set(self._store.segments(f"{shown(catalog.cluster_id)}/"))
             if live - stored:
                 return "live object missing", sorted(live - stored)[:3]
             if stored - live:
