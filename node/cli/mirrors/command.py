@@ -24,7 +24,13 @@ from node.cli.framework.session import (
     yes_option,
 )
 from node.cli.mirrors.display import progress_line, show_list, show_mirror, show_plan
-from node.cli.mirrors.source import given_secrets, secret_options, source_arguments, source_options
+from node.cli.mirrors.source import (
+    given_secrets,
+    naming_flags,
+    secret_options,
+    source_arguments,
+    source_options,
+)
 from quorumq import Client
 from quorumq.errors import ConnectionLost, NotFound, RequestTimeout, Unavailable
 from quorumq.v1 import mirrors_pb2 as pb
@@ -125,9 +131,11 @@ def create(name: str, url: str, pairs: tuple[str, ...], **given: Any) -> None:
     source = source_arguments(url, given)
     arguments = {key: value for key, value in given.items() if value is not None} | source
     arguments["options"] = dict(parse_pairs(pairs, option="--option"))
-    response = run(
-        lambda client: client.mirrors.create_mirror(name, **arguments), changes=not given["dry_run"]
-    )
+    with naming_flags():
+        response = run(
+            lambda client: client.mirrors.create_mirror(name, **arguments),
+            changes=not given["dry_run"],
+        )
     if given["dry_run"]:
         show_plan(response, current_output())
     else:
@@ -192,10 +200,11 @@ def alter(name: str, bytes_per_s: int | None, replaces: bool, **files: Any) -> N
         raise click.UsageError("neither QUORUMQ_SOURCE_PASSWORD nor QUORUMQ_SOURCE_TOKEN is set")
     if bytes_per_s is None and not secrets:
         raise click.UsageError("nothing to change")
-    mirror = run(
-        lambda client: client.mirrors.alter_mirror(name, bytes_per_s=bytes_per_s, **secrets),
-        changes=True,
-    )
+    with naming_flags():
+        mirror = run(
+            lambda client: client.mirrors.alter_mirror(name, bytes_per_s=bytes_per_s, **secrets),
+            changes=True,
+        )
     show_mirror(mirror, current_output())
 
 
@@ -238,11 +247,15 @@ def promote(name: str, force: bool, wait: bool, wait_s: float, yes: bool) -> Non
 
 @command.command("delete")
 @_name_argument
-@click.option("--delete-topics", is_flag=True, help="Also delete its read-only topics.")
+@click.option(
+    "--delete-topics",
+    is_flag=True,
+    help="Also delete its read-only topics, including those that it has set aside.",
+)
 @_wait_options
 @yes_option
 def delete(name: str, delete_topics: bool, wait: bool, wait_s: float, yes: bool) -> None:
-    """Delete a mirror, with the read-only copies that it has set aside.
+    """Delete a mirror.
 
     Promoted topics stay, and so do set-aside topics with records of their own. At a source that has
     handed over, this makes the topics writable again.
@@ -251,7 +264,7 @@ def delete(name: str, delete_topics: bool, wait: bool, wait_s: float, yes: bool)
     question = f"Delete mirror {name}?"
     if mirror.state == pb.MIRROR_STATE_HANDED_OVER:
         question = f"Another cluster has taken over. Delete {name}, so that both accept writes?"
-    elif doomed := mirror.set_aside_topics + (mirror.topics if delete_topics else 0):
+    elif delete_topics and (doomed := mirror.set_aside_topics + mirror.topics):
         question = f"Delete mirror {name} and {doomed:,} read-only topics?"
     confirm(yes, "deleting a mirror", question)
 

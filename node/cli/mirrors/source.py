@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 from urllib.parse import unquote
 
 import click
 
+from node.cli.framework.failures import CommandFailed
 from node.cli.framework.secret_input import ask_secret
 from node.cli.framework.session import options
 from quorumq.secret_files import read_secret, read_text
@@ -25,6 +27,13 @@ _TLS_SCHEMES = {
     },
 }
 _SECRET_PARAMETER = re.compile(r"[?&;][\w.-]*(pass|secret|token)[\w.-]*=", re.IGNORECASE)
+_FLAGS = {
+    "ca_pem": "--source-ca-file",
+    "certificate_pem": "--source-cert-file",
+    "key_pem": "--source-key-file",
+    "tls to true": "--source-tls",
+}
+_FIELD = re.compile(rf"\b(?:config\.|secrets\.)?({'|'.join(_FLAGS)})\b")
 
 
 def _file_option(name: str, text: str) -> Callable[[Any], Any]:
@@ -98,6 +107,16 @@ def given_secrets(given: dict[str, Any]) -> dict[str, str]:
         else:
             secrets[name] = _read(read_secret, name, file)
     return secrets
+
+
+@contextmanager
+def naming_flags() -> Iterator[None]:
+    """Replaces the fields of the API in a failure with the options that set them."""
+    try:
+        yield
+    except CommandFailed as failure:
+        message = _FIELD.sub(lambda found: _FLAGS[found[1]], failure.message)
+        raise CommandFailed(failure.reason, message, exit_code=failure.exit_code) from failure
 
 
 def _pem(name: str, given: dict[str, Any]) -> str:

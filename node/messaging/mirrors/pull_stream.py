@@ -65,26 +65,30 @@ class PullStream:
             future.exception()
 
     async def _run(self) -> None:
-        failure, stream = CallFailed(grpc.StatusCode.UNAVAILABLE, "the stream has ended"), None
+        failure: Exception = CallFailed(grpc.StatusCode.UNAVAILABLE, "the stream has ended")
+        stream = None
         try:
             async with TaskGroup("pull stream") as tasks:
                 stream = self._open_stream()
                 tasks.start(self._receive(stream), name="receive")
                 await self._send(stream)
                 tasks.cancel()
-        except CallFailed as error:
-            failure = error
         except TimeoutError:
             text = f"no answer for {SILENCE_S_MAX:.0f} s"
             failure = CallFailed(grpc.StatusCode.UNAVAILABLE, text)
+        except (
+            Exception
+        ) as error:  # The owners of the pulls report it. Here it would stop the node.
+            failure = error
         finally:
             if stream is not None:
                 stream.cancel()
             waiting, self._waiting, self._unsent, self._is_open = self._waiting, {}, [], False
-            cause = self._failure_of(failure) if waiting else failure
+            if waiting and isinstance(failure, CallFailed):
+                failure = self._failure_of(failure)
             for future in waiting.values():
                 with suppress(asyncio.InvalidStateError):
-                    future.set_exception(cause)
+                    future.set_exception(failure)
 
     async def _send(self, stream: Stream) -> None:
         while self._waiting:

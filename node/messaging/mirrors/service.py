@@ -15,7 +15,7 @@ from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import ask_each
 from node.base.rpc.peer_channel import NodeChannels
-from node.base.tls.mirror_login import tls_context
+from node.base.tls.mirror_login import SourceSecurity, tls_context
 from node.messaging.mirrors.context import MirrorContext
 from node.messaging.mirrors.coordinator import MirrorCoordinator
 from node.messaging.mirrors.failback.extents import Extents
@@ -156,7 +156,8 @@ class MirrorService:
             new = replace(new, config=config.SerializeToString(deterministic=True))
         if request.HasField("secrets"):
             _check_size(request)
-            tls_context(pb.MirrorConfig.FromString(row.config), request.secrets)
+            check = SourceSecurity if row.peer_cluster_id else tls_context
+            check(pb.MirrorConfig.FromString(row.config), request.secrets)
             new = replace(new, secrets=request.secrets.SerializeToString(deterministic=True))
         is_resumed = request.HasField("paused") and not request.paused
         if request.replace_conflicts and row.peer_cluster_id:  # Its driver does the work.
@@ -216,6 +217,13 @@ class MirrorService:
             if row.topics and not request.delete_topics:
                 text = (
                     f"has {row.topics} read-only topics; promote it first, or delete them with it"
+                )
+                raise _conflict(row, text)
+            if row.set_aside_topics and not request.delete_topics:
+                text = (
+                    f"keeps {row.set_aside_topics} topics in the namespace {SET_ASIDE_NAMESPACE},"
+                    " which may be the only copies; wait until they expire, or delete them with it"
+                    " (--delete-topics)"
                 )
                 raise _conflict(row, text)
             await self._context.change(row, phase=MirrorPhase.DELETING)

@@ -195,6 +195,24 @@ def test_a_deleted_topic_is_set_aside_and_its_successor_is_copied():
 
 
 @pytest.mark.longer
+def test_the_only_copy_of_a_deleted_topic_is_not_deleted_with_its_mirror_unasked():
+    async def scenario(source, standby):
+        await create_queue(source, "jobs", "shared")
+        await send(source, "jobs", range(2))
+        await standby.mirror()
+        await standby.caught_up()
+        await source.client.admin.delete_topic("jobs")
+        assert (await standby.promote()).set_aside_topics == 1
+        request = pb.DeleteMirrorRequest(name=NAME)
+        assert await refusal(standby.call(methods.DELETE_MIRROR, request)) == "OPERATION_CONFLICT"
+        request.delete_topics = True
+        await standby.call(methods.DELETE_MIRROR, request)
+        await standby.cluster.until(lambda: not standby.catalog.mirrors, "no mirrors")
+
+    two_sites(scenario, nodes=(1, 1))
+
+
+@pytest.mark.longer
 def test_a_moved_and_grown_topic_is_followed_and_fails_back():
     async def scenario(source, standby):
         await create_queue(source, "jobs", "shared")

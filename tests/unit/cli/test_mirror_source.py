@@ -3,7 +3,8 @@
 import click
 import pytest
 
-from node.cli.mirrors.source import source_arguments
+from node.cli.framework.failures import CommandFailed
+from node.cli.mirrors.source import naming_flags, source_arguments
 from node.cli.root import cli
 
 PEM = "-----BEGIN CERTIFICATE-----\n"
@@ -79,3 +80,10 @@ def test_the_credentials_of_the_two_clusters_stay_apart(name):
     context = invoked("kafka://h", f"--{name}-file=ours")
     assert context.obj.security == {f"{name}_file": "ours"}
     assert "ours" not in context.params.values()
+
+
+def test_a_refusal_names_options_instead_of_fields():
+    with pytest.raises(CommandFailed) as raised, naming_flags():
+        raise CommandFailed("BAD_CONFIG", "Set config.ca_pem, or tls to true", exit_code=5)
+    assert raised.value.message == "Set --source-ca-file, or --source-tls"
+    assert raised.value.exit_code == 5

@@ -151,7 +151,11 @@ class SourceLink:
         endpoints = self.endpoints
         endpoint = endpoints[self._turn % len(endpoints)]
         if endpoint not in self._channels:
-            self._channels[endpoint] = self._connect(endpoint, self._run.config, self._run.secrets)
+            try:
+                channel = self._connect(endpoint, self._run.config, self._run.secrets)
+            except RequestRefused as refused:
+                raise SourceError(refused.error.message) from None
+            self._channels[endpoint] = channel
         return endpoint, self._channels[endpoint]
 
     def _open_stream(self) -> Stream:
