@@ -79,3 +79,27 @@ def test_a_check_of_all_instances_ends_after_a_full_page(monkeypatch):
 
     monkeypatch.setattr(shared_follower, "PROBED_MAX", 1)
     two_sites(scenario, nodes=(1, 1))
+
+
+@PLACEMENTS
+def test_a_paused_mirror_counts_only_what_it_lacks(placement):
+    async def scenario(source, standby):
+        await standby.mirror()
+        await create_queue(source, "jobs", placement)
+        await standby.caught_up()
+        for _ in range(5):
+            await source.client.send("jobs", b"copied")
+        await asyncio.sleep(30)
+        await standby.alter(paused=True)
+        await restart(standby)
+        await asyncio.sleep(15)
+        status = await standby.status()
+        assert (status.is_copying, status.lag_records) == (False, 0)
+        await source.client.send("jobs", b"missing")
+        sent_at_ms = now_ms(source)
+        await standby.until(lambda one: one.lag_records)
+        promotion = (await standby.promote(force=True)).promotion
+        assert promotion.missing_records < 5
+        assert sent_at_ms - 21_000 < promotion.complete_until_ms < sent_at_ms
+
+    two_sites(scenario, nodes=(1, 1))

@@ -100,7 +100,7 @@ class Follower:
         try:
             self._show_stored()
             if self._run.row.phase is MirrorPhase.PAUSED:
-                self._note(await self._ask(self._request(at_once=True, bytes_max=1)))
+                self._note(await self._first_missing())
                 await asyncio.sleep(max(_PAUSED_S, self._following.count / _PAUSED_PULLS_PER_S))
             else:
                 await self._follow(MirrorWriter(self._context, self._run.row, self._host))
@@ -123,6 +123,10 @@ class Follower:
             await self._context.router.repair(self._host, error)
         longest_s = RETRY_S if isinstance(error, NotYet) else RETRY_S_MAX
         await asyncio.sleep(backoff_s(self._failures, RETRY_S / 2, longest_s))
+
+    async def _first_missing(self) -> pb.Pulled:
+        """Pulls the oldest entry that is not applied here, whose age is a paused mirror's lag."""
+        return await self._ask(self._request(at_once=True, bytes_max=1))
 
     async def _follow(self, writer: MirrorWriter) -> None:
         raise NotImplementedError

@@ -80,6 +80,25 @@ class SharedFollower(Follower):
         """The source does not count the records of a shared group, so an entry stands for one."""
         return max(0, result.end_index - self._cursor.index) if self._cursor.lineage else 0
 
+    async def _first_missing(self) -> pb.Pulled:
+        """Passes the entries that were applied after the cursor was last stored."""
+        end = self._stored_cursor().index + _CURSOR_ENTRIES
+        while True:
+            result = await super()._first_missing()
+            is_near = self._cursor.lineage and self._cursor.index < result.index <= end
+            if not is_near or result.lacks_entries or not self._has_applied(result):
+                return result
+            self._cursor = replace(self._cursor, index=result.index)
+
+    def _has_applied(self, result: pb.Pulled) -> bool:
+        for entry in result.entries:
+            if (topic := self._context.catalog.copied_topic(self._mirror, entry.topic_id)) is None:
+                if entry.data and not self._has_changes(result.changes):
+                    return False
+            elif topic.is_shared and entry.index > self._source_index(topic):
+                return False
+        return True
+
     async def _follow(self, writer: MirrorWriter) -> None:
         at_once = True
         while True:
