@@ -61,9 +61,9 @@ def show_mirror(mirror: pb.Mirror, output: Output) -> None:
     _print_notes("Problems", mirror.problems)
     _print_notes("Notices", mirror.notices)
     if mirror.state == pb.MIRROR_STATE_PROMOTED:
-        _print_promotion(mirror.promotion)
+        _print_promotion(mirror.promotion, has_offsets=not mirror.config.drain)
     else:
-        _print_parts(mirror.parts)
+        _print_parts(mirror.parts, has_offsets=not mirror.config.drain)
 
 
 def show_plan(response: pb.CreateMirrorResponse, output: Output) -> None:
@@ -100,14 +100,14 @@ def _summary(mirror: pb.Mirror) -> dict[str, Any]:
     }
     if mirror.state in _COPYING_STATES:
         row |= {
-            "topics": mirror.topics,
+            "topics": None if mirror.config.drain else mirror.topics,  # A drain has no copies.
             "lag": mirror.lag_records,
             "behind": shown_duration(mirror.lag_ms),
         }
     return row
 
 
-def _print_promotion(promotion: pb.MirrorPromotion) -> None:
+def _print_promotion(promotion: pb.MirrorPromotion, *, has_offsets: bool) -> None:
     ended = shown_time(promotion.ended_at_ms)
     if not promotion.is_forced:
         print(f"\nPromoted at {ended}, after everything had arrived.")
@@ -121,7 +121,7 @@ def _print_promotion(promotion: pb.MirrorPromotion) -> None:
         print("The copy was not known to be complete at any time.")
     print(f"Changes known to be missing: about {promotion.missing_records:,}. There may be more.")
     _print_notes("At that time", promotion.notes)
-    _print_parts(promotion.parts)
+    _print_parts(promotion.parts, has_offsets=has_offsets)
 
 
 def shown_note(note: pb.MirrorNote) -> str:
@@ -133,13 +133,13 @@ def _print_notes(title: str, notes: Sequence[pb.MirrorNote]) -> None:
         print(f"\n{title}:", *map(shown_note, notes), sep="\n  ")
 
 
-def _print_parts(parts: Iterable[pb.MirrorPart]) -> None:
+def _print_parts(parts: Iterable[pb.MirrorPart], *, has_offsets: bool) -> None:
     rows = [
         as_dict(part) | {"subject": shown_name(part.subject), "behind": shown_duration(part.lag_ms)}
         for part in parts
     ]
     shared = [row for row in rows if row["subject"].startswith(_SHARED_GROUP)]
-    for row in shared:
+    for row in shared if has_offsets else rows:
         row["next_offset"] = None
     if rows:
         Output("table").items(rows, _PART_COLUMNS)

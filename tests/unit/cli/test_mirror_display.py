@@ -42,3 +42,11 @@ def test_the_banner_has_the_protocols_that_the_standby_serves(tmp_path, monkeypa
         ("Kafka", "10440"),
         ("AMQP", "10420"),
     ]
+
+
+def test_a_drain_shows_no_count_of_topics_and_no_offsets(capsys):
+    mirror = pb.Mirror(state=pb.MIRROR_STATE_RUNNING, lag_records=7, lag_ms=7_000)
+    mirror.config.drain = True
+    mirror.parts.add(subject="jobs", lag_records=7, lag_ms=7_000)
+    show_mirror(mirror, Output("table"))
+    assert not re.search(r"\s0\s", capsys.readouterr().out)

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from redis.asyncio import Connection
-from redis.exceptions import RedisError, ResponseError
+from redis.exceptions import AuthenticationError, RedisError, ResponseError
 
 from node.api.mirrors.sources import MirrorRun, SourceError
 from node.api.mirrors.tls import ssl_context
@@ -97,6 +97,8 @@ class Link:
                     return [await _reply(connection) for _ in commands]
         except TimeoutError:
             self._failure = f"Redis has not answered for {_REPLIES_S:.0f} s"
+        except AuthenticationError as error:
+            self._failure = f"Redis has refused the login: {self.describe(error)}"
         except (RedisError, OSError) as error:
             self._failure = f"Redis is unavailable: {self.describe(error)}"
         finally:
