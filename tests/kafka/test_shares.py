@@ -9,6 +9,7 @@ import pytest
 from confluent_kafka import AcknowledgeType, ShareConsumer
 
 from tests.client_harness.examples import run_example
+from tests.integration.command import quorumq
 from tests.kafka.confluent import numbers
 from tests.kafka.waiting import until
 from tests.kafka.wire import WireConnection
@@ -70,6 +71,29 @@ async def test_no_accepted_record_returns_after_a_kill(cluster, kafka, filled, n
         cluster.kill(kafka.admin.list_topics(name).topics[name].partitions[0].leader)
         kafka.send_numbers(name, 100, 200)
         until(lambda: work() == 200)
+
+
+@pytest.mark.longer
+async def test_the_command_spares_members_and_shows_waiting_dead_letters(
+    cluster, client, filled, name
+) -> None:
+    await client.admin.create_subscription(
+        name, name, kind="queue", start="earliest", dead_letter_topic=f"{name}-missing"
+    )
+    settings = {"bootstrap.servers": cluster.kafka_bootstrap, "group.id": name}
+    with ShareConsumer(settings | {"share.acknowledgement.mode": "explicit"}) as consumer:
+        consumer.subscribe([name])
+        held = []
+        until(lambda: held.extend(consumer.poll(0.1)) or held)
+        refused = await quorumq(cluster, "group", "seek", name, "latest", "--topic", name)
+        assert "OPERATION_CONFLICT" in refused.err
+        for message in held:
+            consumer.acknowledge(message, AcknowledgeType.REJECT)
+        assert not any(consumer.commit_sync().values())
+    described = (await quorumq(cluster, "group", "describe", name)).out
+    assert re.search(r"leased +to dead letters ", described)
+    counts = re.findall(rf"default/{name}(?: +\d+){{5}} +(\d+) ", described)
+    assert sum(map(int, counts)) == len(held)
 
 
 async def test_the_example_prints_the_documented_output(cluster) -> None:

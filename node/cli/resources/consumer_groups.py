@@ -48,6 +48,7 @@ _SHARE_COLUMNS = (
     ("end", "next_offset"),
     ("waiting", "backlog_records"),
     ("leased", "leased_records"),
+    ("to dead letters", "dead_lettering_records"),
     ("oldest", "oldest_unsettled_ms"),
     ("error", "error"),
 )

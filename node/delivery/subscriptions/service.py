@@ -225,7 +225,7 @@ class AdminSubscriptions:
         OUTCOME_UNKNOWN when only some were moved: then the same again moves the others too."""
         deadline = Deadline.of(call)
         topic, row = await subscription_of(self._access, request, deadline)
-        await refuse_active_group(self._access, topic, row)
+        await refuse_active_group(self._access, topic, row, or_share_group=True)
         queries = _seek_queries(request, topic)
         results = await self._offsets.resolve(topic, queries, deadline)
 
@@ -250,7 +250,10 @@ class AdminSubscriptions:
         """The same for all that is stored now."""
         deadline = Deadline.of(call)
         topic, row = await subscription_of(self._access, request, deadline)
-        await refuse_active_group(self._access, topic, row)
+        # A caller that keeps the sessions, as SQS does, means to purge a queue that is in use.
+        await refuse_active_group(
+            self._access, topic, row, or_share_group=not request.keep_sessions
+        )
         chosen = list(dict.fromkeys(request.partitions)) or range(topic.partitions)
         group_ids = [self._router.group_id(topic, partition) for partition in chosen]
         purge = pb.PurgeRequest(

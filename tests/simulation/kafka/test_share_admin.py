@@ -7,6 +7,7 @@ from kafka.protocol import admin as wire
 from kafka.protocol.metadata import ApiVersionsRequest
 
 from cluster import features
+from node.base.rpc.errors import RequestRefused
 from node.delivery.kafka_groups.configs import group_settings
 from node.protocols.kafka.admin.acl_bindings import Operation
 from quorumq.v1 import admin_pb2 as pb
@@ -135,6 +136,25 @@ async def test_offsets_are_reset_and_deleted_only_while_nobody_consumes(cluster)
     assert [await group.delete(), await group.delete()] == ["NONE", "GROUP_ID_NOT_FOUND"]
     await SimulatedMember(cluster, GROUP).commit(2)
     assert [await group.beat(), await group.reset(0)] == ["GROUP_ID_NOT_FOUND"] * 2
+
+
+@simulated()
+async def test_an_operator_cannot_move_the_queue_under_its_members(cluster):
+    group, admin = await filled(cluster), api_of(cluster).admin
+    await group.reset(0)
+    await group.beat()
+    seek = pb.SeekRequest(topic=TOPIC, subscription=GROUP, start={"offset": 1})
+    purge = pb.PurgeRequest(topic=TOPIC, subscription=GROUP)
+    for change, request in ((admin.seek, seek), (admin.purge, purge)):
+        with pytest.raises(RequestRefused, match="members of a Kafka share group") as refused:
+            await change(request, ANYONE)
+        assert refused.value.reason == "OPERATION_CONFLICT"
+    assert await group.offsets() == [(0, 3)]
+    purge.keep_sessions = True
+    assert (await admin.purge(purge, ANYONE)).purged_records == 3
+    await group.leave()
+    await admin.seek(seek, ANYONE)
+    assert await group.offsets() == [(1, 2)]
 
 
 @pytest.mark.exhaustive

@@ -120,18 +120,30 @@ def group_members(
 
 
 async def refuse_active_group(
-    access: CatalogAccess, topic: Topic, subscription: Subscription
+    access: CatalogAccess, topic: Topic, subscription: Subscription, *, or_share_group: bool = False
 ) -> None:
-    """Raises RequestRefused OPERATION_CONFLICT while a group's members use the subscription."""
-    if active_group(access.catalog, topic, subscription) is None:
+    """Raises RequestRefused OPERATION_CONFLICT while a group's members use the subscription. Those
+    of a share group count only on request, because other consumers may share their queue."""
+    is_shared = or_share_group and subscription.kind is SubscriptionKind.QUEUE
+    find = _active_share_group if is_shared else active_group
+    if find(access.catalog, topic, subscription) is None:
         return
     await access.fresh(Deadline(FRESH_S))  # The last member may have left a moment ago.
-    if active_group(access.catalog, topic, subscription) is not None:
+    if find(access.catalog, topic, subscription) is not None:
         raise RequestRefused(
             "OPERATION_CONFLICT",
             f"subscription {subscription.name} of {topic.name} is in use by the members of a Kafka"
-            " consumer group; stop them first",
+            f" {'share' if is_shared else 'consumer'} group; stop them first",
         )
+
+
+def _active_share_group(
+    catalog: TopicTables, topic: Topic, queue: Subscription
+) -> GroupRecord | None:
+    record = stored_group(catalog, queue.name)
+    if record is None or record.type != STORED_GROUP_TYPE_SHARE:
+        return None
+    return record if topic.name in record.active_topics else None
 
 
 def _partitions(member: GroupMemberRecord, topic: Topic) -> list[int]:
