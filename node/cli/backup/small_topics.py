@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from array import array
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
@@ -71,8 +72,13 @@ class SmallTopics:
         self._pace = pace
         self._progress = progress
         self._listed: set[int] = set()
-        self.last_number = 0  # of the topics that have been found
+        self._found = _numbers()  # ascending
         self._groups: dict[int, _Group] = {}  # by partition of the internal topic
+
+    @property
+    def last_number(self) -> int:
+        """The highest number of the topics that have been found."""
+        return self._found[-1] if self._found else 0
 
     @property
     def places(self) -> list[PartitionId]:
@@ -83,7 +89,7 @@ class SmallTopics:
         """Finds the new shared topics, and returns the rows of all listed ones."""
         async for topics in self._calls.shared_topics(self.last_number):
             for topic in topics:
-                self.last_number = topic.number
+                self._found.append(topic.number)
                 if len(self._listed) < LISTED_MAX:
                     self._listed.add(topic.number)
                 elif topic.is_hidden:
@@ -122,7 +128,12 @@ class SmallTopics:
         return any(self._small(group.transactions) for group in self._groups.values())
 
     def _small(self, numbers: Iterable[int]) -> list[int]:
-        return [n for n in numbers if n <= self.last_number and n not in self._listed]
+        """A group also reports the transfers of topics that were deleted before the backup."""
+        return [n for n in numbers if self._was_found(n) and n not in self._listed]
+
+    def _was_found(self, number: int) -> bool:
+        at = bisect_left(self._found, number)
+        return at < len(self._found) and self._found[at] == number
 
     async def copy_changed(self, stage: str) -> int:
         """Copies the topics that are new or have changed, and returns their number."""

@@ -323,6 +323,29 @@ def test_queues_that_are_replaced_or_moved_during_the_backup_are_restored_once()
     play(scenario)
 
 
+def test_a_queue_that_was_deleted_before_the_backup_is_not_reported():
+    """Its group still remembers the transaction, as it does that of the queue's successor."""
+
+    async def scenario(scene):
+        client, catalog = scene.client, scene.cluster.brokers()[0].catalog
+
+        async def create():
+            await declare(client, "jobs")
+            async with client.transaction() as tx:
+                tx.send("jobs", b"job")
+            return catalog.host_of(catalog.topic_by_name("default/jobs").group_ids[0])
+
+        used = set()
+        while (group_id := await create()) not in used:
+            used.add(group_id)
+            await client.routing.delete_queue("jobs")
+        await scene.create()
+        assert scene.left_out == []
+        assert (scene.backup.packed_topics, scene.backup.packed_records) == (1, 1)
+
+    play(scenario)
+
+
 @pytest.mark.parametrize("step", [pb.ExportStateRequest, pb.ExportRecordsRequest])
 def test_a_queue_that_moves_while_its_capture_is_copied_keeps_its_records(monkeypatch, step):
     """After an abort, records that a capture does not show would be taken for aborted ones."""
