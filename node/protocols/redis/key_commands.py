@@ -72,21 +72,32 @@ async def _type(session: ClientSession, args: Sequence[bytes]) -> Reply:
     return status("stream" if await _exists(session, args) else "none")
 
 
-def check_deletable(session: ClientSession, key: bytes, topic: Topic) -> None:
+def check_deletable(
+    session: ClientSession, key: bytes, topic: Topic, action: str, advice: str = ""
+) -> None:
+    """Raises CommandError, which says that the key cannot do the `action`. The `advice` is for the
+    topics of other protocols."""
     if key_of_stream(topic) is None:
-        raise CommandError(
-            f"ERR '{quoted(key)}' was not created through Redis;"
-            " delete it with 'quorumq topic delete'"
-        )
+        text = f"ERR '{quoted(key)}' was not created through Redis, and cannot {action}"
+        raise CommandError(f"{text}; {advice}" if advice else text)
     if topic.name != session.topic_name(key):
-        raise CommandError(f"ERR '{quoted(key)}' is one partition, and cannot be deleted alone")
+        raise CommandError(
+            f"ERR '{quoted(key)}' is one partition of the stream '{quoted(_stream_of(key))}',"
+            f" and cannot {action} alone"
+        )
+
+
+def _stream_of(partition_key: bytes) -> bytes:
+    return partition_key.rpartition(b"#")[0]
 
 
 async def _del(session: ClientSession, args: Sequence[bytes]) -> Reply:
-    topics = {}
+    topics, given = {}, set(args)
     for key, topic in zip(args, await find_topics(session, args), strict=True):
         if topic is not None:
-            check_deletable(session, key, topic)
+            # The reply of KEYS has a stream's added partitions beside its own key.
+            if key_of_stream(topic) is None or _stream_of(key) not in given:
+                check_deletable(session, key, topic, "be deleted", "use 'quorumq topic delete'")
             topics[topic.name] = topic
             await asyncio.sleep(0)
     names = await _unexpired(session, topics.values())

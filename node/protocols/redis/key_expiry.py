@@ -45,6 +45,7 @@ _CONDITIONS = {
     b"lt": Condition.EARLIER,
 }
 _KEYS_PER_TURN = 16
+_RETENTION_ADVICE = "'quorumq topic alter --retention' limits the age of its entries"
 
 
 class ExpiryChanges:
@@ -108,7 +109,7 @@ class ExpiryChanges:
             found = api.find_expirable(*session.stream(key), session.new_context())
             topic: Topic | None = await unless_missing(found)
             if topic is not None:
-                check_deletable(session, key, topic)
+                check_deletable(session, key, topic, "expire", _RETENTION_ADVICE)
                 self._admitted[key] = AdmittedExpiry(topic, list(rules.values()), [])
         except CommandError as error:
             self._admitted[key] = None

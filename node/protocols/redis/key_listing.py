@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from math import inf
 
 from node.api.context import RequestContext
@@ -20,13 +20,22 @@ SCANNED_TOPICS_MIN, SCANNED_TOPICS_MAX = 1_000, 10_000
 _CURSOR = re.compile(rb"[0-9]{1,20}")
 
 
-def _keys_of_topic(topic: Topic) -> list[bytes]:
-    """Returns no key if Redis clients cannot name the topic."""
+def _keys_of_topic(topic: Topic, matches: Callable[[bytes], object] | None = None) -> list[bytes]:
+    """Returns one key for each partition, or none if Redis clients cannot name the topic.
+
+    The first partition of a stream has two names. A client that reads all listed keys would get its
+    entries twice, so `KEY#0` stands in only if `matches` rejects the stream's own key.
+    """
     key = key_of(topic.name.partition("/")[2])
     key = key_of_stream(topic) if key is None else key
     if key is None:
         return []
-    return [b"%b#%d" % (key, n) for n in range(topic.partitions)] if topic.partitions > 1 else [key]
+    if topic.partitions == 1:
+        return [key]
+    keys = [b"%b#%d" % (key, n) for n in range(topic.partitions)]
+    if key_of_stream(topic) is not None and (matches is None or matches(key)):
+        keys[0] = key
+    return keys
 
 
 async def _begin_listing(session: ClientSession) -> RequestContext:
@@ -47,7 +56,7 @@ async def _matching(
     async for rows in session.keys.topics(session.namespace, starts, after):
         if (count := count - 1) < 0 or len(found) > KEYS_MAX:
             return list(found), rows.topic
-        for key in _keys_of_topic(rows.topic) if context.may_list(rows.topic.name) else ():
+        for key in _keys_of_topic(rows.topic, matches) if context.may_list(rows.topic.name) else ():
             if matches(key):
                 found[key] = None  # An older stream may have the name of a partition.
             await pace.spend(10 + len(key) + len(key) * len(pattern) // 200)

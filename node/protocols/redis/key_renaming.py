@@ -23,11 +23,11 @@ async def _move(session: ClientSession, args: Sequence[bytes], *, replaces: bool
         raise CommandError(_NO_KEY)
     if key == new_key:
         return False
-    check_deletable(session, key, source)
+    check_deletable(session, key, source, "be renamed")
     if target is None or await deadline_of(session, target) is None:
         session.refuse_future_partition(new_key)
     elif replaces:
-        check_deletable(session, new_key, target)
+        check_deletable(session, new_key, target, "be replaced")
     else:
         return False
     request = RenameStreamRequest(

@@ -145,7 +145,9 @@ def test_an_abort_undoes_the_deadline_and_foreign_topics_get_none():
     async def scenario(cluster):
         client, admin = cluster.connect(), cluster.nodes[1].services.api.admin
         await admin.create_topic(pb.CreateTopicRequest(name="native"), RequestContext())
-        with pytest.raises(ErrorReply, match="not created through Redis"):
+        with pytest.raises(
+            ErrorReply, match=r"not created through Redis.*cannot expire.*--retention"
+        ):
             await client.call("EXPIRE", "native", 1)
         assert await client.pipeline(["PERSIST", "native"], ["TTL", "native"]) == [0, -1]
         for key in "ab":

@@ -71,6 +71,13 @@ def test_keys_outlast_the_addition_of_partitions():
             await admin.alter_topic(change, RequestContext())
         keys = ("native#0", "native#1", "stream", "stream#0", "stream#1")
         assert await client.pipeline(*(["XLEN", key] for key in keys)) == [1, 0, 1, 1, 0]
-        assert await client.call("DEL", "stream") == 1
+        listed = [b"native#0", b"native#1", b"stream", b"stream#1"]
+        assert await client.call("KEYS", "*") == listed
+        assert await client.call("DBSIZE") == len(listed)
+        assert await client.call("SCAN", 0, "MATCH", "stream") == [b"0", [b"stream"]]
+        assert await client.call("KEYS", "stream#*") == [b"stream#0", b"stream#1"]
+        with pytest.raises(ErrorReply, match="is one partition of the stream 'stream'"):
+            await client.call("DEL", "stream#1")
+        assert await client.call("DEL", "stream#1", "stream") == 1
 
     simulate(scenario, nodes=1)

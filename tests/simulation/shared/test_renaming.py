@@ -11,7 +11,7 @@ from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.listing import topic_rows
 from node.store.metadata.renaming.commands import RenameTopic
 from quorumq.v1 import admin_pb2 as admin
-from quorumq.v1 import queues_pb2, routing_pb2
+from quorumq.v1 import queues_pb2, routing_pb2, security_pb2
 from tests.simulation.api.adapters import ANYONE, api_of
 from tests.simulation.redis.harness import ErrorReply, simulate
 from tests.simulation.shared.harness import lead_on, restart_all, stop_catalog, until_parked
@@ -101,13 +101,28 @@ def test_errors_and_multi():
             ["XRANGE", "gone", "-", "+"],
             ["RENAMENX", "a", "native"],
         ) == [b"1-0", "OK", 0, NO_KEY, 1, b"1-0", [ENTRY], 0]
-        for keys in (("a", "native"), ("native", "b")):
-            assert "not created through Redis" in str(await client.send("RENAME", *keys))
+        for keys, verb in ((("a", "native"), "replaced"), (("native", "b"), "renamed")):
+            refusal = f"ERR 'native' was not created through Redis, and cannot be {verb}"
+            assert await client.send("RENAME", *keys) == ErrorReply(refusal)
         await client.call("XGROUP", "CREATE", "a", "jobs", 0)
         await api.queues.declare_queue(queues_pb2.DeclareQueueRequest(name="a::jobs"), ANYONE)
         binding = {"source": "amq.fanout", "queue": "a::jobs"}
         await api.routing.bind(routing_pb2.BindRequest(bindings=[binding]), ANYONE)
         assert "another protocol" in str(await client.send("RENAME", "a", "b"))
+
+    simulate(scenario, nodes=1)
+
+
+def test_a_namespace_over_its_partition_quota_can_rename(is_shared):
+    async def scenario(cluster):
+        client = cluster.connect()
+        for key in "abc":
+            await client.call("XADD", key, 1, "f", "v")
+        quota = {"namespace": "default", "partitions_max": 1}
+        await api_of(cluster).security.set_quota(security_pb2.SetQuotaRequest(quota=quota), ANYONE)
+        assert "its quota is 1" in str(await client.send("XADD", "new", 1, "f", "v"))
+        assert await client.pipeline(["RENAME", "a", "new"], ["RENAME", "b", "c"]) == ["OK"] * 2
+        assert await client.call("KEYS", "*") == [b"c", b"new"]
 
     simulate(scenario, nodes=1)
 
