@@ -29,6 +29,7 @@ async def test_commands_for_topics_take_the_names_of_queues(single_node):
     async with library.connect(cluster.servers) as client:
         for name in ("mail:outbound", "a/b", LONG):
             await client.routing.declare_queue(name)
+        await client.routing.declare_queue("a/b", namespace="shop")
     await text_of(cluster, "produce", "a/b", given=b"one\ntwo\n")
     browsed = await quorumq(cluster, "record", "browse", "a/b", "--from", "1", "-o", "json")
     assert [one["value"] for one in browsed.json] == ["two"]
@@ -38,6 +39,8 @@ async def test_commands_for_topics_take_the_names_of_queues(single_node):
     assert described.json["topic"]["name"] == "default/mail.3Aoutbound.esc"
     assert "mail:outbound" in await text_of(cluster, "topic", "list", "--prefix", "default/mail:o")
     assert "outbound" in await text_of(cluster, "queue", "describe", "default/mail:outbound")
+    described = await quorumq(cluster, "queue", "describe", "shop/a/b", "-o", "json")
+    assert (described.json["namespace"], described.json["name"]) == ("shop", "a/b")
     missing = await quorumq(cluster, "lag", "mail:outbound", "no:such")
     assert missing.code == failures.NOT_FOUND
     assert "mail:outbound" in missing.err
