@@ -14,6 +14,7 @@ from node.api.context import RequestContext
 from node.base.rpc.call import HOLD_S
 from node.base.rpc.errors import RequestRefused
 from node.delivery.push.source import (
+    UNREADABLE_REASONS,
     ConsumerConflict,
     ConsumerOptions,
     Disposition,
@@ -27,6 +28,7 @@ from node.delivery.selectors import check_selector
 from node.messaging.queues.handle import QueueHandle
 
 __all__ = [
+    "UNREADABLE_REASONS",
     "ConsumerConflict",
     "ConsumingApi",
     "Consumption",

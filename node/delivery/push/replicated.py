@@ -38,6 +38,7 @@ _UNKNOWN_RECORD_BYTES = 64 << 10
 _TAKE_S, _TAKE_ATTEMPTS = 0.25, 8
 _QUIESCE_S = 1.0
 _RECOUNT_S = 0.25
+_READ_FAILURE_S = 5.0  # A partition that has not repeated its error for so long has recovered.
 
 
 class ReplicatedSource:
@@ -266,6 +267,8 @@ class ReplicatedSource:
             if shared.buffer and not self._give_back_overdue(shared):
                 self._deliver(shared)
                 shared.note_waiting()
+            if shared.has_new_read_failure:
+                self._report_damage(shared)
             is_wanted = self._is_polled or self._rotation
             if shared.buffer and (shared.is_node_full or not (is_wanted and shared.waits_until_ms)):
                 self._give_back(shared)
@@ -302,6 +305,23 @@ class ReplicatedSource:
         if acknowledged:
             shared.settle(acknowledged, Disposition.ACKNOWLEDGE)
             self._ahead.acks += len(acknowledged)
+
+    def _report_damage(self, shared: SharedSession) -> None:
+        """Cancels the consumers if only an operator can make the queue deliver again.
+
+        They keep waiting where that could lose messages: the ones that they hold would return and
+        use up their attempts, and some queues are deleted when they have no consumer.
+        """
+        shared.has_new_read_failure = False
+        if shared.delivered or shared.buffer or (settings := self.settings()) is None:
+            return
+        rules = settings.rules
+        if rules is not None and (rules.auto_delete or rules.idle_expiry_ms is not None):
+            return
+        failures = shared.read_failures(self._loop.time() - _READ_FAILURE_S)
+        damage = [why for why in failures if why.reason == "CORRUPT"]
+        if len(damage) == len(shared.session.partitions):
+            self.roster.cancel_all(damage[0])
 
     def _demand(self, shared: SharedSession) -> int:
         """Returns how many records to request. Their size is estimated from the last ones."""
@@ -407,15 +427,27 @@ class ReplicatedSource:
         return self._ready
 
     async def _take_one(self) -> SourcedMessage | None:
-        """Waits for a record as long as some are ready, since other consumers compete for them."""
+        """Waits for a record as long as some are ready, since other consumers compete for them.
+        Raises RequestRefused if none comes and a leader cannot read its records."""
+        began = self._loop.time()
+
+        def read_failures() -> list[RequestRefused]:
+            return self._shared.read_failures(began) if self._shared is not None else []
+
+        def is_over() -> bool:
+            if taker.done() or self._has_groups:
+                return True
+            shared = self._shared
+            return shared is not None and len(read_failures()) == len(shared.session.partitions)
+
         taker: asyncio.Future[SourcedMessage] = self._loop.create_future()
         self._takers.append(taker)
         try:
             is_last = False
             for _ in range(_TAKE_ATTEMPTS):
                 with suppress(RequestRefused):
-                    await self._until(lambda: taker.done() or self._has_groups, _TAKE_S)
-                if taker.done() or is_last or self._has_groups:
+                    await self._until(is_over, _TAKE_S)
+                if is_last or is_over():
                     break
                 if self._shared and self._shared.session.is_standby:
                     break
@@ -429,7 +461,11 @@ class ReplicatedSource:
             if not taker.done():
                 self._takers.remove(taker)
                 self.changed()
-        return taker.result() if taker.done() else None
+        if taker.done():
+            return taker.result()
+        if failures := read_failures():
+            raise RequestRefused.from_error(failures[0].error)
+        return None
 
     @property
     def _has_groups(self) -> bool:

@@ -8,10 +8,11 @@ from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
+from node.base.rpc.errors import RequestRefused
 from node.delivery.push.holdings import Action, PartitionHoldings
-from node.delivery.push.source import Disposition, SourcedMessage
+from node.delivery.push.source import UNREADABLE_REASONS, Disposition, SourcedMessage
 from node.delivery.queue.scheduling.lease_ahead import WaitingTime, waits_until_ms
 from node.delivery.queue.session.session import ConsumeSession
 from node.delivery.queue.session.settlements import SettlementPlan
@@ -32,6 +33,11 @@ class BufferedBytes:
     """Counts the records that wait for a consumer in all shared sessions of a node."""
 
     total: int = 0
+
+
+class _ReadFailure(NamedTuple):
+    at: float  # loop time
+    why: RequestRefused
 
 
 class SharedSession:
@@ -58,6 +64,7 @@ class SharedSession:
         self.enlisted = 0  # those of them that a transaction is settling
         self.unsent = 0  # settlements
         self.waits_until_ms = math.inf  # the wall time at which the buffer must be given back
+        self.has_new_read_failure = False  # The owner resets it.
         self.paused: dict[int, PartitionHoldings] = {}
         self._node_bytes = node_bytes
         self._changed = changed
@@ -68,16 +75,32 @@ class SharedSession:
         self._settings = settings
         self._waiting_time = WaitingTime()
         self._arrivals: list[tuple[wire.Delivery, list[SourcedMessage]]] = []
+        self._read_failures: dict[int, _ReadFailure] = {}  # by partition, until its next delivery
 
     async def receive(self, event: wire.ConsumeResponse) -> None:
         """Takes an event of the session. It blocks the leaders' links while the buffer is full."""
         if not event.HasField("delivery"):
+            if event.status.HasField("error"):
+                self._note_error(event.status)
             return
         self._arrived(event.delivery)
         self._changed()
         while self.buffered_bytes > BUFFER_BYTES_MAX:
             self._has_room.clear()
             await self._has_room.wait()
+
+    def read_failures(self, since: float) -> list[RequestRefused]:
+        """Returns an error for each partition that has failed to read its next records since that
+        loop time. A leader repeats the error about once a second while records are requested."""
+        return [one.why for one in self._read_failures.values() if one.at > since]
+
+    def _note_error(self, status: wire.PartitionStatus) -> None:
+        why = RequestRefused.from_error(status.error)
+        if why.reason in UNREADABLE_REASONS:
+            now = asyncio.get_running_loop().time()
+            self._read_failures[status.partition] = _ReadFailure(now, why)
+            self.has_new_read_failure = True
+            self._changed()
 
     def pop(self) -> SourcedMessage:
         """Removes the next record from the buffer, for a consumer that will settle it."""
@@ -219,6 +242,7 @@ class SharedSession:
         return holdings
 
     def _arrived(self, delivery: wire.Delivery) -> None:
+        self._read_failures.pop(delivery.partition, None)
         holdings = self._holdings(delivery.partition)
         messages, record_bytes = holdings.messages(delivery)
         self.record_bytes = max(record_bytes, (self.record_bytes + record_bytes) // 2)

@@ -44,6 +44,8 @@ class ConsumerOptions(NamedTuple):
 
 
 NO_OPTIONS = ConsumerOptions()
+# A queue has messages that its leader cannot read, which is no fault of the client or its node.
+UNREADABLE_REASONS = ("CORRUPT", "REMOTE_UNAVAILABLE")
 
 
 class ConsumerConflict(RequestRefused):
@@ -124,7 +126,8 @@ class MessageSource(SettlingSource, Protocol):
         """Notes that the receiver's room may have changed other than by a delivery."""
 
     async def take(self) -> tuple[SourcedMessage | None, int]:
-        """Returns the next message, which has to be settled, and how many others are ready."""
+        """Returns the next message, which has to be settled, and how many others are ready.
+        Raises RequestRefused, also if the queue has a next message but cannot read it."""
 
 
 class LeasingSource(Protocol):

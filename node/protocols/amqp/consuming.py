@@ -9,7 +9,12 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 
 from node.api.admin.connections.calls import ConsumerState
 from node.api.queues.ack_timeouts import AckWatch
-from node.api.queues.consuming import ConsumerConflict, Disposition, MessageSource
+from node.api.queues.consuming import (
+    UNREADABLE_REASONS,
+    ConsumerConflict,
+    Disposition,
+    MessageSource,
+)
 from node.api.queues.ledger import (
     SETTLED_PER_TURN,
     Settlement,
@@ -370,6 +375,8 @@ class ChannelConsuming:
         self._remove(consumer)
         if why.reason in ("PERMISSION_DENIED", "UNAUTHENTICATED", "NODE_DRAINING", "READ_ONLY"):
             self.channel.fail(why, m.BasicConsume)
+        elif why.reason in UNREADABLE_REASONS:  # basic.cancel cannot give a reason.
+            self.channel.fail(self._error(why, consumer.queue.name), m.BasicConsume)
         elif "consumer_cancel_notify" in self.channel.connection.capabilities:
             self.channel.send_method(m.BasicCancel(consumer_tag=consumer.tag, nowait=True))
 
@@ -421,6 +428,9 @@ class ChannelConsuming:
             return errors.access_refused(f"{queue} in exclusive use")
         if refused.reason in ("TOPIC_NOT_FOUND", "TOPIC_REPLACED", "SUBSCRIPTION_NOT_FOUND"):
             return errors.not_found("queue", name, namespace)
+        if refused.reason in UNREADABLE_REASONS:  # The connection's other channels can go on.
+            queue = errors.resource("queue", name, namespace)
+            return errors.precondition_failed(f"{queue} cannot be read: {refused.error.message}")
         return refused
 
 

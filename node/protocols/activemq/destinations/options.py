@@ -46,4 +46,4 @@ class Receiver(Protocol):
         """Learns that a browser has received its last message."""
 
     def ended(self, error: DestinationError) -> None:
-        """Learns that deliveries have stopped, because of a deletion or a lost right."""
+        """Learns that deliveries have stopped, because of a deletion, damage or a lost right."""
