@@ -10,13 +10,17 @@ _SIZE_UNITS = (
     *(("MiB", 1 << 20), ("MB", 10**6), ("KiB", 1 << 10)),
 )
 _TIME_ENDINGS = ("_at_ms", "timestamp_ms", "_time_ms", "until_ms", "now_ms")
+# Offsets have no separators, so that they can be pasted into a command.
+_OFFSET_WORDS = frozenset(("offset", "position", "floor"))
 # These fields are measured, so they are rounded. Other durations are settings.
 _MEASURED = frozenset(("oldest", "silent", "remaining", "age", "skew", "uptime"))
 
 
 def shown_quantity(field: str, value: int) -> str | None:
-    """Returns None if the field's name has no unit."""
+    """Returns None if the field's name has no unit and is not that of an offset."""
     words = field.split("_")
+    if words[-1] in _OFFSET_WORDS:
+        return str(value)
     if field.endswith(_TIME_ENDINGS):
         return shown_time(value)
     if "ms" in words:

@@ -186,14 +186,14 @@ def _print_partitions(partitions: Sequence[pb.PartitionDescription]) -> None:
             row.insert(at, "-" if one.HasField("error") else cell(one))
 
     if any(one.local_offset for one in partitions):
-        add("local from", "latest", lambda one: f"{one.local_offset or one.earliest_offset:,}")
+        add("local from", "latest", lambda one: str(one.local_offset or one.earliest_offset))
         add("local", "producers", lambda one: shown_bytes(one.stored_bytes - one.remote_bytes))
         add("remote", "producers", lambda one: shown_bytes(one.remote_bytes))
     if any(one.open_transaction_count for one in partitions):
         add(
             "stable",
             "latest",
-            lambda one: f"{one.stable_offset:,}" if one.HasField("stable_offset") else "-",
+            lambda one: str(one.stable_offset) if one.HasField("stable_offset") else "-",
         )
     table(rows, headings)
 
@@ -319,8 +319,8 @@ def partition_row(partition: pb.PartitionDescription) -> list[str]:
         learner = "~" if replica.role == pb.REPLICA_ROLE_LEARNER else ""
         marks.append(f"{learner}{replica.node_id}{'*' if replica.in_sync else ''}")
     numbers = (
-        f"{partition.earliest_offset:,}",
-        f"{partition.latest_offset:,}",
+        str(partition.earliest_offset),
+        str(partition.latest_offset),
         f"{partition.record_count:,}",
         shown_bytes(partition.stored_bytes),
         f"{partition.producer_count:,}",

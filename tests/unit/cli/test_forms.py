@@ -19,6 +19,7 @@ from node.cli.framework.output import (
     record_dict,
     shown,
     shown_bytes,
+    shown_field,
     shown_time,
     table,
 )
@@ -26,7 +27,7 @@ from node.cli.messages.lines import LINE_BYTES_MAX, lines
 from node.cli.messages.produce_input import ProduceSettings
 from node.cli.messages.read import Printer, parse_start
 from node.cli.nodes.cluster import problems_of
-from node.cli.resources.topics import partition_dicts, partition_row
+from node.cli.resources.topics import _print_partitions, partition_dicts, partition_row
 from quorumq import Header, Record, Time
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import errors_pb2, records_pb2
@@ -266,6 +267,16 @@ def test_a_time_that_no_calendar_has_is_shown_as_its_number() -> None:
         assert shown_time(ms) == str(ms)
 
 
+def test_offsets_are_shown_as_options_take_them(capsys: pytest.CaptureFixture[str]) -> None:
+    for key in ("offset", "next_offset", "position", "ack_floor"):
+        assert shown_field({key: 3_594}, key) == "3594"
+    assert shown_field({"backlog_records": 3_594}, "backlog_records") == "3,594"
+    offsets = {"earliest_offset": 1_000, "local_offset": 2_000, "stable_offset": 3_000}
+    partition = pb.PartitionDescription(latest_offset=4_000, open_transaction_count=1, **offsets)
+    _print_partitions([partition])
+    assert {"1000", "2000", "3000", "4000"} <= set(capsys.readouterr().out.split())
+
+
 def test_a_partition_without_a_leader_does_not_look_empty() -> None:
     replica = pb.ReplicaInfo(node_id=2, role=pb.REPLICA_ROLE_VOTER, alive=True)
     led = pb.PartitionDescription(
@@ -273,7 +284,7 @@ def test_a_partition_without_a_leader_does_not_look_empty() -> None:
     )
     error = errors_pb2.Error(message="the partition has no leader")
     leaderless = pb.PartitionDescription(partition=1, replicas=[replica], error=error)
-    assert partition_row(led) == ["0", "2", "2", "0", "7,000", "0", "0 B", "0", "-"]
+    assert partition_row(led) == ["0", "2", "2", "0", "7000", "0", "0 B", "0", "-"]
     assert partition_row(leaderless) == ["1", "-", "2", *"-----", error.message]
     first, second = partition_dicts(pb.DescribeTopicResponse(partitions=[led, leaderless]))
     assert first["latest_offset"] == 7_000
