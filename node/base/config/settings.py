@@ -537,7 +537,9 @@ class Settings:
         shown="`AWS_CA_BUNDLE`, or the usual CAs",
     )
     remote_cache_bytes: int = _bytes(
-        64 << 20, "Memory for caching records that were read from `remote_store`.", least=16 << 20
+        64 << 20,
+        "Memory for caching records that were read from `remote_store`, at least 16 MiB.",
+        least=16 << 20,
     )
 
     # --- limits. Those of topics and of the catalog are topic settings or constants instead,
