@@ -8,42 +8,14 @@ from functools import partial
 
 import pytest
 
-from node.protocols.sources.redis import link
 from quorumq import methods
 from quorumq.v1 import mirrors_pb2 as pb
 from tests.redis.stream_states import assert_same_streams, stream_states
 from tests.simulation.mirrors.harness import NAME, two_sites
-from tests.simulation.redis.harness import ErrorReply, WireClient
+from tests.simulation.mirrors.sockets import SocketLink
+from tests.simulation.redis.harness import ErrorReply
 
 SOURCE = "redis://node-1:6379"
-
-
-class Socket(WireClient):
-    """Stands for the streams of a redis-py connection."""
-
-    def __init__(self, server):
-        self.reader, self.transport = asyncio.StreamReader(), self
-        super().__init__(server, ("10.0.0.2", id(self) % 60_000))
-
-    def incoming(self, data):
-        if not self.is_closed:
-            self.reader.feed_data(data)
-
-    def lost(self):
-        super().lost()
-        self.reader.feed_eof()
-
-    def writelines(self, parts):
-        self.write(b"".join(parts))
-
-    async def drain(self):
-        pass
-
-    def is_closing(self):
-        return self.is_closed
-
-    def get_extra_info(self, _name):
-        return None
 
 
 @pytest.fixture
@@ -52,13 +24,7 @@ def mirroring(monkeypatch):
 
     def run(scenario, nodes=1):
         async def connected(source, standby):
-            async def connect(connection):
-                if (server := source.cluster.nodes[1].redis) is None:
-                    raise ConnectionRefusedError(111, "refused")
-                connection._writer = Socket(server)
-                connection._reader = connection._writer.reader
-
-            monkeypatch.setattr(link._Connection, "_connect", connect)
+            SocketLink(source.cluster.nodes[1], monkeypatch)
             await scenario(partial(send_to, source), source, standby)
 
         two_sites(connected, nodes=(1, nodes))

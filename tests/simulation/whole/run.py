@@ -48,7 +48,10 @@ def run_seed(seed, focus=""):
         report.context.append(shared_groups.draw_limits(patch, random, tiering.LIMITS))
         try:
             run_simulation(
-                lambda random: _run(random, report, focus), seed, until_s=800, loop_type=loop_type
+                lambda random: _run(random, report, focus, patch),
+                seed,
+                until_s=800,
+                loop_type=loop_type,
             )
         except Exception as error:
             text = "".join(traceback.format_exception(error, limit=-4))
@@ -57,7 +60,7 @@ def run_seed(seed, focus=""):
     return report
 
 
-async def _run(random, report, focus):
+async def _run(random, report, focus, patch):
     layout = Layout(Random(random.random()))
     has_faults = random.random() < (0.9 if focus else 0.6)
     alone = "" if focus == "mirrors" else focus  # A standby needs the traffic of the others.
@@ -69,7 +72,7 @@ async def _run(random, report, focus):
         layout.queues, layout.routes = [], []
     world = World(cluster, WholeLedger(layout), Random(random.random()), has_faults=has_faults)
     world.facts, world.violations = report.facts, report.violations
-    world.focus = focus
+    world.focus, world.patch = focus, patch
     report.context += [f"{len(cluster.nodes)} nodes"]
     report.context += [f"{q} -> {[target.name for target in q.targets]}" for q in layout.queues]
     for prepare in features.offering("prepare"):
@@ -118,6 +121,9 @@ async def _traffic(world, focus):
                 tasks.start(_take_turns(world, "consume", queue), name="consumer")
         for operate in features.offering("operate"):
             if not focus or operate.__module__.endswith(f".{focus}"):
+                tasks.start(operate(world, world.fork_random()), name=operate.__module__)
+        for operate in features.offering("operate_alone"):
+            if operate.__module__.endswith(f".{focus}"):
                 tasks.start(operate(world, world.fork_random()), name=operate.__module__)
         if world.mirroring is not None:
             tasks.start(world.mirroring.accompany(), name="standby")

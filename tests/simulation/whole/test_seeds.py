@@ -31,6 +31,14 @@ def test_a_standby_takes_over_and_fails_back(seed):
     assert report.facts["mirror: failbacks"] + report.facts["mirror: forced during a copy"] == 1
 
 
+@pytest.mark.parametrize("seed", tiered(range(20), quick=0, longer=1))
+def test_mirrors_of_other_brokers_copy_everything(seed):
+    report = run_seed(seed, "moving_in")
+    assert report.failure() == ""
+    for kind in ("Kafka records", "Kafka group offsets", "Redis entries", "drained messages"):
+        assert report.facts[f"moving in: {kind} compared"] > 0
+
+
 @pytest.mark.longer
 def test_a_seed_repeats_exactly():
     assert run_seed(1) == run_seed(1)

@@ -43,6 +43,7 @@ class World:
         self.after_restore = []  # These are awaited with the World of a restored cluster.
         self.client = None
         self.focus = ""  # This feature takes part in every seed, and should do more.
+        self.patch = None  # The changes of this MonkeyPatch last until the run has ended.
         self.mirroring = None  # See features/mirrors.py.
         self.mqtt_devices = None  # See features/mqtt.py.
         self.becomes_read_only = False  # A standby takes over during the traffic.

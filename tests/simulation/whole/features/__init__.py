@@ -6,6 +6,7 @@ A module defines any of these functions, and uses only public interfaces of the 
     produce(world, random, route)   sends for a while, and enters the answers in the ledger
     consume(world, random, queue)   receives and settles for a while, and does the same
     operate(world, random)          runs once beside the traffic, and may register final checks
+    operate_alone(world, random)    does the same, but only in the runs that focus on its module
     transform(world, random, pipeline)   copies a stream, as stream_transactions.py describes
 
 All but `prepare` are coroutines. Each returns at once if it does not apply to its arguments.

@@ -26,14 +26,11 @@ def _is_current(status):
     return status.topics and not status.is_copying
 
 
-class _Site:
-    """Keeps a cluster and its client, whichever of the two the World uses at the time."""
+class MirrorOperator:
+    """Manages the mirrors of a cluster through faults."""
 
-    def __init__(self, cluster, other, random):
-        self.cluster, self.link, self.client = cluster, Link(other), None
-        cluster.service_options = replace(cluster.service_options, connect_source=self.link.connect)
-        host = replace(cluster.options.host, checkpoint_entries_max=random.choice([10, 20, 1_000]))
-        cluster.options = replace(cluster.options, host=host)
+    def __init__(self, cluster, client):
+        self.cluster, self.client = cluster, client
 
     async def call(self, method, request):
         """Repeats the call until the faults let it succeed."""
@@ -45,10 +42,6 @@ class _Site:
                 if now() > deadline:
                     raise
             await asyncio.sleep(0.2)
-
-    async def create(self, name):
-        config = pb.MirrorConfig(source="quorumq://node-1:9400")
-        await self.call(methods.CREATE_MIRROR, pb.CreateMirrorRequest(name=name, config=config))
 
     async def status(self, name):
         return (await self.call(methods.GET_MIRROR, pb.GetMirrorRequest(name=name))).mirror
@@ -64,6 +57,21 @@ class _Site:
     async def promote(self, name, *, force=False):
         await self.call(methods.PROMOTE_MIRROR, pb.PromoteMirrorRequest(name=name, force=force))
         return (await self.until(name, lambda s: s.state == pb.MIRROR_STATE_PROMOTED)).promotion
+
+
+class _Site(MirrorOperator):
+    """Keeps a cluster and its client, whichever of the two the World uses at the time."""
+
+    def __init__(self, cluster, other, random):
+        super().__init__(cluster, None)
+        self.link = Link(other)
+        cluster.service_options = replace(cluster.service_options, connect_source=self.link.connect)
+        host = replace(cluster.options.host, checkpoint_entries_max=random.choice([10, 20, 1_000]))
+        cluster.options = replace(cluster.options, host=host)
+
+    async def create(self, name):
+        config = pb.MirrorConfig(source="quorumq://node-1:9400")
+        await self.call(methods.CREATE_MIRROR, pb.CreateMirrorRequest(name=name, config=config))
 
     def serve(self, world):
         world.cluster, world.client = self.cluster, self.client
