@@ -29,7 +29,8 @@ from node.partition.redis_streams.ids import pack_runs
 from node.store.metadata.catalog_access import CatalogAccess, shown
 from node.store.metadata.catalog_codec import CATALOG_CODEC
 from node.store.metadata.listing import scan_topics
-from node.store.metadata.objects.model import SCHEDULE_KIND, StoredObject
+from node.store.metadata.objects.group_records import exported_group
+from node.store.metadata.objects.model import GROUP_KIND, SCHEDULE_KIND, StoredObject
 from node.store.metadata.objects.schedule_sessions import awaited_session
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.routing.model import StoredBinding, StoredExchange
@@ -121,9 +122,14 @@ class BackupExporter:
         size, after = 0, request.after
         for number in heapq.nsmallest(_CATALOG_PAGE_ROWS, (n for n in rows if n > after)):
             message = CATALOG_CODEC.message_of(rows[number])
+            size += message.ByteSize()
+            if row_type is StoredObject and rows[number].kind == GROUP_KIND:
+                message = CATALOG_CODEC.message_of(
+                    replace(rows[number], value=exported_group(rows[number].value))
+                )
             getattr(response.rows, request.table).append(message)
             response.next_after = number
-            if (size := size + message.ByteSize()) >= PAGE_BYTES:
+            if size >= PAGE_BYTES:
                 break
         if response.next_after == max(rows, default=0):
             response.next_after = 0

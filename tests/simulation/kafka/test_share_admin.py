@@ -1,15 +1,19 @@
 """Checks the members, offsets and configs of share groups, and the queues behind them."""
 
 import asyncio
+import zlib
 
 import pytest
 from kafka.protocol import admin as wire
 from kafka.protocol.metadata import ApiVersionsRequest
 
 from cluster import features
+from node.base.rpc.backup_methods import EXPORT_CATALOG
 from node.base.rpc.errors import RequestRefused
 from node.delivery.kafka_groups.configs import group_settings
 from node.protocols.kafka.admin.acl_bindings import Operation
+from node.store.metadata.objects.model import GROUP_KIND
+from node.v1.backup_pb2 import ExportCatalogRequest
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import messaging_pb2 as messaging
 from tests.simulation.api.adapters import ANYONE, api_of
@@ -238,6 +242,10 @@ def test_a_backup_has_groups_with_their_configs(monkeypatch):
         await group.beat()
         scene = BackupScene(source.cluster, source.client)
         await scene.create()
+        request = ExportCatalogRequest(table="objects")
+        rows = (await source.call(EXPORT_CATALOG, request)).rows.objects
+        (record,) = (zlib.decompress(row.value) for row in rows if row.kind == GROUP_KIND)
+        assert source.catalog.cluster_id.encode() not in record  # That id is a secret.
         await scene.restore(target.client)
         assert await copy.configs() == {"share.delivery.count.limit": "3"}
         assert [(await copy.described()).group_state, await copy.offsets()] == ["Empty", [(1, 2)]]

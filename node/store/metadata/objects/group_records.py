@@ -43,6 +43,14 @@ def record_of(catalog: TopicTables, row: StoredObject) -> GroupRecord:
     return _decode(row.value, catalog.cluster_id)
 
 
+def exported_group(value: bytes) -> bytes:
+    """Returns an object's value as another cluster reads it, without this cluster's secret id."""
+    record = GroupRecord()
+    record.CopyFrom(_decode(value, ""))
+    record.ClearField("cluster_id")
+    return encode_group(record)
+
+
 def key_of(row: StoredObject) -> str:
     return row.name.removeprefix(_PREFIX)
 
