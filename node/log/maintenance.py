@@ -129,12 +129,13 @@ class LeaderMaintenance:
         has_retention = (
             settings.retention_ms or settings.retention_bytes or settings.retention_consumed
         )
-        if has_trims := has_retention or store.machine.redrives.is_used:
+        machine = store.machine
+        has_records = machine.first_offset < machine.next_offset or store.is_trim_partial
+        if may_trim := has_records and (has_retention or machine.redrives.is_used):
             self._trim(local, settings)
         self._propose(local, store.due_expiry(self._is_nameless))
         self._drop(local)
-        machine, found = store.machine, self._findings[local.group_id]
-        may_trim = has_trims and machine.first_offset < machine.next_offset
+        found = self._findings[local.group_id]
         is_done = found.fruitless_drop_scans >= _DROP_SCANS and not found.has_proposed
         quiet_ms = store.time_to_expiry_ms() if is_done and not may_trim else 0
         found.quiet_state, found.has_proposed = self._state(local), False
