@@ -9,7 +9,7 @@ from contextlib import closing, suppress
 
 from kafka.protocol.consumer.group import OffsetCommitRequest, OffsetFetchRequest
 
-from quorumq.errors import AlreadyExists, QuorumqError
+from quorumq.errors import AlreadyExists, QuorumqError, TopicNotFound
 from quorumq.v1.mirrors_pb2 import MirrorConfig
 from tests.redis.stream_states import stream_states
 from tests.simulation.groups.harness import coordinator_of
@@ -34,13 +34,13 @@ def _compare(world, rule, copies, originals):
 
 
 class KafkaClients:
-    """Produce with and without transactions, commit offsets, and grow and trim their topics."""
+    """Produce with and without transactions, commit offsets, and grow, trim and delete topics."""
 
     def __init__(self, source, random):
         self.config = MirrorConfig(source="kafka://node-1:9092", pattern="^kafka-")
         self.config.options["quiet_ms"] = random.choice(["0", "5000"])
         self._source, self._random = source, random
-        self._partitions = {}  # by topic
+        self._partitions = dict.fromkeys(_TOPICS, 1)
         self._ends = {}  # The confirmed records of each topic and partition end here.
 
     async def step(self):
@@ -48,12 +48,18 @@ class KafkaClients:
         topic = random.choice(_TOPICS)
         client = KafkaCluster.connect(self._source.cluster)
         with closing(client), suppress(ConnectionError, QuorumqError):
-            if topic not in self._partitions:
-                with suppress(AlreadyExists):
-                    await admin.create_topic(topic)
-                self._partitions.setdefault(topic, 1)
-            actions = self._produce, self._transact, self._commit, self._trim, self._grow
-            (action,) = random.choices(actions, [10, 6, 6, 1, 1])
+            with suppress(AlreadyExists):
+                await admin.create_topic(topic)
+                self._partitions[topic] = 1
+            actions = (
+                self._produce,
+                self._transact,
+                self._commit,
+                self._trim,
+                self._grow,
+                self._drop,
+            )
+            (action,) = random.choices(actions, [10, 6, 6, 1, 1, 0.2])
             await action(client, topic, random.randrange(self._partitions[topic]))
 
     def _values(self):
@@ -107,7 +113,12 @@ class KafkaClients:
     async def _grow(self, _client, topic, _partition):
         count = min(3, self._partitions[topic] + 1)
         await self._source.client.admin.alter_topic(topic, partitions=count)
-        self._partitions[topic] = max(count, self._partitions[topic])
+        self._partitions[topic] = count
+
+    async def _drop(self, _client, topic, _partition):
+        await self._source.client.admin.delete_topic(topic)
+        self._ends = {place: end for place, end in self._ends.items() if place[0] != topic}
+        self._source.facts["moving in: Kafka topics deleted"] += 1
 
     async def check(self, world):
         for kind, read in ("records", self._records), ("group offsets", self._group_offsets):
@@ -117,8 +128,12 @@ class KafkaClients:
 
     async def _records(self, site):
         found = {}
-        for topic in self._partitions:
-            for one in (await site.client.admin.describe_topic(topic)).partitions:
+        for topic in _TOPICS:
+            try:
+                described = await site.client.admin.describe_topic(topic)
+            except TopicNotFound:
+                continue
+            for one in described.partitions:
                 found[topic, one.partition] = one.earliest_offset, one.latest_offset
             async with site.client.reader(topic, follow=False) as reader:
                 async for one in reader:
@@ -183,24 +198,24 @@ class RedisClients:
     async def check(self, world):
         copies, originals = await self._states(world), await self._states(self._source)
         _compare(world, "Redis streams differ", copies, originals)
-        for key in _STREAMS:
-            groups = originals.get((key, b"groups"), ())
-            world.facts["moving in: Redis entries compared"] += originals.get((key, "XLEN"), 0)
-            world.facts["moving in: Redis pending entries compared"] += sum(
-                len(one[b"pending"]) for one in groups
-            )
+        for name, counted in ("entries", "XLEN"), ("pending entries", b"pel-count"):
+            count = sum(value for path, value in originals.items() if path[-1] == counted)
+            world.facts[f"moving in: Redis {name} compared"] += count
 
     async def _states(self, site):
-        node = await site.some_node(self._random)
+        """Returns the fields of each stream and of each of its groups."""
+        node, found = await site.some_node(self._random), {}
         with closing(RedisCluster.connect(site.cluster, node.node_id)) as client:
             states = await stream_states(client.call)
-        for group in (one for state in states.values() for one in state[b"groups"]):
-            del group[b"lag"]  # The source knows it in some cases where Redis and a copy do not.
-        return {
-            (key, name): value
-            for key in _STREAMS
-            for name, value in states.get(key.encode(), {}).items()
-        }
+        for key in _STREAMS:
+            state = states.get(key.encode(), {})
+            for group in state.pop(b"groups", ()):
+                del group[b"lag"]  # The source knows it in cases where Redis and a copy do not.
+                for consumer in group[b"consumers"]:
+                    del consumer[b"seen-time"]  # The source keeps empty reads only in memory.
+                found |= {(key, group[b"name"], name): value for name, value in group.items()}
+            found |= {(key, name): value for name, value in state.items()}
+        return found
 
 
 class QueueClients:
@@ -224,7 +239,7 @@ class QueueClients:
             client.drop()
 
     async def check(self, world):
-        """A message may arrive again, so only its first arrival has a place in the order."""
+        """A drain recognizes a repeated JMS message by its id, so each must be stored once."""
         values = []
         while pulled := await world.client.pull(_QUEUE, "queue", 100, wait_ms=2_000):
             values += [one.record.value for one in pulled]
@@ -234,5 +249,6 @@ class QueueClients:
             world.violations.append(("lost by a drain", f"{lost}"))
         elif arrived != self._confirmed:
             world.violations.append(("reordered by a drain", f"{arrived}"))
+        if len(set(values)) < len(values):
+            world.violations.append(("stored twice by a drain", f"{values}"))
         world.facts["moving in: drained messages compared"] += len(arrived)
-        world.facts["moving in: drained twice"] += len(values) - len(set(values))

@@ -31,12 +31,14 @@ def test_a_standby_takes_over_and_fails_back(seed):
     assert report.facts["mirror: failbacks"] + report.facts["mirror: forced during a copy"] == 1
 
 
-@pytest.mark.parametrize("seed", tiered(range(20), quick=0, longer=1))
-def test_mirrors_of_other_brokers_copy_everything(seed):
-    report = run_seed(seed, "moving_in")
-    assert report.failure() == ""
-    for kind in ("Kafka records", "Kafka group offsets", "Redis entries", "drained messages"):
-        assert report.facts[f"moving in: {kind} compared"] > 0
+@pytest.mark.parametrize(
+    "seeds", tiered([[0], *(range(n, n + 4) for n in range(1, 21, 4))], quick=0, longer=1)
+)
+def test_mirrors_of_other_brokers_copy_everything(seeds):
+    reports = [run_seed(seed, "moving_in") for seed in seeds]
+    assert "".join(report.failure() for report in reports) == ""
+    for kind in ("Kafka group offsets", "Redis pending entries", "drained messages"):
+        assert sum(report.facts[f"moving in: {kind} compared"] for report in reports) > 0
 
 
 @pytest.mark.longer

@@ -7,6 +7,7 @@ soon as its clients have stopped, and then the copies must equal what it has.
 import asyncio
 from contextlib import asynccontextmanager
 
+from cluster.interfaces import StorageError
 from cluster.tasks import TaskGroup
 from quorumq import methods
 from quorumq.v1 import mirrors_pb2 as pb
@@ -22,6 +23,7 @@ _PROMOTION_FAULTS_S = 4.0
 
 
 async def operate_alone(world, random):
+    _ignore_crashed_processes()
     cluster = WholeCluster(world.fork_random(), nodes=1)
     world.resources.push_async_callback(cluster.close)
     await cluster.start()
@@ -33,6 +35,19 @@ async def operate_alone(world, random):
     move = _Move(world, source, random)
     world.after_traffic.append(move.finish)
     await move.copy()
+
+
+def _ignore_crashed_processes():
+    """A crashed node still ends its drains and consumers, whose callbacks then read its disk."""
+    loop = asyncio.get_running_loop()
+    report = loop.get_exception_handler()
+
+    def handle(loop, context):
+        error = context.get("exception")
+        if not (isinstance(error, StorageError) and str(error).endswith("the engine has crashed")):
+            report(loop, context)
+
+    loop.set_exception_handler(handle)
 
 
 class _Move:
@@ -66,6 +81,7 @@ class _Move:
         until = now() + self._random.uniform(0.0, _PROMOTION_FAULTS_S)
         async with self._disturbed(until, self._source.cluster, world.cluster):
             pass
+        world.facts["moving in: faults of the source"] += len(self._source.cluster.faults.happened)
         for name, clients in self._clients.items():
             await self._operator.until(name, lambda one: one.state == pb.MIRROR_STATE_PROMOTED)
             await clients.check(world)
