@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from hashlib import blake2b
 from typing import NamedTuple
 
@@ -25,11 +26,14 @@ from node.partition.offset_bits import bits_at
 from node.store.metadata.mirrors import keys
 from node.store.metadata.mirrors.commands import MirroredRow
 from node.store.metadata.mirrors.tables import PROBLEM
+from node.store.metadata.topics.growth import grown
 from node.store.metadata.topics.kafka_configs import with_kafka_configs
 from node.store.metadata.topics.model import (
+    GROWTHS_MAX,
     PARTITIONS_PER_TOPIC_MAX,
     TOPICS_MAX,
     Topic,
+    TopicGrowth,
 )
 from node.store.metadata.topics.topic_settings import feature_level_of
 from node.v1.definitions_pb2 import KafkaConfig
@@ -156,7 +160,28 @@ class LogSink:
             settings_version=1,
             created_at_ms=self._run.row.created_at_ms,
         )
-        return mirrored_row(row)
+        copy = self.copy_of(topic_id)
+        return mirrored_row(row if copy is None else _with_growths(row, copy))
+
+
+def _with_growths(row: Topic, copy: Topic) -> Topic:
+    """Records added partitions as a growth, without which clients do not learn of them. The source
+    keeps no order across it, so its boundaries hold no reader back."""
+    if row.partitions > copy.partitions:
+        if len(copy.growths) >= GROWTHS_MAX:
+            return row  # A longer history could not be restored, so a new one begins.
+        boundaries = (0,) * copy.partitions
+        growth = TopicGrowth(
+            partitions=row.partitions, boundary_offsets=boundaries, next_subscription=0
+        )
+        copy = grown(copy, growth)
+    return replace(
+        row,
+        partitions=copy.partitions,
+        partition_epoch=copy.partition_epoch,
+        slot_map=copy.slot_map,
+        growths=copy.growths,
+    )
 
 
 class PartitionSink:

@@ -1,0 +1,31 @@
+"""Mirrors the Kafka port of one simulated cluster into another.
+
+tests/kafka/parity/test_mirror.py does so with a real Kafka.
+"""
+
+import asyncio
+
+from tests.simulation.kafka import records
+from tests.simulation.kafka.harness import KafkaCluster
+from tests.simulation.mirrors.harness import two_sites
+from tests.simulation.mirrors.sockets import SocketLink
+
+
+def test_a_reader_of_a_copy_follows_added_partitions(monkeypatch):
+    async def scenario(source, standby):
+        SocketLink(source.cluster.nodes[1], monkeypatch)
+        producer = source.cluster.connect()
+        await producer.create_topic(records.TOPIC)
+        await records.produce(producer, records.batch_of(b"old"))
+        await standby.mirror(source="kafka://node-1:9092")
+        await standby.caught_up()
+        async with asyncio.timeout(30), standby.client.reader(records.TOPIC) as reader:
+            assert (await anext(reader)).value == b"old"
+            await source.client.admin.alter_topic(records.TOPIC, partitions=2)
+            await records.produce(producer, records.batch_of(b"new"), partition=1)
+            assert (await anext(reader)).value == b"new"
+        await standby.promote()  # The driver starts again, and repeats the topic's row.
+        assert await standby.read(records.TOPIC) == [(0, 0, b"old"), (1, 0, b"new")]
+        assert standby.catalog.topic_by_name(f"default/{records.TOPIC}").partition_epoch == 2
+
+    two_sites(scenario, nodes=(1, 1), cluster=KafkaCluster)
