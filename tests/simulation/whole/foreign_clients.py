@@ -1,7 +1,7 @@
 """Plays the clients of another broker, and compares what they have left there with its copy.
 
 Each class has the `config` of its mirror. `step` makes a few requests at the source, any of which
-may fail, and `check` takes the World that has promoted the mirror.
+may fail, and `violations` takes the World that has the mirror.
 """
 
 import asyncio
@@ -27,10 +27,12 @@ _QUEUE = "drained"
 _TRANSACTION_MS = 3_000
 
 
-def _compare(world, rule, copies, originals):
-    for name in {**originals, **copies}:
-        if (copy := copies.get(name)) != (original := originals.get(name)):
-            world.violations.append((rule, f"{name} is {copy}, but {original} at the source"))
+def _differences(rule, copies, originals):
+    return [
+        (rule, f"{name} is {copies.get(name)}, but {originals.get(name)} at the source")
+        for name in {**originals, **copies}
+        if copies.get(name) != originals.get(name)
+    ]
 
 
 class KafkaClients:
@@ -120,11 +122,13 @@ class KafkaClients:
         self._ends = {place: end for place, end in self._ends.items() if place[0] != topic}
         self._source.facts["moving in: Kafka topics deleted"] += 1
 
-    async def check(self, world):
+    async def violations(self, world):
+        found = []
         for kind, read in ("records", self._records), ("group offsets", self._group_offsets):
             originals = await read(self._source)
-            _compare(world, f"Kafka {kind} differ", await read(world), originals)
-            world.facts[f"moving in: Kafka {kind} compared"] += len(originals)
+            found += _differences(f"Kafka {kind} differ", await read(world), originals)
+            world.facts[f"moving in: Kafka {kind} compared"] = len(originals)
+        return found
 
     async def _records(self, site):
         found = {}
@@ -195,12 +199,12 @@ class RedisClients:
             replies = await client.pipeline(*(one.split() for one in commands))
             self._ids[key] += [one for one in replies if isinstance(one, bytes)]
 
-    async def check(self, world):
+    async def violations(self, world):
         copies, originals = await self._states(world), await self._states(self._source)
-        _compare(world, "Redis streams differ", copies, originals)
         for name, counted in ("entries", "XLEN"), ("pending entries", b"pel-count"):
             count = sum(value for path, value in originals.items() if path[-1] == counted)
-            world.facts[f"moving in: Redis {name} compared"] += count
+            world.facts[f"moving in: Redis {name} compared"] = count
+        return _differences("Redis streams differ", copies, originals)
 
     async def _states(self, site):
         """Returns the fields of each stream and of each of its groups."""
@@ -238,17 +242,16 @@ class QueueClients:
                 self._confirmed += values
             client.drop()
 
-    async def check(self, world):
+    async def violations(self, world):
         """A drain recognizes a repeated JMS message by its id, so each must be stored once."""
         values = []
         while pulled := await world.client.pull(_QUEUE, "queue", 100, wait_ms=2_000):
             values += [one.record.value for one in pulled]
             await world.client.settle([one.receipt for one in pulled])
         arrived = [one for one in dict.fromkeys(values) if one in self._confirmed]
+        world.facts["moving in: drained messages compared"] = len(arrived)
         if lost := [one for one in self._confirmed if one not in arrived]:
-            world.violations.append(("lost by a drain", f"{lost}"))
-        elif arrived != self._confirmed:
-            world.violations.append(("reordered by a drain", f"{arrived}"))
+            return [("lost by a drain", f"{lost}")]
         if len(set(values)) < len(values):
-            world.violations.append(("stored twice by a drain", f"{values}"))
-        world.facts["moving in: drained messages compared"] += len(arrived)
+            return [("stored twice by a drain", f"{values}")]
+        return [("reordered by a drain", f"{arrived}")] * (arrived != self._confirmed)

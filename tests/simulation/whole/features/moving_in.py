@@ -1,7 +1,7 @@
 """Mirrors Kafka topics and Redis streams, and drains a queue, through faults on both sides.
 
-A cluster of one node plays the other brokers through its own ports. Planned promotions follow as
-soon as its clients have stopped, and then the copies must equal what it has.
+A cluster of one node plays the other brokers through its own ports. Planned promotions follow once
+its clients have stopped, and then the copies must equal what it has.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from tests.simulation.whole.ledger import now
 from tests.simulation.whole.world import World
 
 _MIRRORS = {"kafka": KafkaClients, "redis": RedisClients, "drain": QueueClients}
-_PROMOTION_FAULTS_S = 4.0
+_PROMOTION_FAULTS_S, _CATCH_UP_S_MAX = 4.0, 60.0
 
 
 async def operate_alone(world, random):
@@ -56,20 +56,27 @@ class _Move:
         self._link = SocketLink(source.cluster.nodes[1], world.patch)
         self._operator = MirrorOperator(world.cluster, world.client)
         self._clients = {name: kind(source, world.fork_random()) for name, kind in _MIRRORS.items()}
+        # A promotion restarts the driver, which would repair what the running one has missed.
+        self._promoted_at_rest = [name for name in ("kafka", "redis") if random.random() < 0.4]
 
     async def copy(self):
         async with self._disturbed(self._world.ends_at, self._source.cluster):
             await asyncio.gather(*map(self._mirror, self._clients))
 
     async def _mirror(self, name):
-        world, clients, call = self._world, self._clients[name], self._operator.call
+        world, clients = self._world, self._clients[name]
+        clients.config.bytes_per_s = self._random.choice([0, 0, 1_500])  # It leaves a backlog.
         async with TaskGroup(name) as tasks:
             for _ in range(2):
                 tasks.start(self._write(clients), name="client")
             await world.some_time(self._random, latest=0.3)
             request = pb.CreateMirrorRequest(name=name, config=clients.config)
-            await call(methods.CREATE_MIRROR, request)
-        await call(methods.PROMOTE_MIRROR, pb.PromoteMirrorRequest(name=name))
+            await self._operator.call(methods.CREATE_MIRROR, request)
+        if name not in self._promoted_at_rest:
+            await self._begin_promotion(name)
+
+    async def _begin_promotion(self, name):
+        await self._operator.call(methods.PROMOTE_MIRROR, pb.PromoteMirrorRequest(name=name))
 
     async def _write(self, clients):
         while self._world.is_running:
@@ -78,13 +85,22 @@ class _Move:
 
     async def finish(self):
         world = self._world
+        for name in self._promoted_at_rest:
+            await self._catch_up(self._clients[name])
         until = now() + self._random.uniform(0.0, _PROMOTION_FAULTS_S)
         async with self._disturbed(until, self._source.cluster, world.cluster):
-            pass
+            await asyncio.gather(*map(self._begin_promotion, self._promoted_at_rest))
         world.facts["moving in: faults of the source"] += len(self._source.cluster.faults.happened)
         for name, clients in self._clients.items():
             await self._operator.until(name, lambda one: one.state == pb.MIRROR_STATE_PROMOTED)
-            await clients.check(world)
+            world.violations += await clients.violations(world)
+
+    async def _catch_up(self, clients):
+        deadline = now() + _CATCH_UP_S_MAX
+        while (found := await clients.violations(self._world)) and now() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(1.0)
+        self._world.violations += [(f"{rule} before the promotion", text) for rule, text in found]
+        self._world.facts["moving in: compared before the promotion"] += 1
 
     @asynccontextmanager
     async def _disturbed(self, until, *clusters):
