@@ -36,6 +36,7 @@ _RUN = 32  # Consecutive queues share a Raft group, so samples lie this far apar
 _PROGRESS_S = 60.0
 _UNLOADING_WARMUPS = 7  # By default, this outlasts the time for which a used queue stays loaded.
 _WAIT_S_MAX = 7_200.0
+_DEADLINE_MARGIN = 1.5  # Setting a deadline takes about as long as a creation.
 
 _Call = Callable[[bytes], Awaitable[object]]
 
@@ -178,7 +179,7 @@ class ManyQueues:
         await self.footprint("expired")
 
     async def _set_deadlines(self) -> float:
-        due_at = time.time() + self.count / self.figures["created_per_s"]
+        due_at = time.time() + _DEADLINE_MARGIN * self.count / self.figures["created_per_s"]
 
         def expire(client: QueueClient) -> _Call:
             assert isinstance(client, KeysClient)
