@@ -29,3 +29,19 @@ def test_a_reader_of_a_copy_follows_added_partitions(monkeypatch):
         assert standby.catalog.topic_by_name(f"default/{records.TOPIC}").partition_epoch == 2
 
     two_sites(scenario, nodes=(1, 1), cluster=KafkaCluster)
+
+
+def test_a_promotion_waits_for_the_last_deletion_of_records(monkeypatch):
+    async def scenario(source, standby):
+        SocketLink(source.cluster.nodes[1], monkeypatch)
+        producer = source.cluster.connect()
+        await producer.create_topic(records.TOPIC)
+        await records.produce(producer, records.batch_of(b"deleted", b"kept"))
+        await standby.mirror(source="kafka://node-1:9092", options={"quiet_ms": "0"})
+        await standby.caught_up()
+        await standby.alter(paused=True)
+        await source.client.admin.delete_records(records.TOPIC, {0: 1})
+        await standby.promote()
+        assert await standby.read(records.TOPIC) == [(0, 1, b"kept")]
+
+    two_sites(scenario, nodes=(1, 1), cluster=KafkaCluster)

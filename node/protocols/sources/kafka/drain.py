@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 from node.api.mirrors.sources import MirrorRun, SourceError
 from node.base.rpc.errors import RequestRefused
-from node.protocols.kafka.log_offsets import LATEST
+from node.protocols.kafka.log_offsets import EARLIEST, LATEST
 from node.protocols.sources.kafka.connection import Brokers
 from node.protocols.sources.kafka.copier import KafkaCopier, Notes, problem_of
 from node.protocols.sources.kafka.offsets import list_offsets
@@ -63,7 +63,12 @@ class Drain:
         places = {key: (copy.topic, copy.index) for key, copy in copier.copies.items()}
         found = await list_offsets(self._brokers, places.values(), LATEST)
         ends = {key: found[place] for key, place in places.items()}
-        behind = [copy for key, copy in copier.copies.items() if not copy.has_reached(ends[key])]
+        firsts = await list_offsets(self._brokers, places.values(), EARLIEST)
+        behind = [
+            copy
+            for key, copy in copier.copies.items()
+            if not copy.has_reached(firsts[places[key]], ends[key])
+        ]
         if ends != self._ends:
             before = ends if self._ends is None else self._ends
             written = (places[key][0].name for key in ends if ends[key] != before.get(key, 0))

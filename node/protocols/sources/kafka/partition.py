@@ -94,9 +94,11 @@ class PartitionCopy:
         is_stopped = self.position is None or self.is_truncated
         return not (is_stopped or self.is_busy) and self.retry_at <= now
 
-    def has_reached(self, end: int) -> bool:
+    def has_reached(self, first: int, end: int) -> bool:
+        """Returns whether the copy ends at `end`, and has deleted the records below `first`."""
+        stored = self.sink.stored
         is_idle = self.position is not None and not (self._writes or self.progress.problem)
-        return is_idle and self.sink.stored.next_offset == end
+        return is_idle and stored.next_offset == end and stored.first_offset >= first
 
     def fail(self, problem: str, pause_s: float = 0.0) -> None:
         """Shows a problem until the next successful fetch, which it delays."""
