@@ -138,6 +138,8 @@ class AdminPartitions:
         topic_id = request.topic_id if request.HasField("topic_id") else None
         topic = await self._router.topic(request.topic, topic_id, deadline)
         await self._offsets.resolve(topic, queries, deadline)
+        last = max(at.partition for at in request.before)
+        topic = await self._router.with_partition(topic, last, deadline)
 
         async def ask(at: pb.PartitionOffset) -> pb.DeleteRecordsResponse:
             asked = pb.DeleteRecordsRequest(before=[at])

@@ -228,6 +228,8 @@ class AdminSubscriptions:
         await refuse_active_group(self._access, topic, row, or_share_group=True)
         queries = _seek_queries(request, topic)
         results = await self._offsets.resolve(topic, queries, deadline)
+        last = max(query.partition for query in queries)
+        topic = await self._router.with_partition(topic, last, deadline)
 
         async def ask(result: pb.OffsetResult) -> PartitionPosition:
             seek = pb.SeekRequest(

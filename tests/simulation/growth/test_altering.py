@@ -20,6 +20,7 @@ from tests.simulation.growth.harness import (
     produce,
     read_all,
     round_of,
+    subscribe,
     topic_of,
 )
 
@@ -154,3 +155,26 @@ async def test_a_node_that_missed_a_growth_does_not_leave_out_partitions(cluster
             request = admin.GetMetadataRequest(topics=["jobs"])
             (told,) = (await api_of(cluster, 3).admin.get_metadata(request, ANYONE)).topics
             assert told.partition_count == partitions
+
+
+@simulated
+async def test_calls_reach_a_partition_that_is_added_after_their_lookup(cluster):
+    await create(cluster)
+    await subscribe(cluster, "reader", "STREAM")
+    api, router = api_of(cluster).admin, cluster.nodes[1].broker.router
+    with_partition, added = router.with_partition, []
+
+    async def grow_first(topic, partition, deadline):
+        if partition >= topic_of(cluster).partitions:
+            added.append(partition)
+            await grow(cluster, partition + 1)
+        return await with_partition(topic, partition, deadline)
+
+    router.with_partition = grow_first
+    deletion = admin.DeleteRecordsRequest(topic="jobs", before=[{"partition": 2}])
+    assert [one.partition for one in (await api.delete_records(deletion, ANYONE)).earliest] == [2]
+    seek = admin.SeekRequest(
+        topic="jobs", subscription="reader", start={"earliest": {}}, partitions=[{"partition": 3}]
+    )
+    assert [one.partition for one in (await api.seek(seek, ANYONE)).positions] == [3]
+    assert added == [2, 3]
