@@ -124,9 +124,7 @@ class BackupExporter:
             message = CATALOG_CODEC.message_of(rows[number])
             size += message.ByteSize()
             if row_type is StoredObject and rows[number].kind == GROUP_KIND:
-                message = CATALOG_CODEC.message_of(
-                    replace(rows[number], value=exported_group(rows[number].value))
-                )
+                message.value = exported_group(message.value)
             getattr(response.rows, request.table).append(message)
             response.next_after = number
             if size >= PAGE_BYTES:

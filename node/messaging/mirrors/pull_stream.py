@@ -76,9 +76,8 @@ class PullStream:
         except TimeoutError:
             text = f"no answer for {SILENCE_S_MAX:.0f} s"
             failure = CallFailed(grpc.StatusCode.UNAVAILABLE, text)
-        except (
-            Exception
-        ) as error:  # The owners of the pulls report it. Here it would stop the node.
+        except Exception as error:
+            # The owners of the pulls report it, because raising it here would stop the node.
             failure = error
         finally:
             if stream is not None:
