@@ -34,7 +34,7 @@ COMMANDS = (
 )
 
 
-@pytest.mark.parametrize("commit", ["5c4ed57", "a23290fc", "df9194ee"])
+@pytest.mark.parametrize("commit", ["5c4ed57", "a23290fc", "df9194ee", "5d78f39d"])
 async def test_no_public_name_flag_or_setting_was_removed(release: Releases, commit: str) -> None:
     before = set(await release(commit).program("public_names"))
     assert {"quorumq.Client.producer takes name", "quorumq read --from", "setting peers"} <= before
@@ -73,7 +73,7 @@ async def test_the_manual_of_the_release_runs_on_the_current_code(
 
 
 async def test_no_json_field_or_metric_was_removed(release: Releases) -> None:
-    before, now = await asyncio.gather(observe(release("df9194ee")), observe(CURRENT))
+    before, now = await asyncio.gather(observe(release("5d78f39d")), observe(CURRENT))
     assert len([name for name in before if name.startswith("metric ")]) > 50
     assert sorted(before - now) == []
 

@@ -1,13 +1,17 @@
-"""One rolling upgrade from release df9194ee, shared by the checks in `upgrade_checks/`."""
+"""One rolling upgrade from each recent release, shared by a package of checks."""
 
 from __future__ import annotations
 
 import importlib
 import pkgutil
+from types import ModuleType
 
+import pytest
+
+from cluster import features
 from node.local_cluster import LocalCluster
 from quorumq import connect
-from tests.compatibility import upgrade_checks
+from tests.compatibility import upgrade_checks, upgrade_checks_22
 from tests.compatibility.releases import Releases
 from tests.compatibility.test_upgrade import SETTINGS, outdated, upgrade
 from tests.integration.watching import until_none
@@ -15,23 +19,31 @@ from tests.integration.watching import until_none
 LISTENERS = dict.fromkeys(("http", "sqs", "kafka", "amqp", "redis", "activemq"), True)
 
 
-async def test_data_and_behaviour_survive_the_upgrade(release: Releases) -> None:
-    old = release("df9194ee").environment
+@pytest.mark.parametrize(
+    ("commit", "version", "package"),
+    [
+        pytest.param("df9194ee", 15, upgrade_checks, id="df9194ee"),
+        pytest.param("5d78f39d", 22, upgrade_checks_22, id="5d78f39d"),
+    ],
+)
+async def test_data_and_behaviour_survive_the_upgrade(
+    release: Releases, commit: str, version: int, package: ModuleType
+) -> None:
+    old = release(commit).environment
+    listeners = LISTENERS | {"mqtt": version >= features.MQTT}
     async with (
-        LocalCluster(environment=old, settings=SETTINGS, **LISTENERS) as cluster,
+        LocalCluster(environment=old, settings=SETTINGS, **listeners) as cluster,
         await connect(cluster.servers) as client,
     ):
         await client.admin.create_topic("load")  # `upgrade` waits for its replicas.
         checks = [
-            importlib.import_module(f"{upgrade_checks.__name__}.{module.name}").check(
-                cluster, client
-            )
-            for module in pkgutil.iter_modules(upgrade_checks.__path__)
+            importlib.import_module(f"{package.__name__}.{module.name}").check(cluster, client)
+            for module in pkgutil.iter_modules(package.__path__)
         ]
         for check in checks:
             await anext(check)
         await upgrade(cluster, client, 1)
-        assert (await client.admin.get_cluster()).machine_version == 15
+        assert (await client.admin.get_cluster()).machine_version == version
         for check in checks:
             await anext(check)
         for node_id in (2, 3):
