@@ -83,11 +83,14 @@ class Socket:
 
 class SocketLink:
     """Leads all connections of the drivers to one node, and can be cut. `patch` is a MonkeyPatch,
-    and `delay_s` applies to new connections."""
+    and `delay_s` applies to new connections. With `host`, it leaves the connections to other hosts
+    to the link that was created before it."""
 
-    def __init__(self, node, patch):
+    def __init__(self, node, patch, host=None):
         self.delay_s = 0.0002
         self._node = node
+        self._host = host
+        self._earlier = getattr(asyncio.open_connection, "__self__", None)
         self._is_cut = False
         self._sockets, self._ports = [], itertools.count(1)
 
@@ -97,7 +100,9 @@ class SocketLink:
         patch.setattr(asyncio, "open_connection", self._open)
         patch.setattr(link._Connection, "_connect", connect_redis)
 
-    async def _open(self, _host, port, **_options):
+    async def _open(self, host, port, **_options):
+        if self._host not in (None, host):
+            return await self._earlier._open(host, port)
         await asyncio.sleep(2 * self.delay_s)  # The handshake takes a round trip.
         if self._is_cut or (server := _SERVERS[port](self._node)) is None:
             raise ConnectionRefusedError(111, "refused")

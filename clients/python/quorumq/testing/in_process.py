@@ -42,10 +42,20 @@ class Answering(Protocol):
 class InProcessCall:
     """What a handler may ask and do: the part of grpc.aio.ServicerContext that services need."""
 
-    def __init__(self, deadline: float | None, answers: _Pipe, method: Method[Any, Any]) -> None:
+    def __init__(
+        self,
+        deadline: float | None,
+        answers: _Pipe,
+        method: Method[Any, Any],
+        metadata: Metadata = (),
+    ) -> None:
         self._deadline = deadline
         self._answers = answers
         self._method = method
+        self._metadata = metadata
+
+    def invocation_metadata(self) -> Metadata:
+        return self._metadata
 
     def time_remaining(self) -> float | None:
         """Seconds; None = no deadline."""
@@ -81,8 +91,9 @@ class InProcessNetwork:
         self._servers[endpoint] = server
         return server
 
-    def channel(self, endpoint: str) -> InProcessChannel:
-        return InProcessChannel(self, endpoint)
+    def channel(self, endpoint: str, metadata: Metadata = ()) -> InProcessChannel:
+        """Returns a channel that sends `metadata`, such as a token, with each call."""
+        return InProcessChannel(self, endpoint, metadata)
 
     def server(self, endpoint: str) -> InProcessServer | None:
         """What can be reached there now."""
@@ -136,7 +147,7 @@ class InProcessServer:
         if handler is None:
             raise CallFailed(grpc.StatusCode.UNIMPLEMENTED, f"no method {call.method.path}")
         method = handler.method
-        context = InProcessCall(deadline, call.answers, method)
+        context = InProcessCall(deadline, call.answers, method, call.metadata)
         if method.kind is Kind.BIDI_STREAM:
             result = handler.function(_Requests(call.requests, method), context)
         else:
@@ -158,8 +169,9 @@ class InProcessServer:
 
 
 class InProcessChannel:
-    def __init__(self, network: InProcessNetwork, endpoint: str) -> None:
+    def __init__(self, network: InProcessNetwork, endpoint: str, metadata: Metadata = ()) -> None:
         self._network = network
+        self._metadata = metadata
         self._endpoint = endpoint
         self._calls: dict[_Call, None] = {}
         self._closed = False
@@ -216,7 +228,7 @@ class InProcessChannel:
 
     def _begin(self, method: Method[Any, Any], timeout_s: float | None) -> _Call:
         latency_s = self._network.latency_s
-        call = _Call(method, lambda: latency_s(self._endpoint))
+        call = _Call(method, lambda: latency_s(self._endpoint), self._metadata)
         server = self._network.server(self._endpoint)
         if self._closed:
             call.break_off(CallFailed(grpc.StatusCode.CANCELLED, "the channel is closed"))
@@ -235,8 +247,11 @@ class InProcessChannel:
 class _Call:
     """Both directions of one call, as both ends see them."""
 
-    def __init__(self, method: Method[Any, Any], latency_s: Callable[[], float]) -> None:
+    def __init__(
+        self, method: Method[Any, Any], latency_s: Callable[[], float], metadata: Metadata
+    ) -> None:
         self.method = method
+        self.metadata = metadata
         self.requests = _Pipe(latency_s)
         self.answers = _Pipe(latency_s)
         self.task: asyncio.Task[Any] | None = None
