@@ -105,3 +105,4 @@ DENY_ENTRIES: Final = 21  # An ACL entry can deny, and can name all users.
 APPEND_TIMESTAMPS: Final = 21  # A topic can give its records their append time as timestamp.
 
 MQTT: Final = 22  # The sessions, subscriptions, wills and mappings of MQTT.
+ACCOUNTS: Final = 23  # Subscriptions count what becomes of their records.
