@@ -67,6 +67,9 @@ class MqttSessionTable:
             return 0, 0
         return len(state.held), int(state.phase == CONNECTED)
 
+    def holds(self, queue: Queue, offset: int) -> bool:
+        return queue.subscription_id == self.state.subscription_id and offset in self.state.held
+
     def offline_ms_max(self, limit_ms: int) -> float:
         """Returns the expiry interval under a policy's limit, which is 0 if there is none."""
         expiry_s = self.state.expiry_s

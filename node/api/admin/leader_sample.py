@@ -27,7 +27,7 @@ from node.store.metadata.topics.model import Subscription, Topic
 from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
 from node.store.replica.open_transactions import blocking_transaction
-from node.store.replica.progress import consumers_of
+from node.store.replica.progress import consumers_of, in_flight_records_of
 from node.store.shared.parked import READ_US, READING_S, ParkedReadings, busiest_instances
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
@@ -174,7 +174,7 @@ class LeaderSampler:
         if queue.settled.floor >= end:
             return 0
         sums.backlog_records += queue.backlog_records(end)
-        sums.leased_records += queue.leased_records
+        sums.leased_records += in_flight_records_of(local, queue)
         sums.delayed_records += queue.delayed_records
         sums.dead_lettering_records += queue.dead_letter_records
         self._add_age(sums, local, queue.settled.floor)

@@ -33,9 +33,21 @@ def progress_of(local: LocalReplica, subscription_id: str) -> pb.SubscriptionPar
 
 
 def consumers_of(local: LocalReplica, queue: Queue) -> int:
-    """Counts sessions, each consumer of a shared session, and connected named consumers."""
+    """Counts the consumers of all protocols, including each one of a shared session."""
     further = sum(max(0, presence.consumers - 1) for presence in queue.presence.values())
-    return len(queue.sessions) + further + len(local.named_readers.nodes(queue))
+    return len(queue.sessions) + further + sessionless_consumers_of(local, queue)
+
+
+def sessionless_consumers_of(local: LocalReplica, queue: Queue) -> int:
+    """Counts the connected Redis and MQTT clients, of which the queue's scheduler knows nothing."""
+    _, connected = local.store.machine.mqtt.use_of(queue)
+    return connected + len(local.named_readers.nodes(queue))
+
+
+def in_flight_records_of(local: LocalReplica, queue: Queue) -> int:
+    """Counts the records that consumers hold. An MQTT client holds them without a lease."""
+    held, _ = local.store.machine.mqtt.use_of(queue)
+    return queue.leased_records + held
 
 
 def _now_ms(local: LocalReplica) -> int:
@@ -52,7 +64,7 @@ def _queue_progress(local: LocalReplica, queue: Queue) -> pb.SubscriptionPartiti
         partition=local.partition,
         ack_floor=floor,
         backlog_records=queue.backlog_records(machine.stable_offset),
-        leased_records=queue.leased_records,
+        leased_records=in_flight_records_of(local, queue),
         delayed_records=queue.delayed_records,
         dead_lettering_records=queue.dead_letter_records,
         retention_dropped_records=queue.dropped.retention,

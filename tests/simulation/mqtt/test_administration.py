@@ -122,3 +122,29 @@ def test_a_backup_has_mappings_and_retained_messages():
         assert await scene.client.mqtt.list_mappings() == mappings
 
     play(scenario)
+
+
+def test_all_views_show_a_connected_device_and_what_it_holds():
+    async def scenario(cluster, client):
+        lamp = await cluster.resume("lamp", auto_ack=False, receive_max=2)
+        await lamp.subscribe("t")
+        sender = await cluster.connect("sender")
+        for _ in range(3):
+            await sender.publish("t", b"on")
+        topic = "mqtt-session-lamp"
+
+        async def check(consumers, reason):
+            await asyncio.sleep(2)
+            queue = await client.routing.get_queue(topic)
+            (sums,) = (await client.admin.get_statistics(topic)).subscriptions
+            (lag,) = (await client.admin.describe_subscription(topic, sums.name)).partitions
+            assert queue.consumers == sums.consumers == consumers
+            assert queue.unacknowledged_messages == sums.leased_records == lag.leased_records == 2
+            assert "state: TRACE_STATE_LEASED" in str(await client.admin.trace(topic, 0, 0))
+            assert reason in str(await client.admin.trace(topic, 0, 2))
+
+        await check(1, "WAIT_REASON_IN_LINE")
+        await lamp.disconnect()
+        await check(0, "WAIT_REASON_NO_CONSUMER")
+
+    administer(scenario)

@@ -34,6 +34,7 @@ from node.store.metadata.topics.model import Subscription, SubscriptionKind
 from node.store.metadata.topics.subscription_settings import QueueRules
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica.local import LocalReplica
+from node.store.replica.progress import sessionless_consumers_of
 from node.store.replica.store import produced_place
 from node.store.storage.record_index import RecordRow
 from node.v1 import monitoring_pb2 as own
@@ -204,8 +205,19 @@ class Inspection:
             delivery.notes.append("It was cancelled before it was ever delivered.")
         elif queue.settled.holds_all(self._offset, 1):
             self._inspect_settled(inspected, row, queue, stored)
+        elif self._local.store.machine.mqtt.holds(queue, self._offset):
+            self._inspect_sent(delivery, queue)
         elif not _inspect_pending(delivery, queue, self._offset, self._now_ms):
             await self._inspect_unsettled(delivery, row, queue, stored)
+
+    def _inspect_sent(self, delivery: pb.DeliveryTrace, queue: Queue) -> None:
+        delivery.state = pb.TRACE_STATE_LEASED
+        delivery.delivery_count = 1
+        delivery.holder.session_id = "mqtt"
+        if sessionless_consumers_of(self._local, queue):
+            delivery.notes.append("The MQTT client is connected, and has not acknowledged it.")
+        else:
+            delivery.notes.append("The MQTT client is offline, and gets it again when it returns.")
 
     async def _member_with_partition(self, row: Subscription) -> str:
         topic, partition = self._catalog.topic(row.topic), self._local.partition
@@ -317,7 +329,9 @@ class Inspection:
                 self._offset, stored.record, stored.row.append_time_ms, row_id, row, self._now_ms
             )
             leader = self._find_leader(subscription.subscription_id)
-            delivery.waits.extend(queue_waits(subject, queue, settings, leader))
+            others = sessionless_consumers_of(self._local, queue)
+            waits = queue_waits(subject, queue, settings, leader, sessionless_consumers=others)
+            delivery.waits.extend(waits)
             if leader is None:
                 delivery.notes.append("Only the leader knows about key order and consumers.")
 

@@ -32,7 +32,12 @@ class Subject:
 
 
 def queue_waits(
-    subject: Subject, queue: Queue, settings: QueueSettings, leader: QueueLeader | None
+    subject: Subject,
+    queue: Queue,
+    settings: QueueSettings,
+    leader: QueueLeader | None,
+    *,
+    sessionless_consumers: int,
 ) -> list[pb.TraceWait]:
     """Returns every obstacle that is known. Without `leader`, only replicated state is used."""
     waits = [*_time_waits(subject, settings)]
@@ -48,7 +53,13 @@ def queue_waits(
     if queue.leased_records >= settings.leased_records_max:
         text = f"The partition has reached leased_records_max ({settings.leased_records_max})."
         waits.append(pb.TraceWait(reason=pb.WAIT_REASON_LEASE_LIMIT, message=text))
-    if leader is not None:
+    if sessionless_consumers and not waits:
+        text = (
+            "It is ready, and waits until a Redis or MQTT client takes it."
+            f" Connected: {sessionless_consumers}."
+        )
+        waits.append(pb.TraceWait(reason=pb.WAIT_REASON_IN_LINE, message=text))
+    elif leader is not None and not sessionless_consumers:
         waits += _consumer_waits(subject, settings, leader, is_ready=not waits)
     return waits
 

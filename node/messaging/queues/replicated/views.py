@@ -27,6 +27,7 @@ from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter
 from node.store.metadata.read_only import read_only_refusal, require_writable
 from node.store.replica.local import LocalReplica
 from node.store.replica.open_transactions import blocking_transaction
+from node.store.replica.progress import in_flight_records_of, sessionless_consumers_of
 from node.v1.consume_pb2 import CountQueueRequest
 from quorumq.v1 import queues_pb2 as pb
 
@@ -166,12 +167,11 @@ async def _counts(local: LocalReplica, leader: QueueLeader, *, renew: bool) -> p
         leader.lifetime.renew()
         await leader.idle_mark.record_use()
     blocking = blocking_transaction(local)
-    held, connected = local.store.machine.mqtt.use_of(leader.queue)
     return pb.QueueInfo(
         ready_messages=leader.scheduler.ready_records + leader.reserves.records,
-        unacknowledged_messages=leader.queue.leased_records - leader.reserves.records + held,
+        unacknowledged_messages=in_flight_records_of(local, leader.queue) - leader.reserves.records,
         delayed_messages=leader.queue.delayed_records - leader.scheduler.backlog.due_retry_records,
-        consumers=leader.consumers.census.consumers + connected,
+        consumers=leader.consumers.census.consumers + sessionless_consumers_of(local, leader.queue),
         activity=leader.activity.report(),
         withheld_messages=blocking.withheld_records if blocking else None,
         blocking_transaction_id=blocking.transaction_id if blocking else None,
@@ -183,7 +183,7 @@ def _stored_counts(local: LocalReplica, queue: Queue) -> pb.QueueInfo:
     backlog = queue.backlog_records(local.store.machine.stable_offset)
     return pb.QueueInfo(
         ready_messages=backlog - queue.delayed_records,
-        unacknowledged_messages=queue.leased_records + local.store.machine.mqtt.use_of(queue)[0],
+        unacknowledged_messages=in_flight_records_of(local, queue),
         delayed_messages=queue.delayed_records,
     )
 
