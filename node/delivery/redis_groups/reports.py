@@ -7,6 +7,7 @@ from itertools import islice
 
 from node.base.work.steps import Steps
 from node.log.redis_streams import index
+from node.partition.offset_bits import first_bit
 from node.partition.queues.queue import Queue
 from node.partition.redis_groups.chunk import NO_CONSUMER, Pending
 from node.partition.redis_groups.group import StreamGroup, idle_stamp_max
@@ -14,6 +15,8 @@ from node.partition.redis_groups.ids import id_message, id_of, ids_of
 from node.partition.redis_groups.table import ANY_STAMP
 from node.store.replica.store import PartitionStore
 from node.v1 import pending_pb2 as pb
+
+_ROWS_PER_STEP = 1_000
 
 
 def describe_group(
@@ -24,8 +27,9 @@ def describe_group(
 ) -> Steps[None]:
     """Lists the consumers too if `seen` is given, which has the times of their empty reads."""
     group = queue.group or StreamGroup(queue.settled)
+    last_id = yield from _last_delivered_id(store, queue, group)
     yield from group.pending.update_counts()
-    pending, last_id = group.pending, group.last_id or 0
+    pending = group.pending
     info = response.groups.add(
         subscription_id=queue.subscription_id,
         entries_read=group.entries_read,
@@ -35,9 +39,7 @@ def describe_group(
     )
     if group.is_shared:
         info.lag = queue.backlog_records(store.machine.stable_offset)
-        if (offset := index.last_live_offset(store.machine, queue.cursor)) is not None:
-            last_id = max(last_id, index.id_at(store, offset) or 0)
-    elif (lag := index.facts(store).lag(group.entries_read, last_id)) is not None:
+    elif (lag := index.facts(store).lag(group.entries_read, group.last_id or 0)) is not None:
         info.lag = lag
     info.last_id.CopyFrom(id_message(last_id))
     if pending.count:
@@ -54,6 +56,26 @@ def describe_group(
             )
             yield 5
     yield 300
+
+
+def _last_delivered_id(store: PartitionStore, queue: Queue, group: StreamGroup) -> Steps[int]:
+    """Returns an id below every entry that a read has yet to deliver, since clients trim up to it.
+
+    Under a TTL or a length limit, the queue's cursor is far ahead of these: they wait in rows.
+    """
+    last_id = group.last_id or 0
+    first = cursor = queue.cursor
+    rows = list(queue.waiting.values())
+    for at in range(0, len(rows), _ROWS_PER_STEP):
+        some = rows[at : at + _ROWS_PER_STEP]
+        first = min(first, *(row.base_offset + first_bit(row.bits) for row in some))
+        yield len(some)
+    is_ahead = first < cursor and last_id >= (index.id_at(store, first) or 0)
+    if not (is_ahead or group.is_shared):
+        return last_id
+    offset = index.last_live_offset(store.machine, first)
+    passed_id = 0 if offset is None else index.id_at(store, offset) or 0
+    return passed_id if is_ahead else max(last_id, passed_id)
 
 
 def pending_page(queue: Queue, query: pb.PendingQuery, now_ms: int) -> pb.PendingPage:

@@ -31,7 +31,7 @@ from node.partition.commands import (
     QUEUE_ROWS_MAX,
     SESSIONS_MAX,
 )
-from node.partition.offset_bits import SettledOffsets, lowest, run_bits
+from node.partition.offset_bits import SettledOffsets, lowest, run_bits, runs
 from node.partition.queues.rows import (
     DroppedRecords,
     History,
@@ -308,6 +308,14 @@ class Queue:
             bits &= ~removed
         return bits
 
+    def bypass_group(self, row: Waiting, bits: int) -> None:
+        """Notes that records leave a waiting row other than through a read of the `group`."""
+        if self.group is None or row.history.delivery_count:
+            return
+        if self.context.machine_version >= features.CLASSIFIED_GROUPS:
+            for first, last in runs(row.base_offset, bits):
+                self.group.overtaken(first, last + 1)
+
     def skip_gap(self) -> None:
         """Moves the cursor past records that are compacted or in a hole."""
         offset = skip_gaps(self.cursor, self.context.holes, self.context.compacted)
@@ -443,6 +451,8 @@ class Queue:
         """Settles the records below `position` that are neither leased nor given up."""
         self.has_changed = True
         self.withdrawals += 1
+        for row in self.waiting.values() if self.group is not None else ():
+            self.bypass_group(row, below(row, position))
         for base_offset, bits in self.waiting.remove_selected(lambda row: below(row, position)):
             self.settled.add(base_offset, bits)
         if self.group is not None and position > self.cursor:

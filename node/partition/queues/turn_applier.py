@@ -297,7 +297,8 @@ class TurnApplier:
             assert not group.bits & grouped, f"records from {first} on are in two groups"
             grouped |= group.bits
         assert grouped == run_bits(0, count), f"records from {first} on are in no group"
-        live = queue.advance(count)
+        is_for_group = self._machine_version >= features.CLASSIFIED_GROUPS and _keeps_order(sorting)
+        live = queue.advance(count, is_for_group=is_for_group)
         for group in sorting.groups:
             if group.is_unwanted:
                 queue.settled.add(first, group.bits & live)
@@ -345,6 +346,7 @@ class TurnApplier:
         if row is None or not 0 < row.history.expires_at_ms <= self._wall_time_ms:
             return
         queue.waiting.remove(row_id, row, row.bits)
+        queue.bypass_group(row, row.bits)
         if self._machine_version >= features.DROP_COUNTS:
             queue.dropped.ttl += row.bits.bit_count()
             self._counts.ttl_dropped_records += row.bits.bit_count()
@@ -356,6 +358,7 @@ class TurnApplier:
         row = self._queue.waiting.get(eviction.source)
         if row is not None and (bits := eviction.bits & row.bits):
             self._queue.waiting.remove(eviction.source, row, bits)
+            self._queue.bypass_group(row, bits)
             if self._turn.evicted_reason != DUE:
                 self.evicted_records += bits.bit_count()
                 self._counts.length_limit_dropped_records += bits.bit_count()
@@ -387,6 +390,7 @@ class TurnApplier:
         if row is None or session not in queue.sessions or not (bits := bits & row.bits):
             return
         queue.waiting.remove(source, row, bits)
+        queue.bypass_group(row, bits)
         history = row.history.delivered(self._delivered_at_ms)
         skipped = (bits & -bits).bit_length() - 1  # The row may begin in an earlier batch.
         lease = Lease(row.base_offset + skipped, bits >> skipped, history, session, expires_at_ms)
@@ -395,6 +399,16 @@ class TurnApplier:
         queue.delivered_records += count
         if history.delivery_count > 1:
             self._counts.redelivered_records += count
+
+
+def _keeps_order(sorting: Sorting) -> bool:
+    """Returns whether a Redis group will read all these records, and in the order of offsets."""
+    end = 0
+    for group in sorting.groups:
+        if group.is_unwanted or group.due_at_ms or group.priority or group.bits & run_bits(0, end):
+            return False
+        end = group.bits.bit_length()
+    return True
 
 
 def _outcome_of_missing(lease: Lease, ranges: Sequence[tuple[int, int]]) -> SettlementOutcome:

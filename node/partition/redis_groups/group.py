@@ -28,8 +28,8 @@ class StreamGroup:
     """Belongs to a queue from its first step on.
 
     `last_id` is the highest id that was delivered or set, and None if only the cursor is known.
-    `entries_read` is None if it is unknown. The group `is_shared` once anything else has moved the
-    cursor over records; only the queue's backlog then gives its lag.
+    `entries_read` is None if it is unknown. The group `is_shared` once anything else has taken,
+    removed or reordered records; only the queue's backlog then gives its lag.
     """
 
     def __init__(self, settled: SettledOffsets) -> None:
@@ -53,7 +53,7 @@ class StreamGroup:
         return self._ticks - (1 << 62)
 
     def overtaken(self, first: int, end: int) -> None:
-        """Notes that the queue's leader has taken these offsets from the cursor. Any that were
+        """Notes that the queue's leader has taken these offsets from the group. Any that were
         pending, after a move back, now belong to others."""
         self.is_shared, self.entries_read = True, None
         self.pending.remove_range(first, end)

@@ -85,6 +85,9 @@ class NewEntries:
     def _take_waiting(self, wanted: int, owner: int, taken: pb.EntryColumns) -> None:
         context, rows, entries = self._context, self._window.rows, self._window.waiting
         queue, group = context.queue, context.group
+        is_counted = (
+            context.machine.machine_version >= features.CLASSIFIED_GROUPS and not group.is_shared
+        )
         while wanted and (at := self._waiting_done) < len(rows):
             self._waiting_done += 1
             row, offset = queue.waiting.get(rows[at]), entries.offsets[at]
@@ -99,6 +102,8 @@ class NewEntries:
             else:
                 queue.settled.add(offset, 1)
             queue.context.counts.redelivered_records += deliveries > 1
+            if is_counted and deliveries == 1:
+                self._count_read([entry.ms], [entry.seq])
             group.last_id = max(group.last_id or 0, entry.id)
             add_entry(taken, entry.id, offset)
             wanted -= 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from cluster import features
 from node.partition.commands import CommandRefused, Effect, GroupChanged, Reason, Reply
 from node.partition.offset_bits import run_bits
 from node.partition.partition import Partition
@@ -63,14 +64,25 @@ def _create(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> 
     if group.is_created:
         return
     group.is_created, result.count = True, 1
-    if queue.next_id > 1:  # Other consumers have been served.
-        return
+    if queue.next_id > 1 and not _is_only_classified(context, step):
+        return  # Other consumers have been served.
     if group.last_id is not None:
         group.is_shared = False
         return
     if queue.cursor != context.machine.live_offset(step.position):
         queue.seek(_position(context, step))
     _set_counters(group, step)
+
+
+def _is_only_classified(context: StepContext, step: pb.GroupStep) -> bool:
+    """Returns whether all that the cursor has passed still waits for its first delivery."""
+    machine, queue = context.machine, context.queue
+    if machine.machine_version < features.CLASSIFIED_GROUPS:
+        return False
+    if queue.next_session > 1 or context.group.last_id is not None:
+        return False
+    first = min(_position(context, step), queue.cursor)
+    return queue.waiting_records == machine.count_records(first, queue.cursor)
 
 
 def set_id(context: StepContext, step: pb.GroupStep, _result: pb.StepResult) -> None:

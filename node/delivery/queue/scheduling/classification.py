@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Container, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -19,6 +20,7 @@ from node.delivery.queue.scheduling.expiry import declared_expiries_ms
 from node.delivery.queue.scheduling.tenant_fairness import tenants_of
 from node.delivery.queue.scheduling.terms import priority_max, priority_range
 from node.delivery.queue.targeting.group_keys import GroupKeys
+from node.log.redis_streams.index import row_ids
 from node.partition.commands import ADDRESSED
 from node.partition.offset_bits import bits_at, offsets_of, run_bits
 from node.partition.queues.queue import Queue
@@ -319,6 +321,8 @@ class Classifier:
             )
             is_own = addressee == self._queue.subscription_id
             return wanted if is_own else 0, count
+        if skipped := self._skipped_by_group(stored, first):
+            return 0, min(count, skipped)
         if settings.subject_filter:
             matches, end = reader.match(stored, settings.subject_filter, first, first + count)
             count = end - first
@@ -337,6 +341,14 @@ class Classifier:
                 if not has_time():
                     return wanted & run_bits(0, place + 1), place + 1
         return wanted, count
+
+    def _skipped_by_group(self, stored: RecordRow, first: int) -> int:
+        """Returns how many records from place `first` on a Redis group does not want, because it
+        was set to an id that the stream had not reached."""
+        group = self._queue.group
+        if group is None or not group.last_id:
+            return 0
+        return max(0, bisect_right(row_ids(self._reader.store, stored), group.last_id) - first)
 
     def _apply_filter(
         self, stored: RecordRow, first: int, wanted: int, count: int
