@@ -75,7 +75,8 @@ class SubscriptionUseProbe:
         machine = local.store.machine
         if (queue := machine.queues.get(subscription_id)) is not None:
             _, leader = self._dispatchers.queue_leader(local.group_id, subscription_id)
-            if queue.sessions or queue.prepared or leader.supply.watchers:
+            has_consumer = queue.sessions or queue.prepared or leader.supply.watchers
+            if has_consumer or leader.lifetime.awaits_delayed():
                 return pb.SubscriptionUse(is_used=True)
             if mark := await leader.idle_mark.place():
                 return pb.SubscriptionUse(marks=(mark, queue.next_session))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import Enum, auto
+from itertools import chain
 from math import inf
 
 from node.base.rpc.errors import RequestRefused
@@ -53,6 +54,8 @@ class QueueLifetime(LeaderPart):
         self._counts_rest = False  # An expiry was running when the latest rest began.
         self._unused_at_offset = 0
         self._claimed_ms = self._arrivals_at_claim = 0
+        self._delayed_row = 0  # The latest search has found this row,
+        self._searched_state = (0, 0)  # or none while the queue was in this state.
 
     def _rules(self) -> QueueRules | None:
         """An MQTT session is in use without a consumer, so its own keeper lets it expire."""
@@ -71,6 +74,23 @@ class QueueLifetime(LeaderPart):
     def renew(self) -> None:
         self._idle_ms = None
         self._mark.remove()
+
+    def awaits_delayed(self) -> bool:
+        """Returns whether a record is not due yet. No consumer could have taken it, so the queue is
+        not idle. This reads the rows, because a new leader builds its timers gradually."""
+        queue = self._queue
+        state = queue.next_id, queue.delayed_records
+        if not queue.delayed_records or state == self._searched_state:
+            return False
+        now_ms = self._store.stamp().wall_time_ms
+        for row_id in chain([self._delayed_row], reversed(queue.waiting)):
+            row = queue.waiting.get(row_id)
+            # Before its first delivery, a row has the earliest due time of the records that remain.
+            if row and row.due_at_ms > (now_ms if row.history.delivery_count else 0):
+                self._delayed_row = row_id
+                return True
+        self._searched_state = state
+        return False
 
     def claim(self) -> None:
         """Defers `auto_delete` for a client that has declared the queue and is about to consume.
@@ -105,8 +125,10 @@ class QueueLifetime(LeaderPart):
         if not rules.idle_expiry_ms:
             return inf
         is_used = self.waiting_pulls or self._queue.leased_records
-        if is_used or self._idle_ms is None or self._mark.is_outdated:
+        if is_used or self._mark.is_outdated:
             return 0
+        if self._idle_ms is None:
+            return inf if self.awaits_delayed() else 0  # The due time wakes the queue.
         next_ms, self._counts_rest = rules.idle_expiry_ms, True
         if not self._mark.is_set:
             next_ms = min(next_ms, self._mark_at_ms(rules.idle_expiry_ms))
@@ -116,6 +138,8 @@ class QueueLifetime(LeaderPart):
         """Returns for how long the queue needs no leader. The next one knows only the mark."""
         rules = self._rules()
         if rules is None or not rules.idle_expiry_ms or self.usage != Usage.IN_USE:
+            return self.rest()
+        if not self._mark.is_set and self.awaits_delayed():
             return self.rest()
         if self._claimed_ms or self._mark.is_outdated or (idle_ms := self._mark.idle_ms()) is None:
             return 0
@@ -150,7 +174,9 @@ class QueueLifetime(LeaderPart):
         if self._census.has_consumers:
             self.renew()
             return False
-        if elapsed_ms:
+        if rules.idle_expiry_ms and self.awaits_delayed():
+            self.renew()
+        elif elapsed_ms:
             self._idle_ms = 0 if self._idle_ms is None else self._idle_ms + elapsed_ms
             if rules.idle_expiry_ms:
                 self._mark.update(self._idle_ms, after_ms=self._mark_at_ms(rules.idle_expiry_ms))

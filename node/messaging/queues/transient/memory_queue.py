@@ -243,7 +243,12 @@ class InMemoryQueue:
             self._idle.cancel()
             self._idle = None
         if self.config.idle_expiry_ms and not self._consumers and not self.is_closed:
-            self._idle = self._loop.call_later(self.config.idle_expiry_ms / 1000, self.close)
+            self._idle = self._loop.call_later(self.config.idle_expiry_ms / 1000, self._end_idle)
+
+    def _end_idle(self) -> None:
+        """A delayed message keeps the queue, and restarts the idle time when it is due."""
+        if not self.delayed_count:
+            self.close()
 
     def close(self) -> None:
         """Ends the queue with all its messages, and cancels its consumers."""
@@ -388,6 +393,7 @@ class InMemoryQueue:
 
     def _retry(self, message: HeldMessage) -> None:
         del self._retrying[message]
+        self.touch()
         self._ready.push(message)
         self._advance(self._loop.time())
 
@@ -430,6 +436,7 @@ class InMemoryQueue:
         if record.ttl_ms:
             record.ttl_ms = max(1, record.ttl_ms - record.delay_ms)
         record.ClearField("due")
+        self.touch()
         self.put(record.SerializeToString(), is_committed=is_committed)
 
     def _spill(self, message: HeldMessage, priority: int) -> RequestRefused | None:
