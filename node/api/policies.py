@@ -18,6 +18,7 @@ from node.messaging.queues.service import NamedQueues
 from node.messaging.queues.transient.queue import ExclusiveQueue
 from node.messaging.routing.topology import no_exchange
 from node.store.metadata.partition_router import full_name, require_topic
+from node.store.metadata.policies.exemptions import queue_warnings, topic_warnings
 from node.store.metadata.policies.matching import Matched, PolicySet
 from node.store.metadata.policies.precedence import Settings
 from node.store.metadata.policies.queues import exclusive_values, subscription_values
@@ -129,14 +130,18 @@ class PolicyApi:
         topic = require_topic(catalog, name, None)
         matched = policies.matching(subject := topic_subject(catalog, topic))
         settings = attainable_values(catalog, topic, topic_values(topic, subject, matched))
+        warnings = list(topic_warnings(catalog, topic, subject, matched))
         if subscription:
             row = catalog.subscription_by_name(topic.number, subscription)
             if row is None or row.kind is not SubscriptionKind.QUEUE:
                 text = f"topic {name} has no queue subscription {subscription[:200]}"
                 raise RequestRefused("SUBSCRIPTION_NOT_FOUND", text)
             matched = policies.matching(queue_subject(catalog, row))
-            settings |= subscription_values(row, matched)
-        return _response(settings, matched)
+            settings |= subscription_values(catalog, row, matched)
+            warnings += queue_warnings(catalog, row, matched)
+        response = _response(settings, matched)
+        response.warnings.extend(warnings)
+        return response
 
 
 def _change_rule(

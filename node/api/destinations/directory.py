@@ -10,6 +10,9 @@ from dataclasses import asdict, dataclass, replace
 from itertools import chain, islice
 from typing import NamedTuple
 
+from node.base.filters.destination_patterns import DURABLE_PREFIX as DURABLE_PREFIX
+from node.base.filters.destination_patterns import VIRTUAL_PREFIX as VIRTUAL_PREFIX
+from node.base.filters.destination_patterns import has_words, matches
 from node.base.rpc.errors import RequestRefused
 from node.messaging.queues.replicated.directory import NamedQueue, QueueDirectory
 from node.messaging.queues.transient.directory import TransientDirectory, TransientTarget
@@ -26,7 +29,6 @@ from node.store.metadata.topics.topic_settings import settings_of
 QUEUE_SUFFIX, TOPIC_SUFFIX = "__queue", "__topic"
 # A subscriber's queue shares its topic, so messages for it alone go to a queue with this suffix.
 DIRECT_SUFFIX = "__direct"
-DURABLE_PREFIX, VIRTUAL_PREFIX = "durable:", "Consumer."
 ATTRIBUTE = "activemq"
 
 _PATTERN_KEYS = ("/durable.3A", "/Consumer.2E")
@@ -46,21 +48,6 @@ def with_further_word(pattern: str) -> str:
     start = literal_start(pattern)
     matches_start = start.endswith(".") and pattern.startswith(start + ">") and is_pattern(pattern)
     return f"{start}*.>" if matches_start else pattern
-
-
-def matches(pattern: str, name: str) -> bool:
-    """Dots separate words. `*` matches one word, and `>` the rest of the name, even if empty."""
-    return _has_words(pattern.split("."), name)
-
-
-def _has_words(wanted: list[str], name: str) -> bool:
-    words = name.split(".")
-    for place, word in enumerate(wanted):
-        if word == ">":
-            return True
-        if place == len(words) or word not in ("*", words[place]):
-            return False
-    return len(wanted) == len(words)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -302,7 +289,7 @@ def _matching(names: list[str], pattern: str) -> Iterator[str]:
     for place in range(bisect_left(names, start), len(names)):
         if not names[place].startswith(start):
             return
-        if _has_words(wanted, names[place]):
+        if has_words(wanted, names[place]):
             yield names[place]
 
 

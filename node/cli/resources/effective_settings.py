@@ -44,6 +44,8 @@ class EffectiveSettings(NamedTuple):
         ]
         if rows:
             table(rows, ["effective setting", "value", "source"])
+        for warning in response.warnings:
+            failures.warn(warning)
 
     def warn_if_overridden(self, changed: Collection[str]) -> None:
         """Warns of each of these settings for which a policy's value applies instead."""

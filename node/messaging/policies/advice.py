@@ -7,10 +7,11 @@ from typing import NamedTuple
 
 from node.delivery.dead_letters.targets import QueueAddress, TargetFinder
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.partition_router import full_name
 from node.store.metadata.policies.matching import PolicySet
 from node.store.metadata.policies.precedence import QUEUE_FIELDS, RETENTION_FIELDS
 from node.store.metadata.policies.queues import subscription_values
-from node.store.metadata.policies.subjects import queue_subject
+from node.store.metadata.policies.subjects import owning_queue, queue_subject
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE
 from node.store.metadata.topics.model import SubscriptionKind
 from node.store.metadata.topics.names import escape
@@ -73,6 +74,16 @@ class DeadLetterDestinations:
             self._known[exchange, key] = self._follow(exchange, key)
         return self._known[exchange, key]
 
+    def topic_warning(self, name: str) -> str:
+        """Returns why a dead-letter topic may not keep dead letters, or an empty string."""
+        topic = self._catalog.topic_by_name(full_name(name))
+        if topic is None or (row := owning_queue(self._catalog, topic)) is None:
+            return ""
+        limits = self._limits_of(QueueAddress(topic.name, row.name))
+        return (
+            limits and f"the dead-letter topic {name!r} has {limits}, and may not keep dead letters"
+        )
+
     def _follow(self, exchange: str, key: str | None) -> Destination:
         is_named = exchange == DEFAULT_EXCHANGE and key
         target = f"the dead-letter {f'queue {key!r}' if is_named else f'exchange {exchange!r}'}"
@@ -98,6 +109,6 @@ class DeadLetterDestinations:
         if not row or row.kind is not SubscriptionKind.QUEUE:
             return ""
         values = subscription_values(
-            row, self._policies.matching(queue_subject(self._catalog, row))
+            self._catalog, row, self._policies.matching(queue_subject(self._catalog, row))
         )
         return ", ".join(name for name in _REMOVING_FIELDS if name in values)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
@@ -19,9 +20,14 @@ from node.messaging.policies.sweeper import REMOVING_FIELDS
 from node.messaging.queues.service import NamedQueues
 from node.store.metadata.listing import Scan
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.policies.exemptions import queue_warnings, topic_warnings
 from node.store.metadata.policies.matching import MATCHED_PER_TURN, PolicySet
 from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS, RETENTION_FIELDS, Settings
-from node.store.metadata.policies.queues import exclusive_values, subscription_values
+from node.store.metadata.policies.queues import (
+    dead_letters_expired,
+    exclusive_values,
+    subscription_values,
+)
 from node.store.metadata.policies.subjects import queue_subject, topic_subject
 from node.store.metadata.policies.topics import exchange_subject, exchange_values, topic_values
 from node.store.metadata.routing.model import PREDECLARED
@@ -53,6 +59,7 @@ class _Estimate:
         default_factory=list
     )
     warnings: dict[str, None] = field(default_factory=dict)
+    skipped: dict[str, None] = field(default_factory=dict)  # These displace no warning of a loss.
     # The dead letters of these resources go to a queue with limits.
     endangered: list[pb.ResourceImpact] = field(default_factory=list)
     unexamined: int = 0  # shared topics that may lose data
@@ -61,6 +68,15 @@ class _Estimate:
         if asked.limits.ByteSize() or asked.drops_dead_letters:
             self.resources.append(resource)
             self.questions += ((resource, group_id, asked) for group_id in topic.group_ids)
+
+    def endanger(self, resource: pb.ResourceImpact, warning: str) -> None:
+        """Notes why the resource's dead letters may be lost, unless the warning is empty."""
+        if warning:
+            self.warnings[warning] = None
+            self.endangered.append(resource)
+
+    def warn_of_skipped(self, warnings: Iterable[str]) -> None:
+        self.skipped.update(dict.fromkeys(warnings))
 
     def queue_change(
         self, resource: pb.ResourceImpact, source: QueueAddress, old: Settings, new: Settings
@@ -77,9 +93,7 @@ class _Estimate:
         if exchange is not None and (limits or is_rerouted):
             queues, warning = self.destinations.of(exchange, key)
             is_kept = any(one != source for one in queues)  # A cycle discards the letter.
-            if warning:
-                self.warnings[warning] = None
-                self.endangered.append(resource)
+            self.endanger(resource, warning)
         return PartitionImpactRequest(
             limits=pb.PolicySettings(**limits),
             keeps_expired=is_kept,
@@ -143,6 +157,9 @@ class ImpactEstimator:
             _values(topic_values(topic, subject, policies.matching(subject)))
             for policies in (estimate.before, estimate.after)
         )
+        matched = estimate.after.matching(subject)
+        if matched != estimate.before.matching(subject):
+            estimate.warn_of_skipped(topic_warnings(self._catalog, topic, subject, matched))
         estimate.impact.changed_topics += before != after
         limited = ({name: value for name, value in one.items() if value} for one in (before, after))
         limits = pb.PolicySettings(**_lowered(next(limited), next(limited), RETENTION_FIELDS))
@@ -156,13 +173,18 @@ class ImpactEstimator:
             return
         name = self._queues.declarations.directory.name_of(topic.name, row.name)
         resource = pb.ResourceImpact(queue=name, topic=topic.name, subscription=row.name)
-        before, after = (subscription_values(row, one) for one in (old, new))
+        estimate.warn_of_skipped(queue_warnings(self._catalog, row, new))
+        before, after = (subscription_values(self._catalog, row, one) for one in (old, new))
         source = QueueAddress(topic.name, row.name)
         if asked := estimate.queue_change(resource, source, before, after):
             own = queue_settings(row.settings)
             asked.subscription_id = row.subscription_id
-            asked.keeps_expired |= own.dead_letter_expired
+            asked.keeps_expired |= dead_letters_expired(own, after)
             asked.keeps_excess |= bool(own.dead_letter_topic)
+            if own.dead_letter_topic and asked.limits.ByteSize():
+                estimate.endanger(
+                    resource, estimate.destinations.topic_warning(own.dead_letter_topic)
+                )
             resource.expires = asked.limits.HasField("idle_expiry_ms")
             estimate.ask(resource, topic, asked)
 
@@ -239,6 +261,7 @@ class ImpactEstimator:
         affected.sort(key=lambda one: (-one.deleted_messages, -one.dead_lettered_messages))
         impact.resources.extend(affected[:RESOURCES_MAX])
         impact.warnings.extend(list(estimate.warnings)[:_WARNINGS_MAX])
+        impact.warnings.extend(estimate.skipped)
         return impact
 
 

@@ -6,7 +6,7 @@ import { SLOW_MS, useQuery } from "../lib/query.js";
 import { href } from "../lib/router.js";
 import { html } from "../lib/ui.js";
 import { card, link } from "./page.js";
-import { loaded } from "./states.js";
+import { loaded, notice } from "./states.js";
 import { table } from "./table.js";
 
 /** @typedef {import("../lib/api.js").Sparse<Api.GetEffectiveSettingsRequest>} Resource */
@@ -25,7 +25,13 @@ export function effectiveSettings(resource) {
 
 /** @param {{resource: Resource}} props */
 function EffectiveSettings({ resource }) {
-  return card("Effective settings", loaded(useEffectiveSettings(resource), sourceTable));
+  return card("Effective settings", loaded(useEffectiveSettings(resource), withWarnings));
+}
+
+/** @param {Api.GetEffectiveSettingsResponse} effective */
+function withWarnings(effective) {
+  const notices = effective.warnings.map((warning) => notice("info", `${warning}.`));
+  return [...notices, sourceTable(effective)];
 }
 
 /** @param {Api.GetEffectiveSettingsResponse} effective */

@@ -7,6 +7,7 @@ import hashlib
 from node.base.filters.topic_filters import SESSION_QUEUE_PREFIX
 from node.messaging.queues.replicated.directory import NamedQueue
 from node.messaging.queues.spec import QueueSpec, spec_of
+from node.store.metadata.routing.filter_index import SESSION_ATTRIBUTE
 from node.store.metadata.topics.names import NAME_BYTES_MAX, escape
 from quorumq.v1.queues_pb2 import DeclareQueueRequest, QueueConfig
 
@@ -16,7 +17,6 @@ BACKLOG_RECORDS_MAX = 100_000
 BACKLOG_BYTES_MAX = 1 << 30
 DEDUP_IDS_MAX = 2_000  # They are read at every load too.
 
-_ATTRIBUTE = "mqtt"
 _SHOWN_ID_BYTES_MAX = 2_048
 _HASHED_ID_CHARACTERS = 64
 
@@ -35,7 +35,7 @@ def session_key(namespace: str, client_id: str) -> str:
 
 def client_id_of(queue: NamedQueue) -> str | None:
     """Returns None unless the queue is a session. A very long id is cut short."""
-    data = queue.attributes.get(_ATTRIBUTE)
+    data = queue.attributes.get(SESSION_ATTRIBUTE)
     return None if data is None else data.decode(errors="ignore")
 
 
@@ -54,5 +54,5 @@ def session_spec(client_id: str) -> QueueSpec:
     return QueueSpec(
         subscription_config=spec.subscription_config,
         topic_config=spec.topic_config,
-        attributes={_ATTRIBUTE: client_id.encode()[:_SHOWN_ID_BYTES_MAX]},
+        attributes={SESSION_ATTRIBUTE: client_id.encode()[:_SHOWN_ID_BYTES_MAX]},
     )

@@ -5,7 +5,6 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable
 from contextlib import suppress
-from copy import deepcopy
 from enum import Enum
 from itertools import chain
 from typing import NamedTuple
@@ -15,7 +14,6 @@ from google.protobuf.message import DecodeError
 from node.store.metadata.objects.model import OPERATOR_POLICY_KIND, POLICY_KIND
 from node.store.metadata.policies.patterns import NamePattern, compile_pattern
 from node.store.metadata.topics.model import namespace_of
-from node.store.metadata.topics.names import DEAD_LETTER_QUEUE
 from node.store.metadata.topics.tables import TopicTables
 from quorumq.v1 import policies_pb2 as pb
 from quorumq.v1.queues_pb2 import QueueInfo
@@ -112,8 +110,6 @@ class PolicySet:
                 self._first(subject, False, generation, known.policy),
                 self._first(subject, True, generation, known.operator),
             )
-            if subject.name == DEAD_LETTER_QUEUE:
-                known = Matched(*map(_without_expiry, known))
             self._matched[subject] = self._generation, known
         return known
 
@@ -133,13 +129,6 @@ class PolicySet:
             if rule.target in targets and rule.pattern.occurs_in(name):
                 return rule.policy
         return None
-
-
-def _without_expiry(policy: pb.Policy | None) -> pb.Policy | None:
-    """ActiveMQ.DLQ seldom has a consumer, and a dead letter would not create it again."""
-    if policy is not None:
-        (policy := deepcopy(policy)).settings.ClearField("idle_expiry_ms")
-    return policy
 
 
 def _rank(policy: pb.Policy) -> tuple[int, str]:

@@ -16,9 +16,11 @@ DEFAULT, OWN = pb.SETTING_SOURCE_DEFAULT, pb.SETTING_SOURCE_OWN
 POLICY, OPERATOR = pb.SETTING_SOURCE_POLICY, pb.SETTING_SOURCE_OPERATOR_POLICY
 
 DEAD_LETTER_FIELDS = ("dead_letter_exchange", "dead_letter_routing_key")
+RETRY_FIELDS = ("retry_delay_ms", "retry_delay_ms_max")
 _LIMITS = (
     *("message_ttl_ms", "length_max", "length_bytes_max", "delivery_limit", "idle_expiry_ms"),
-    *("retry_delay_ms", "retry_delay_ms_max", "ack_timeout_ms"),
+    *RETRY_FIELDS,
+    "ack_timeout_ms",
 )
 QUEUE_FIELDS = (*_LIMITS, "overflow", *DEAD_LETTER_FIELDS)
 RETENTION_FIELDS = ("retention_ms", "retention_bytes")

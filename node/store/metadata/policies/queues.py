@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import fields, replace
-from typing import Any
+from typing import Any, NamedTuple
 
+from node.store.metadata.policies.exemptions import (
+    exemptions_version,
+    queue_exemptions,
+    without_exempt,
+)
 from node.store.metadata.policies.matching import UNMATCHED, Matched, policies_of
 from node.store.metadata.policies.precedence import (
     DEAD_LETTER_FIELDS,
@@ -13,6 +19,7 @@ from node.store.metadata.policies.precedence import (
     OWN,
     POLICY,
     QUEUE_FIELDS,
+    RETRY_FIELDS,
     Settings,
     Sourced,
     combine,
@@ -36,7 +43,11 @@ from quorumq.v1.admin_pb2 import SubscriptionConfig
 from quorumq.v1.queues_pb2 import QueueConfig
 
 _RULE_FIELDS = tuple(field.name for field in fields(QueueRules) if field.name in QUEUE_FIELDS)
-_DELAY_FIELDS = ("retry_delay_ms", "retry_delay_ms_max")
+
+
+class _Derived(NamedTuple):
+    settings: QueueSettings
+    exemptions_version: int
 
 
 def settings_with_policies(catalog: TopicTables, row: Subscription) -> QueueSettings:
@@ -51,19 +62,21 @@ def settings_with_policies(catalog: TopicTables, row: Subscription) -> QueueSett
 def _settings_with_policies(catalog: TopicTables, row: Subscription) -> QueueSettings:
     if not (policies := policies_of(catalog)):
         return queue_settings(row.settings)
-    if isinstance(known := catalog.policy_results.get(row.subscription_id), QueueSettings):
-        return known
+    version = exemptions_version(catalog, row) if policies.sets("idle_expiry_ms") else 0
+    known = catalog.policy_results.get(row.subscription_id)
+    if isinstance(known, _Derived) and known.exemptions_version == version:
+        return known.settings
     if (current := catalog.subscription(row.number)) is None:
         return queue_settings(row.settings)
     settings, topic = queue_settings(current.settings), catalog.topic(row.topic)
     if topic and (matched := policies.matching(queue_subject(catalog, current))) != UNMATCHED:
-        found = subscription_values(current, matched)
+        found = subscription_values(catalog, current, matched)
         settings = _with_values(settings, found, max(topic.partitions, topic.pending_partitions))
-    catalog.policy_results[row.subscription_id] = settings
+    catalog.policy_results[row.subscription_id] = _Derived(settings, version)
     return settings
 
 
-def subscription_values(row: Subscription, matched: Matched) -> Settings:
+def subscription_values(catalog: TopicTables, row: Subscription, matched: Matched) -> Settings:
     """Returns what applies to a queue subscription under these policies."""
     config, plain = SubscriptionConfig.FromString(row.settings), queue_settings(row.settings)
     own = values_of(config.declared, QUEUE_FIELDS)
@@ -83,7 +96,7 @@ def subscription_values(row: Subscription, matched: Matched) -> Settings:
             (own if config.HasField("failed_attempts_max") else defaults)["delivery_limit"] = limit
     if config.idle_expiry_ms:
         own["idle_expiry_ms"] = min(config.idle_expiry_ms, own.get("idle_expiry_ms", 2**63))
-    for name in _DELAY_FIELDS:
+    for name in RETRY_FIELDS:
         # The protocols that count every delivery store a delay of 0, which no client chose.
         is_chosen = config.HasField(name) and (
             getattr(config, name) or not plain.count_every_delivery
@@ -91,14 +104,14 @@ def subscription_values(row: Subscription, matched: Matched) -> Settings:
         (own if is_chosen else defaults)[name] = getattr(plain, name)
 
     base = with_source(defaults, DEFAULT) | with_source(own, OWN) | yielding
-    takes_exchange = not config.dead_letter_topic
-    return _completed(base, matched, own, config.declared, takes_exchange=takes_exchange)
+    names = without_exempt(QUEUE_FIELDS, queue_exemptions(catalog, row))
+    return _completed(base, matched, own, config.declared, names)
 
 
 def exclusive_values(declared: QueueConfig, matched: Matched) -> Settings:
     """Returns what applies to an exclusive queue under these policies."""
     own = values_of(declared, QUEUE_FIELDS)
-    return _completed(with_source(own, OWN), matched, own, declared, takes_exchange=True)
+    return _completed(with_source(own, OWN), matched, own, declared, QUEUE_FIELDS)
 
 
 def exclusive_config(
@@ -120,10 +133,8 @@ def _completed(
     matched: Matched,
     own: dict[str, Any],
     declared: QueueConfig,
-    *,
-    takes_exchange: bool,
+    names: Collection[str],
 ) -> Settings:
-    names = [name for name in QUEUE_FIELDS if takes_exchange or name not in DEAD_LETTER_FIELDS]
     settings = combine(base, matched, names, own=own, is_quorum=declared.shows_delivery_count)
     if "dead_letter_exchange" not in settings:
         settings.pop("dead_letter_routing_key", None)
@@ -131,6 +142,16 @@ def _completed(
     if delay and longest and longest.source == DEFAULT and delay.source not in (DEFAULT, OWN):
         settings["retry_delay_ms_max"] = Sourced(max(delay.value, longest.value), DEFAULT)
     return settings
+
+
+def dead_letters_expired(own: QueueSettings, values: Settings) -> bool:
+    """Returns whether expired messages go to the queue's own dead-letter topic.
+
+    They do under a policy's TTL, which the queue's owner has not chosen.
+    """
+    ttl = values.get("message_ttl_ms")
+    is_imposed = ttl is not None and ttl.source in (POLICY, OPERATOR)
+    return own.dead_letter_expired or (is_imposed and bool(own.dead_letter_topic))
 
 
 def _with_values(settings: QueueSettings, found: Settings, partitions: int) -> QueueSettings:
@@ -151,6 +172,7 @@ def _with_values(settings: QueueSettings, found: Settings, partitions: int) -> Q
         retry_delay_ms=values["retry_delay_ms"],
         retry_delay_ms_max=values["retry_delay_ms_max"],
         idle_expiry_ms=idle_expiry_ms,
+        dead_letter_expired=dead_letters_expired(settings, found),
         by_policy=frozenset(
             name for name, one in found.items() if one.source in (POLICY, OPERATOR)
         ),

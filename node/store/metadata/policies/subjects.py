@@ -14,7 +14,7 @@ from node.v1.objects_pb2 import QueueDefinition
 from quorumq.v1.admin_pb2 import SubscriptionConfig
 from quorumq.v1.queues_pb2 import QueueConfig
 
-_SUBSCRIBER_ATTRIBUTE = "activemq"
+SUBSCRIBER_ATTRIBUTE = "activemq"
 
 
 def named_subject(key: str, kind: ResourceKind, given_name: str = "") -> Subject:
@@ -40,8 +40,8 @@ def queue_subject(catalog: TopicTables, row: Subscription) -> Subject | None:
     kind = queue_kind(SubscriptionConfig.FromString(row.settings).declared)
     if (stored := catalog.queue_object_of(row.subscription_id)) is None:
         return named_subject(topic.name, kind)
-    definition = _definition(stored)
-    if definition.owns_topic and _SUBSCRIBER_ATTRIBUTE in definition.attributes:
+    definition = definition_of(stored)
+    if definition.owns_topic and SUBSCRIBER_ATTRIBUTE in definition.attributes:
         return None  # Its member queues have the messages and the consumers, so it looks unused.
     if not definition.owns_subscription and SEPARATOR in definition.name:
         return named_subject(topic.name, kind)
@@ -61,12 +61,12 @@ def owning_queue(catalog: TopicTables, topic: Topic) -> Subscription | None:
     """Returns the subscription of the named queue for which the topic was created."""
     for stored in catalog.objects_of_topic(topic.topic_id):
         if stored.kind == QUEUE_KIND:  # It is older than any other queue on the topic.
-            is_owner = _definition(stored).owns_topic
+            is_owner = definition_of(stored).owns_topic
             return catalog.subscription_by_id(stored.subscription_id) if is_owner else None
     return None
 
 
-def _definition(stored: StoredObject) -> QueueDefinition:
+def definition_of(stored: StoredObject) -> QueueDefinition:
     try:
         return QueueDefinition.FromString(stored.value)
     except DecodeError:  # Only a restore can store an unchecked value.

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.holding_queues import held_for
+from node.store.metadata.policies.exemptions import topic_exemptions, without_exempt
 from node.store.metadata.policies.matching import (
     Matched,
     ResourceKind,
@@ -42,15 +43,11 @@ def topic_values(
 ) -> Settings:
     """Returns what applies to a topic under these policies.
 
-    A queue's topic takes no retention from them, which would delete the backlog unnoticed. Nor
-    does a compacted topic without a limit of its own, which would lose the values of old keys.
     Their local retention skips the topics that cannot be tiered.
     """
     config = TopicConfig.FromString(topic.settings)
     own = {**values_of(config, TOPIC_LIMITS), _FACTOR: topic.replication_factor}
-    is_topic = subject is not None and subject.kind is ResourceKind.TOPIC
-    is_table = config.compaction and not (config.retention_ms or config.retention_bytes)
-    fields = [_FACTOR, *RETENTION_FIELDS] if is_topic and not is_table else [_FACTOR]
+    fields = without_exempt((_FACTOR, *RETENTION_FIELDS), topic_exemptions(config, subject))
     if not (config.compaction or topic.is_shared):
         fields += TIERING_FIELDS
     return combine(with_source(own, OWN), matched, fields, own=own)

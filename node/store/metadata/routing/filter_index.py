@@ -28,6 +28,7 @@ from node.v1.mqtt_filters_pb2 import StoredFilters
 from node.v1.objects_pb2 import QueueDefinition
 
 FILTERS_ATTRIBUTE = "mqtt-filters"
+SESSION_ATTRIBUTE = "mqtt"  # holds the client id in a session's queue
 SHARE_SUBSCRIPTION = "mqtt-share"  # is the name of the subscription in a share's queue
 CACHED_BYTES_MAX = 4 << 20
 
