@@ -14,6 +14,7 @@ import logging
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import cache, partial
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
@@ -23,6 +24,7 @@ from cluster.interfaces import CorruptEntry, CorruptRow
 from cluster.tasks import TaskGroup
 from node.base.background.timing import every
 from node.base.counters import NodeCounters
+from node.base.filters.topic_filters import name_fault
 from node.base.records.batches import batch_of, records_of
 from node.base.records.ingest import FEATURES, SCHEDULED, ingest_steps
 from node.base.rpc.call import Deadline
@@ -55,6 +57,7 @@ from node.partition.queues.redrives import DepartingLetters
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter, propose
+from node.store.metadata.policies.exemptions import is_mqtt_queue
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
@@ -75,6 +78,9 @@ _ASK_S = 2.0  # A step should answer before the coordinator repeats it.
 _POLL_S = 1.0
 
 _GONE = RequestRefused("SUBSCRIPTION_NOT_FOUND", "the subscription was deleted meanwhile")
+_NO_MQTT_TOPIC = RequestRefused(
+    "BAD_REQUEST", "MQTT clients cannot receive a record whose subject or key is no MQTT topic"
+)
 _FIRST_EPOCH = 1  # Every partition that existed before a growth refuses it.
 # These errors concern the records themselves, so a retry would fail too.
 _PERMANENT_ERRORS = ("MALFORMED_BATCH", "RECORD_TOO_LARGE", "BATCH_TOO_LARGE")
@@ -284,6 +290,7 @@ class Redriver:
         found = _Selection(_next_candidate(local, selected, pending.next_candidate(position), end))
         scan_end = found.next_offset + _SCANNED_MAX
         queues: dict[tuple[str, str], tuple[Topic, Subscription] | RequestRefused] = {}
+        is_for_mqtt = cache(partial(is_mqtt_queue, catalog))
         fetcher, within = Fetcher(), Deadline(_FETCHING_S)
         while found.next_offset < min(end, scan_end) and (
             within.left_s() or not fetcher.has_fetched
@@ -311,6 +318,9 @@ class Redriver:
                         queues[names] = await self._queue_of(letter, wanted)
                     if isinstance(queue := queues[names], RequestRefused):
                         found.add_stuck(1, _without_names(queue, wanted))
+                        continue
+                    if is_for_mqtt(queue[1]) and not _has_mqtt_topic(body, letter):
+                        found.add_stuck(1, _NO_MQTT_TOPIC)
                         continue
                     partition = _partition_of(queue[0], letter, record)
                     destination = _Destination(
@@ -443,6 +453,15 @@ def _is_wanted(wanted: admin.RedriveRequest, letter: Letter, record: records_pb2
         and not (wanted.selection.HasField("reason") and wanted.selection.reason != letter.reason)
         and (not wanted.HasField("key") or (record.HasField("key") and record.key == wanted.key))
     )
+
+
+def _has_mqtt_topic(body: bytes, letter: Letter) -> bool:
+    """Returns whether an MQTT client can receive the copy. Its queue would discard any other."""
+    copy = records_pb2.Record.FromString(without_letter(body, is_letter=bool(letter.topic)))
+    try:
+        return not name_fault(copy.subject or copy.key.decode())
+    except UnicodeDecodeError:
+        return False
 
 
 def _partition_of(topic: Topic, letter: Letter | None, record: records_pb2.Record) -> int:

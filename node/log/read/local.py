@@ -20,9 +20,10 @@ from node.partition.commands import ADDRESSED
 from node.partition.offset_bits import runs
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.replica.local import LocalReplica
-from node.store.replica.store import row_bytes, row_features
+from node.store.replica.store import row_bytes, row_columns, row_features
 from node.store.storage.record_index import RecordRow
 from node.v1 import wire_pb2 as wire
+from node.v1.command_pb2 import Columns
 
 # A partition sends this much, and at least one batch, before the next one has its turn.
 TURN_BYTES = 256 << 10
@@ -42,6 +43,7 @@ class Cursor:
     until: int | None = None  # The Read ends before this offset.
     known_end: int = 0  # The partition is known to reach this offset.
     includes_uncommitted: bool = False  # It also reads the records of open transactions.
+    addressee: str = ""  # It also reads the records that are for this subscription id alone.
     has_ended: bool = False
     behind_since: float | None = None  # Since then only other replicas may have its next record.
     failures: int = 0  # consecutive failures to reach another node, since `failing_since`
@@ -102,7 +104,7 @@ class LocalSource:
                 at = min(row.next_offset, end)
                 # The fixed cost keeps thousands of small batches from stalling the node.
                 size += _ENVELOPE_BYTES + len(batch)
-                if not row_features(row) & ADDRESSED:  # Others belong to one subscription.
+                if not row_features(row) & ADDRESSED or self._is_addressee(row):
                     responses += self._responses(row, batch, first, at)
         except (CorruptEntry, CorruptRow):
             if at == begin:
@@ -116,6 +118,12 @@ class LocalSource:
             responses.append(wire.ReadResponse(end_of_partition=ended))
         self.has_more = has_found and at < readable
         return responses
+
+    def _is_addressee(self, row: RecordRow) -> bool:
+        if not self.cursor.addressee:
+            return False
+        stored_id = Columns.FromString(row_columns(row)).subscription_id
+        return self.local.store.machine.mirror.addressee(stored_id) == self.cursor.addressee
 
     def _batch(self, row: RecordRow) -> bytes:
         """Returns the batch as it is sent, which may be thousands of times its stored size."""

@@ -22,6 +22,7 @@ def read_records(local: LocalReplica, first: int, records_max: int) -> pb.MqttRe
     if queue is None or (begin := _first_unsettled(queue, first)) >= end:
         return found
     cursor = Cursor(local.partition, local.group_id, begin, until=begin + records_max)
+    cursor.addressee = queue.subscription_id
     for response in LocalSource(cursor, local, "").take():
         if response.HasField("delivery"):
             _add_unsettled(found, queue, response.delivery)
