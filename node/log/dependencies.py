@@ -1,7 +1,7 @@
 """Logs what a partition's next commands depend on, while another cluster copies this one.
 
-A standby follows each partition by itself. These entries keep it from dropping a dead letter at its
-sender, or committing a transaction anywhere, before it has the rest.
+A standby follows each partition by itself. These entries keep it from storing a dead letter at its
+receiver, dropping it at its sender, or committing a transaction anywhere, before it has the rest.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from node.partition.commands import UNSTAMPED, AwaitPlaces, LogPlace
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.partition_router import propose
 from node.store.replica.local import LocalReplica
+from node.v1.consume_pb2 import DeadLettersRequest
 
 
 def log_places(catalog: TopicCatalog, indexes: Iterable[tuple[int, int]]) -> tuple[LogPlace, ...]:
@@ -32,3 +33,12 @@ async def depend_on(catalog: TopicCatalog, local: LocalReplica, group_id: int, i
             await propose(local, AwaitPlaces(UNSTAMPED, log_places(catalog, [(group_id, index)])))
         except (RaftRefused, ProposalLost, ProposalOutcomeUnknown) as error:
             raise refused_of(error) from error
+
+
+async def depend_on_sender(
+    catalog: TopicCatalog, local: LocalReplica, request: DeadLettersRequest
+) -> None:
+    """Precedes the storing of dead letters or redriven records. A standby that had their arrival
+    without their departure would deliver them in both places. Raises RequestRefused."""
+    if request.batch and request.sender_index and not catalog.is_passive(local.topic):
+        await depend_on(catalog, local, request.sender_group_id, request.sender_index)

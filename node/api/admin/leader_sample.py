@@ -168,7 +168,7 @@ class LeaderSampler:
         end = local.store.machine.stable_offset
         sums.consumers = max(sums.consumers, consumers_of(local, queue))
         sums.polled_partitions += local.is_polled(queue.subscription_id)
-        sums.given_up_records += queue.next_dead_letter - 1
+        sums.given_up_records += queue.dead_letters.given_up_records
         sums.retention_dropped_records += queue.dropped.retention
         sums.expired_records += queue.dropped.ttl
         if queue.settled.floor >= end:

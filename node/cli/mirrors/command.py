@@ -235,7 +235,7 @@ def promote(name: str, force: bool, wait: bool, wait_s: float, yes: bool) -> Non
     if not wait or mirror.state == pb.MIRROR_STATE_PROMOTED:
         return
     if mirror.state not in (pb.MIRROR_STATE_DRAINING, pb.MIRROR_STATE_PROMOTING):
-        raise failures.CommandFailed("CANCELLED", "another request ended the promotion")
+        raise failures.CommandFailed("CANCELLED", "the promotion was cancelled; see its status")
     text = "the promotion continues. Repeat this command to wait for it"
     if mirror.state == pb.MIRROR_STATE_DRAINING:
         text += (

@@ -43,7 +43,7 @@ from node.delivery.dead_letters.provenance import NotesBuilder, append_of
 from node.delivery.dead_letters.recognition import LetterRecognizer
 from node.delivery.dead_letters.selection import decode_arguments, is_move, selected_offsets
 from node.delivery.dead_letters.targets import has_owned, partition_of_key
-from node.log.dependencies import depend_on
+from node.log.dependencies import depend_on, depend_on_sender
 from node.partition.commands import (
     ADDRESSED,
     UNSTAMPED,
@@ -256,6 +256,8 @@ class Redriver:
             first_number=letters.first_number,
             batch=batch_of(records),
             redrive_notes=notes,
+            sender_group_id=local.group_id,
+            sender_index=local.group.applied_index,
             partition_epoch=_epoch_of(target, letters.partition, originals),
         )
         try:
@@ -370,6 +372,7 @@ class Redriver:
         await self._router.ensure_machine_version(local, features.QUEUES)
         if local.store.machine.queues.get(subscription_id) is None:
             raise RequestRefused("NO_LEADER", f"{subscription_id} has not begun here yet")
+        await depend_on_sender(self._router.catalog, local, request)
         append, _ = await in_turns(ingest_steps(request.batch, LIMITS, has_producer=False))
         # The records are delivered at once, regardless of their former delay or time to live.
         columns = command_pb2.Columns.FromString(append.columns)

@@ -13,7 +13,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.steps import in_turns
 from node.delivery.dead_letters.letters import LIMITS, store_once
-from node.log.dependencies import depend_on
+from node.log.dependencies import depend_on, depend_on_sender
 from node.log.produce.overflow import AppendGate, overflow_of
 from node.partition.commands import ADDRESSED, Append, DeadLetterOrigin
 from node.partition.offset_bits import bytes_of, lowest, offsets_of
@@ -63,14 +63,24 @@ class LetterStore:
             partition_epoch=target.partition_epoch,
             addressee=target.addressee,
         )
-        router, catalog = self._router, self._router.catalog
+        router = self._router
+        if (sender := self._mirrored_sender(origin)) is not None:
+            request.sender_group_id = sender.group_id
+            request.sender_index = sender.group.applied_index
         response = await router.ask(target.group_id, self._operation, request, Deadline(_ASK_S))
-        row = catalog.subscription_by_id(origin.subscription_id) if catalog.is_mirrored else None
-        if row is not None and (topic := catalog.topic(row.topic)) is not None:
-            if (sender := router.led_here(router.group_id(topic, origin.partition))) is None:
-                raise RequestRefused("NO_LEADER", "leadership was lost meanwhile")
-            await depend_on(catalog, sender, target.group_id, response.index)
+        if (sender := self._mirrored_sender(origin)) is not None:
+            await depend_on(router.catalog, sender, target.group_id, response.index)
         return response
+
+    def _mirrored_sender(self, origin: DeadLetterOrigin) -> LocalReplica | None:
+        """Returns the partition that the letters leave, if a standby may follow it."""
+        router, catalog = self._router, self._router.catalog
+        row = catalog.subscription_by_id(origin.subscription_id) if catalog.is_mirrored else None
+        if row is None or (topic := catalog.topic(row.topic)) is None:
+            return None
+        if (sender := router.led_here(router.group_id(topic, origin.partition))) is None:
+            raise RequestRefused("NO_LEADER", "leadership was lost meanwhile")
+        return sender
 
     async def stored(self, target: TargetPartition, origin: DeadLetterOrigin) -> int:
         """Returns those of `origin.bits` that the partition has. Raises RequestRefused."""
@@ -88,6 +98,7 @@ class LetterStore:
         )
         version = features.ROUTED_LETTERS if origin.bits else features.QUEUES
         await self._router.ensure_machine_version(local, version)
+        await depend_on_sender(self._router.catalog, local, request)
         if not origin.bits:
             # A dead-letter topic delivers at once and in order, whatever the records ask for.
             append, _ = await in_turns(ingest_steps(request.batch, LIMITS, has_producer=False))

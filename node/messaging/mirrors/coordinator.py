@@ -16,6 +16,7 @@ from node.messaging.mirrors.run import (
     NOTHING_MATCHES,
     MirrorRun,
     MirrorTools,
+    PromotionStuck,
     SourceDriver,
     SourceError,
 )
@@ -99,7 +100,11 @@ class MirrorCoordinator:
     async def _advance(self, run: MirrorRun) -> None:
         row = run.row
         if row.phase in COPYING_PHASES:
-            await self._driver_of(run.config).copy(run)
+            try:
+                await self._driver_of(run.config).copy(run)
+            except PromotionStuck as stuck:
+                await self._cancel_promotion(row, str(stuck))
+                return
             assert run.is_draining, f"mirror {row.name} has stopped copying"
             report = MirrorPromotion.FromString(row.promotion)
             report.complete_until_ms = self._context.now_ms()
@@ -116,6 +121,15 @@ class MirrorCoordinator:
             await self._promoter.halt(row)
         elif row.phase is MirrorPhase.RELEASING:
             await self._promoter.release(row)
+
+    async def _cancel_promotion(self, row: StoredMirror, problem: str) -> None:
+        """The next attachment makes the source writable, and the status shows the note."""
+        text = f"the last promotion was cancelled, because it could not finish ({problem})"
+        logger.warning("mirror %s: %s", row.name, text)
+        report = MirrorPromotion()
+        report.notes.add(message=text)
+        promotion = report.SerializeToString()
+        await self._context.change(row, phase=MirrorPhase.RUNNING, promotion=promotion)
 
 
 def problem_of(error: Exception) -> str:

@@ -39,6 +39,7 @@ class Progress:
     is_copying: bool = False
     copied_at_ms: int = 0
     group_id: int = 0  # the Raft group whose leader follows a quorumq source
+    is_current: bool = False  # It has had all that the source had when it began to follow.
     is_final: bool = False
     silence_ms: Callable[[], int] = int
 
@@ -83,12 +84,15 @@ class ProgressBoard:
         return self._context.cluster.machine.is_leader and not is_begun
 
     def here(self, mirror: int, revision: int = 0) -> own.ProgressResponse:
-        """Describes this node's parts. Only those of `revision` count as final."""
+        """Describes this node's parts. Only those of `revision` count as current or final."""
         parts, now_ms = self._parts.get(mirror, {}), self._context.now_ms()
         response = own.ProgressResponse(
             group_ids=(part.group_id for part in parts if part.group_id),
             final_group_ids=(
                 p.group_id for p, at in parts.items() if p.is_final and at == revision
+            ),
+            current_group_ids=(
+                p.group_id for p, at in parts.items() if p.is_current and at == revision
             ),
             copied_at_ms=max((part.copied_at_ms for part in parts), default=0),
             complete_until_ms=min((p.complete_until_ms(now_ms) for p in parts), default=now_ms),
@@ -122,6 +126,7 @@ class ProgressBoard:
         total, mirrors = own.ProgressResponse(), [one.mirror for one in answers]
         for one in answers:
             total.group_ids.extend(one.group_ids)
+            total.current_group_ids.extend(one.current_group_ids)
             total.final_group_ids.extend(one.final_group_ids)
         total.copied_at_ms = max(one.copied_at_ms for one in answers)
         total.complete_until_ms = min(one.complete_until_ms for one in answers)

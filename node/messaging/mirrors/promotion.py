@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import replace
 
+from cluster import features
 from cluster.controller.commands import Done
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
@@ -201,12 +202,15 @@ class Promoter:
     def _command(self, row: StoredMirror, local: LocalReplica, source_id: str) -> Promote:
         catalog, machine = self._catalog, local.store.machine
         ids = {one.source_id: one.subscription_id for one in catalog.subscriptions_of(local.topic)}
-        # After a forced promotion, a sender may give other letters the numbers that are stored.
-        keeps_origins = not MirrorPromotion.FromString(row.promotion).is_forced
-        for key, _ in machine.origins.items() if keeps_origins else ():
-            for text in key[0], key[2]:
-                if (local_text := _ID.sub(lambda id_: self._local_id(row, id_[0]), text)) != text:
-                    ids[text] = local_text
+        # Before that version, a sender that is behind gives other letters the stored numbers.
+        report = MirrorPromotion.FromString(row.promotion)
+        keeps_origins = not report.is_forced or report.machine_version >= features.ARRIVALS
+        texts = [text for key, _ in machine.origins.items() for text in (key[0], key[2])]
+        if (departing := machine.redrives.departing) is not None:
+            texts += departing.topic_id, departing.subscription_id
+        for text in texts if keeps_origins else ():
+            if (local_text := _ID.sub(lambda id_: self._local_id(row, id_[0]), text)) != text:
+                ids[text] = local_text
         known = machine.producers.items() if catalog.producer_count else ()
         named = {one: catalog.copied_producer_id(row.number, one) for one, _ in known}
         producer_ids = {old: new for old, new in named.items() if new}

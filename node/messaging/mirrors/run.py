@@ -43,6 +43,10 @@ class SourceError(Exception):
     must not contain a secret."""
 
 
+class PromotionStuck(Exception):
+    """A driver gives up a planned promotion because of this problem."""
+
+
 class SourceDriver(Protocol):
     """Copies from one kind of broker. Its methods raise SourceError or RequestRefused."""
 

@@ -17,7 +17,7 @@ from node.base.rpc.fan_out import ask_each
 from node.base.rpc.peer_channel import NodeChannels
 from node.base.tls.mirror_login import SourceSecurity, tls_context
 from node.messaging.mirrors.context import MirrorContext
-from node.messaging.mirrors.coordinator import MirrorCoordinator
+from node.messaging.mirrors.coordinator import RETRY_S_MAX, MirrorCoordinator
 from node.messaging.mirrors.failback.extents import Extents
 from node.messaging.mirrors.failback.replacement import is_conflict, is_replacing
 from node.messaging.mirrors.feed.catalog import CatalogFeed, checked_selection
@@ -68,7 +68,7 @@ class MirrorService:
         self.extents = Extents(context)
         self.catalog_feed = CatalogFeed(context)
         self.feed = FeedStreams(context, LogFeed(context, transactions), channels)
-        standby = StandbyDriver(connect, self.extents)
+        self._standby = standby = StandbyDriver(connect, self.extents)
         self.drivers: dict[str, Callable[[], SourceDriver]] = {"quorumq": lambda: standby}
         places = CopiedPlaces(context)
         Followers(tools, places, connect)
@@ -189,9 +189,10 @@ class MirrorService:
         is_begun = row.phase is MirrorPhase.DRAINING and not request.force
         if row.phase in FOLLOWING_PHASES and not is_begun:
             report = pb.MirrorPromotion(is_forced=request.force, began_at_ms=self._context.now_ms())
+            report.machine_version = self._catalog.counters.machine_version
             if request.force:
                 await describe(self.tools, row, report)
-            elif not is_replacing(row) and (obstacle := await self._obstacle(row)):
+            elif not is_replacing(row) and (obstacle := await self._obstacle(row, call)):
                 raise _conflict(
                     row, f"has not copied everything ({obstacle}); solve that, or force it"
                 )
@@ -199,7 +200,7 @@ class MirrorService:
             await self._context.change(row, phase=phase, promotion=report.SerializeToString())
         return pb.PromoteMirrorResponse(mirror=await describe(self.tools, self._find(row.name)))
 
-    async def _obstacle(self, row: StoredMirror) -> str:
+    async def _obstacle(self, row: StoredMirror, call: Call) -> str:
         """Returns a problem that a planned promotion would wait for in vain."""
         for problem in self._catalog.row_problems(row.number, 1):
             remedy = f"; see `mirror resume {REPLACE_FLAG}`" if is_conflict(problem) else ""
@@ -207,7 +208,10 @@ class MirrorService:
         for note in (await describe(self.tools, row)).problems:
             if REPLACE_FLAG in note.message:
                 return f"{note.subject}: {note.message}".removeprefix(": ")
-        return ""
+        if not row.peer_cluster_id:  # Another kind of broker never becomes read-only.
+            return ""
+        patience = Deadline(min(RETRY_S_MAX + 1, Deadline.of(call).left_s() / 2))
+        return await self._standby.lasting_problem(MirrorRun(self.tools, row), patience)
 
     async def delete(self, request: pb.DeleteMirrorRequest, call: Call) -> pb.DeleteMirrorResponse:
         row = await self._current(request.name, call)

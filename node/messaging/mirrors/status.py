@@ -107,7 +107,9 @@ async def describe(
     shown.config.ParseFromString(row.config)
     shown.peer_cluster_id = shown_peer(row)
     shown.topics, shown.set_aside_topics = row.topics, row.set_aside_topics
-    if row.promotion:
+    if row.phase is MirrorPhase.RUNNING:  # Only a cancelled promotion has left a report.
+        shown.notices.extend(pb.MirrorPromotion.FromString(row.promotion).notes)
+    elif row.promotion:
         shown.promotion.ParseFromString(row.promotion)
     return shown
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from cluster import features
 from node.partition import commands as c
 from node.partition import succession
 from node.partition.fence import SlotMapFence
@@ -27,7 +28,14 @@ def promote(machine: Partition, command: c.Promote) -> c.Outcome:
         former_ids.update(old.former_ids)
     origins = machine.origins.renamed(ids if command.keeps_origins else {})
     succession.abort_open_transactions(machine)
+    departing = machine.redrives.departing
     succession.take_ids(machine, ids, producer_ids)
+    if command.machine_version >= features.ARRIVALS:
+        # After a forced recovery of the source, receivers may know these numbers as other letters.
+        is_recovered = old.recoveries > 0
+        machine.redrives.continue_promoted(None if is_recovered else departing, ids)
+        for queue in machine.queues:
+            queue.dead_letters.skip_numbers(includes_pending=is_recovered)
     machine.origins = origins
     origins.imported(machine.machine_version, machine.next_offset)
     machine.fence, machine.idle_marks = SlotMapFence(), IdleMarks()

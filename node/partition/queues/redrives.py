@@ -13,10 +13,12 @@ letters are hidden from readers, and trimmed once all earlier records are.
 from __future__ import annotations
 
 import struct
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 
 from node.partition.commands import CommandRefused, EndRedrive, Reason, Redrive, Redriven
 from node.partition.offset_bits import SettledOffsets, bytes_of, run_bits
+from node.partition.queues.tables import SKIPPED_LETTER_NUMBERS
 from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
 
 _CORE = b"redrives/core"
@@ -88,6 +90,17 @@ class Redrives:
         self.departing = None
         self._operation = min(self._operation, 1)
 
+    def continue_promoted(self, letters: DepartingLetters | None, ids: Mapping[str, str]) -> None:
+        """Resumes a transfer that the source of a mirror had begun, if its destination has new ids.
+        Later transfers avoid the numbers that the source may have used."""
+        self._next_number += SKIPPED_LETTER_NUMBERS
+        if letters is not None and letters.topic_id in ids and letters.subscription_id in ids:
+            self.departing = replace(
+                letters,
+                topic_id=ids[letters.topic_id],
+                subscription_id=ids[letters.subscription_id],
+            )
+
     def state_of(self, operation: int) -> Redriven | None:
         """Returns an operation's progress, or None if it has not begun or was superseded."""
         is_last = operation == self._operation
@@ -155,7 +168,7 @@ class Redrives:
     # --- checkpoints -----------------------------------------------------------------------------
 
     def mark_all_changed(self) -> None:
-        self._has_changed |= bool(self._operation or self._returned_to)
+        self._has_changed |= bool(self._operation or self._returned_to or self._next_number > 1)
         self.departed.mark_all_changed()
 
     def freeze(self) -> list[FrozenSegment]:

@@ -27,6 +27,8 @@ SETTLED_LEASES_KEPT = 1_024
 
 R = TypeVar("R", bound=Row)
 
+SKIPPED_LETTER_NUMBERS = 1 << 48  # at each promotion of a mirror
+
 
 class SessionTable(dict[int, Session]):
     """Maps numbers to the open sessions. A number is never reused.
@@ -268,6 +270,18 @@ class DeadLetterTable(RowTable[DeadLetters]):
     def __init__(self, ids: RowIds) -> None:
         super().__init__(ids)
         self.next_number = 1
+
+    @property
+    def given_up_records(self) -> int:
+        """How many records have ever got a number."""
+        return (self.next_number - 1) % SKIPPED_LETTER_NUMBERS
+
+    def skip_numbers(self, *, includes_pending: bool) -> None:
+        """Avoids the numbers that a mirror's source may have used. Afterwards the table can only be
+        written to a whole checkpoint."""
+        self.next_number += SKIPPED_LETTER_NUMBERS
+        for row in self.values() if includes_pending else ():
+            row.first_number += SKIPPED_LETTER_NUMBERS
 
     def add(self, row: DeadLetters, row_id: int = 0) -> None:
         """Adds a row. Unless it is restored, its `first_number` must be `next_number`."""

@@ -67,13 +67,18 @@ def with_clients(scenario, nodes=1):
 
 
 async def hand_over(source, standby):
-    """Leaves the standby draining, because its rate is too low for the ballast."""
+    """Leaves the standby draining, because its rate is too low for the ballast. That is written
+    while the request to hand over is on its way."""
     await source.client.admin.create_topic("ballast")
     await standby.caught_up()
     await standby.alter(bytes_per_s=1_000)
+    delay_s, standby.link.delay_s = standby.link.delay_s, 0.4
+    await standby.client.mirrors.promote_mirror("dr")
+    await standby.until(lambda one: "accepts writes" in str(one.notices))
+    await standby.until(lambda one: "accepts writes" not in str(one.notices))
     for _ in range(8):
         await source.client.send("ballast", source.cluster.random.randbytes(200_000))
-    await standby.client.mirrors.promote_mirror("dr")
+    standby.link.delay_s = delay_s
     number = source.catalog.topic_by_name("default/ballast").number
     await source.cluster.until(lambda: source.catalog.is_passive(number), "hand-over")
 

@@ -193,7 +193,9 @@ class Inspection:
         # A trim while the event loop ran makes the record look settled.
         if stored is None or self._local.store.machine.live_offset(self._offset) != self._offset:
             delivery.state = pb.TRACE_STATE_DELETED
-            inspected.may_be_given_up = queue is not None and queue.next_dead_letter > 1
+            inspected.may_be_given_up = (
+                queue is not None and queue.dead_letters.given_up_records > 0
+            )
         elif stored.addressee not in ("", known_id):
             delivery.state = pb.TRACE_STATE_NOT_ADDRESSED
         elif row.kind is SubscriptionKind.STREAM:
@@ -273,7 +275,10 @@ class Inspection:
             delivery.state = pb.TRACE_STATE_FILTERED_OUT
             return
         delivery.state = pb.TRACE_STATE_SETTLED
-        inspected.may_be_given_up, inspected.was_moved = queue.next_dead_letter > 1, queue.seeks > 0
+        inspected.may_be_given_up, inspected.was_moved = (
+            queue.dead_letters.given_up_records > 0,
+            queue.seeks > 0,
+        )
         causes = ["acknowledged", "cancelled", *_removals(settings.rules, stored.record)]
         if queue.seeks:
             causes.append("skipped by a seek or purge")

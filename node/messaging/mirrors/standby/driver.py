@@ -9,6 +9,7 @@ from typing import Any
 
 from cluster import features
 from node.base.background.timing import RETRY_S, every
+from node.base.rpc.call import Deadline
 from node.base.rpc.errors import bad_request
 from node.base.rpc.feed_methods import ATTACH, READ_CATALOG
 from node.messaging.mirrors.failback.extents import NOTHING_OWN, Extents
@@ -17,8 +18,7 @@ from node.messaging.mirrors.failback.replacement import Replacement, is_replacin
 from node.messaging.mirrors.feed.catalog import KEYS_MAX
 from node.messaging.mirrors.older_sources import captures
 from node.messaging.mirrors.older_sources.catalog import ExportedCatalog, identify
-from node.messaging.mirrors.promotion import followed_groups
-from node.messaging.mirrors.run import MirrorRun, SourceError
+from node.messaging.mirrors.run import MirrorRun, PromotionStuck, SourceError
 from node.messaging.mirrors.standby.link import (
     CALL_S,
     ONLY_SHOWN,
@@ -27,6 +27,11 @@ from node.messaging.mirrors.standby.link import (
     SourceRefused,
     outgoing_name,
     shown_peer,
+)
+from node.messaging.mirrors.standby.readiness import (
+    PromotionWatch,
+    blocking_problems,
+    first_problem,
 )
 from node.store.metadata.catalog_access import shown
 from node.store.metadata.catalog_codec import CATALOG_CODEC
@@ -44,6 +49,8 @@ _REMEDY = f"promote the mirror with --force to keep this copy, or resume it with
 _OLDER_VERSIONS = range(features.PENDING_SCHEDULES, features.SHARED_GROUPS)
 _WAIT_MS = 5_000
 _LIFT_RETRY_S = 5.0
+_PROBE_S = 2.0
+_OUTDATED = "the standby has changed"  # in the refusal of an attachment with an older revision
 _DROPPED_TOPIC = keys.key(keys.TOPIC, "")[:-3]
 
 
@@ -142,7 +149,29 @@ class StandbyDriver:
                     await run.context.change(run.row, peer_cluster_id=cluster_id)
                     await _restarted()
                 final_version = await _copy_changes(run, link, position, replacement)
-        await _drain(run, position, final_version)
+            try:
+                await _drain(run, position, final_version)
+            except PromotionStuck:
+                await _identified(run, link)  # A source that is unreachable is waited for.
+                raise
+
+    async def lasting_problem(self, run: MirrorRun, patience: Deadline) -> str:
+        """Returns why a planned promotion could not finish, or an empty string. An unreachable
+        source is no reason, since it cannot become read-only before it has returned."""
+        try:
+            async with asyncio.timeout(_PROBE_S):
+                await self.check(run)
+        except TimeoutError:
+            return ""
+        except SourceRefused as refused:
+            return str(refused) if refused.needs_operator else ""
+        except SourceError as error:
+            return str(error)
+        while True:  # A part shows a problem that has passed until its next attempt.
+            problems = blocking_problems(run, await run.tools.board.everywhere(run.row))
+            if not problems or not patience.left_s():
+                return first_problem(problems)
+            await asyncio.sleep(RETRY_S)
 
 
 def is_listed(position: pb.StandbyPosition) -> bool:
@@ -187,10 +216,12 @@ async def _copy_changes(
     """Returns only in a planned promotion, with the version of the source's last catalog."""
     if position.is_older:
         position.CopyFrom(pb.StandbyPosition(changes=0))
+    if run.is_draining and await _attach_writable(run, link):
+        await _catch_up(run, link, position, replacement)
     try:
         attached = await link.call_any(ATTACH, _attachment(run, hands_over=run.is_draining))
     except SourceRefused as refused:
-        if "the standby has changed" not in str(refused):
+        if _OUTDATED not in str(refused):
             raise
         if not is_replacing(run.row):
             text = f"a forced recovery of this cluster has lost changes of the mirror; {_REMEDY}"
@@ -198,18 +229,54 @@ async def _copy_changes(
         await run.context.change(run.row)  # This is repeated until the revision has caught up.
         await _restarted()
     while True:
-        if await _copy_next(run, link, position):
-            continue
-        if position.needs_survey:
-            await replacement.survey()
-            position.needs_survey = False
-            await run.copy_rows((), position.SerializeToString())
-        if is_replacing(run.row):
-            await replacement.replace()
-            await _restarted()
-        run.whole.is_copying = False
+        await _copy_catalog(run, link, position, replacement)
         if run.is_draining:
             return attached.catalog_version
+
+
+async def _attach_writable(run: MirrorRun, link: SourceLink) -> bool:
+    """Returns False if the source has already handed over. The request names the previous revision,
+    so that even a late one cannot undo that."""
+    request = _attachment(run)
+    request.revision -= 1
+    try:
+        await link.call_any(ATTACH, request)
+    except SourceRefused as refused:
+        if _OUTDATED not in str(refused):
+            raise
+        return False
+    return True
+
+
+async def _catch_up(
+    run: MirrorRun, link: SourceLink, position: pb.StandbyPosition, replacement: Replacement
+) -> None:
+    """Returns when every part has shown that it can be copied. Raises PromotionStuck."""
+    if run.context.catalog.counters.machine_version < features.ARRIVALS:
+        return  # Older nodes do not report that.
+    run.whole.notice = "the source accepts writes until this cluster has caught up with it"
+    await _copy_catalog(run, link, position, replacement)
+    watch = PromotionWatch(run)
+    while not await watch.has_caught_up():
+        await asyncio.sleep(RETRY_S)
+        await _copy_catalog(run, link, position, replacement)
+    run.whole.notice = ""
+
+
+async def _copy_catalog(
+    run: MirrorRun, link: SourceLink, position: pb.StandbyPosition, replacement: Replacement
+) -> None:
+    """Returns when the source has no further change."""
+    while await _copy_next(run, link, position):
+        pass
+    if position.needs_survey:
+        await replacement.survey()
+        position.needs_survey = False
+        await run.copy_rows((), position.SerializeToString())
+    if is_replacing(run.row):
+        await replacement.replace()
+        await _restarted()
+    run.whole.is_copying = False
 
 
 async def _copy_older(
@@ -244,15 +311,13 @@ async def _copy_older(
 
 
 async def _drain(run: MirrorRun, position: pb.StandbyPosition, final_version: int) -> None:
-    """Returns when every follower has the last entry of its log."""
-    if problems := run.context.catalog.row_problems(run.row.number, 1):
-        raise SourceError(f"{problems[0].subject} is not copied: {problems[0].message}")
+    """Returns when every follower has the last entry of its log. Raises PromotionStuck."""
     if position.final_revision != run.row.revision:
         position.final_version, position.final_revision = final_version, run.row.revision
         await run.copy_rows((), position.SerializeToString())
-    groups = set(followed_groups(run.context.catalog, run.row.number))
+    watch = PromotionWatch(run)
     async for _ in every(RETRY_S, at_once=True):
-        if groups <= set((await run.tools.board.everywhere(run.row)).final_group_ids):
+        if await watch.has_last_entries():
             return
 
 

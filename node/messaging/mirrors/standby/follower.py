@@ -37,6 +37,7 @@ _COPIES_AT_ONCE = 8
 _CATALOG_WAIT_S, _PAUSED_S = 2.0, 10.0
 _PAUSED_PULLS_PER_S = 20  # for all logs of a mirror on one node
 _QUIET_FAILURES = 3  # An election at either end causes a few, and is no problem.
+_ENDING_MS = 10_000  # for the transactions of a source that has handed over
 _DIVERGED = (
     "a forced recovery at the source may have lost or replaced data that this copy has, or this"
     " copy was salvaged; save it if you need it, and resume the mirror with --replace"
@@ -73,6 +74,8 @@ class Follower:
         self._context = following.run.context
         self._host = host
         self._failures = 0
+        self._began_at_ms = self._context.now_ms()
+        self._first_end_index = 0  # of the source's log
         if (earlier := following.latest.get(host.group_id)) is not None:
             known_ms = earlier.complete_until_ms(self._context.now_ms())
             complete_until_ms = max(complete_until_ms, known_ms)
@@ -103,7 +106,10 @@ class Follower:
                 self._note(await self._first_missing())
                 await asyncio.sleep(max(_PAUSED_S, self._following.count / _PAUSED_PULLS_PER_S))
             else:
-                await self._follow(MirrorWriter(self._context, self._run.row, self._host))
+                writer = MirrorWriter(self._context, self._run.row, self._host)
+                if self._run.is_draining:  # A hand-over adds entries even to an idle log.
+                    writer.check_room(self._host)
+                await self._follow(writer)
         except (SourceError, RequestRefused, RaftRefused, CorruptRow, NotYet) as error:
             await self._back_off(error)
         except (ProposalLost, ProposalOutcomeUnknown, TaskGroupClosing) as error:
@@ -198,10 +204,17 @@ class Follower:
         progress, self._failures = self._progress, 0
         self._show_stored()
         progress.problem, progress.lag_records = "", self._lag_records(result)
+        self._first_end_index = self._first_end_index or result.end_index
+        if result.index >= self._first_end_index and not progress.is_copying:
+            unchecked_ms = self._unchecked_since_ms()
+            progress.is_current |= unchecked_ms is None or unchecked_ms > self._began_at_ms
         if result.index == result.end_index and not progress.is_copying:
             self._show_complete(outdated_since_ms)
             progress.is_final |= result.is_final and self._unchecked_since_ms() is None
             if self._following.final_version and not (progress.is_final or result.entries):
+                is_late = self._context.now_ms() - self._began_at_ms > _ENDING_MS
+                if is_late and not result.is_final:
+                    progress.problem = "the source cannot end one of its open transactions"
                 await asyncio.sleep(RETRY_S)
 
     async def _repeat(
@@ -323,6 +336,7 @@ class PartitionFollower(Follower):
         try:
             async with self._following.copies:
                 await copier.copy_capture(self._source_id)
+            progress.is_current = True
         finally:
             listeners.remove(show)
 

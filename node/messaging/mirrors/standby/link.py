@@ -41,6 +41,11 @@ class SourceRefused(SourceError):
         self.reason = reason
         self.is_unknown_call = is_unknown_call
 
+    @property
+    def needs_operator(self) -> bool:
+        """Whether waiting for the source does not help."""
+        return self.reason in _REMEDIES
+
 
 def connect_grpc(endpoint: str, config: MirrorConfig, secrets: MirrorSecrets) -> Channel:
     return GrpcChannel(endpoint, SourceSecurity(config, secrets))
