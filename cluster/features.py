@@ -108,3 +108,4 @@ MQTT: Final = 22  # The sessions, subscriptions, wills and mappings of MQTT.
 ACCOUNTS: Final = 23  # Subscriptions count what becomes of their records.
 ARRIVALS: Final = 23  # Promotions and drains check what they would lose, repeat or leave stuck.
 CLASSIFIED_GROUPS: Final = 23  # A Redis group keeps its counters while entries wait in rows.
+CONFINED_COPIES: Final = 23  # What a mirror or a restore copies affects only the copy.

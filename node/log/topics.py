@@ -215,6 +215,8 @@ class AdminTopics:
             topic = replace(topic, is_shared=False)
         if request.validate_only:
             return pb.AlterTopicResponse(topic=_altered(topic, command, partitions))
+        if request.activate:
+            await self._activate(topic, deadline)
         reply = await self._access.command(
             lambda: self._alteration(name, topic.topic_id, request)[1], t.TopicAltered, deadline
         )
@@ -224,6 +226,11 @@ class AdminTopics:
         return pb.AlterTopicResponse(
             topic=topic_info(topic), operation_id=reply.operation_id or self._moving(topic)
         )
+
+    async def _activate(self, topic: Topic, deadline: Deadline) -> None:
+        await self._router.ensure_cluster_version(features.CONFINED_COPIES)
+        command = t.ActivateTopic(topic_id=topic.topic_id)
+        await self._access.command(lambda: command, c.Done, deadline)
 
     def _moving(self, topic: Topic) -> str | None:
         """Returns the running operation that changes the topic's replication, which an earlier

@@ -134,6 +134,11 @@ class Admin(ServiceCalls):
         )
         return await self._call(methods.ALTER_TOPIC, request)
 
+    async def activate_topic(self, name: str) -> pb.TopicInfo:
+        """Makes a copy that was set aside or restored under another name an ordinary topic."""
+        request = pb.AlterTopicRequest(name=name, activate=True)
+        return (await self._call(methods.ALTER_TOPIC, request)).topic
+
     async def delete_topic(self, name: str, *, topic_id: str | None = None) -> None:
         """With its records and subscriptions. Raises TopicNotFound."""
         await self._call(methods.DELETE_TOPIC, pb.DeleteTopicRequest(name=name, topic_id=topic_id))

@@ -93,6 +93,7 @@ class BlockingAdmin(_BlockingService[Admin]):
 
     create_topic = waiting(Admin.create_topic)
     alter_topic = waiting(Admin.alter_topic)
+    activate_topic = waiting(Admin.activate_topic)
     delete_topic = waiting(Admin.delete_topic)
     describe_topic = waiting(Admin.describe_topic)
     list_topics = waiting(Admin.list_topics)

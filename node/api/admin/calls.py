@@ -16,6 +16,7 @@ from node.api.access.rules import (
     DESCRIBE_CLUSTER,
     DESCRIBE_OFFSETS,
     DESCRIBE_SUBSCRIPTION,
+    IMPORT_ALL,
     READ_TOPIC,
     AccessRule,
     denied,
@@ -272,6 +273,8 @@ def _redrive_topic_rule(
 def _alter_topic_rule(
     request: pb.AlterTopicRequest, context: RequestContext
 ) -> Iterator[Permission]:
+    if request.activate:  # The copy's dead letters may go anywhere, like the records of a restore.
+        yield from IMPORT_ALL(request, context)
     changed = {field.name for field, _ in request.config.ListFields()}
     only_grows = changed.union(request.update_mask.paths) == {"partitions"}
     return AccessRule(Action.ALTER if only_grows else Action.ADMIN, "name")(request, context)

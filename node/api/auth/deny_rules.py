@@ -13,6 +13,7 @@ from node.api.auth import channel_rules
 from node.api.auth.permissions import ALL_SUBSCRIPTIONS, ALL_TOPICS, Action, Channel, Permission
 from node.api.auth.rule_index import RuleIndex
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.copies import former_names
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.policies.topics import alternates_of
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE
@@ -92,9 +93,13 @@ class DenyRules:
         return groups.actions_on(key, readable_start)
 
     def _on_topic(self, topic: str, alias: str) -> Iterator[AclRule]:
-        """A pattern is refused by an entry on any name that it matches."""
-        for name in _spellings(topic) | _spellings(alias) if alias else _spellings(topic):
-            yield from self._index.matching(name)
+        """A pattern is refused by an entry on any name that it matches, and a copy by an entry
+        on any name that it had."""
+        row = self._catalog.topic_by_name(topic) if self._on_topics else None
+        former = () if row is None else former_names(row.name, row.former_names)
+        for resource in filter(None, (topic, alias, *former)):
+            for name in _spellings(resource):
+                yield from self._index.matching(name)
         if topic.endswith("*"):
             start = "" if topic == ALL_TOPICS else topic[:-1]
             yield from (rule for name, rule in self._on_topics if name.startswith(start))

@@ -30,6 +30,7 @@ from node.partition.commands import UNSTAMPED
 from node.store.metadata.assignment import assign_replicas
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.catalog_codec import CATALOG_CODEC
+from node.store.metadata.copies import history_of
 from node.store.metadata.objects.commands import ImportObjects
 from node.store.metadata.objects.model import StoredObject
 from node.store.metadata.partition_router import PartitionRouter, propose, topic_deleted
@@ -205,6 +206,7 @@ class BackupImporter:
             original_id=topic.topic_id,
             created_at_ms=topic.created_at_ms,
             growths=rows_of(topic.growths),
+            **history_of(self._catalog, topic),
             topic=creation,
         )
 

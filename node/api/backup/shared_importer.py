@@ -30,7 +30,9 @@ from node.base.rpc.fan_out import ask_each
 from node.log.placement.choice import shared_creation
 from node.partition import commands
 from node.partition.commands import UNSTAMPED
+from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.copies import history_of
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter, topic_deleted
 from node.store.metadata.restore import commands as r
 from node.store.metadata.topics.model import Topic
@@ -69,7 +71,7 @@ class SharedImporter:
         for row in {(t.settings, t.replication_factor): t for t in rows.topics}.values():
             check_topic(row, self._catalog)
         await self._router.ensure_cluster_version(features.SHARED_GROUPS)
-        topics, first = _hidden_topics(rows), rows.topics[0]
+        topics, first = _hidden_topics(self._catalog, rows), rows.topics[0]
 
         def command() -> r.CreateHiddenSharedTopics:
             factor = first.replication_factor
@@ -213,7 +215,9 @@ def _check_count(count: int) -> None:
         raise bad_request("topics", f"at most {TOPICS_MAX} are allowed at a time")
 
 
-def _hidden_topics(rows: pb.BackupCatalog) -> tuple[r.HiddenSharedTopic, ...]:
+def _hidden_topics(
+    catalog: TopicCatalog, rows: pb.BackupCatalog
+) -> tuple[r.HiddenSharedTopic, ...]:
     subscriptions, queues, names = defaultdict(list), defaultdict(list), {}
     for row in rows_of(rows.subscriptions):
         subscriptions[row.topic].append(subscription_command("", row))
@@ -229,6 +233,7 @@ def _hidden_topics(rows: pb.BackupCatalog) -> tuple[r.HiddenSharedTopic, ...]:
             created_at_ms=row.created_at_ms,
             subscriptions=tuple(subscriptions[row.number]),
             queues=tuple(queues[row.topic_id]),
+            **history_of(catalog, row),
         )
         for row in rows.topics
     )

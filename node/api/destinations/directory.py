@@ -18,6 +18,7 @@ from node.messaging.queues.replicated.directory import NamedQueue, QueueDirector
 from node.messaging.queues.transient.directory import TransientDirectory, TransientTarget
 from node.store.metadata import survey
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.copies import is_live
 from node.store.metadata.holding_queues import held_for
 from node.store.metadata.listing import key_prefixes, queue_keys, topic_names
 from node.store.metadata.topics.model import Topic, namespace_of
@@ -126,7 +127,7 @@ class DestinationDirectory:
         """Changes with the topics and replicated queues, but not with the exclusive ones."""
         catalog = self._catalog
         shared = catalog.shared.changes
-        return catalog.numbers.next_topic, catalog.topic_count, catalog.subscription_changes, shared
+        return catalog.topic_changes, catalog.subscription_changes, shared
 
     @property
     def search_us(self) -> int:
@@ -167,13 +168,16 @@ class DestinationDirectory:
     def topics(self, namespace: str, pattern: str) -> Iterator[tuple[str, Topic]]:
         """Yields the matching topics with their names."""
         for name in _matching(self._names_in(namespace, _start_of(pattern)).topics, pattern):
-            if (topic := self.topic(namespace, name)) is not None:
+            if (topic := self.topic(namespace, name)) is not None and is_live(self._catalog, topic):
                 yield name, topic
 
     def queues(self, namespace: str, pattern: str) -> Iterator[NamedQueue]:
         """Yields the matching queues, without those that serve another destination."""
         for name in _matching(self._names_in(namespace, _start_of(pattern)).queues, pattern):
-            if (queue := self.queue(namespace, name)) is not None:
+            queue = self.queue(namespace, name)
+            if queue is not None and is_live(
+                self._catalog, self._catalog.topic_by_id(queue.topic_id)
+            ):
                 yield queue
 
     def has_name_beginning(self, namespace: str, start: str) -> bool:
@@ -218,8 +222,17 @@ class DestinationDirectory:
                 with suppress(RequestRefused):  # The member's name may be too long.
                     member = self.queue(namespace, subscriber.prefix + topic)
                     queue = self.queue(namespace, subscriber.name)
-                    if queue is not None and (member is None or member.is_opening):
+                    is_lacking = member is None or member.is_opening
+                    if queue is not None and is_lacking and self._may_join(queue, topic):
                         yield queue, subscriber
+
+    def _may_join(self, subscriber: NamedQueue, name: str) -> bool:
+        """A copied subscriber gets no members, and a subscriber gets none on a copy."""
+        topic = self.topic(namespace_of(subscriber.key), name)
+        is_copy = topic is not None and not is_live(self._catalog, topic)
+        return not is_copy and is_live(
+            self._catalog, self._catalog.topic_by_id(subscriber.topic_id)
+        )
 
     def _forget_outdated(self) -> None:
         cached = len(self._names) + len(self._beginnings)

@@ -15,11 +15,12 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
+from cluster import features
 from node.base.background.coalescer import batch_length
 from node.base.rpc import backup_methods as methods
 from node.base.rpc.fan_out import for_each
 from node.base.work.steps import slices
-from node.cli.backup import inventory, packs, reader
+from node.cli.backup import inventory, packs, reader, renaming
 from node.cli.backup.calls import BackupCalls, ClusterCatalog
 from node.cli.backup.decisions import TransactionKey, whole_transactions
 from node.cli.backup.errors import BackupFailed
@@ -32,10 +33,7 @@ from node.cli.backup.translation import Translation, drop_compacted
 from node.cli.backup.verify import verify
 from node.store.metadata.holding_queues import holding_key, topic_of
 from node.store.metadata.objects.model import (
-    MQTT_INBOUND_KIND,
-    MQTT_OUTBOUND_KIND,
     QUEUE_KIND,
-    SCHEDULE_KIND,
 )
 from node.store.metadata.policies.matching import PolicySet, ResourceKind, stored_policy
 from node.store.metadata.policies.precedence import OWN
@@ -236,7 +234,7 @@ class BackupRestore:
         for files, row in zip(self._files, self._catalog.topics, strict=True):
             if wanted and row.name not in wanted:
                 continue
-            row.name = self.names.get(row.name, row.name)
+            self._rename(row, target)
             there = existing.pop(row.name, None)
             if there is None:
                 self._choose_replication(row, target)
@@ -256,6 +254,14 @@ class BackupRestore:
         if not self.names and not is_started:
             is_started = await self._check_empty(target, list(existing.values()))
         return topics, is_started
+
+    def _rename(self, row: Topic, target: ClusterCatalog) -> None:
+        renaming.rename_topic(row, self.names.get(row.name, row.name))
+        if row.is_inert and target.machine_version < features.CONFINED_COPIES:
+            self.warnings.append(
+                f"not all nodes are upgraded, so {row.name} sends dead letters like the original,"
+                " and deny entries on the original do not cover it"
+            )
 
     async def _check_empty(self, target: ClusterCatalog, others: list[Topic]) -> bool:
         """Raises BackupFailed if the cluster has other topics, unless this restore has already
@@ -356,16 +362,15 @@ class BackupRestore:
                 await self._import(**{table: page})
 
     async def _import_objects(self, topics: list[RestoredTopic], *, includes_unowned: bool) -> None:
-        """Binds the objects to the new ids. One that has its topic's name is renamed with it.
-
-        A renamed topic gets no schedules or MQTT mappings, which belong to the original."""
+        """Binds the objects to the new ids. One that has its topic's name is renamed with it."""
         by_old_id = {topic.files.topic_id: topic for topic in topics}
         rows = []
         for row in self._catalog.objects:
             if (topic := by_old_id.get(row.topic_id)) is not None:
-                is_active = row.kind in (SCHEDULE_KIND, MQTT_INBOUND_KIND, MQTT_OUTBOUND_KIND)
-                if is_active and topic.row.name != topic.files.name:
-                    continue
+                if topic.row.name != topic.files.name:
+                    if renaming.stays_with_original(row, topic.files.name):
+                        continue
+                    renaming.unsubscribe(row)
                 row.name = topic.row.name if row.name == topic.files.name else row.name
                 row.topic_id = topic.topic_id
                 row.subscription_id = topic.subscription_ids.get(row.subscription_id, "")

@@ -236,6 +236,18 @@ def _warn_about_compaction(config: pb.TopicConfig, changed: dict[str, Any]) -> N
         )
 
 
+@command.command("activate")
+@click.argument("name", shell_complete=complete_topic)
+def activate(name: str) -> None:
+    """Make an inert copy an ordinary topic.
+
+    A topic that was set aside or restored under another name then sends its dead letters, including
+    those that it has held back, and wildcards match it.
+    """
+    topic = run(lambda client: client.admin.activate_topic(name), changes=True)
+    current_output().one(_topic_dict(topic))
+
+
 @command.command("delete")
 @click.argument("name", shell_complete=complete_topic)
 @yes_option
@@ -292,6 +304,8 @@ def _topic_dict(topic: pb.TopicInfo) -> dict[str, Any]:
         "name": topic.name,
         "topic_id": topic.topic_id,
         **({"read_only_reason": topic.read_only_reason} if topic.read_only_reason else {}),
+        **({"is_inert": True} if topic.is_inert else {}),
+        **({"former_names": list(topic.former_names)} if topic.former_names else {}),
         **as_dict(topic.config),
         "placement": "SHARED" if topic.config.placement == pb.PLACEMENT_SHARED else "DEDICATED",
         **({"pending_replication_factor": pending} if pending else {}),

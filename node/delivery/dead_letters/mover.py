@@ -41,6 +41,7 @@ from node.partition.commands import DEAD_LETTERS_MAX, DeadLetterOrigin
 from node.partition.offset_bits import runs
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import DeadLetters, FailedAttempt
+from node.store.metadata.copies import is_inert
 from node.store.metadata.holding_queues import held_for
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.restore.apply import hidden_shared_count
@@ -124,6 +125,8 @@ class DeadLetterMover:
         none. Raises RequestRefused."""
         settings, queue, target = leader.settings(), leader.queue, None
         is_routed = settings.rules is not None and settings.rules.dead_letter_exchange is not None
+        if is_routed or settings.dead_letter_topic:
+            self._refuse_if_inert(local)
         if settings.dead_letter_topic and not is_routed:
             target = await self._router.topic(settings.dead_letter_topic, None, Deadline(_ASK_S))
         # The row is read after the lookup, during which its records may have been trimmed.
@@ -212,6 +215,12 @@ class DeadLetterMover:
             plan, origin, uses_publisher=unnumbered > 0, is_upgraded=is_upgraded
         )
         return origin.number + len(letters)
+
+    def _refuse_if_inert(self, local: LocalReplica) -> None:
+        topic = self._router.catalog.topic(local.topic)
+        if topic is not None and is_inert(topic):
+            text = f"{topic.name} is an inert copy; see `quorumq topic activate`"
+            raise RequestRefused("OPERATION_CONFLICT", text)
 
     def _check_restored(self, namespace: str, source: Topic) -> None:
         """A restore reveals its topics one by one, and a hidden queue is on no route."""

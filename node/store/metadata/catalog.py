@@ -11,6 +11,7 @@ from typing import ClassVar
 from cluster import features
 from cluster.controller.catalog import Catalog, Handlers
 from cluster.controller.commands import CatalogCommand, CatalogReply
+from node.store.metadata.copies import activate_topic
 from node.store.metadata.mirrors import apply as apply_mirrors
 from node.store.metadata.mirrors.model import RECOVERY_CHANGES
 from node.store.metadata.mirrors.tables import MirrorTables
@@ -44,6 +45,7 @@ class TopicCatalog(MirrorTables, Catalog):
         **Catalog.handlers,
         t.CreateTopic: apply_topics.create_topic,
         t.AlterTopic: apply_topics.alter_topic,
+        t.ActivateTopic: activate_topic,
         t.RaiseReplication: apply_topics.raise_replication,
         t.BeginGrowth: apply_growth.begin_growth,
         t.FinishGrowth: apply_growth.finish_growth,

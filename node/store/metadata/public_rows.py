@@ -5,6 +5,7 @@ from __future__ import annotations
 from cluster.controller.model import Operation, OperationKind
 from node.base.rpc.errors import KIND_OF
 from node.store.metadata.catalog_access import public_reason
+from node.store.metadata.copies import former_names, is_inert
 from node.store.metadata.topics import subscription_settings
 from node.store.metadata.topics.model import Subscription, Topic
 from node.store.metadata.topics.replication import pending_factor
@@ -39,6 +40,8 @@ def topic_info(topic: Topic, read_only_reason: str | None = None) -> pb.TopicInf
         hash_slots=topic.hash_slots,
         pending_replication_factor=pending_factor(topic) or None,
         read_only_reason=read_only_reason,
+        is_inert=is_inert(topic) or None,
+        former_names=former_names(topic.name, topic.former_names),
         uses_append_time=settings_of(topic).uses_append_time or None,
     )
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from cluster.controller.model import number_of
 from node.base.work.steps import Steps
 from node.messaging.mqtt.message import MqttMessage, common_record, copy_fields
-from node.messaging.mqtt.sessions.names import session_key
+from node.messaging.mqtt.sessions.names import serves_mqtt, session_key
 from node.messaging.routing.copies import RoutedMessage
 from node.messaging.routing.router import CACHED_ITEMS_MAX, Route, RoutedQueue
 from node.store.metadata.catalog import TopicCatalog
@@ -108,7 +108,7 @@ class Audience:
         matches: list[_Match] = []
         for topic_id, subscribers in self._matches:
             match = tuple(subscribers)
-            if not self._catalog.is_hidden(number_of(topic_id)):  # A restore is filling it.
+            if serves_mqtt(self._catalog, number_of(topic_id)):
                 matches.append(match)
             yield _QUEUE_US * len(match)
             if len(matches) == SLICE_QUEUES:

@@ -22,6 +22,7 @@ from node.base.background.coalescer import Coalescer
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.timing import RETRY_S, SLOW_RETRY_S
 from node.base.rpc.errors import RequestRefused
+from node.messaging.mqtt.sessions.names import serves_mqtt
 from node.messaging.mqtt.sessions.reading import RECORDS_MAX, read_records
 from node.partition.commands import ChangeMqttSession
 from node.partition.mqtt_session import CONNECTED, ENDED, OFFLINE
@@ -161,7 +162,7 @@ class SessionKeeper:
         if self._led.get(local.group_id) is not led or local.store.leader_term != led.term:
             return False
         catalog = self._router.catalog
-        return catalog.topic(local.topic) is not None and not catalog.is_passive(local.topic)
+        return serves_mqtt(catalog, local.topic) and not catalog.is_passive(local.topic)
 
     def _follow_epoch(self, led: _Led) -> None:
         if led.epoch != (epoch := led.local.store.machine.mqtt.state.epoch):

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import hashlib
 
-from node.base.filters.topic_filters import SESSION_QUEUE_PREFIX
+from node.base.filters.topic_filters import SESSION_QUEUE_PREFIX, SHARE_QUEUE_PREFIX
 from node.messaging.queues.replicated.directory import NamedQueue
 from node.messaging.queues.spec import QueueSpec, spec_of
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.copies import is_live
 from node.store.metadata.routing.filter_index import SESSION_ATTRIBUTE
 from node.store.metadata.topics.names import NAME_BYTES_MAX, escape
 from quorumq.v1.queues_pb2 import DeclareQueueRequest, QueueConfig
@@ -31,6 +33,15 @@ def queue_name(client_id: str) -> str:
 
 def session_key(namespace: str, client_id: str) -> str:
     return f"{namespace}/{escape(queue_name(client_id))}"
+
+
+def serves_mqtt(catalog: TopicCatalog, number: int) -> bool:
+    """Returns False for the copy of a session's or a share's topic. One that an earlier release has
+    restored under another name still has its filters, and only that name tells it apart."""
+    topic = catalog.topic(number)
+    if topic is None or not is_live(catalog, topic) or topic.former_names:
+        return False
+    return topic.name.partition("/")[2].startswith((SESSION_PREFIX, SHARE_QUEUE_PREFIX))
 
 
 def client_id_of(queue: NamedQueue) -> str | None:

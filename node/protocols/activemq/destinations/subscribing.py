@@ -227,7 +227,8 @@ class FeedAttacher:
             )
             feed.may_have_more = partial(self._api.has_more_for, storage, consumption.source)
         else:
-            is_new = storage.number > self._last_old_topic and not storage.restored_by
+            is_copied = storage.restored_by or storage.source_id
+            is_new = storage.number > self._last_old_topic and not is_copied
             consumption = await self._api.follow(
                 storage, feed, context, selector=self._selector, is_from_start=is_new
             )

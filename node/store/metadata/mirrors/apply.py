@@ -161,6 +161,8 @@ def _changed_topic(tables: MirrorTables, command: CatalogCommand) -> Topic | Non
             return None if is_known else topic
         case t.AlterTopic() | t.BeginGrowth() | t.DeleteTopic() | BeginMove() | o.PutObject():
             return tables.topic_by_id(command.topic_id)
+        case t.ActivateTopic():
+            return tables.topic_by_id(command.topic_id)
         case RenameTopic():
             replaced = tables.topic_by_id(command.replaced_id)
             is_read_only = replaced is not None and tables.why_read_only(replaced)

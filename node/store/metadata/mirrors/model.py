@@ -69,3 +69,11 @@ class StoredMirror:
     set_aside_topics: int = 0
     first_producer_id: int = 0
     end_producer_id: int = 0
+    promotions_ms: tuple[int, ...] = ()  # Its topics get these; see policies/scope.py.
+
+    @property
+    def is_unpromoted(self) -> bool:
+        """Whether it has made none of its copies writable."""
+        if self.phase is MirrorPhase.DELETING:
+            return not self.promotion
+        return self.phase <= MirrorPhase.HALTING

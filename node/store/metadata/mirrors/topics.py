@@ -9,6 +9,7 @@ from dataclasses import replace
 from cluster.controller.apply_groups import create_groups, refuse_groups
 from cluster.controller.commands import CatalogReason, CatalogRefused
 from cluster.controller.model import PARTITIONS_MAX, REPLICAS_MAX
+from node.store.metadata.copies import confines_copies, history_of, names_after_renaming
 from node.store.metadata.mirrors import keys
 from node.store.metadata.mirrors.commands import CopyRows
 from node.store.metadata.mirrors.model import FOLLOWING_PHASES, SET_ASIDE_NAMESPACE
@@ -76,6 +77,7 @@ class TopicCopier:
             partition_epoch=source.partition_epoch,
             slot_map=source.slot_map,
             growths=source.growths,
+            **history_of(tables, source),
         )
         if copy != topic:
             tables.put(copy)
@@ -222,7 +224,8 @@ def release(tables: MirrorTables, topic: Topic) -> None:
     # As after a restore, a subscription that has not opened an added partition reads all of it.
     number = tables.numbers.next_subscription
     growths = tuple(replace(growth, next_subscription=number) for growth in topic.growths)
-    tables.put(replace(topic, mirror=0, growths=growths))
+    promotions_ms = topic.promotions_ms + tables.mirrors[topic.mirror].promotions_ms
+    tables.put(replace(topic, mirror=0, growths=growths, promotions_ms=promotions_ms))
 
 
 def unlist_deleted(tables: MirrorTables, topic: Topic) -> None:
@@ -239,6 +242,9 @@ def unlist_deleted(tables: MirrorTables, topic: Topic) -> None:
 def _rename(tables: MirrorTables, topic: Topic) -> None:
     name = topic.name
     if not name.startswith(f"{SET_ASIDE_NAMESPACE}/"):
+        if confines_copies(tables):
+            names = names_after_renaming(name, topic.former_names)
+            topic = replace(topic, former_names=names, is_inert=True)
         name = f"{SET_ASIDE_NAMESPACE}/{name.replace('/', '.')[:_KEPT_CHARACTERS]}.{topic.number}"
         while tables.topic_by_name(name) or tables.hidden_topic(name):
             name = f"{SET_ASIDE_NAMESPACE}/{tables.take_row_number()}.{topic.number}"

@@ -7,6 +7,7 @@ from functools import reduce
 
 from cluster.controller.catalog import Handlers
 from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
+from node.store.metadata.copies import history_of
 from node.store.metadata.objects.apply import import_objects
 from node.store.metadata.objects.commands import ImportObjects
 from node.store.metadata.restore import commands as r
@@ -53,7 +54,7 @@ def create_hidden_topic(tables: SecurityTables, command: r.CreateHiddenTopic) ->
         topic = replace(
             topic, restored_by=mark, is_hidden=True, created_at_ms=command.created_at_ms
         )
-        tables.put(topic)
+        tables.put(replace(topic, **history_of(tables, command)))
         _count_hidden(tables, topic, 1)
         # A restored partition that has had a redrive remembers it as operation 1.
         if tables.counters.next_operation == 1:
@@ -107,6 +108,7 @@ def _create_hidden_shared(
         original_id=one.original_id,
         topic=create,
         created_at_ms=one.created_at_ms,
+        **history_of(tables, one),
     )
     reply = create_hidden_topic(tables, hidden)
     if not isinstance(reply, TopicCreated) or tables.hidden_topic(one.name) is None:

@@ -19,6 +19,9 @@ class CreateHiddenTopic(CatalogCommand):
     topic: CreateTopic
     created_at_ms: int
     growths: tuple[TopicGrowth, ...] = ()  # which determine the slot map
+    former_names: tuple[str, ...] = ()
+    is_inert: bool = False
+    promotions_ms: tuple[int, ...] = ()
 
 
 class EndHiddenTopic(CatalogCommand):
@@ -38,6 +41,9 @@ class HiddenSharedTopic:
     created_at_ms: int
     subscriptions: tuple[CreateSubscription, ...]
     queues: tuple[StoredObject, ...]
+    former_names: tuple[str, ...] = ()
+    is_inert: bool = False
+    promotions_ms: tuple[int, ...] = ()
 
 
 class CreateHiddenSharedTopics(CatalogCommand):

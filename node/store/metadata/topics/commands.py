@@ -55,6 +55,12 @@ class AlterTopic(CatalogCommand):
     replication_factor: int = 0
 
 
+class ActivateTopic(CatalogCommand):
+    """Makes an inert copy an ordinary topic, which keeps its former names."""
+
+    topic_id: str
+
+
 class RaiseReplication(CatalogCommand):
     """Raises the replication factor of each topic that still has its entry of `settings_versions`,
     if the cluster allows it. A repeat changes nothing."""

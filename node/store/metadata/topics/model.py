@@ -123,6 +123,10 @@ class Topic(GroupOwner):
     mirror: int = 0  # the number of the mirror that fills it, which makes it read-only
     source_id: str = ""  # its id at that mirror's source
     kept_until_ms: int = 0  # It is a copy that the mirror has set aside.
+    # The rest is kept by backups and mirrors; see copies.py and policies/scope.py.
+    former_names: tuple[str, ...] = ()  # before it was set aside or restored, oldest first
+    is_inert: bool = False
+    promotions_ms: tuple[int, ...] = ()
 
     @property
     def is_internal(self) -> bool:

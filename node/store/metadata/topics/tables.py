@@ -66,7 +66,7 @@ class TopicTables(Tables):
     """
 
     # These rise with every change of such a row. They differ between nodes, and serve caches.
-    subscription_changes = object_changes = policy_changes = 0
+    topic_changes = subscription_changes = object_changes = policy_changes = 0
     policy_set: object = None
 
     def _clear(self) -> None:
@@ -139,6 +139,7 @@ class TopicTables(Tables):
         self.policy_results: dict[str, object] = {}
 
     def _topic_changed(self, old: Topic | None, new: Topic | None) -> None:
+        self.topic_changes += 1
         self._sorted_names = None
         if new is not None and new.name == SHARED_TOPIC:
             self.shared.set_factor(new.replication_factor)

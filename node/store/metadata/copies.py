@@ -1,0 +1,92 @@
+"""Keeps the copies of topics apart from the cluster's live traffic.
+
+A topic that was set aside or restored under another name is *inert*. Clients can use it by its new
+name, but no wildcard finds it, and it holds back its dead letters. The deny entries on its former
+names apply to it for good.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any, Protocol
+
+from cluster import features
+from cluster.controller.commands import CatalogReply, Done
+from node.store.metadata.holding_queues import HOLDING_SUFFIX
+from node.store.metadata.mirrors.model import SET_ASIDE_NAMESPACE
+from node.store.metadata.mirrors.tables import MirrorTables
+from node.store.metadata.topics.commands import ActivateTopic
+from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.tables import TopicTables
+
+_SET_ASIDE_PREFIX = f"{SET_ASIDE_NAMESPACE}/"
+
+
+class History(Protocol):
+    """Describes the fields of a topic that every further copy of it inherits."""
+
+    @property
+    def former_names(self) -> Sequence[str]: ...
+
+    @property
+    def is_inert(self) -> bool: ...
+
+    @property
+    def promotions_ms(self) -> Sequence[int]: ...
+
+
+def confines_copies(tables: TopicTables) -> bool:
+    return tables.counters.machine_version >= features.CONFINED_COPIES
+
+
+def history_of(tables: TopicTables, original: History) -> dict[str, Any]:
+    """Returns the inherited fields, or none while some node could not store them."""
+    if not confines_copies(tables):
+        return {}
+    return {
+        "former_names": tuple(original.former_names),
+        "is_inert": original.is_inert,
+        "promotions_ms": tuple(original.promotions_ms),
+    }
+
+
+def is_inert(topic: Topic) -> bool:
+    return topic.is_inert or (not topic.former_names and topic.name.startswith(_SET_ASIDE_PREFIX))
+
+
+def is_live(tables: MirrorTables, topic: Topic | None) -> bool:
+    """Returns whether the topic takes part in traffic that does not name it."""
+    if topic is None or topic.is_hidden or is_inert(topic):
+        return False
+    return not is_standing_by(tables, topic)
+
+
+def is_standing_by(tables: MirrorTables, topic: Topic | None) -> bool:
+    """Returns whether routes pass over this copy of a mirror. That ends for all its copies at once,
+    or a message could be confirmed after reaching only those that are already writable."""
+    return topic is not None and topic.mirror > 0 and tables.mirrors[topic.mirror].is_unpromoted
+
+
+def former_names(name: str, recorded: Sequence[str]) -> tuple[str, ...]:
+    """Earlier releases recorded none, but named a copy `set-aside/NAMESPACE.NAME.NUMBER`. Since a
+    namespace may contain dots, every reading of such a name counts."""
+    if recorded or not name.startswith(_SET_ASIDE_PREFIX):
+        return tuple(recorded)
+    joined = name.removeprefix(_SET_ASIDE_PREFIX).rpartition(".")[0]
+    dots = (at for at, character in enumerate(joined) if character == ".")
+    return tuple(f"{joined[:at]}/{joined[at + 1 :]}" for at in dots)
+
+
+def names_after_renaming(name: str, recorded: Sequence[str]) -> tuple[str, ...]:
+    """Returns the former names of a copy of this topic. A holding queue has its topic's rights."""
+    names = *former_names(name, recorded), name, name.removesuffix(HOLDING_SUFFIX)
+    return tuple(dict.fromkeys(names))
+
+
+def activate_topic(tables: TopicTables, command: ActivateTopic) -> CatalogReply:
+    topic = tables.topic_by_id(command.topic_id)
+    if topic is not None and is_inert(topic):
+        names = former_names(topic.name, topic.former_names) or (topic.name,)
+        tables.put(replace(topic, is_inert=False, former_names=names))
+    return Done()
