@@ -109,3 +109,5 @@ ACCOUNTS: Final = 23  # Subscriptions count what becomes of their records.
 ARRIVALS: Final = 23  # Promotions and drains check what they would lose, repeat or leave stuck.
 CLASSIFIED_GROUPS: Final = 23  # A Redis group keeps its counters while entries wait in rows.
 CONFINED_COPIES: Final = 23  # What a mirror or a restore copies affects only the copy.
+SESSION_USERS: Final = 23  # The catalog knows the user of an MQTT session, and limits their number.
+AUTHORS: Final = 23  # A share group's dead-letter topic depends on the rights of whoever set it.

@@ -104,7 +104,9 @@ class BrokerApi:
         self.publish = self.publisher.publish_batch
         self.publish_stream = self.publisher.publish_stream
         self.open_producer = self.publisher.open_producer
-        self._pull = admission.download("Pull", self._pull_counted, CONSUME, own_session)
+        self._pull = admission.download(
+            "Pull", self._pull_counted, CONSUME, own_session, waits_on=lambda pull: pull.topic
+        )
         self.commit = admission.query("Commit", delivery.positions.commit, CONSUME)
         self.get_positions = admission.query(
             "GetPositions", delivery.positions.get_positions, DESCRIBE_SUBSCRIPTION
@@ -124,6 +126,7 @@ class BrokerApi:
         """
         with AS_REFUSALS, await self._admission.admit("Read", context) as ticket:
             await self._admission.authorize(ticket, request, READ_TOPIC)
+            await self._admission.bind_to_name(ticket, request.topic)
             async with aclosing(self._read.read(request, context, evict=evict)) as responses:
                 read = partial(anext, responses, None)
                 with context.client.poll(context.qualify(request.topic)):
@@ -172,7 +175,8 @@ class BrokerApi:
             if first is None or first.WhichOneof("command") != "open":
                 raise bad_request("open", "must come first")
             await self._admission.authorize(ticket, first.open, CONSUME, own_session)
-            send = partial(self._send_counted, send, context)
+            await self._admission.bind_to_name(ticket, first.open.topic)
+            send = partial(self._send_counted, send, ticket)
             if context.authorizer is not None:
                 send = partial(self._send_paced, send, context)
                 requests = self._with_checked_replies(requests, ticket, first.open.topic)
@@ -193,10 +197,12 @@ class BrokerApi:
             yield request
 
     def _send_counted(
-        self, send: Send[wire.ConsumeResponse], context: RequestContext, event: wire.ConsumeResponse
+        self, send: Send[wire.ConsumeResponse], ticket: Ticket, event: wire.ConsumeResponse
     ) -> Awaitable[None]:
         """Counts deliveries, and adds to Opened what the caller's quota allows."""
+        context = ticket.context
         if event.HasField("delivery"):
+            ticket.check()
             context.client.sent(event.delivery)
         elif event.HasField("opened"):
             is_limited = self._quotas.limits_connections(context.principal)

@@ -8,6 +8,7 @@ from functools import partial
 from cluster import features
 from node.api.access import schedule_rights as rights
 from node.api.access.admission import Admission
+from node.api.access.authors import author_of
 from node.api.access.rules import AUTHENTICATED, require
 from node.api.access.transaction_callers import session_caller
 from node.api.auth.namespace_usage import NamespaceUsage
@@ -95,7 +96,7 @@ class ScheduleApi:
         self._admission.quotas.charge(context.principal, Traffic.PRODUCE, request.ByteSize())
         return await self._service.create(
             request,
-            rights.creator_of(context.principal),
+            author_of(context.principal),
             Deadline.of(context),
             check=check,
             is_restricted=context.authorizer is not None,

@@ -24,7 +24,7 @@ from node.delivery.consumer_stream import (
     requested_partitions,
 )
 from node.delivery.dead_letters.mover import DeadLetterMover
-from node.delivery.dead_letters.redrive_coordinator import RedriveCoordinator
+from node.delivery.dead_letters.redrive_coordinator import AdmitRedrive, RedriveCoordinator
 from node.delivery.dead_letters.redriver import Redriver
 from node.delivery.idle_subscriptions import IdleSubscriptions
 from node.delivery.push.sources import ReplicatedSources, SessionRole
@@ -84,6 +84,7 @@ class ConsumeService:
         reading: ReadService,
         disk: DiskRoom,
         dead_letters: DeadLetterMover,
+        admit_redrive: AdmitRedrive,
     ) -> None:
         self._router = router
         self._access = access
@@ -100,7 +101,7 @@ class ConsumeService:
             on_dead_letters=dead_letters.move,
         )
         redriver = Redriver(router, access, tasks, disk, counters)
-        RedriveCoordinator(router, access, redriver, tasks)
+        RedriveCoordinator(router, access, redriver, admit_redrive, tasks)
         self._settling = SettlementForwarder(router, self.dispatchers)
         self._pools = DemandPools(router, self._open_link, tasks)
         self._heartbeats = HeartbeatRelay(router, self.dispatchers, tasks)

@@ -25,7 +25,7 @@ from node.messaging.mqtt.routing.shares import SharedSubscriptions
 from node.messaging.mqtt.routing.subscriptions import SessionSubscriptions
 from node.messaging.mqtt.sessions.service import PersistentSessions
 from node.messaging.mqtt.topic_copies import TopicCopies
-from node.messaging.mqtt.wills import publish_will
+from node.messaging.mqtt.wills import AdmitWill, publish_will
 from node.messaging.queues.service import NamedQueues
 from node.messaging.routing.service import RoutingCore
 from node.messaging.transactions.steps import StepRunner
@@ -45,6 +45,7 @@ def build_mqtt(
     steps: StepRunner,
     live: LiveFanOut,
     plan_topic: TopicPlanner,
+    admit_will: AdmitWill,
     counters: NodeCounters,
     tasks: TaskGroup,
 ) -> MqttParts:
@@ -68,7 +69,7 @@ def build_mqtt(
         router,
         access,
         plan_topic=plan_topic,
-        publish_will=partial(publish_will, mqtt_router, live, now_ms),
+        publish_will=partial(publish_will, mqtt_router, live, now_ms, admit_will),
         on_abandoned=sessions.abandon,
         tasks=tasks,
     )

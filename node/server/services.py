@@ -16,6 +16,11 @@ from cluster.api import Cluster
 from cluster.tasks import TaskGroup
 from node.api.access.admission import Admission
 from node.api.access.callers import CallerApi
+from node.api.access.dead_letter_rights import (
+    admit_redrive,
+    admit_share_letters,
+    admit_share_target,
+)
 from node.api.access.schedule_rights import admit_occurrences
 from node.api.admin.calls import AdminApi
 from node.api.admin.connections.calls import ConnectionApi
@@ -42,6 +47,7 @@ from node.api.channels import ChannelApi
 from node.api.destinations.calls import DestinationApi
 from node.api.exchanges.calls import RoutingApi
 from node.api.mirrors.calls import MirrorApi
+from node.api.mqtt.access import admit_will
 from node.api.mqtt.calls import MqttApi
 from node.api.policies import PolicyApi
 from node.api.queues.ack_timeouts import AckTimeouts
@@ -178,13 +184,13 @@ class Services:
         )
         self._objects = ObjectStore(router, self._access, self._random)
         self._window = FanOutWindow(lambda group_id: router.leadership(group_id) is not None)
+        self._build_access_control()
         self._build_dead_letters()
         self._build_consuming(channels)
         self._build_producing(channels, pace)
         self._build_admin()
         self._build_messaging(spill_files)
         self._build_mqtt()
-        self._build_access_control()
         self._mirror_context = MirrorContext(cluster, router, self._access, disk, self._tasks)
         self.mirrors = MirrorService(
             self._mirror_context,
@@ -210,8 +216,9 @@ class Services:
             counters=self._counters,
             window=self._window,
         )
+        admit = partial(admit_share_letters, self._admission)
         self._mover = DeadLetterMover(
-            router, store, self._dead_letters, self._tasks, self._counters
+            router, store, self._dead_letters, self._tasks, self._counters, admit
         )
 
     def _build_consuming(self, channels: NodeChannels) -> None:
@@ -235,6 +242,7 @@ class Services:
             reading=self._reading,
             disk=self._disk,
             dead_letters=self._mover,
+            admit_redrive=partial(admit_redrive, self._admission),
         )
         dispatchers = self._consuming.dispatchers
         self._gate: AppendGate = OverflowGate(dispatchers, self._dead_letters).admit
@@ -353,6 +361,7 @@ class Services:
             steps=self._transactions.steps,
             live=self._live,
             plan_topic=self._admin.topics.create_command,
+            admit_will=partial(admit_will, self._admission, self._usage),
             counters=self._counters,
             tasks=self._tasks,
         )
@@ -371,9 +380,11 @@ class Services:
             access, options, authenticator=authenticator, audit=self._audit, counters=self._counters
         )
         self._logins = LoginStore(cluster, authenticator.why_invalid)
+        self._router.watch_edits(admission.catalog_changed)
+        self._tasks.start(admission.review_tickets(), name="revocation")
         if admission.is_enabled:
             self._tasks.start(self._logins.review(), name="logins")
-            self._tasks.start(admission.review_tickets(), name="revocation")
+            self._tasks.start(admission.maintain(), name="admission")
             limits = SharedLimits(cluster, admission.quotas, authenticator.failed_logins)
             self._tasks.start(limits.follow_workers(), name="workers of this node")
             self._tasks.start(limits.report(), name="shared limits")
@@ -394,11 +405,12 @@ class Services:
         transactions = TransactionApi(
             self._transactions, routing, self._consuming, admission, usage
         )
+        security = SecurityAdmin(router, access, usage, self.mqtt.sessions.users)
         return BrokerApi(
             read=self._reading,
             delivery=self._consuming,
             admin=admin,
-            security=SecurityApi(SecurityAdmin(router, access, usage), admission),
+            security=SecurityApi(security, admission),
             backup=BackupApi(exporter, importer, admission),
             publisher=self._new_publish_api(),
             log_writing=LogWritingApi(
@@ -452,7 +464,8 @@ class Services:
             cluster, router, access, self._objects, self._tasks, self._admin.topics.create_command
         )
         admission, subscriptions = self._admission, self._admin.subscriptions
-        queues = ShareQueues(access, subscriptions, self._wall_ms)
+        admit_target = partial(admit_share_target, admission)
+        queues = ShareQueues(access, subscriptions, self._wall_ms, admit_target)
         offsets = ShareOffsets(queues, subscriptions, coordinator.commits)
         opener = ShareTopics(access.catalog, queues, self._tasks)
         return (

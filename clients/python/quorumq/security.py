@@ -71,9 +71,11 @@ class Security(ServiceCalls):
         )
         return (await self._call(methods.ALTER_USER, request)).user
 
-    async def delete_user(self, name: str) -> None:
-        """Deletes a user with its tokens, ACL entries and quota. Raises NotFound."""
-        await self._call(methods.DELETE_USER, pb.DeleteUserRequest(name=name))
+    async def delete_user(self, name: str) -> int:
+        """Deletes a user with its tokens, ACL entries, quota and persistent MQTT sessions, and
+        returns the number of those sessions. Raises NotFound."""
+        response = await self._call(methods.DELETE_USER, pb.DeleteUserRequest(name=name))
+        return response.deleted_mqtt_sessions
 
     async def list_users(self) -> list[pb.UserInfo]:
         """Returns all users, ordered by name."""
@@ -157,6 +159,7 @@ class Security(ServiceCalls):
         produce_bytes_per_s: int | None = None,
         consume_bytes_per_s: int | None = None,
         connections_max: int | None = None,
+        mqtt_sessions_max: int | None = None,
         partitions_max: int | None = None,
         stored_bytes_max: int | None = None,
     ) -> pb.Quota:
@@ -168,6 +171,7 @@ class Security(ServiceCalls):
             produce_bytes_per_s=produce_bytes_per_s,
             consume_bytes_per_s=consume_bytes_per_s,
             connections_max=connections_max,
+            mqtt_sessions_max=mqtt_sessions_max,
             partitions_max=partitions_max,
             stored_bytes_max=stored_bytes_max,
         )
@@ -180,7 +184,9 @@ class Security(ServiceCalls):
             quota.partitions_max = quota.stored_bytes_max = 0
         else:
             quota.produce_bytes_per_s = quota.consume_bytes_per_s = quota.connections_max = 0
-        await self._call(methods.SET_QUOTA, pb.SetQuotaRequest(quota=quota))
+        left = await self._call(methods.SET_QUOTA, pb.SetQuotaRequest(quota=quota))
+        if left.quota.mqtt_sessions_max:  # Older nodes would refuse this field.
+            await self.set_quota(principal=principal, mqtt_sessions_max=0)
 
     async def list_quotas(self) -> list[pb.QuotaStatus]:
         """Returns the quotas of namespaces with their use, followed by those of principals."""

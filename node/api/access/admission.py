@@ -25,7 +25,9 @@ from node.base.counters import NodeCounters
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.base.shares import Slots
+from node.log.redis_streams.renaming import renaming_of
 from node.store.metadata.catalog_access import FRESH_S, CatalogAccess
+from node.v1.definitions_pb2 import StoredRedisKey
 from quorumq.channel import CallFailed
 from quorumq.v1.security_pb2 import CreateTokenResponse
 
@@ -36,6 +38,7 @@ Serve = Callable[[Q, RequestContext], Awaitable[R]]
 ApiCall = Callable[[Q, RequestContext], Coroutine[Any, Any, R]]
 
 REVIEW_EVERY_S = 1.0
+_PAUSE_PER_TICKET_S = 100e-6  # A series of changes must not keep a node busy with reviews.
 
 
 class Admission:
@@ -68,6 +71,9 @@ class Admission:
         self._counters = counters
         self._calls = Slots("calls_max", options.calls_max)
         self._tickets: dict[Ticket, None] = {}
+        self._review_due = asyncio.Event()
+        self._reviewed_changes = 0
+        self.watchers: dict[Callable[[], None], None] = {}  # They learn of changes of rights.
 
     async def admit(self, operation: str, context: RequestContext) -> Ticket:
         """Authenticates the caller. The ticket must be used as a context manager at once."""
@@ -93,9 +99,13 @@ class Admission:
             except RequestRefused:
                 self.quotas.leave(context.principal, origin.connection_id)
                 raise
-        ticket = Ticket(operation, context, origin, self._release)
-        self._tickets[ticket] = None
+        ticket = Ticket(operation, context, origin)
+        self._track(ticket)
         return ticket
+
+    async def catch_up(self) -> None:
+        """Learns of the latest changes of rights and names, if the controller answers in time."""
+        await self._access.fresh(Deadline(FRESH_S))
 
     def replace_principal(self, connection_id: str, principal: Principal) -> None:
         """Gives the running calls of a connection newer credentials of the same principal."""
@@ -182,12 +192,21 @@ class Admission:
         """Admits and runs a change that is not an RPC. The audit log shows `audited` for it."""
         return await self.change(operation, lambda *_: run(), lambda *_: needs())(audited, context)
 
-    def download(self, operation: str, serve: Serve[Q, M], *rules: Rule) -> ApiCall[Q, M]:
-        """Works like `query` for a call that returns records, which count toward a quota."""
+    def download(
+        self,
+        operation: str,
+        serve: Serve[Q, M],
+        *rules: Rule,
+        waits_on: Callable[[Q], str] | None = None,
+    ) -> ApiCall[Q, M]:
+        """Works like `query` for a call that returns records, which count toward a quota.
+        `waits_on` returns the topic of a long poll."""
 
         async def metered(ticket: Ticket, request: Q) -> M:
             context = ticket.context
             self.quotas.check(context.principal, Traffic.CONSUME)
+            if waits_on is not None:
+                await self.bind_to_name(ticket, waits_on(request))
             response = await ticket.guard(lambda: serve(request, context))
             if context.authorizer is not None:
                 self.quotas.charge(context.principal, Traffic.CONSUME, response.ByteSize())
@@ -195,19 +214,65 @@ class Admission:
 
         return self._call(operation, rules, metered)
 
+    async def bind_to_name(self, ticket: Ticket, topic: str) -> None:
+        """Makes a call that keeps reading a topic end if that is renamed. It would otherwise get
+        what is sent to the new name, under its rights on the old one."""
+        name = ticket.context.qualify(topic)
+        found = self.catalog.topic_by_name(name)
+        if found is None:
+            await self._access.fresh(Deadline.of(ticket.context))
+            found = self.catalog.topic_by_name(name)
+        if found is not None and StoredRedisKey.FromString(found.settings).HasField("redis_key"):
+            ticket.stream = found
+            self._track(ticket)
+
+    def catalog_changed(self) -> None:
+        if self._reviewed_changes != self.catalog.access_changes:
+            self._review_due.set()
+
     async def review_tickets(self) -> None:
-        """Revokes calls whose credentials or rights have ended since they were admitted."""
-        reviewed_version = 0
+        """Revokes calls whose credentials or rights have ended since they were admitted. That
+        happens right after a change, so that a call which waits leases nothing in vain."""
+        alterations = 0
+        while True:
+            await self._review_due.wait()
+            self._review_due.clear()
+            self._reviewed_changes = self.catalog.access_changes
+            has_changed = alterations != self.catalog.alterations
+            alterations = self.catalog.alterations
+            for ticket in self._tickets:
+                self._revoke_if_ended(ticket, has_changed)
+            for watcher in list(self.watchers) if has_changed else ():
+                watcher()
+            await asyncio.sleep(min(REVIEW_EVERY_S, len(self._tickets) * _PAUSE_PER_TICKET_S))
+
+    async def maintain(self) -> None:
+        """Follows the root token's file, and frees the memory of idle principals."""
         async for _ in every(REVIEW_EVERY_S):
             self._authenticator.root_token.reload()
             self.quotas.forget_idle()
-            has_changed = reviewed_version != self.catalog.alterations
-            reviewed_version = self.catalog.alterations
-            for ticket in self._tickets:
-                if ticket.revocation is None and (why := self._revocation(ticket, has_changed)):
-                    principal, host = ticket.context.principal, ticket.origin.host
-                    self._audit.denial(ticket.operation, principal, host, why)
-                    ticket.revoke(why)
+            self._review_due.set()  # Credentials also expire without a change of the catalog.
+
+    def review(self, ticket: Ticket) -> None:
+        """Reviews a call that is about to take effect, ahead of its turn."""
+        if ticket.reviewed_changes != self.catalog.access_changes:
+            ticket.reviewed_changes = self.catalog.access_changes
+            self._revoke_if_ended(ticket, rights_changed=True)
+
+    def _revoke_if_ended(self, ticket: Ticket, rights_changed: bool) -> None:
+        if ticket.revocation is not None:
+            return
+        if why := self._revocation(ticket, rights_changed):
+            self._audit.denial(ticket.operation, ticket.context.principal, ticket.origin.host, why)
+            ticket.revoke(why)
+        elif rights_changed and ticket.stream and (why := renaming_of(self.catalog, ticket.stream)):
+            ticket.revoke(why)
+
+    def _track(self, ticket: Ticket) -> None:
+        if ticket.reviewer is None:
+            ticket.reviewer = self
+            ticket.reviewed_changes = self.catalog.access_changes
+            self._tickets[ticket] = None
 
     def _call(
         self, operation: str, rules: tuple[Rule, ...], run: Callable[[Ticket, Q], Awaitable[R]]
@@ -260,8 +325,10 @@ class Admission:
             return missing_right(context, next(iter(ticket.permissions)))
         return None
 
-    def _release(self, ticket: Ticket) -> None:
+    def release(self, ticket: Ticket) -> None:
         del self._tickets[ticket]
+        if not self.is_enabled:
+            return
         if ticket.context.is_call:
             self._calls.give(ticket.context.restricted_user)
         self.quotas.leave(ticket.context.principal, ticket.origin.connection_id)

@@ -5,22 +5,17 @@ from __future__ import annotations
 import asyncio
 
 from node.api.access.admission import Admission
+from node.api.access.authors import author_context
 from node.api.access.rules import denied
 from node.api.auth.namespace_usage import NamespaceUsage
-from node.api.auth.permissions import Action, AuthMethod, Permission, Principal
+from node.api.auth.permissions import Action, Permission
 from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
 from node.delivery.queue.coverage import is_excluded
 from node.messaging.schedules.directory import Schedule
 from node.store.metadata.topics.subscription_settings import queue_settings
 from node.store.metadata.topics.tables import TopicTables
-from node.v1.schedules_pb2 import ScheduleCreator
 from quorumq.v1.records_pb2 import Record
-
-
-def creator_of(principal: Principal) -> ScheduleCreator:
-    name = "" if principal.method is AuthMethod.NONE else principal.name
-    return ScheduleCreator(name=name, method=principal.method.value, groups=principal.groups)
 
 
 def sending_right(topic: str, alias: str = "") -> Permission:
@@ -58,15 +53,9 @@ def admit_occurrences(
 ) -> None:
     """Applies the creator's present rights and quotas. A schedule outlives its credentials."""
     usage.check(schedule.topic)
-    creator = schedule.stored.creator
-    principal = Principal(creator.name, AuthMethod(creator.method), tuple(creator.groups))
-    if not admission.is_enabled or principal.is_unrestricted:
-        return
-    if principal.method is not AuthMethod.OIDC:
-        user = admission.catalog.users.get(principal.name)
-        if user is None or user.is_disabled:
-            raise denied(f"its creator {principal.name} is disabled or was deleted")
-    if not admission.authorizer.allows(principal, right := sending_right(schedule.topic)):
+    context = author_context(admission, schedule.stored.creator)
+    principal = context.principal
+    if not context.has(right := sending_right(schedule.topic)):
         raise denied(f"its creator {principal.name} lacks the right {right}")
     admission.quotas.check(principal, Traffic.PRODUCE)
     admission.quotas.charge(principal, Traffic.PRODUCE, size)

@@ -4,23 +4,31 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Self, TypeVar
+from typing import Protocol, Self, TypeVar
 
 from node.api.auth.credentials import Origin
 from node.api.auth.permissions import Permission
 from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused
+from node.store.metadata.topics.model import Topic
 
 T = TypeVar("T")
 
 _PERMISSIONS_MAX = 1_000
 
 
+class Reviewer(Protocol):
+    def review(self, ticket: Ticket) -> None: ...
+
+    def release(self, ticket: Ticket) -> None: ...
+
+
 class Ticket:
     """Represents an admitted call until its `with` block ends.
 
-    The call is revoked when its credentials become invalid or it has none of `permissions` left.
-    That matters only to `guard` and `on_revoked`, so short calls simply finish.
+    The call is revoked when its credentials become invalid or it has none of `permissions` left,
+    or when the Redis `stream` that it reads gets another name. That matters only to `check`,
+    `guard` and `on_revoked`, so short calls simply finish.
     """
 
     def __init__(
@@ -28,7 +36,6 @@ class Ticket:
         operation: str,
         context: RequestContext,
         origin: Origin | None = None,
-        on_exit: Callable[[Ticket], None] | None = None,
     ) -> None:
         self.operation = operation
         self.context = context
@@ -36,7 +43,9 @@ class Ticket:
         self.permissions: dict[Permission, None] = {}
         self.revocation: RequestRefused | None = None
         self.on_revoked: Callable[[], None] | None = None
-        self._on_exit = on_exit
+        self.stream: Topic | None = None
+        self.reviewer: Reviewer | None = None
+        self.reviewed_changes = -1  # the catalog's `access_changes` at the last review
         self._scope: asyncio.Timeout | None = None
 
     def __enter__(self) -> Self:
@@ -44,8 +53,8 @@ class Ticket:
 
     def __exit__(self, *_exception: object) -> None:
         self.on_revoked = None  # It usually refers to this ticket.
-        if self._on_exit is not None:
-            self._on_exit(self)
+        if self.reviewer is not None:
+            self.reviewer.release(self)
 
     def depends_on(self, permission: Permission) -> None:
         if len(self.permissions) < _PERMISSIONS_MAX:
@@ -58,9 +67,20 @@ class Ticket:
         if self.on_revoked is not None:
             self.on_revoked()
 
+    def is_valid(self) -> bool:
+        """Takes all changes into account that this node has, and is cheap if there are none."""
+        if self.reviewer is not None:
+            self.reviewer.review(self)
+        return self.revocation is None
+
+    def check(self) -> None:
+        """Raises RequestRefused unless the call `is_valid`."""
+        if not self.is_valid():
+            raise self._refusal()
+
     def guard(self, start: Callable[[], Awaitable[T]]) -> Awaitable[T]:
         """Awaits `start()`, but cancels it and raises RequestRefused if the call is revoked."""
-        return start() if self._on_exit is None else self._guarded(start)
+        return start() if self.reviewer is None else self._guarded(start)
 
     async def sleep(self, seconds: float) -> None:
         await self.guard(lambda: asyncio.sleep(seconds))
@@ -69,14 +89,21 @@ class Ticket:
         if self.revocation is None:
             try:
                 async with asyncio.timeout(None) as self._scope:
-                    return await start()
+                    result = await start()
             except TimeoutError:
                 if self.revocation is None:
                     raise
+                raise self._refusal() from None
             finally:
                 self._scope = None
+            if self.is_valid():
+                return result
+        raise self._refusal()
+
+    def _refusal(self) -> RequestRefused:
+        assert self.revocation is not None
         # A new exception keeps this ticket out of a reference cycle with the traceback.
-        raise RequestRefused.from_error(self.revocation.error)
+        return RequestRefused.from_error(self.revocation.error)
 
 
 _UNKNOWN = Origin()

@@ -6,6 +6,12 @@ from collections.abc import Iterator
 from functools import partial
 
 from node.api.access.admission import AS_REFUSALS, Admission
+from node.api.access.authors import authorship_of
+from node.api.access.dead_letter_rights import (
+    REDRIVE_ANYWHERE,
+    REDRIVE_DESTINATION,
+    redrive_source_rights,
+)
 from node.api.access.rules import (
     ADMIN_CLUSTER,
     ALTER_CLUSTER,
@@ -20,7 +26,6 @@ from node.api.access.rules import (
     READ_TOPIC,
     AccessRule,
     denied,
-    on_cluster,
 )
 from node.api.access.trace_access import redact, trace_rule
 from node.api.admin.connections.calls import ConnectionApi
@@ -42,8 +47,6 @@ _ADMIN_SUBSCRIPTION = AccessRule(Action.ADMIN, "topic", "subscription")
 _DEFINE_SUBSCRIPTION = AccessRule(Action.ADMIN, "topic", "name")
 _CREATE_SUBSCRIPTION = AccessRule(Action.ADMIN, "topic", "name", amounts_to=(Action.CONSUME,))
 _DEAD_LETTER_TARGET = AccessRule(Action.PRODUCE, "config.dead_letter_topic", is_optional=True)
-_REDRIVE_SOURCE = AccessRule(Action.ADMIN, "source_topic", "source_subscription")
-_REDRIVE_ANYWHERE = on_cluster(Action.ADMIN, Action.PRODUCE)
 
 
 class AdminApi:
@@ -140,13 +143,13 @@ class AdminApi:
         self._redrive = partial(
             change,
             "Redrive",
-            service.operations.redrive,
+            partial(_start_redrive, service),
             AccessRule(None, "dead_letter_topic"),
             AccessRule(None, "selection.dead_letter_topic"),
             AccessRule(None, "source_topic"),
             _redrive_topic_rule,
             AccessRule(None, "allowed_topics"),
-            AccessRule(Action.PRODUCE, "destination_topic", is_optional=True),
+            REDRIVE_DESTINATION,
         )
 
     def _add_monitoring_calls(self, service: AdminService, admission: Admission) -> None:
@@ -214,7 +217,7 @@ class AdminApi:
         sources: list[str] = []
         if self._admission.is_enabled and _is_open(request):
             with AS_REFUSALS, await self._admission.admit("Redrive", context):
-                if not context.has(_REDRIVE_ANYWHERE):
+                if not context.has(REDRIVE_ANYWHERE):
                     await self._catch_up(Deadline(FRESH_S))
                     name = request.dead_letter_topic or request.selection.dead_letter_topic
                     name = context.qualify(name)
@@ -226,21 +229,14 @@ class AdminApi:
     def _redrive_source_rule(
         self, sources: list[str], request: pb.RedriveRequest, context: RequestContext
     ) -> Iterator[Permission]:
-        """A redrive writes to the source, and a request without one may write to any topic."""
-        if request.discard or request.dry_run or request.destination_topic:
-            return
-        if _is_open(request) and not context.has(_REDRIVE_ANYWHERE):
+        """Confines a redrive without a source to the topics that use its dead-letter topic."""
+        if _is_open(request) and not context.has(REDRIVE_ANYWHERE):
             if not all(map(context.may_list, sources)):  # The denial must not name such a topic.
                 who = context.principal.name
                 name = request.dead_letter_topic or request.selection.dead_letter_topic
                 raise denied(f"{who} lacks the right 'produce' on a source of {name}")
             request.allowed_topics.extend(sources)
-        if request.allowed_topics:
-            yield from AccessRule(Action.PRODUCE, "allowed_topics")(request, context)
-        elif request.source_topic:
-            yield from _REDRIVE_SOURCE(request, context)
-        else:
-            yield _REDRIVE_ANYWHERE
+        yield from redrive_source_rights(request, context)
 
     def _operation_rule(
         self,
@@ -253,6 +249,12 @@ class AdminApi:
         on_topic = Permission(action, (operation.owner_name or None) if operation else None)
         # A denial names the cluster, so that it does not reveal the topic.
         yield on_topic if context.has(on_topic) else Permission(action, effects=(on_topic,))
+
+
+async def _start_redrive(
+    service: AdminService, request: pb.RedriveRequest, context: RequestContext
+) -> pb.RedriveResponse:
+    return await service.operations.redrive(request, context, authorship_of(context.principal))
 
 
 def _is_open(request: pb.RedriveRequest) -> bool:

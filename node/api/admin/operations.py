@@ -231,7 +231,9 @@ class AdminOperations:
         )
         return pb.MoveReplicaResponse(operation=await self._start(start, deadline))
 
-    async def redrive(self, request: pb.RedriveRequest, call: Call) -> pb.RedriveResponse:
+    async def redrive(
+        self, request: pb.RedriveRequest, call: Call, authorship: bytes
+    ) -> pb.RedriveResponse:
         """Carried out by RedriveCoordinator. Raises RequestRefused: also when the source
         that is named is no more, unless its dead letters are to be deleted."""
         deadline = Deadline.of(call)
@@ -269,7 +271,7 @@ class AdminOperations:
         start = c.StartOperation(
             kind=OperationKind.REDRIVE,
             owner=topic.number,
-            arguments=encode_arguments(wanted),
+            arguments=encode_arguments(wanted) + authorship,
             steps_total=steps_total,
         )
         return pb.RedriveResponse(operation=await self._start(start, deadline))

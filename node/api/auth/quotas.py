@@ -10,7 +10,6 @@ from cluster.api import TokenBucket
 from node.api.auth.permissions import Principal
 from node.base.counters import NodeCounters
 from node.base.rate_limit import throttled
-from node.store.metadata.security.model import DEFAULT_PRINCIPAL
 from node.store.metadata.security.tables import SecurityTables
 
 # A paused stream checks this often whether its quota has changed.
@@ -91,7 +90,7 @@ class PrincipalQuotas:
 
     def charge_reported(self, principal: str, traffic: Traffic, size: int) -> None:
         """Charges traffic that has passed through another worker of this node."""
-        if rate := self._configured(principal, traffic):
+        if rate := self._catalog.principal_limit(principal, traffic):
             self._bucket_at(principal, traffic, rate).take(size)
 
     def wait_s(self, principal: Principal, traffic: Traffic) -> float:
@@ -147,11 +146,6 @@ class PrincipalQuotas:
         return bucket
 
     def _limit(self, principal: Principal, name: str) -> int:
-        return 0 if principal.is_unrestricted else self._configured(principal.name, name)
-
-    def _configured(self, principal: str, name: str) -> int:
-        for key in (principal, DEFAULT_PRINCIPAL):
-            quota = self._catalog.quotas.get((key, ""))
-            if quota is not None and (limit := int(getattr(quota, name))):
-                return limit
-        return 0
+        return (
+            0 if principal.is_unrestricted else self._catalog.principal_limit(principal.name, name)
+        )

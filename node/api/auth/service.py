@@ -17,6 +17,7 @@ from node.api.auth.tokens import digest_of, new_token
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
 from node.base.rpc.paging import page
+from node.messaging.mqtt.sessions.users import UserSessions
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.security import commands as s
@@ -32,12 +33,17 @@ class SecurityAdmin:
     """Validates requests and turns them into catalog commands. Callers are authorized already."""
 
     def __init__(
-        self, router: PartitionRouter, access: CatalogAccess, usage: NamespaceUsage
+        self,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        usage: NamespaceUsage,
+        sessions: UserSessions,
     ) -> None:
         self._router = router
         self._access = access
         self._catalog = access.catalog
         self._usage = usage
+        self._sessions = sessions
 
     async def create_user(self, request: pb.CreateUserRequest, call: Call) -> pb.CreateUserResponse:
         messages.check_user_name(request.name)
@@ -83,10 +89,20 @@ class SecurityAdmin:
         await self._access.current(Deadline.of(call))
 
     async def delete_user(self, request: pb.DeleteUserRequest, call: Call) -> pb.DeleteUserResponse:
+        """The user is removed last, so that a repeat completes an interrupted deletion."""
         deadline = Deadline.of(call)
         await self._access.current(deadline)
-        await self._propose(s.RemoveUser(number=self._user(request.name).number), deadline)
-        return pb.DeleteUserResponse()
+        user = self._user(request.name)
+        await self._propose(
+            s.ChangeUser(name=user.name, sets_disabled=True, is_disabled=True), deadline
+        )
+        try:
+            deleted = await self._sessions.delete_all(user.name)
+        except RequestRefused as refused:
+            text = f"{user.name} is disabled, but may still have MQTT sessions; delete it again"
+            raise RequestRefused("OUTCOME_UNKNOWN", f"{text}: {refused.error.message}") from refused
+        await self._propose(s.RemoveUser(number=user.number), Deadline.of(call))
+        return pb.DeleteUserResponse(deleted_mqtt_sessions=deleted)
 
     async def list_users(self, request: pb.ListUsersRequest, call: Call) -> pb.ListUsersResponse:
         await self._access.fresh(Deadline.of(call))
@@ -174,7 +190,9 @@ class SecurityAdmin:
 
     async def set_quota(self, request: pb.SetQuotaRequest, call: Call) -> pb.SetQuotaResponse:
         command = messages.quota_change(request.quota)
-        await self._propose(command, Deadline.of(call))
+        limits_sessions = request.quota.HasField("mqtt_sessions_max")
+        version = features.SESSION_USERS if limits_sessions else features.SECURITY
+        await self._propose(command, Deadline.of(call), version)
         principal, namespace = command.quota.principal, command.quota.namespace
         unlimited = StoredQuota(principal=principal, namespace=namespace)
         quota = self._catalog.quotas.get((principal, namespace), unlimited)

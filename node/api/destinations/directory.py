@@ -124,10 +124,10 @@ class DestinationDirectory:
 
     @property
     def generation(self) -> tuple[int, ...]:
-        """Changes with the topics and replicated queues, but not with the exclusive ones."""
+        """Changes with rights, topics and replicated queues, but not with exclusive queues."""
         catalog = self._catalog
         shared = catalog.shared.changes
-        return catalog.topic_changes, catalog.subscription_changes, shared
+        return catalog.topic_changes, catalog.subscription_changes, shared, catalog.access_changes
 
     @property
     def search_us(self) -> int:

@@ -209,6 +209,21 @@ class ExchangePublisher:
             self._sequence, messages, failures, until, done, waits_for_disk=waits, user=self._user
         )
 
+    def require_rights(self, messages: Sequence[RoutedMessage]) -> None:
+        """Checks messages again that have waited for a commit. Raises RequestRefused."""
+        if self._context.authorizer is None:
+            return
+        for route in dict.fromkeys(message.route for message in messages):
+            exchange = route.exchange.name
+            try:
+                require(
+                    self._context,
+                    self._rights(exchange, ()) if exchange else _sending_rights(route),
+                )
+            except RequestRefused as refused:
+                self._admission.record_denial(self._ticket.operation, self._context, refused)
+                raise
+
     def check(self, messages: Sequence[RoutedMessage]) -> None:
         """Applies the checks and charges of `submit` to messages that a transaction stores
         instead. Raises RequestRefused if any of them would fail."""

@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from functools import partial
 
 from node.api.access.admission import Admission
+from node.api.access.authors import author_context
 from node.api.access.channel_rights import MQTT_PREFIX, ChannelRights
 from node.api.access.rules import denied
 from node.api.access.ticket import Ticket
 from node.api.auth.namespace_usage import NamespaceUsage
-from node.api.auth.permissions import Action
+from node.api.auth.permissions import Action, AuthMethod
 from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
 from node.api.mqtt.model import ConnectRequest, MqttMessage
 from node.base.rpc.errors import RequestRefused
 from node.messaging.mqtt.message import common_record
+from node.messaging.mqtt.owners.duties import DueWill
 from node.messaging.mqtt.routing.publishing import MqttRouter
+from node.messaging.mqtt.sessions.service import ROOT_OWNER
+from node.store.metadata.security.model import is_user_principal
+from node.v1.authors_pb2 import Authorship
 
 
 class MqttAccess:
@@ -54,7 +60,7 @@ class MqttAccess:
         self.context = self._rights.context = context
 
     async def check_connect(self, request: ConnectRequest) -> None:
-        """This covers the will, which is published without a caller."""
+        """The will is checked here so that the client learns of a denial, and again when due."""
         certificate = self.context.origin().certificate if self._admission.is_enabled else None
         if certificate and certificate.mqtt_client_id not in ("", self.client_id):
             refused = denied(f"the certificate is for the client id {certificate.mqtt_client_id!r}")
@@ -62,10 +68,17 @@ class MqttAccess:
             raise refused
         await self._rights.require_connect("MqttConnect")
         if request.will is not None:
-            await self._require_publishing(request.will.message, "MqttConnect")
+            await self.require_publishing(request.will.message, "MqttConnect")
 
     def may_subscribe(self, topic_filter: str) -> bool:
         return self._rights.may_subscribe(topic_filter)
+
+    def watch(self, changed: Callable[[], None]) -> None:
+        """Calls `changed` whenever the rights may have changed, until `unwatch`."""
+        self._admission.watchers[changed] = None
+
+    def unwatch(self, changed: Callable[[], None]) -> None:
+        self._admission.watchers.pop(changed, None)
 
     def may_receive(self, topic: str) -> bool:
         return self._rights.may_receive(topic)
@@ -87,11 +100,12 @@ class MqttAccess:
         return True
 
     async def admit(self, message: MqttMessage) -> None:
-        await self._require_publishing(message, "MqttPublish")
+        await self.require_publishing(message, "MqttPublish")
         if (refused := self._storage_refusal(message)) is not None:
             raise refused
         for pause_s in self._quotas.pauses(self.context.principal, Traffic.PRODUCE, _size(message)):
             await asyncio.sleep(pause_s)
+            await self.require_publishing(message, "MqttPublish")
 
     def charge_copies(self, message: MqttMessage, copies: int) -> None:
         """Charges the stored copies beyond the first, which admission has covered."""
@@ -99,7 +113,7 @@ class MqttAccess:
             size = (copies - 1) * _size(message)
             self._quotas.charge(self.context.principal, Traffic.PRODUCE, size)
 
-    async def _require_publishing(self, message: MqttMessage, operation: str) -> None:
+    async def require_publishing(self, message: MqttMessage, operation: str) -> None:
         await self._rights.require(Action.PRODUCE, message.topic, operation)
         if self.context.authorizer is not None and self._directs_reply(message):
             address = MqttMessage(message.topic, response_topic=message.response_topic)
@@ -135,6 +149,27 @@ class MqttAccess:
     def charge_delivery(self, message: MqttMessage) -> None:
         if self.context.authorizer is not None:
             self._quotas.charge(self.context.principal, Traffic.CONSUME, _size(message))
+
+
+async def admit_will(
+    admission: Admission,
+    usage: NamespaceUsage,
+    router: MqttRouter,
+    will: DueWill,
+    message: MqttMessage,
+) -> None:
+    """Implements `AdmitWill`."""
+    stored = Authorship.FromString(will.data)
+    if not stored.HasField("author"):  # Earlier releases stored only the name of a user.
+        if will.owner == ROOT_OWNER or not is_user_principal(will.owner):
+            return
+        stored.author.name = will.owner
+        stored.author.method = AuthMethod.PASSWORD
+    await admission.catch_up()  # The revocation that ended the connection may not be here yet.
+    context = author_context(admission, stored.author, stored.user_number)
+    context.namespace = will.namespace
+    access = MqttAccess(admission, usage, router, context, will.client_id)
+    await access.require_publishing(message, "MqttWill")
 
 
 def _size(message: MqttMessage) -> int:

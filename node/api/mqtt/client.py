@@ -9,6 +9,7 @@ from functools import cached_property, partial
 from typing import Any
 
 from cluster.tasks import TaskGroupClosing
+from node.api.access.authors import authorship_of
 from node.api.admin.connections.model import ConsumerState
 from node.api.auth.permissions import AuthMethod, Principal
 from node.api.context import RequestContext
@@ -85,14 +86,15 @@ class MqttClient:
 
     async def open(self, request: ConnectRequest) -> None:
         parts, access, will, lose = self._parts, self._access, request.will, self._receiver.lose
+        principal = access.context.principal
         self._claim = await parts.owners.claim(
             access.namespace,
             self.client_id,
             lambda loss: lose(_refusal(loss)),
             clean_start=request.clean_start,
-            will=stored_will(will.message, will.ttl_ms) if will else b"",
+            will=stored_will(will.message, will.ttl_ms, authorship_of(principal)) if will else b"",
             will_delay_ms=min(self._will_delay_s, self.expiry_s) * 1000,
-            owner=_owner(access.context.principal),
+            owner=_owner(principal),
         )
         self._subscriptions = self._new_subscriptions()
         try:

@@ -83,6 +83,7 @@ class Subscriptions:
         self._memory = FilterMemory(parts.filter_memory, access.context.principal.name)
         self._live: dict[tuple[int, str], LiveSubscription] = {}  # by lowest QoS and filter
         self._shares: dict[str, _Share] = {}
+        self._withheld: tuple[str, ...] = ()  # the shares that were resumed without their right
         self._feed: RetainedFeed | None = None
         self._hears_all = session is None  # Messages above QoS 0 come to this node too.
 
@@ -96,8 +97,20 @@ class Subscriptions:
             self._memory.take(memory_of(one.filter))
             if _is_shared(one) and self.access.may_subscribe(one.filter):
                 await self._join(one)
+            elif _is_shared(one):
+                self._withheld += (one.filter,)
+                self.access.watch(self._review_withheld)
             await self._activate(one)
         await self._parts.live.announced()
+
+    def _review_withheld(self) -> None:
+        """Ends the connection when it may use such a share again. The next one joins it."""
+        unjoined = (
+            one for one in self._withheld if one in self.by_filter and one not in self._shares
+        )
+        if any(map(self.access.may_subscribe, unjoined)):
+            self.access.unwatch(self._review_withheld)
+            self.lose(RequestRefused("NO_LEADER", "reconnect to resume a shared subscription"))
 
     def listen_early(self, requests: Sequence[SubscribeRequest]) -> None:
         """Affects only subscriptions that need no write, and that `add` is going to accept."""
@@ -251,6 +264,7 @@ class Subscriptions:
         """Ends the subscriptions. The caller closes the outbox, and makes the members leave."""
         self._parts.router.routing.work.start(self._unsubscribing())
         self._is_stopped = True
+        self.access.unwatch(self._review_withheld)
         self._memory.clear()
         for member in self.members():
             member.detach()

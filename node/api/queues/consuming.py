@@ -26,6 +26,7 @@ from node.delivery.push.source import (
 )
 from node.delivery.selectors import check_selector
 from node.messaging.queues.handle import QueueHandle
+from node.messaging.queues.replicated.queue import ReplicatedQueue
 
 __all__ = [
     "UNREADABLE_REASONS",
@@ -62,7 +63,7 @@ class Consumption:
         self.priority = receiver.priority
         self.is_auto_ack = receiver.is_auto_ack
         self.wake = partial(source.wake, self)
-        is_metered = ticket.context.authorizer is not None
+        is_metered = ticket.context.authorizer is not None or ticket.stream is not None
         self.room = self._metered_room if is_metered else receiver.room
         self.deliver = self._metered_deliver if is_metered else receiver.deliver
         self._receiver = receiver
@@ -92,6 +93,8 @@ class Consumption:
             asyncio.get_running_loop().call_soon(self.cancelled, why)
 
     def _metered_room(self) -> int:
+        if self._ticket is None or not self._ticket.is_valid():
+            return 0
         if self._pause is None and (
             wait_s := self._quotas.wait_s(self._principal, Traffic.CONSUME)
         ):
@@ -138,6 +141,8 @@ class ConsumingApi:
                 if selector:
                     check_selector("selector", selector)
                 await self._authorize(queue, ticket)
+                if isinstance(queue, ReplicatedQueue):
+                    await self._admission.bind_to_name(ticket, queue.resource)
                 source = queue.source(receiver.priority, options)
                 if is_exclusive and queue.is_single_active:
                     raise ConsumerConflict

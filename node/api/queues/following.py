@@ -44,6 +44,7 @@ class FollowingApi:
             try:
                 needed = (Permission(Action.CONSUME, topic.name),)
                 await self._admission.authorize(ticket, None, lambda *_: needed)
+                await self._admission.bind_to_name(ticket, topic.name)
                 find_end = partial(self._end_of, topic)
                 start = (0,) * topic.partitions if is_from_start else await find_end()
                 if ticket.revocation is not None:

@@ -265,7 +265,7 @@ class StreamGroupApi:
             since_ms, began = self._wall_ms(), asyncio.get_running_loop().time()
             size = 0
             for one in reads:
-                if size >= REPLY_BYTES_MAX or not await self._read(one, context):
+                if size >= REPLY_BYTES_MAX or not await self._read(one, ticket):
                     return
                 size += 0 if one.outcome is None else one.outcome.size
                 if size > UNRESERVED_BYTES_MAX:
@@ -297,16 +297,17 @@ class StreamGroupApi:
                 async with asyncio.timeout_at(until):
                     await asyncio.sleep(backoff_s)
                     woken = lines[await ticket.guard(wait)]
-            if woken is None or not await self._read(woken, ticket.context, is_woken=True):
+            if woken is None or not await self._read(woken, ticket, is_woken=True):
                 return
             if woken.has_reply:
                 return
             backoff_s = min(max(2 * backoff_s, _BACKOFF_S_MIN), _BACKOFF_S_MAX)
 
-    async def _read(
-        self, one: StreamRead, context: RequestContext, *, is_woken: bool = False
-    ) -> bool:
+    async def _read(self, one: StreamRead, ticket: Ticket, *, is_woken: bool = False) -> bool:
         """Returns False if the read is refused."""
+        context = ticket.context
+        if is_woken:  # The ticket lasts while the caller may read any one of its streams.
+            await self._authorize(ticket, one.ref, Action.CONSUME)
 
         def run(group: Group) -> Awaitable[StepReply]:
             one.group = group

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Mapping
 
 from cluster import features
 from node.api.access.admission import Admission
+from node.api.access.authors import author_of
 from node.api.access.rules import denied, missing_right
 from node.api.auth.permissions import ALL_TOPICS, Action, Permission
 from node.api.context import RequestContext
@@ -75,6 +76,17 @@ class GroupConfigApi:
             await self._changes.refresh(deadline)
             self._require("AlterGroupConfigs", Action.ALTER_CONFIGS, name, context)
             target = (await self._changes.check(key, edit)).dead_letter_topic
+            if target and DEAD_LETTER_CONFIG in names:
+                self._require_reading(key, context)
+
+        def edit_as_author(configs: GroupConfigs) -> None:
+            edit(configs)
+            if DEAD_LETTER_CONFIG in names:
+                configs.ClearField("dead_letter_author")
+                # An older node would keep the author when it changes the topic.
+                is_upgraded = self._catalog.counters.machine_version >= features.AUTHORS
+                if target and context.restricted_user and is_upgraded:
+                    configs.dead_letter_author.CopyFrom(author_of(context.principal))
 
         def needs() -> Iterator[Permission]:
             if target and DEAD_LETTER_CONFIG in names:
@@ -84,7 +96,7 @@ class GroupConfigApi:
 
         async def run() -> None:
             if not validate_only:
-                await self._changes.change(key, edit, names, deadline)
+                await self._changes.change(key, edit_as_author, names, deadline)
 
         audited = AuditedObject(kind=GROUP_CONFIG_KIND, name=key)
         await self._admission.run_change("AlterGroupConfigs", context, audited, needs, run)
@@ -100,6 +112,15 @@ class GroupConfigApi:
         rights = [Permission(Action.ADMIN, one, key) for one in (record.topics if record else ())]
         on_cluster = Permission(Action.ADMIN if action is Action.ALTER_CONFIGS else action)
         return context.has(on_cluster) or (bool(rights) and all(map(context.has, rights)))
+
+    def _require_reading(self, key: str, context: RequestContext) -> None:
+        """Covers the group's present topics. `admit_share_target` decides on each later one."""
+        record = stored_group(self._catalog, key)
+        topics = record.topics if record else ()
+        if not all(context.has(Permission(Action.CONSUME, one, key)) for one in topics):
+            refused = denied(f"{context.principal.name} lacks 'consume' on a topic of the group")
+            self._admission.record_denial("AlterGroupConfigs", context, refused)
+            raise refused
 
     def _require(self, operation: str, action: Action, name: str, context: RequestContext) -> None:
         if not self.allows(action, name, context):

@@ -16,6 +16,7 @@ from node.base.rpc.errors import RequestRefused, bad_request
 from node.log.read.fetch import ASK_S, FetchService
 from node.log.read.fetch import FetchedPartition as FetchedPartition
 from node.log.read.newest import NewestRecords
+from node.log.redis_streams.renaming import renaming_of
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Topic
 from node.v1 import wire_pb2 as wire
@@ -70,7 +71,10 @@ class LogReadingApi:
                     await self._admission.authorize(
                         ticket, pb.ReadRequest(topic=one.name), READ_TOPIC
                     )
-            return await self._service.read(one, context, bytes_max)
+            deliveries = await self._service.read(one, context, bytes_max)
+            if one.topic and (renamed := renaming_of(self._admission.catalog, one.topic)):
+                raise renamed
+            return deliveries
 
     def count_sent(self, delivery: wire.Delivery, size: int, context: RequestContext) -> None:
         """Charges the caller's quota for a delivery that took `size` bytes of its response."""

@@ -18,6 +18,7 @@ from node.delivery.kafka_groups.configs import GroupSettings, group_settings
 from node.delivery.queue.session.fetcher import FetchLimits, FetchSource, Leased, QueueFetcher
 from node.delivery.queue.session.held_runs import Disposal, OffsetSettlement
 from node.delivery.service import ConsumeService
+from node.log.redis_streams.renaming import renaming_of
 from node.store.metadata.objects.group_records import stored_group
 from node.store.metadata.partition_router import no_partition
 from node.store.metadata.policies.queues import settings_with_policies
@@ -141,6 +142,8 @@ class ShareConsumer:
         self._keep(sources)
 
         def may_lease(source: FetchSource) -> bool:  # The right may have ended during the wait.
+            if renaming_of(self._catalog, source.topic):
+                return False
             return context.has(Permission(Action.CONSUME, source.topic.name, self._key))
 
         async def serve() -> None:

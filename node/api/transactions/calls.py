@@ -128,6 +128,7 @@ class TransactionApi:
         Raises RequestRefused. Nothing has taken effect, unless its outcome is unknown.
         """
         if not (acks or session) and publisher.is_atomic(messages):
+            publisher.require_rights(messages)
             (refused,) = await publisher.store(messages)
             # The settings of a bound, replicated queue do not abort a transaction.
             if refused and (messages[0].route.targets or not isinstance(refused, RefusedByAll)):
@@ -137,7 +138,9 @@ class TransactionApi:
             for first in range(0, len(messages), _CHECKED_AT_ONCE):
                 if first:
                     await asyncio.sleep(0)
-                publisher.check(messages[first : first + _CHECKED_AT_ONCE])
+                some = messages[first : first + _CHECKED_AT_ONCE]
+                publisher.require_rights(some)
+                publisher.check(some)
             await self._commit(ticket, messages, (), acks, session)
 
     def new_creating_session(self) -> str:

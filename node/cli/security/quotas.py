@@ -18,6 +18,7 @@ _COLUMNS = (
     ("produce/s", "produce_bytes_per_s"),
     ("consume/s", "consume_bytes_per_s"),
     ("connections", "connections_max"),
+    ("MQTT sessions", "mqtt_sessions_max"),
     ("partitions", "partitions"),
     ("of", "partitions_max"),
     ("stored", "stored_bytes"),
@@ -61,6 +62,12 @@ def command() -> None:
     "connections_max",
     type=_COUNT,
     help="Connections with calls in progress that a principal may have to each node.",
+)
+@click.option(
+    "--mqtt-sessions",
+    "mqtt_sessions_max",
+    type=_COUNT,
+    help="Persistent MQTT sessions that a principal may have in the cluster.",
 )
 @click.option("--partitions", "partitions_max", type=_COUNT, help="Partitions of a namespace.")
 @click.option(

@@ -90,9 +90,12 @@ def enable(name: str) -> None:
 @_user_argument
 @yes_option
 def delete(name: str, yes: bool) -> None:
-    """Delete a user with its tokens, ACL entries and quota."""
-    confirm(yes, "deleting a user", f"Delete user {name} with its tokens, ACL entries and quota?")
-    run(lambda client: client.security.delete_user(name), changes=True)
+    """Delete a user with its tokens, ACL entries, quota and MQTT sessions."""
+    question = f"Delete user {name} with its tokens, ACL entries, quota and MQTT sessions?"
+    confirm(yes, "deleting a user", question)
+    sessions = run(lambda client: client.security.delete_user(name), changes=True)
+    if sessions:
+        current_output().one({"name": name, "deleted_mqtt_sessions": sessions})
 
 
 def _alter(name: str, **changes: Any) -> None:

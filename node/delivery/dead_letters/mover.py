@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import NamedTuple
@@ -73,7 +73,11 @@ class _GivenUp(NamedTuple):
 
 
 class DeadLetterMover:
-    """Runs a task for each queue that this node leads and that has dead letters."""
+    """Runs a task for each queue that this node leads and that has dead letters.
+
+    `admit` takes the names of a subscription, its topic and its dead-letter topic. The letters wait
+    while it raises RequestRefused.
+    """
 
     def __init__(
         self,
@@ -82,11 +86,13 @@ class DeadLetterMover:
         exchanges: DeadLetterRouter,
         tasks: TaskGroup,
         counters: NodeCounters,
+        admit: Callable[[str, str, str], None],
     ) -> None:
         self._counters = counters
         self._router = router
         self._moving = KeyedTasks(tasks, "dead letters")
         self._store = store
+        self._admit = admit
         self._exchanges = exchanges
 
     def move(self, local: LocalReplica, leader: QueueLeader) -> None:
@@ -149,6 +155,8 @@ class DeadLetterMover:
             return await self._to_served_topic(served, origin, batch)
         if target is None:
             return await self._through_exchange(local, leader, source, origin, batch)
+        if subscription := self._router.catalog.subscription_by_id(queue.subscription_id):
+            self._admit(subscription.name, source.name, target.name)
         # A repeat is recognized only by the same partition, so added ones are not used.
         partition = TargetPartition(target.group_ids[local.partition % target.initial_partitions])
         records = self._with_headers(leader, source, local, batch)

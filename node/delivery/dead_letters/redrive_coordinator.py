@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from cluster.controller import commands as c
@@ -44,6 +45,10 @@ _NONE_DELETED = (
     " may have removed them."
 )
 
+# This takes the dead-letter topic and the operation's arguments, and raises RequestRefused if the
+# operation's author may no longer do that.
+AdmitRedrive = Callable[[str, bytes], None]
+
 
 @dataclass(slots=True)
 class _Progress:
@@ -70,11 +75,13 @@ class RedriveCoordinator:
         router: PartitionRouter,
         access: CatalogAccess,
         redriver: Redriver,
+        admit: AdmitRedrive,
         tasks: TaskGroup,
     ) -> None:
         self._router = router
         self._access = access
         self._redriver = redriver
+        self._admit = admit
         self._redrives = KeyedTasks(tasks, "redrive")
         tasks.start(self._watch(), name="redrive operations")
 
@@ -124,7 +131,7 @@ class RedriveCoordinator:
         redriver = self._redriver
         step = redriver.selective_step if wanted.HasField("selection") else redriver.step
         while not is_done and (left > progress.here or not wanted.max_records):
-            if not self._is_mine(row, topic):
+            if not self._is_mine(row, topic) or await self._end_if_denied(row, topic, progress):
                 return False
             began_at, before = loop.time(), progress.here
             count = min(_STEP_RECORDS, rate or _STEP_RECORDS)
@@ -154,6 +161,23 @@ class RedriveCoordinator:
                 moved = min(progress.here - before, count)  # It may include a predecessor's moves.
                 await asyncio.sleep(moved / rate - (loop.time() - began_at))
         return True
+
+    async def _end_if_denied(self, row: Operation, topic: Topic, progress: _Progress) -> bool:
+        present = self._access.catalog.topic(topic.number) or topic  # It may have been renamed.
+        try:
+            self._admit(present.name, row.arguments)
+        except RequestRefused as refused:
+            progress.stuck = refused.error
+            await self._report(row, progress, is_last=True)
+            finish = c.FinishOperation(
+                operation_id=row.operation_id,
+                state=OperationState.FAILED,
+                reason=refused.reason,
+                message=f"the remaining dead letters stay where they are: {refused.error.message}",
+            )
+            await self._access.command(lambda: finish, c.Done, Deadline(_ASK_S))
+            return True
+        return False
 
     async def _report(self, row: Operation, progress: _Progress, *, is_last: bool = False) -> None:
         now = asyncio.get_running_loop().time()

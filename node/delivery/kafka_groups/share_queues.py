@@ -61,15 +61,24 @@ def share_queue(catalog: TopicTables, key: str, name: str) -> tuple[Topic, Subsc
 
 class ShareQueues:
     """Creates and configures the queues. A queue that exists already keeps its own settings, until
-    a group config changes them."""
+    a group config changes them.
+
+    `admit_target` takes a group's key and a topic, and raises RequestRefused unless the group's
+    dead-letter topic may get records of that topic.
+    """
 
     def __init__(
-        self, access: CatalogAccess, subscriptions: QueueAdmin, wall_ms: Callable[[], int]
+        self,
+        access: CatalogAccess,
+        subscriptions: QueueAdmin,
+        wall_ms: Callable[[], int],
+        admit_target: Callable[[str, str], None],
     ) -> None:
         self._access = access
         self._catalog = access.catalog
         self._subscriptions = subscriptions
         self._wall_ms = wall_ms
+        self._admit_target = admit_target
 
     def require_available(self) -> None:
         if self._catalog.counters.machine_version < features.SHARE_GROUPS:
@@ -98,7 +107,7 @@ class ShareQueues:
         def make() -> t.AlterSubscription:
             if (found := share_queue(self._catalog, key, name)) is None:
                 raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"{name} has no queue {key}")
-            config = queue_config(group_settings(self._catalog, key), name)
+            config = self._config(key, name)
             request = admin.AlterSubscriptionRequest(topic=name, config=config)
             request.update_mask.paths.extend(QUEUE_CONFIGS[one] for one in configs)
             return self._subscriptions.alter_command(found[1].subscription_id, request)
@@ -115,7 +124,7 @@ class ShareQueues:
                 topic_id=topic.topic_id,
                 name=key,
                 kind=SubscriptionKind.QUEUE,
-                settings=subscription_settings.stored(queue_config(settings, topic.name)),
+                settings=subscription_settings.stored(self._config(key, topic.name)),
                 start=self._start(settings.share_auto_offset_reset).SerializeToString(),
             )
 
@@ -124,6 +133,18 @@ class ShareQueues:
             logger.info("created subscription %s of %s for a share group", key, topic.name)
             if used[-1] != group_settings(self._catalog, key):  # The change found no queue yet.
                 await self.configure(key, topic.name, QUEUE_CONFIGS, deadline)
+
+    def _config(self, key: str, name: str) -> admin.SubscriptionConfig:
+        """Refusing the queue instead would let anybody who configures a free name block it."""
+        config = queue_config(group_settings(self._catalog, key), name)
+        if config.dead_letter_topic:
+            try:
+                self._admit_target(key, name)
+            except RequestRefused as refused:
+                text = "the dead-letter topic of share group %s does not apply to %s: %s"
+                logger.warning(text, key, name, refused)
+                config.ClearField("dead_letter_topic")
+        return config
 
     def _start(self, strategy: str) -> StartPosition:
         if (age_ms := reset_age_ms(strategy)) is not None:

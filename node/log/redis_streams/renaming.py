@@ -25,6 +25,7 @@ from node.store.metadata.catalog_access import FRESH_S, CatalogAccess
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter, topic_deleted
 from node.store.metadata.renaming.commands import RenameTopic
 from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.tables import TopicTables
 from node.store.replica.local import LocalReplica
 from node.v1 import definitions_pb2 as own
 from node.v1 import entries_pb2 as pb
@@ -89,6 +90,14 @@ class StreamRenaming:
             with ignoring("OPERATION_CONFLICT"):  # It has expired, or has a higher number.
                 await propose_change(local, change)
         return Empty()
+
+
+def renaming_of(catalog: TopicTables, known: Topic) -> RequestRefused | None:
+    """Returns the refusal for a reader whose topic has got another name since it was resolved."""
+    topic = catalog.topic(known.number)
+    if topic is None or topic.name == known.name:
+        return None
+    return RequestRefused("TOPIC_NOT_FOUND", f"topic {known.name} was renamed")
 
 
 async def catch_up(access: CatalogAccess, local: LocalReplica) -> None:

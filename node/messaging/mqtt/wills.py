@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from hashlib import sha256
 
 from node.messaging.live.service import LiveFanOut
@@ -12,21 +12,25 @@ from node.messaging.mqtt.publisher import MqttPublisher
 from node.messaging.mqtt.routing.publishing import MqttRouter
 from quorumq.v1.records_pb2 import Record
 
+# This raises RequestRefused unless the will's author may publish the message now.
+AdmitWill = Callable[[MqttRouter, DueWill, MqttMessage], Awaitable[None]]
 
-def stored_will(message: MqttMessage, ttl_ms: int) -> bytes:
+
+def stored_will(message: MqttMessage, ttl_ms: int, authorship: bytes) -> bytes:
     record = record_of(message)
     if ttl_ms:
         record.ttl_ms = ttl_ms
-    return record.SerializeToString()
+    return record.SerializeToString() + authorship
 
 
 async def publish_will(
-    router: MqttRouter, live: LiveFanOut, now_ms: Callable[[], int], will: DueWill
+    router: MqttRouter, live: LiveFanOut, now_ms: Callable[[], int], admit: AdmitWill, will: DueWill
 ) -> None:
     """A repeat stores no second copy. It reaches connected clients again only at QoS 1, because
     QoS 0 and 2 both mean at most once."""
     record = Record.FromString(will.data)
     message = message_of(record)._replace(expires_at_ms=record.ttl_ms and now_ms() + record.ttl_ms)
+    await admit(router, will, message)
     dedup_id = f"will-{will.epoch}-{sha256(will.client_id.encode()).hexdigest()[:32]}"
     copies = router.publisher(will.namespace)
     try:

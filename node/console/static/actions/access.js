@@ -78,11 +78,14 @@ export function deleteUser(name) {
   openForm({
     title: `Delete ${name}`,
     explanation:
-      "Its tokens, ACL entries and quota are deleted too, and its streams end. This cannot be undone.",
+      "Its tokens, ACL entries, quota and MQTT sessions are deleted too, and its streams end. This cannot be undone.",
     confirmName: name,
     submit: "Delete",
     danger: true,
-    run: () => security("DeleteUser", { name }).then(() => `Deleted ${name}.`),
+    run: async () => {
+      const { deleted_mqtt_sessions: count } = await security("DeleteUser", { name });
+      return count ? `Deleted ${name} and its MQTT sessions (${count}).` : `Deleted ${name}.`;
+    },
   });
 }
 

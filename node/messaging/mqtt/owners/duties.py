@@ -26,6 +26,7 @@ class DueWill(NamedTuple):
     data: bytes
     epoch: int
     is_repeat: bool
+    owner: str  # of the client id
 
 
 # Both raise RequestRefused. The second gets a namespace, a client id and the epoch of a connection
@@ -44,11 +45,13 @@ class Duties:
         self._will_turns = asyncio.Semaphore(_AT_ONCE_MAX)
         self._session_turns = asyncio.Semaphore(_AT_ONCE_MAX)
 
-    async def publish_will(self, key: str, data: bytes, epoch: int, *, is_repeat: bool) -> None:
+    async def publish_will(
+        self, key: str, data: bytes, epoch: int, owner: str, *, is_repeat: bool
+    ) -> None:
         namespace, _, client_id = key.partition("/")
 
         async def publish(failures: int) -> None:
-            will = DueWill(namespace, client_id, data, epoch, is_repeat or failures > 0)
+            will = DueWill(namespace, client_id, data, epoch, is_repeat or failures > 0, owner)
             async with self._will_turns:
                 await self._publish_will(will)
 

@@ -398,7 +398,9 @@ class HomeTerm:
 
         timer = asyncio.get_running_loop().call_later(WILL_WAIT_S, unblock)
         try:
-            await self._duties.publish_will(entry.key, entry.will, entry.epoch, is_repeat=is_repeat)
+            await self._duties.publish_will(
+                entry.key, entry.will, entry.epoch, entry.owner, is_repeat=is_repeat
+            )
         finally:
             timer.cancel()
         self._delete(entry)

@@ -9,7 +9,7 @@ from node.messaging.queues.replicated.directory import NamedQueue
 from node.messaging.queues.spec import QueueSpec, spec_of
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.copies import is_live
-from node.store.metadata.routing.filter_index import SESSION_ATTRIBUTE
+from node.store.metadata.routing.filter_index import OWNER_ATTRIBUTE, SESSION_ATTRIBUTE
 from node.store.metadata.topics.names import NAME_BYTES_MAX, escape
 from quorumq.v1.queues_pb2 import DeclareQueueRequest, QueueConfig
 
@@ -50,7 +50,12 @@ def client_id_of(queue: NamedQueue) -> str | None:
     return None if data is None else data.decode(errors="ignore")
 
 
-def session_spec(client_id: str) -> QueueSpec:
+def owner_attribute(owner: str) -> bytes:
+    """An empty attribute would look like that of a session whose owner is not recorded."""
+    return owner.encode() or b"$anonymous"
+
+
+def session_spec(client_id: str, owner: str | None = None) -> QueueSpec:
     """The length limit is the declaration's policy, so that one of the cluster can raise it."""
     request = DeclareQueueRequest(
         config=QueueConfig(durable=True),
@@ -62,8 +67,11 @@ def session_spec(client_id: str) -> QueueSpec:
     spec.topic_config.retention_bytes = BACKLOG_BYTES_MAX
     spec.topic_config.dedup_window_count = DEDUP_IDS_MAX
     spec.topic_config.dedup_window_ms = 0
+    attributes = {SESSION_ATTRIBUTE: client_id.encode()[:_SHOWN_ID_BYTES_MAX]}
+    if owner is not None:
+        attributes[OWNER_ATTRIBUTE] = owner_attribute(owner)
     return QueueSpec(
         subscription_config=spec.subscription_config,
         topic_config=spec.topic_config,
-        attributes={SESSION_ATTRIBUTE: client_id.encode()[:_SHOWN_ID_BYTES_MAX]},
+        attributes=attributes,
     )

@@ -24,6 +24,7 @@ from node.messaging.mqtt.sessions.keeper import PUSH, SessionKeeper
 from node.messaging.mqtt.sessions.names import client_id_of, queue_name, session_key, session_spec
 from node.messaging.mqtt.sessions.receipts import ReceiptStore
 from node.messaging.mqtt.sessions.session import PersistentSession, SessionReceiver
+from node.messaging.mqtt.sessions.users import UserSessions
 from node.messaging.queues.replicated.declarations import QueueDeclarations
 from node.messaging.queues.replicated.directory import NamedQueue
 from node.messaging.queues.replicated.views import BrokerCall
@@ -79,6 +80,13 @@ class PersistentSessions:
         self._calls = SessionCalls(router, self._keeper)
         self._context = SessionContext(router, self._calls, tasks, cluster.time.now_ms)
         self._receipts = ReceiptStore(self._context, steps, copies, cluster.platform.random)
+        self.users = UserSessions(
+            router.catalog,
+            declarations,
+            ask_owner=self._ask_owner,
+            delete=self._delete,
+            tasks=tasks,
+        )
         self._abandoning = KeyedTasks(tasks, "abandon session")
         # The sessions of this node's connections, by group and epoch.
         self._served: dict[int, dict[int, PersistentSession]] = {}
@@ -110,7 +118,8 @@ class PersistentSessions:
         opening.owner = owner
         while True:
             try:
-                if (queue := await self._queue_for(key, client_id, creates=expiry_s > 0)) is None:
+                queue = await self._queue_for(key, client_id, owner, creates=expiry_s > 0)
+                if queue is None:
                     return None
                 opening.subscription_id = queue.subscription_id
                 change = pb.MqttSessionChange(epoch=epoch, open=opening)
@@ -155,11 +164,13 @@ class PersistentSessions:
             for session in list(sessions.values()):
                 session.end(RequestRefused("NODE_DRAINING", "the node is shutting down"))
 
-    async def _queue_for(self, key: str, client_id: str, *, creates: bool) -> NamedQueue | None:
+    async def _queue_for(
+        self, key: str, client_id: str, owner: str, *, creates: bool
+    ) -> NamedQueue | None:
         declarations, call = self._declarations, BrokerCall()
         if creates and declarations.directory.get(key) is None:
-            name, spec = queue_name(client_id), session_spec(client_id)
-            await declarations.declare(key, name, spec, call, counts_next=True)
+            spec = session_spec(client_id, owner if self.users.records_owners else None)
+            await declarations.declare(key, queue_name(client_id), spec, call, counts_next=True)
         queue = await declarations.find(key, call, fresh=False)
         if queue is not None and client_id_of(queue) is not None:
             return queue
@@ -199,6 +210,7 @@ class PersistentSessions:
         if status.state.phase != CONNECTED:
             session.end(None)
             return None
+        self.users.note_owner(queue, status.state.owner)
         session.resume(status)
         return session
 
@@ -212,6 +224,11 @@ class PersistentSessions:
             if status.state.phase != CONNECTED or not status.state.staged:
                 return status
             await asyncio.sleep(RETRY_S)
+
+    async def _ask_owner(self, queue: NamedQueue) -> str:
+        group_id = self._group_id(queue)
+        status = await self._router.ask(group_id, self._calls.describe, Empty(), Deadline(HOLD_S))
+        return status.state.owner
 
     def _group_id(self, queue: NamedQueue) -> int:
         if (topic := self._router.catalog.topic_by_id(queue.topic_id)) is None:

@@ -78,7 +78,7 @@ class FeedAttacher:
             [durable] if durable else [*filter(None, map(virtual_subscriber, self._members))]
         )
         self._generation: tuple[int, ...] = ()
-        self._last_old_topic = 0  # Topics with higher numbers are younger than the subscription.
+        self._last_old_topic = 0  # Topics with higher numbers are younger than the last search.
         self._is_following = False
 
     async def open(self, temporaries: OwnTemporaries) -> None:
@@ -201,6 +201,7 @@ class FeedAttacher:
             self._is_following = False
 
     async def _attach_missing(self) -> None:
+        last_topic = self._directory.last_topic_number
         for key, wanted in (await self._wanted()).items():
             if key not in self._subscription.feeds and not self._subscription.is_stopped:
                 try:
@@ -208,6 +209,8 @@ class FeedAttacher:
                 except RequestRefused as refused:
                     if wanted.is_required or refused.reason not in _SKIPPED:
                         raise
+        # A topic that a grant or a renaming adds later must not be read from its start.
+        self._last_old_topic = last_topic
 
     async def _attach(self, wanted: _FeedTarget, context: RequestContext) -> None:
         feed, storage = Feed(self._subscription, _origin(wanted), self._parts), wanted.storage

@@ -14,7 +14,9 @@ from node.store.metadata.objects.model import (
     StoredObject,
     is_object_kind,
 )
-from node.store.metadata.security.tables import SecurityTables
+from node.store.metadata.routing.filter_index import session_owner
+from node.store.metadata.routing.tables import RoutingTables
+from node.store.metadata.security.model import is_user_principal
 from node.store.metadata.topics import apply as apply_topics
 from node.store.metadata.topics.commands import SubscriptionCreated, TopicCreated, TopicReason
 from node.store.metadata.topics.model import SETTINGS_BYTES_MAX, is_topic_name
@@ -33,10 +35,12 @@ def delete_object(tables: TopicTables, command: o.DeleteObject) -> CatalogReply:
     return Done()
 
 
-def declare_queue(tables: SecurityTables, command: o.DeclareQueue) -> CatalogReply:
+def declare_queue(tables: RoutingTables, command: o.DeclareQueue) -> CatalogReply:
     put = command.put
     if (reply := _early_reply(tables, put, is_shared=command.topic.is_shared)) is not None:
         return reply
+    if refused := _refuse_session(tables, session_owner(put.value)):
+        return refused
     topic = tables.topic_by_id(put.topic_id)
     if topic is None and tables.topic_by_name(command.topic.name) is not None:
         return _stale(f"topic {command.topic.name} exists")
@@ -60,6 +64,21 @@ def declare_queue(tables: SecurityTables, command: o.DeclareQueue) -> CatalogRep
         assert isinstance(reply, SubscriptionCreated), f"{reply}"
         put = replace(put, subscription_id=reply.subscription_id)
     return _store(tables, put)
+
+
+def _refuse_session(tables: RoutingTables, owner: str) -> CatalogRefused | None:
+    """Decides in the log, because other nodes may add sessions or delete the user meanwhile."""
+    if not owner or owner.startswith("$"):  # Root and anonymous callers have no quota.
+        return None
+    user = tables.users.get(owner)
+    if is_user_principal(owner) and (user is None or user.is_disabled):
+        message = f"user {owner} is disabled or was deleted"
+        return CatalogRefused(reason="PERMISSION_DENIED", message=message)
+    limit = tables.principal_limit(owner, "mqtt_sessions_max")
+    if 0 < limit <= tables.filters.count_sessions(owner):
+        message = f"{owner} has reached its quota of {limit} MQTT sessions"
+        return CatalogRefused(reason=CatalogReason.QUOTA, message=message)
+    return None
 
 
 def change_queue(tables: TopicTables, command: o.ChangeQueue) -> CatalogReply:

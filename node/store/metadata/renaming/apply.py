@@ -29,6 +29,7 @@ def rename_topic(tables: RoutingTables, command: RenameTopic) -> CatalogReply:
     tables.put(
         replace(topic, name=command.name, settings=command.settings, settings_version=version)
     )
+    tables.access_changes += 1
     tables.edits += 1  # The changes of shared topics would not show that a name has gone.
     return Done()
 

@@ -9,6 +9,8 @@ with it. These pages are derived from that attribute:
 A *space* is a namespace and a `FilterKind`. A *path* is the beginning of a filter, with a slash
 before each level. Only the paths that precede a wildcard or end a filter have a page, so a name is
 matched with one lookup per level, and as many again behind each `+` that it reaches.
+
+The same pages index the sessions of each owner, in a space without a namespace.
 """
 
 from __future__ import annotations
@@ -16,12 +18,14 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator
 from enum import Enum
+from hashlib import sha256
 from itertools import islice
 from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
 from cluster.pages import Pages
+from node.base.filters.topic_filters import SESSION_QUEUE_PREFIX
 from node.store.metadata.objects.model import StoredObject
 from node.store.metadata.topics.model import namespace_of
 from node.v1.mqtt_filters_pb2 import StoredFilters
@@ -29,10 +33,12 @@ from node.v1.objects_pb2 import QueueDefinition
 
 FILTERS_ATTRIBUTE = "mqtt-filters"
 SESSION_ATTRIBUTE = "mqtt"  # holds the client id in a session's queue
+OWNER_ATTRIBUTE = "mqtt-owner"  # has the principal of a session, from features.SESSION_USERS on
 SHARE_SUBSCRIPTION = "mqtt-share"  # is the name of the subscription in a share's queue
 CACHED_BYTES_MAX = 4 << 20
 
 _MARK = FILTERS_ATTRIBUTE.encode()
+_OWNER_MARK = OWNER_ATTRIBUTE.encode()
 _COUNTS, _OPTIONS = struct.Struct(">4I"), struct.Struct(">B??I")
 _EXACT, _HASH, _PLUS, _ALL = range(4)  # Only the empty path counts all filters of its space.
 _NO_COUNTS = (0, 0, 0, 0)
@@ -45,6 +51,7 @@ class FilterKind(Enum):
     SESSION = b"\0"
     SHARE = b"\1"
     MEMBER = b"\2"  # A persistent session's "filter" is the `share_queue` that it keeps alive.
+    OWNER = b"\3"  # A persistent session's "filter" is the digest of its owner.
 
 
 class Subscriber(NamedTuple):
@@ -80,6 +87,17 @@ class FilterIndex:
         """Returns whether a persistent session takes part in the share that has this queue key."""
         namespace, _, name = share_key.encode().partition(b"/")
         return self._counts(b"f" + namespace + FilterKind.MEMBER.value + b"/" + name)[_EXACT] > 0
+
+    def count_sessions(self, owner: str | None) -> int:
+        """Counts the sessions of an owner, or for None all that have the attribute."""
+        root = b"f" + FilterKind.OWNER.value
+        if owner is None:
+            return self._counts(root)[_ALL]
+        return self._counts(root + b"/" + _digest(owner).encode())[_EXACT]
+
+    def sessions_of(self, owner: str) -> Iterator[str]:
+        """Yields the keys of their queues. The catalog may change meanwhile."""
+        return (one.queue_key for one in self.subscribers("", FilterKind.OWNER, _digest(owner)))
 
     def find(self, namespace: str, kind: FilterKind, name: str, found: list[str]) -> Iterator[int]:
         """Adds the filters that match a topic name to `found`. It yields the microseconds of long
@@ -121,7 +139,8 @@ class FilterIndex:
     def replace(self, old: StoredObject | None, new: StoredObject | None) -> list[str]:
         """Follows a change of a queue's object, and may be repeated. Returns the keys of the shares
         that have got their first persistent member or lost their last."""
-        before, after = _entries(old), _entries(new)
+        before = _entries(old) | _owner_entries(old)
+        after = _entries(new) | _owner_entries(new)
         changes = {**dict.fromkeys(before), **after}
         shares = []
         for entry, value in changes.items():
@@ -193,6 +212,30 @@ def _entries(row: StoredObject | None) -> dict[_Entry, bytes]:
             value = _OPTIONS.pack(*options) + row.name.encode()
             entries[_Entry(namespace, kind, text, row.topic_id)] = value
     return entries
+
+
+def session_owner(value: bytes) -> str:
+    """Returns the owner in the value of a queue's object, or an empty string."""
+    if _OWNER_MARK not in value:
+        return ""
+    try:
+        return QueueDefinition.FromString(value).attributes.get(OWNER_ATTRIBUTE, b"").decode()
+    except (DecodeError, UnicodeDecodeError):
+        return ""
+
+
+def _owner_entries(row: StoredObject | None) -> dict[_Entry, bytes]:
+    if row is None or not row.name.partition("/")[2].startswith(SESSION_QUEUE_PREFIX):
+        return {}
+    if not (owner := session_owner(row.value)):
+        return {}
+    entry = _Entry("", FilterKind.OWNER, _digest(owner), row.topic_id)
+    return {entry: bytes(_OPTIONS.size) + row.name.encode()}
+
+
+def _digest(owner: str) -> str:
+    """The name of an OIDC subject may contain slashes and wildcards."""
+    return sha256(owner.encode()).hexdigest()[:32]
 
 
 def _entry_page(entry: _Entry) -> bytes:

@@ -19,7 +19,12 @@ DEFAULT_PRINCIPAL = "*"
 CONSUMER_GROUP_PREFIX = "consumer-group:"  # No topic pattern has a colon.
 TRANSACTIONAL_ID_PREFIX = "transactional-id:"
 MQTT_TOPIC_PREFIX, REDIS_CHANNEL_PREFIX = CHANNEL_PREFIXES = "mqtt-topic:", "redis-channel:"
-PRINCIPAL_LIMITS = ("produce_bytes_per_s", "consume_bytes_per_s", "connections_max")
+PRINCIPAL_LIMITS = (
+    "produce_bytes_per_s",
+    "consume_bytes_per_s",
+    "connections_max",
+    "mqtt_sessions_max",
+)
 NAMESPACE_LIMITS = ("partitions_max", "stored_bytes_max")
 
 
@@ -162,3 +167,4 @@ class StoredQuota:
     connections_max: int = 0
     partitions_max: int = 0
     stored_bytes_max: int = 0
+    mqtt_sessions_max: int = 0

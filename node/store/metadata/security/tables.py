@@ -7,6 +7,7 @@ from typing import TypeVar
 
 from cluster.controller.table import Table
 from node.store.metadata.security.model import (
+    DEFAULT_PRINCIPAL,
     AclRule,
     SecurityCounters,
     StoredAcl,
@@ -22,8 +23,13 @@ Row = TypeVar("Row")
 class SecurityTables(TopicTables):
     """Adds the security tables to the catalog. Only `put` and `drop` may change the indexes."""
 
+    # This rises with every change of who may reach which records: of a user, a token, an ACL entry
+    # or the name of a topic. It differs between nodes.
+    access_changes = 0
+
     def _clear(self) -> None:
         super()._clear()
+        self.access_changes += 1
         self._add(Table("security_numbers", SecurityCounters, lambda _: 0, block_rows=1))
         users = self._add(Table("users", StoredUser, lambda row: row.number, block_rows=64))
         tokens = self._add(Table("tokens", StoredToken, lambda row: row.number, block_rows=128))
@@ -40,6 +46,11 @@ class SecurityTables(TopicTables):
         self._acls_by_principal = acls.grouped(lambda row: row.rule.principal)
         self._acls_by_effect = acls.grouped(lambda row: row.rule.is_deny)
         self._quotas_by_storage = quotas.grouped(lambda row: row.stored_bytes_max > 0)
+        for table in (users, tokens, acls):
+            table.follow(self._access_changed)
+
+    def _access_changed(self, _old: object, _new: object) -> None:
+        self.access_changes += 1
 
     def take_row_number(self) -> int:
         """Allocates the number of a new user, token, ACL entry or quota."""
@@ -54,6 +65,18 @@ class SecurityTables(TopicTables):
     @property
     def has_denies(self) -> bool:
         return bool(self._acls_by_effect.get(True))
+
+    def denied_principals(self) -> list[str]:
+        """Returns the principals that have a deny entry."""
+        return sorted({row.rule.principal for row in self._acls_by_effect.get(True, {}).values()})
+
+    def principal_limit(self, principal: str, name: str) -> int:
+        """Returns one of PRINCIPAL_LIMITS, or 0 if neither the principal nor `*` sets it."""
+        for key in (principal, DEFAULT_PRINCIPAL):
+            quota = self.quotas.get((key, ""))
+            if quota is not None and (limit := int(getattr(quota, name))):
+                return limit
+        return 0
 
     def namespace_quota(self, namespace: str) -> StoredQuota | None:
         return self.quotas.get(("", namespace))

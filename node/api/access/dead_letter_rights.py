@@ -1,0 +1,69 @@
+"""Decides whether the broker may still move dead letters for the principal that asked for it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from node.api.access.admission import Admission
+from node.api.access.authors import author_context
+from node.api.access.rules import AccessRule, denied, on_cluster, require
+from node.api.auth.permissions import Action, Permission
+from node.api.context import RequestContext
+from node.base.rpc.errors import RequestRefused
+from node.delivery.dead_letters.selection import decode_arguments
+from node.delivery.kafka_groups.configs import stored_configs
+from node.v1.authors_pb2 import Authorship
+from quorumq.v1.admin_pb2 import RedriveRequest
+
+REDRIVE_ANYWHERE = on_cluster(Action.ADMIN, Action.PRODUCE)
+REDRIVE_DESTINATION = AccessRule(Action.PRODUCE, "destination_topic", is_optional=True)
+_REDRIVE_SOURCE = AccessRule(Action.ADMIN, "source_topic", "source_subscription")
+
+
+def redrive_source_rights(request: RedriveRequest, context: RequestContext) -> Iterator[Permission]:
+    """A redrive writes to the source, and a request without one may write to any topic."""
+    if request.discard or request.dry_run or request.destination_topic:
+        return
+    if request.allowed_topics:
+        yield from AccessRule(Action.PRODUCE, "allowed_topics")(request, context)
+    elif request.source_topic:
+        yield from _REDRIVE_SOURCE(request, context)
+    else:
+        yield REDRIVE_ANYWHERE
+
+
+def admit_redrive(admission: Admission, topic: str, arguments: bytes) -> None:
+    """Checks a running redrive of this dead-letter topic. Raises RequestRefused."""
+    stored = Authorship.FromString(arguments)
+    context = author_context(admission, stored.author, stored.user_number)
+    request = decode_arguments(arguments)
+    needed = (
+        Permission(Action.ADMIN, topic),
+        *REDRIVE_DESTINATION(request, context),
+        *redrive_source_rights(request, context),
+    )
+    if not all(map(context.has, needed)):  # Those who see the operation may not know its sources.
+        raise denied(f"its creator {stored.author.name} has lost a right that it needs")
+
+
+def admit_share_target(admission: Admission, key: str, topic: str) -> None:
+    """Raises RequestRefused unless whoever named the dead-letter topic of the share group could
+    copy the group's records of `topic` to it."""
+    configs = stored_configs(admission.catalog, key)
+    context = author_context(admission, configs.dead_letter_author)
+    reading = Permission(Action.CONSUME, topic, key)
+    require(context, [reading, Permission(Action.PRODUCE, configs.dead_letter_topic)])
+
+
+def admit_share_letters(admission: Admission, key: str, topic: str, target: str) -> None:
+    """Raises RequestRefused if that principal has since lost the records of `topic`, but would get
+    them from `target`. The dead letters of a running group do not stop when it leaves for good."""
+    configs = stored_configs(admission.catalog, key)
+    if configs.dead_letter_topic != target:
+        return
+    try:
+        context = author_context(admission, configs.dead_letter_author)
+    except RequestRefused:
+        return
+    if context.has(Permission(Action.CONSUME, target, via_subscription=True)):
+        require(context, [Permission(Action.CONSUME, topic, key)])
