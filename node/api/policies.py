@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from node.api.access.admission import Admission
 from node.api.access.exchange_rights import exchange_right
@@ -18,7 +18,11 @@ from node.messaging.queues.service import NamedQueues
 from node.messaging.queues.transient.queue import ExclusiveQueue
 from node.messaging.routing.topology import no_exchange
 from node.store.metadata.partition_router import full_name, require_topic
-from node.store.metadata.policies.exemptions import queue_warnings, topic_warnings
+from node.store.metadata.policies.exemptions import (
+    exclusive_warnings,
+    queue_warnings,
+    topic_warnings,
+)
 from node.store.metadata.policies.matching import Matched, PolicySet
 from node.store.metadata.policies.precedence import Settings
 from node.store.metadata.policies.queues import exclusive_values, subscription_values
@@ -120,7 +124,9 @@ class PolicyApi:
         if info is None or not info.HasField("config"):
             raise RequestRefused("NO_LEADER", f"the node that holds queue {key} does not answer")
         matched = policies.matching(queue.target.subject(info.config))
-        return _response(exclusive_values(info.config, matched), matched)
+        return _response(
+            exclusive_values(info.config, matched), matched, exclusive_warnings(matched)
+        )
 
     def _of_topic(
         self, name: str, subscription: str, policies: PolicySet
@@ -139,9 +145,7 @@ class PolicyApi:
             matched = policies.matching(queue_subject(catalog, row))
             settings |= subscription_values(catalog, row, matched)
             warnings += queue_warnings(catalog, row, matched)
-        response = _response(settings, matched)
-        response.warnings.extend(warnings)
-        return response
+        return _response(settings, matched, warnings)
 
 
 def _change_rule(
@@ -173,10 +177,13 @@ def _place(policy: pb.Policy) -> str:
     return f"{policy.namespace}\0{policy.name}\0{int(policy.is_operator)}"
 
 
-def _response(settings: Settings, matched: Matched) -> pb.GetEffectiveSettingsResponse:
+def _response(
+    settings: Settings, matched: Matched, warnings: Iterable[str] = ()
+) -> pb.GetEffectiveSettingsResponse:
     response = pb.GetEffectiveSettingsResponse(
         settings=pb.PolicySettings(**{name: one.value for name, one in settings.items()}),
         sources={name: one.source for name, one in settings.items()},
+        warnings=warnings,
     )
     matched.name_in(response)
     return response

@@ -20,7 +20,11 @@ from node.messaging.policies.sweeper import REMOVING_FIELDS
 from node.messaging.queues.service import NamedQueues
 from node.store.metadata.listing import Scan
 from node.store.metadata.partition_router import PartitionRouter
-from node.store.metadata.policies.exemptions import queue_warnings, topic_warnings
+from node.store.metadata.policies.exemptions import (
+    exclusive_warnings,
+    queue_warnings,
+    topic_warnings,
+)
 from node.store.metadata.policies.matching import MATCHED_PER_TURN, PolicySet
 from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS, RETENTION_FIELDS, Settings
 from node.store.metadata.policies.queues import (
@@ -208,6 +212,9 @@ class ImpactEstimator:
                 exclusive_values(info.config, policies.matching(subject))
                 for policies in (estimate.before, estimate.after)
             )
+            matched = estimate.after.matching(subject)
+            if matched != estimate.before.matching(subject):
+                estimate.warn_of_skipped(exclusive_warnings(matched))
             source = address_of(self._catalog, estimate.namespace, target.name)
             resource = pb.ResourceImpact(queue=info.name)
             asked = estimate.queue_change(resource, source, old, new)

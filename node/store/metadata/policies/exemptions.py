@@ -29,6 +29,7 @@ from node.store.metadata.topics.model import Subscription, SubscriptionKind, Top
 from node.store.metadata.topics.names import DEAD_LETTER_QUEUE
 from node.store.metadata.topics.subscription_settings import queue_settings
 from node.store.metadata.topics.tables import TopicTables
+from node.store.metadata.topics.topic_settings import TIERING_FIELDS
 from node.v1.definitions_pb2 import StoredRedisKey
 from quorumq.v1.admin_pb2 import TopicConfig
 
@@ -75,6 +76,10 @@ _STREAMS = Exemption(
 )
 _QUEUE_RETENTION = Exemption(
     RETENTION_FIELDS, "named queues, whose backlog a TTL or a length limit bounds instead"
+)
+_EXCLUSIVE = Exemption(
+    ("replication_factor", "placement", *TIERING_FIELDS),
+    "exclusive queues, which are not replicated",
 )
 _COMPACTED_RETENTION = Exemption(
     RETENTION_FIELDS, "compacted topics without a retention limit, which keep a value for each key"
@@ -131,6 +136,11 @@ def topic_warnings(
     if any(row.kind is SubscriptionKind.STREAM for row in catalog.subscriptions_of(topic.number)):
         exemptions.append(_STREAMS)
     return _warnings(exemptions, matched)
+
+
+def exclusive_warnings(matched: Matched) -> Iterator[str]:
+    """Reports the settings of these policies that an exclusive queue skips."""
+    return _warnings([_QUEUE_RETENTION, _EXCLUSIVE], matched)
 
 
 def _warnings(exemptions: Iterable[Exemption], matched: Matched) -> Iterator[str]:
