@@ -111,3 +111,4 @@ CLASSIFIED_GROUPS: Final = 23  # A Redis group keeps its counters while entries 
 CONFINED_COPIES: Final = 23  # What a mirror or a restore copies affects only the copy.
 SESSION_USERS: Final = 23  # The catalog knows the user of an MQTT session, and limits their number.
 AUTHORS: Final = 23  # A share group's dead-letter topic depends on the rights of whoever set it.
+REMOTE_OWNERS: Final = 23  # The catalog tells the owner of the remote store from its copies.

@@ -94,6 +94,12 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} cannot use the remote store, so its disk fills and old records may be unreadable: see `quorumq cluster health`."
+      - alert: QuorumqRemoteStoreUnowned
+        expr: quorumq_remote_store_unowned == 1
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "The cluster of {{ $labels.instance }} does not own its remote store, so its disks fill: see `quorumq cluster health`."
       - alert: QuorumqRemoteObjectDamaged
         expr: quorumq_remote_damaged_objects > 0
         for: 1m

@@ -55,6 +55,7 @@ class BrokerOptions(ClusterOptions):
     reclaim: ReclaimOptions = field(default_factory=ReclaimOptions)
     tail_budget_bytes: int = default_of("tail_budget_bytes")
     remote_cache_bytes: int = default_of("remote_cache_bytes")
+    remote_grace_ms: int = default_of("remote_grace_ms")
     clock_skew_ms_max: int = default_of("clock_skew_ms_max")
     retention_interval_ms: int = default_of("retention_interval_ms")
 
@@ -69,6 +70,7 @@ class Broker:
         options: BrokerOptions,
         counters: NodeCounters,
         remote: RemoteStore | None = None,
+        fingerprint: str = "",
     ) -> None:
         self.remote = remote
         self.me = bootstrap.me
@@ -113,9 +115,9 @@ class Broker:
         self.router.instances.led_watchers.append(self._corrector.check)
         SharedKeepers(cluster, catalog, self.replicas, self.router.instances, self._tasks)
         Moves(cluster, catalog, self.replicas, self._tasks)
-        self.tiering = self._new_tiering()
+        self.tiering = self._new_tiering(fingerprint)
 
-    def _new_tiering(self) -> TieringService:
+    def _new_tiering(self, fingerprint: str) -> TieringService:
         return TieringService(
             self.cluster,
             self.catalog,
@@ -126,6 +128,8 @@ class Broker:
             cache=self.remote_cache,
             damaged=self._repair,
             repair=self.router.repair,
+            grace_ms=self._options.remote_grace_ms,
+            fingerprint=fingerprint,
             interval_ms=self._options.retention_interval_ms,
         )
 

@@ -348,7 +348,12 @@ class Node:
             bind_cluster=bind_cluster,
         )
         return Broker(
-            platform, bootstrap, broker_options(config), self.counters, remote_store_of(config)
+            platform,
+            bootstrap,
+            broker_options(config),
+            self.counters,
+            remote_store_of(config),
+            folder.fingerprint(),
         )
 
     async def _serve_clients(self, services: Services) -> None:
@@ -661,6 +666,7 @@ def broker_options(config: NodeConfig) -> BrokerOptions:
         # Space is reclaimed before appends have to be refused.
         reclaim=ReclaimOptions(disk_free_bytes_min=config.disk_free_bytes_min),
         tail_budget_bytes=config.tail_budget_bytes,
+        remote_grace_ms=config.remote_grace_ms,
         remote_cache_bytes=config.remote_cache_bytes,
         clock_skew_ms_max=config.clock_skew_ms_max,
         retention_interval_ms=config.retention_interval_ms,

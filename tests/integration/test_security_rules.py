@@ -96,6 +96,7 @@ RULES = {
     "RemoveNode": (ADMIN_CLUSTER, {}),
     "SetTransferLimit": (ADMIN_CLUSTER, {"bytes_per_s": 1}),
     "DeleteSetAside": (ADMIN_CLUSTER, {}),
+    "OwnRemoteStore": (ADMIN_CLUSTER, {}),
     "MoveReplica": (ADMIN_CLUSTER, TOPIC),
     "TransferLeader": (ADMIN_CLUSTER, TOPIC),
     "RecoverPartition": (ADMIN_CLUSTER, TOPIC),

@@ -126,6 +126,7 @@ CASES = {
     "QuorumqDataSetAside": gauge("quorumq_set_aside_bytes", 0, 1, 0),
     "QuorumqDiskFull": gauge("quorumq_disk_full", 0, 1, 0),
     "QuorumqRemoteStoreFailing": gauge("quorumq_remote_store_failing", 5, 1, 0),
+    "QuorumqRemoteStoreUnowned": gauge("quorumq_remote_store_unowned", 5, 1, 0),
     "QuorumqRemoteObjectDamaged": gauge("quorumq_remote_damaged_objects", 1, 1, 0),
     "QuorumqDiskFilling": AlertCase(
         61, [("quorumq_disk_free_bytes", NODE, "1000-1x200", "2000-1x200")]

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.timeout(300)
 async def test_records_are_offloaded_read_and_deleted(s3, deletes):
     """The deletion waits for its grace period."""
     objects, sent = s3.client(), [os.urandom(500_000) for _ in range(24)]
-    settings = {**s3.node_settings, "retention_interval_ms": 200}
+    settings = {**s3.node_settings, "retention_interval_ms": 200, "remote_grace_ms": 1_000}
 
     async def segments():
         listed = await asyncio.to_thread(objects.list_objects_v2, Bucket=BUCKET)
@@ -49,4 +49,4 @@ async def test_records_are_offloaded_read_and_deleted(s3, deletes):
 
         if deletes:
             await client.admin.delete_topic("history")
-            await until_none(segments, within_s=60)
+            await until_none(segments, within_s=90)

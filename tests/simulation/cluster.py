@@ -75,6 +75,7 @@ class SimNode:
         self.client_endpoint = f"node-{node_id}:9400"
         self.engine = cluster.new_engine()
         self.remote = cluster.remote
+        self.copies = 0  # how often its files were copied, which changes their fingerprint
         self.clock = SimClock()
         self.incarnation = f"i{node_id}.1"
         self.cluster_id = ""
@@ -146,7 +147,7 @@ class SimNode:
             new_cluster_id=lambda: f"c{random.getrandbits(64):016x}",
             bind_cluster=bind_cluster,
         )
-        self.broker = Broker(platform, bootstrap, self.cluster.options, NodeCounters(), self.remote)
+        self.broker = self._new_broker(platform, bootstrap)
         self._serve_clients(self.broker)
         if self.parent_id:
             self.broker.cluster.on_change(partial(self._check_voters, self.broker.catalog))
@@ -158,6 +159,10 @@ class SimNode:
                 platform.failed(error)
 
         self.starting = asyncio.get_running_loop().create_task(start(self.broker))
+
+    def _new_broker(self, platform: Platform, bootstrap: Bootstrap) -> Broker:
+        options, fingerprint = self.cluster.options, f"{self.incarnation}/{self.copies}"
+        return Broker(platform, bootstrap, options, NodeCounters(), self.remote, fingerprint)
 
     def _announcement(self) -> c.Announcement:
         return c.Announcement(
@@ -219,6 +224,7 @@ class SimNode:
         identity = FolderIdentity(self.node_id, self.incarnation, self.cluster_id)
         replicas = Replicas(self.engine, identity)
         replicas.repair()
+        self.copies += 1
         await self.engine.sync()
         return replicas.findings
 
@@ -271,6 +277,7 @@ class SimCluster:
         checkpoint_entries_max: int = 50,
         sync_delay_s: Callable[[], float] | None = None,
         remote_store: bool | SimRemoteStore = False,
+        remote_grace_ms: int = 0,
     ) -> None:
         self.random = random
         if remote_store is True:
@@ -284,6 +291,7 @@ class SimCluster:
         self.service_options = ServiceOptions(records_history=False)
         self.options = BrokerOptions(
             raft=RaftOptions(),
+            remote_grace_ms=remote_grace_ms,
             host=HostOptions(checkpoint_entries_max=checkpoint_entries_max),
         )
         self._sync_delay_s = sync_delay_s or (lambda: random.uniform(0.0001, 0.002))

@@ -13,9 +13,11 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
+from math import inf
 from random import Random
 from typing import TypeVar
 
+from node.log.tiering.names import group_of, upload_of
 from node.store.objects.store import StoredFile, StoreFailed
 
 T = TypeVar("T")
@@ -42,14 +44,15 @@ class SimRemoteStore:
         self.refused: set[str] = set()  # Requests of these kinds fail, such as "put".
         self.requests: Counter[str] = Counter()  # by kind
         self.read_bytes = 0
+        self.throttled = 0  # puts that came too soon after another of the same name
         self.pending = 0  # requests that have yet to take effect
-        self.on_delete: Callable[[str], None] = lambda _name: None  # sees each object that goes
+        self.on_delete: Callable[[str], None] = lambda _name: None  # sees each segment that goes
         self._random = random
         self._modified_at_s: dict[str, float] = {}
 
     def segments(self, folder: str = "") -> list[str]:
-        """Returns the names of the objects that hold records, which leaves out markers."""
-        return sorted(n for n in self.objects if n.startswith(folder) and n.count("/") > 1)
+        """Returns the names of the objects in the folders of partitions."""
+        return sorted(n for n in self.objects if n.startswith(folder) and group_of(n))
 
     def lose(self, name: str) -> bytes:
         return self.objects.pop(name)
@@ -66,6 +69,13 @@ class SimRemoteStore:
         self.faults, self.is_down, self.hangs, self.refused = StoreFaults(), False, False, set()
 
     async def put(self, name: str, data: bytes) -> None:
+        self._check_name(name)
+        now = asyncio.get_running_loop().time()
+        if now < self._modified_at_s.get(name, -inf) + 1:  # as in Google Cloud Storage and R2
+            self.throttled += 1
+            await self._request("put", lambda: None)
+            raise StoreFailed(f"{self.location}: more than one write per second to {name}")
+
         def store() -> None:
             self.objects[name] = bytes(data)
             self._modified_at_s[name] = asyncio.get_running_loop().time()
@@ -73,6 +83,8 @@ class SimRemoteStore:
         await self._request("put", store)
 
     async def get(self, name: str, start: int = 0, length: int | None = None) -> bytes | None:
+        self._check_name(name)
+
         def read() -> bytes | None:
             if (data := self.objects.get(name)) is None:
                 return None
@@ -83,6 +95,8 @@ class SimRemoteStore:
         return await self._request("get", read)
 
     async def files(self, folder: str) -> dict[str, StoredFile]:
+        self._check_name(folder)
+
         def listed() -> dict[str, StoredFile]:
             return {
                 name: StoredFile(len(data), self._modified_at_s.get(name, 0.0))
@@ -93,6 +107,8 @@ class SimRemoteStore:
         return await self._request("files", listed)
 
     async def folders(self, folder: str) -> list[str]:
+        self._check_name(folder)
+
         def listed() -> list[str]:
             below = (name.removeprefix(folder) for name in self.objects if name.startswith(folder))
             return sorted({f"{folder}{rest.partition('/')[0]}/" for rest in below if "/" in rest})
@@ -101,10 +117,13 @@ class SimRemoteStore:
 
     async def delete(self, name: str) -> None:
         def remove() -> None:
-            if self.objects.pop(name, None) is not None:
+            if self.objects.pop(name, None) is not None and upload_of(name):
                 self.on_delete(name)
 
         await self._request("delete", remove)
+
+    def _check_name(self, name: str) -> None:
+        assert "//" not in f"/{name}", f"MinIO refuses the empty part in {name}"
 
     async def _request(self, kind: str, effect: Callable[[], T]) -> T:
         self.requests[kind] += 1

@@ -797,6 +797,11 @@ class Admin(ServiceCalls):
         request = pb.DeleteSetAsideRequest(node_id=node_id)
         return list((await self._call(methods.DELETE_SET_ASIDE, request)).deleted)
 
+    async def own_remote_store(self) -> bool:
+        """Makes this cluster the owner of its remote store, and returns False if it already was.
+        After the grace period, it deletes the objects that only other copies of it need."""
+        return (await self._call(methods.OWN_REMOTE_STORE, pb.OwnRemoteStoreRequest())).changed
+
     async def set_transfer_limit(self, bytes_per_s: int | None) -> None:
         """Limits the catch-ups and uploads of each node, including those that are running. 0 means
         no limit. With None, each node follows its `transfer_bytes_per_s` setting again."""

@@ -140,6 +140,7 @@ class BlockingAdmin(_BlockingService[Admin]):
     recover_partition = waiting(Admin.recover_partition)
     set_transfer_limit = waiting(Admin.set_transfer_limit)
     delete_set_aside = waiting(Admin.delete_set_aside)
+    own_remote_store = waiting(Admin.own_remote_store)
     get_operation = waiting(Admin.get_operation)
     cancel_operation = waiting(Admin.cancel_operation)
     list_operations = waiting(Admin.list_operations)

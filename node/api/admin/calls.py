@@ -192,6 +192,9 @@ class AdminApi:
         self.delete_set_aside = change(
             "DeleteSetAside", service.cluster.set_aside.delete_set_aside, ADMIN_CLUSTER
         )
+        self.own_remote_store = change(
+            "OwnRemoteStore", service.cluster.remote_store.own_remote_store, ADMIN_CLUSTER
+        )
         self.set_transfer_limit = change(
             "SetTransferLimit", service.cluster.transfers.set_transfer_limit, ADMIN_CLUSTER
         )

@@ -16,6 +16,7 @@ from google.protobuf.empty_pb2 import Empty
 from cluster.api import Cluster, peer_method
 from cluster.controller.model import CONTROLLER_GROUP_ID, Member, MemberState
 from cluster.worker_names import name_workers
+from node.api.admin.remote_store import AdminRemoteStore
 from node.api.admin.set_aside import AdminSetAside, may_see
 from node.api.admin.transfers import AdminTransfers
 from node.api.admin.worker_totals import node_info
@@ -60,6 +61,7 @@ class AdminCluster:
         self._disk = disk
         self._limits = limits
         self.set_aside = AdminSetAside(cluster, disk, seen=self.seen)
+        self.remote_store = AdminRemoteStore(cluster, router)
         self.transfers = AdminTransfers(cluster, router, access)
         cluster.calls.serve(_SEEN, lambda _: self._view())
         cluster.calls.serve(_DISK, lambda _: self._own_report())

@@ -34,6 +34,7 @@ def node_info(catalog: Catalog, workers: Sequence[pb.NodeInfo]) -> pb.NodeInfo:
     add_up_workers(node, workers)
     node.has_remote_store = any(one.has_remote_store for one in workers)
     node.remote_store_problem = max(one.remote_store_problem for one in workers)
+    node.remote_ownership_problem = max(one.remote_ownership_problem for one in workers)
     damaged = sorted({name for one in workers for name in one.damaged_remote_objects})
     node.damaged_remote_objects[:] = damaged[:16]
     node.salvaged_replicas = sum(one.salvaged_replicas for one in workers)

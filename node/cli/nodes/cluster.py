@@ -75,7 +75,12 @@ _node_id = click.argument("node_id", type=click.IntRange(1, (1 << 31) - 1))
 @click.group(
     "cluster",
     cls=CommandGroup,
-    commands=[encryption.command, set_aside.delete_command, transfers.throttle_command],
+    commands=[
+        encryption.command,
+        remote_store.own_command,
+        set_aside.delete_command,
+        transfers.throttle_command,
+    ],
 )
 def command() -> None:
     """Inspect and administer the cluster."""

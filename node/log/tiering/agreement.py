@@ -7,19 +7,22 @@ the nodes of a partition's replicas must also find each new object before their 
 
 from __future__ import annotations
 
+import asyncio
+from math import inf
+
 from google.protobuf.wrappers_pb2 import StringValue
 
 from cluster.api import Cluster, ControllerUnavailable, Group, PeerError, peer_method
 from node.base.rpc.fan_out import ask_each
-from node.log.tiering.names import marker_name
+from node.log.tiering.names import marker_name, probe_name
 from node.store.metadata.catalog import TopicCatalog
-from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.model import NODE_KIND, REMOTE_STORE_NOTE
 from node.store.objects.store import StoreFailed
 from node.store.tiering.remote import READ_TIMEOUT_S, RemoteStore
 
 NO_STORE = "the setting remote_store is missing"
 _FIND = peer_method("tiering.find", StringValue, StringValue)  # It answers with a problem, or "".
+WRITE_PAUSE_S = 1.0  # Google Cloud Storage and R2 accept one write per second to a name.
 _MARKER = b"A quorumq cluster keeps records in this folder. It offloads none without this file.\n"
 
 
@@ -30,6 +33,8 @@ class StoreAgreement:
         self._cluster = cluster
         self._catalog = catalog
         self._store = store
+        self._probing = asyncio.Lock()
+        self._probed_at = -inf
         cluster.calls.serve(_FIND, self._find)
 
     @property
@@ -61,16 +66,30 @@ class StoreAgreement:
             except ControllerUnavailable as error:
                 raise StoreFailed(f"the first upload needs the controller: {error}") from error
         await self.check_own()
-        assert self._store is not None
-        await self._store.put(self._marker, _MARKER)
+        async with self._probing:
+            await self._probe()
         await self._require_found(group, self._marker)
+
+    async def _probe(self) -> None:
+        """Writes the marker if it is missing, and otherwise a file that only this node writes."""
+        assert self._store is not None
+        loop = asyncio.get_running_loop()
+        if loop.time() < self._probed_at + WRITE_PAUSE_S:
+            return
+        if not self.is_in_use and await self._store.get(self._marker, 0, 1) is None:
+            try:
+                await self._store.put(self._marker, _MARKER)
+            except StoreFailed:  # Another node may have written it within the same second.
+                if await self._store.get(self._marker, 0, 1) is None:
+                    raise
+        else:
+            await self._store.put(probe_name(self._catalog.cluster_id, self._cluster.node_id), b"")
+        self._probed_at = loop.time()
 
     async def confirm(self, group: Group, name: str) -> None:
         """Checks that the local copies of an uploaded object's records may be deleted."""
         await self._require_found(group, name)
         await self.check_own()
-        if not self.is_in_use:
-            await self._note_use()
 
     async def _require_found(self, group: Group, name: str) -> None:
         """Asks the live nodes of the group, or all nodes the first time. A dead one must not fill
@@ -107,14 +126,3 @@ class StoreAgreement:
             return StringValue(value=str(error))
         problem = f"it is not in {self._store.location}. All nodes must share one remote_store"
         return StringValue(value=problem)
-
-    async def _note_use(self) -> None:
-        note = PutObject(
-            kind=NODE_KIND, name=REMOTE_STORE_NOTE, value=b"", revision=0, request_id=1
-        )
-        try:
-            reply = await self._cluster.controller.propose(note)
-        except ControllerUnavailable as error:
-            raise StoreFailed(f"the first upload needs the controller: {error}") from error
-        if not self.is_in_use:
-            raise StoreFailed(f"the catalog cannot note the first upload: {reply}")

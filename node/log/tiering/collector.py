@@ -4,8 +4,11 @@ A *sweep* lists a partition's folder and compares it with the descriptors, so it
 retention has removed and what failed uploads have left, whichever node was down at the time. The
 leader of a partition sweeps its folder, and the leader of the controller those of deleted ones.
 
-Only events cause sweeps, so an idle cluster sends no requests. The last event is followed by a
-second sweep, because the store may complete a put long after its caller has given up.
+An unused object first gets a *tombstone*, an empty file whose name has the time. The grace period
+therefore outlasts restarts and elections. Only the owner of the store sweeps.
+
+Only events and the ends of grace periods cause sweeps. The last event is followed by a second
+sweep, because the store may complete a put long after its caller has given up.
 """
 
 from __future__ import annotations
@@ -13,6 +16,8 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 from typing import NamedTuple, NoReturn
@@ -28,6 +33,7 @@ from node.log.tiering import names
 from node.log.tiering.agreement import StoreAgreement
 from node.log.tiering.health import StoreProblems, retry_pause_s
 from node.log.tiering.led import LedPartition
+from node.log.tiering.ownership import NotOwner, StoreOwnership
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.shared.model import FIRST_INSTANCE_ID
 from node.store.objects.store import StoreFailed
@@ -41,7 +47,11 @@ LATE_S = 900.0
 _PAUSE_PER_OBJECT_S = 0.01  # Listing a large folder is expensive.
 _DOOMED_MAX = 10_000  # More are left to a later sweep.
 _DELETES_AT_ONCE, _DELETES_PER_ROUND = 3, 48
+_TOMBSTONES_AT_ONCE = 2  # They share their threads with the uploads.
+_TOMBSTONES_PER_SWEEP = 2_000
+_CLOCK_ERROR_MS = 3_600_000
 _NAMES_PER_STEP, _DESCRIPTORS_PER_STEP = 500, 25
+_ABANDONED = -1  # No state of the cluster refers to such an upload, so it needs no ownership.
 _SALVAGED_TOPICS = "default/salvaged-"
 _LISTING, _DELETING = "listing", "deleting"
 
@@ -49,6 +59,16 @@ _LISTING, _DELETING = "listing", "deleting"
 class _Doomed(NamedTuple):
     at: float  # loop time
     name: str
+    epoch: int  # of the owner that found it unused, or _ABANDONED
+
+
+@dataclass(slots=True)
+class _Disposal:
+    """Tells what to do with the unused objects of a folder."""
+
+    expired: list[str] = field(default_factory=list)  # with the tombstones that are obsolete
+    unmarked: list[str] = field(default_factory=list)
+    wait_ms: float = inf  # until the next grace period ends
 
 
 class ObjectCollector:
@@ -64,8 +84,10 @@ class ObjectCollector:
         replicas: LocalReplicas,
         store: RemoteStore,
         agreement: StoreAgreement,
+        ownership: StoreOwnership,
         problems: StoreProblems,
         *,
+        grace_ms: int,
         led: Callable[[int], LedPartition | None],
         damaged: Callable[[LocalReplica, StorageError], None],
     ) -> None:
@@ -75,15 +97,19 @@ class ObjectCollector:
         self._replicas = replicas
         self._store = store
         self._agreement = agreement
+        self._ownership = ownership
+        self._grace_ms = grace_ms
         self._problems = problems
         self._led = led
         self._damaged = damaged
         # These have loop times by group.
         self._due: dict[int, float] = {}
         self._due_again: dict[int, float] = {}
+        self._expires: dict[int, float] = {}
+        self._kept_until: dict[int, float] = {}  # Deleted groups need no listing before then.
         self._paused_until: dict[int, float] = {}
         self._doomed: list[_Doomed] = []  # a heap
-        self._doomed_names: set[str] = set()
+        self._doomed_names: set[tuple[str, int]] = set()
         self._has_sweeps, self._has_doomed = asyncio.Event(), asyncio.Event()
 
     def request_sweep(self, group_id: int) -> None:
@@ -95,8 +121,8 @@ class ObjectCollector:
 
     def abandon(self, name: str) -> None:
         """Deletes an object that was never proposed or was refused, even if it arrives late."""
-        self._doom(name, SWEEP_DELAY_S)
-        heapq.heappush(self._doomed, _Doomed(_now() + LATE_S, name))
+        self._doom(name, SWEEP_DELAY_S, _ABANDONED)
+        heapq.heappush(self._doomed, _Doomed(_now() + LATE_S, name, _ABANDONED))
 
     # --- finding unused objects ------------------------------------------------------------------
 
@@ -104,7 +130,8 @@ class ObjectCollector:
         failures = 0
         while True:
             self._has_sweeps.clear()
-            first = min((*self._due.values(), *self._due_again.values()), default=inf)
+            timers = self._due, self._due_again, self._expires
+            first = min(min(times.values(), default=inf) for times in timers)
             if first > _now():
                 await _wait(self._has_sweeps, first)
                 await asyncio.sleep(SWEEP_DELAY_S / 2)
@@ -112,9 +139,11 @@ class ObjectCollector:
             due = self._take_due()
             try:
                 await self._sweep_all(due)
+            except NotOwner:  # Everything is swept again when that changes.
+                self._problems.clear(_LISTING)
             except (StoreFailed, ControllerUnavailable) as error:
                 if isinstance(error, StoreFailed):
-                    self._problems.report(_LISTING, f"unused objects cannot be listed: {error}")
+                    self._problems.report(_LISTING, f"unused objects cannot be collected: {error}")
                 self._due.update(dict.fromkeys(due, 0.0))
                 await asyncio.sleep(retry_pause_s(failures := failures + 1))
             else:
@@ -123,11 +152,12 @@ class ObjectCollector:
 
     def _take_due(self) -> dict[int, None]:
         now, due = _now(), dict[int, None]()
-        for times in (self._due, self._due_again):
+        for times in (self._due, self._due_again, self._expires):
             for group_id in [group_id for group_id, at in times.items() if at <= now]:
                 del times[group_id]
                 due[group_id] = None
         self._paused_until = {one: at for one, at in self._paused_until.items() if at > now}
+        self._kept_until = {one: at for one, at in self._kept_until.items() if at > now}
         return due
 
     async def _sweep_all(self, due: dict[int, None]) -> None:
@@ -137,14 +167,18 @@ class ObjectCollector:
             due.pop(CONTROLLER_GROUP_ID, None)
         if CONTROLLER_GROUP_ID not in due and not any(map(self._led, due)):
             return
+        if not self._catalog.cluster_id:
+            await self._cluster.controller.refresh()
         await self._agreement.check_own()  # The wrong store would look clean.
         listed = await self._store.folders(names.cluster_folder(self._catalog.cluster_id))
         folders = {one: folder for folder in listed if (one := names.group_of(folder))}
+        if folders:
+            await self._ownership.require()
         for group_id in [one for one in due if one != CONTROLLER_GROUP_ID]:
             if group_id in folders and (led := self._led(group_id)):
                 await self._sweep_partition(led, folders[group_id])
             del due[group_id]
-        if due and any(map(self._catalog.is_group_deleted, folders)):
+        if due:
             await self._sweep_deleted(folders)
 
     async def _sweep_partition(self, led: LedPartition, folder: str) -> None:
@@ -153,12 +187,14 @@ class ObjectCollector:
         self._paused_until[group_id] = _now() + pause_s
         try:
             unused, foreign = await in_turns(unused_objects(led, files))
-            self._doom_found(group_id, unused)
             if foreign:
                 async with asyncio.timeout(HOLD_S):
                     await led.local.group.read_index()
                 led.require_current()  # So no later term had begun at the time of the listing.
-                self._doom_found(group_id, foreign)
+                await self._ownership.require_no_later({name: files[name] for name in foreign})
+            expires_at = await self._dispose(group_id, files, unused + foreign)
+            if expires_at < inf:
+                self._expires[group_id] = max(expires_at, _now() + pause_s)
         except NotLeader:
             pass  # The next leader sweeps.
         except TimeoutError:
@@ -169,11 +205,22 @@ class ObjectCollector:
 
     async def _sweep_deleted(self, folders: dict[int, str]) -> None:
         """Asks the controller after each listing, since a salvage can lower the next group id."""
-        for group_id in filter(self._catalog.is_group_deleted, folders):
-            files = await self._store.files(folders[group_id])
+        catalog = self._catalog
+        for group_id, folder in folders.items():
+            if catalog.group(group_id) is not None or group_id in self._kept_until:
+                continue
+            files = await self._store.files(folder)
             await self._cluster.controller.refresh()
-            if self._catalog.is_group_deleted(group_id) and not self._may_be_salvaged(group_id):
-                self._doom_found(CONTROLLER_GROUP_ID, filter(names.upload_of, files))
+            if catalog.group(group_id) is not None or self._may_be_salvaged(group_id):
+                continue
+            unused = {name: file for name, file in files.items() if names.upload_of(name)}
+            if not catalog.is_group_deleted(group_id):
+                await self._ownership.require_no_later(unused)
+            expires_at = await self._dispose(CONTROLLER_GROUP_ID, files, unused)
+            if expires_at < inf:
+                self._kept_until[group_id] = expires_at
+        if self._kept_until:
+            self._expires[CONTROLLER_GROUP_ID] = min(self._kept_until.values())
 
     def _may_be_salvaged(self, group_id: int) -> bool:
         """A catalog that a salvage has rebuilt lacks the groups of other nodes, and has given new
@@ -182,20 +229,39 @@ class ObjectCollector:
         newest = max((topic.group_ids[0] for topic in topics), default=0)
         return newest > 0 and not newest < group_id < FIRST_INSTANCE_ID
 
-    def _doom_found(self, group_id: int, unused: Iterable[str]) -> None:
-        for name in unused:
+    async def _dispose(self, group_id: int, files: Iterable[str], unused: Iterable[str]) -> float:
+        """Starts and ends grace periods. Returns when the folder needs its next sweep."""
+        epoch = self._ownership.epoch
+        time = self._cluster.time
+        plan = await in_turns(_plan(files, unused, epoch, time.confirmed_ms(), self._grace_ms))
+        is_complete = self._doom_found(group_id, plan.expired, epoch)
+
+        async def mark(name: str) -> None:
+            await self._ownership.require_recent()
+            tombstone = names.Tombstone(name, epoch, time.now_ms())
+            await self._store.put(names.tombstone_name(tombstone), b"")
+            self._ownership.note_change()
+
+        await for_each(plan.unmarked[:_TOMBSTONES_PER_SWEEP], mark, _TOMBSTONES_AT_ONCE)
+        if not is_complete or len(plan.unmarked) > _TOMBSTONES_PER_SWEEP:
+            return _now() + SWEEP_PAUSE_S
+        return _now() + time.real_wait_ms(plan.wait_ms) / 1000
+
+    def _doom_found(self, group_id: int, expired: Iterable[str], epoch: int) -> bool:
+        """Returns whether there was room for all."""
+        for name in expired:
             if len(self._doomed_names) >= _DOOMED_MAX:
                 self._paused_until[group_id] = _now() + GRACE_S + SWEEP_PAUSE_S
-                self.request_sweep(group_id)
-                return
-            self._doom(name, GRACE_S)
+                return False
+            self._doom(name, GRACE_S, epoch)
+        return True
 
     # --- deleting them ---------------------------------------------------------------------------
 
-    def _doom(self, name: str, delay_s: float) -> None:
-        if name not in self._doomed_names:
-            self._doomed_names.add(name)
-            heapq.heappush(self._doomed, _Doomed(_now() + delay_s, name))
+    def _doom(self, name: str, delay_s: float, epoch: int) -> None:
+        if (name, epoch) not in self._doomed_names:
+            self._doomed_names.add((name, epoch))
+            heapq.heappush(self._doomed, _Doomed(_now() + delay_s, name, epoch))
         self._has_doomed.set()
 
     async def delete(self) -> NoReturn:
@@ -203,13 +269,18 @@ class ObjectCollector:
         failures = 0
         while True:
             self._has_doomed.clear()
-            due: list[str] = []
+            due: list[_Doomed] = []
             while self._doomed and self._doomed[0].at <= _now() and len(due) < _DELETES_PER_ROUND:
-                due.append(heapq.heappop(self._doomed).name)
+                due.append(heapq.heappop(self._doomed))
             if not due:
                 await _wait(self._has_doomed, self._doomed[0].at if self._doomed else inf)
                 continue
-            errors: list[StoreFailed] = []
+            self._doomed_names.difference_update((one.name, one.epoch) for one in due)
+            errors: list[Exception] = []
+            try:
+                due = await self._permitted(due)
+            except (StoreFailed, ControllerUnavailable) as error:
+                errors.append(error)
             await for_each(due, partial(self._delete, errors), _DELETES_AT_ONCE)
             if errors:
                 self._problems.report(_DELETING, f"unused objects cannot be deleted: {errors[0]}")
@@ -218,12 +289,21 @@ class ObjectCollector:
                 failures = 0
                 self._problems.clear(_DELETING)
 
-    async def _delete(self, errors: list[StoreFailed], name: str) -> None:
-        self._doomed_names.discard(name)
+    async def _permitted(self, due: list[_Doomed]) -> list[_Doomed]:
+        """Leaves out what was found under an ownership that has ended since."""
+        epochs = [_ABANDONED]
+        if any(one.epoch != _ABANDONED for one in due):
+            with suppress(NotOwner):
+                await self._ownership.require()
+                epochs.append(self._ownership.epoch)
+        return [one for one in due if one.epoch in epochs]
+
+    async def _delete(self, errors: list[Exception], doomed: _Doomed) -> None:
+        _, name, epoch = doomed
         local = self._replicas.get(names.group_of(name) or 0)
         if local is not None and local.store.remote is not None and local.store.remote.held:
             # The capture of a backup or a mirror may still read it.
-            self._doom(name, GRACE_S)
+            self._doom(name, GRACE_S, epoch)
             return
         if not errors:
             try:
@@ -231,9 +311,39 @@ class ObjectCollector:
             except StoreFailed as error:
                 errors.append(error)
             else:
-                self.deleted_objects += 1
+                if names.upload_of(name):
+                    self.deleted_objects += 1
                 return
-        self._doom(name, 0.0)
+        self._doom(name, 0.0, epoch)
+
+
+def _plan(
+    files: Iterable[str], unused: Iterable[str], epoch: int, now_ms: int, grace_ms: int
+) -> Steps[_Disposal]:
+    """A former owner's tombstone does not count, since this one may have needed the object."""
+    plan = _Disposal()
+    unmarked = dict.fromkeys(unused)
+    for count, name in enumerate(files, 1):
+        if count % _NAMES_PER_STEP == 0:
+            yield STEP_US
+        if (tombstone := names.tombstone_of(name)) is None:
+            continue
+        left_ms = tombstone.since_ms + grace_ms - now_ms
+        is_from_wrong_clock = left_ms > 2 * grace_ms + _CLOCK_ERROR_MS
+        if tombstone.epoch != epoch or tombstone.target not in unmarked or is_from_wrong_clock:
+            plan.expired.append(name)
+            continue
+        del unmarked[tombstone.target]
+        if left_ms > 0:
+            plan.wait_ms = min(plan.wait_ms, left_ms)
+        else:
+            plan.expired += [tombstone.target, name]
+    if not grace_ms:
+        plan.expired += unmarked
+    elif unmarked:
+        plan.unmarked = list(unmarked)
+        plan.wait_ms = min(plan.wait_ms, grace_ms)
+    return plan
 
 
 def unused_objects(led: LedPartition, files: Collection[str]) -> Steps[tuple[list[str], list[str]]]:
@@ -243,8 +353,8 @@ def unused_objects(led: LedPartition, files: Collection[str]) -> Steps[tuple[lis
     state alone. An Offload of an earlier term has been applied here or can never commit, and one
     that ends at or below the boundary is refused.
 
-    The second list has the objects that name a later term and have no descriptor. They belong to a
-    later leader, or else to a log that a salvage or a forced recovery has abandoned.
+    The second list has the objects without a descriptor that name a later term, or records beyond
+    the end of the partition. They belong to a later leader, or to another state of the cluster.
     """
     led.require_current()
     store = led.local.store
@@ -258,10 +368,10 @@ def unused_objects(led: LedPartition, files: Collection[str]) -> Steps[tuple[lis
     for count, name in enumerate(files, 1):
         if name not in used and (upload := names.upload_of(name)):
             is_decided = upload.term == led.term and upload.next_offset <= boundary
-            if is_decided or upload.term < led.term:
-                unused.append(name)
-            elif upload.term > led.term:
+            if upload.term > led.term or upload.next_offset > store.machine.next_offset:
                 foreign.append(name)
+            elif is_decided or upload.term < led.term:
+                unused.append(name)
         if count % _NAMES_PER_STEP == 0:
             yield STEP_US
     return unused, foreign

@@ -1,11 +1,13 @@
 """Names the objects of a cluster in the remote store. No name holds text of a user.
 
 Everything lies below the cluster's public id, which a restored cluster and a mirror do not share.
+The files that describe the cluster itself are all named `marker`.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from cluster.interfaces import shown
@@ -13,6 +15,24 @@ from cluster.interfaces import shown
 # A shared folder keeps an unfinished upload under the object's name and a suffix.
 _SEGMENT = re.compile(r"[^/]+/[0-9]+/[0-9]{20}-([0-9]{20})-([0-9]+)-[0-9a-f]{16}(\.part-\w+)?")
 _FOLDER = re.compile(r"[^/]+/([1-9][0-9]{0,19})/")
+_CLAIM = re.compile(r"[^/]+/owner/claim-([0-9]{1,18})-([0-9]{1,18})-([0-9a-f]{16})/marker")
+_TOMBSTONE = re.compile(r"([^/]+/[0-9]+/)unused-([0-9]{1,18})-([0-9]{1,18})-([^/]+)")
+
+
+class Claim(NamedTuple):
+    """Marks one state of the cluster that owns the folder."""
+
+    epoch: int
+    serial: int
+    token: int
+
+
+class Tombstone(NamedTuple):
+    """Records since when the owner of an epoch has not needed the object `target`."""
+
+    target: str
+    epoch: int
+    since_ms: int
 
 
 class Upload(NamedTuple):
@@ -29,6 +49,38 @@ def cluster_folder(cluster_id: str) -> str:
 
 def marker_name(cluster_id: str) -> str:
     return f"{cluster_folder(cluster_id)}marker"
+
+
+def probe_name(cluster_id: str, node_id: int) -> str:
+    return f"{cluster_folder(cluster_id)}probes/{node_id}/marker"
+
+
+def claims_folder(cluster_id: str) -> str:
+    return f"{cluster_folder(cluster_id)}owner/"
+
+
+def claim_name(cluster_id: str, claim: Claim) -> str:
+    epoch, serial, token = claim
+    return f"{claims_folder(cluster_id)}claim-{epoch}-{serial}-{token:016x}/marker"
+
+
+def claims_in(names: Iterable[str]) -> dict[str, Claim]:
+    matches = filter(None, map(_CLAIM.fullmatch, names))
+    return {one[0]: Claim(int(one[1]), int(one[2]), int(one[3], 16)) for one in matches}
+
+
+def dispute_name(cluster_id: str, epoch: int) -> str:
+    return f"{claims_folder(cluster_id)}dispute-{epoch}/marker"
+
+
+def tombstone_name(tombstone: Tombstone) -> str:
+    folder, _, target = tombstone.target.rpartition("/")
+    return f"{folder}/unused-{tombstone.epoch}-{tombstone.since_ms}-{target}"
+
+
+def tombstone_of(name: str) -> Tombstone | None:
+    match = _TOMBSTONE.fullmatch(name)
+    return Tombstone(match[1] + match[4], int(match[2]), int(match[3])) if match else None
 
 
 def group_folder(cluster_id: str, group_id: int) -> str:

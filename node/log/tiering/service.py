@@ -9,7 +9,7 @@ from math import inf
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster.api import Changes, Cluster, peer_method
+from cluster.api import Changes, Cluster, ControllerUnavailable, PeerError, peer_method
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.interfaces import CorruptRow, StorageError
 from cluster.tasks import TaskGroup
@@ -21,6 +21,7 @@ from node.log.tiering.agreement import NO_STORE, StoreAgreement
 from node.log.tiering.collector import ObjectCollector
 from node.log.tiering.health import DamagedObjects, StoreProblems, retry_pause_s
 from node.log.tiering.led import LedPartition, LocalLimits, local_limits
+from node.log.tiering.ownership import NotOwner, StoreOwnership
 from node.log.tiering.status import KEEPS_ALL_RECORDS, TieringStatus
 from node.log.tiering.uploader import Uploader
 from node.store.metadata.catalog import TopicCatalog
@@ -32,13 +33,16 @@ from node.store.tiering.cache import RemoteCache
 from node.store.tiering.errors import RemoteDamaged, RemoteFailure
 from node.store.tiering.remote import RemoteStore
 from node.store.tiering.segment import PieceRef
-from quorumq.v1.admin_pb2 import NodeInfo
+from quorumq.v1.admin_pb2 import NodeInfo, OwnRemoteStoreRequest, OwnRemoteStoreResponse
 
 REPORT = peer_method("tiering.report", Empty, NodeInfo)  # It fills the fields about the store.
+TAKE_OWNERSHIP = peer_method("tiering.take", OwnRemoteStoreRequest, OwnRemoteStoreResponse)
+CHECK_OWNERSHIP = peer_method("tiering.check", Empty, Empty)
 RECHECK_DAMAGE_S = 60.0
 _RECHECKED_PIECES_MAX = _REPORTED_OBJECTS_MAX = 16
 _PARTITIONS_PER_YIELD = 64
 _READING = "reading"
+_OWNING = "owning"
 
 
 class _Watch:
@@ -72,6 +76,8 @@ class TieringService:
         damaged: Callable[[LocalReplica, StorageError], None],
         repair: Callable[[LocalReplica, StorageError], Awaitable[bool]],
         interval_ms: int,
+        grace_ms: int,
+        fingerprint: str,
     ) -> None:
         self._cluster = cluster
         self._catalog = catalog
@@ -81,30 +87,56 @@ class TieringService:
         self._cache = cache
         self._interval_s = interval_ms / 1000
         self._duties = KeyedTasks(tasks, "tiering")
-        self._agreement = agreement = StoreAgreement(cluster, catalog, store)
-        self._problems = problems = StoreProblems()
+        self._agreement = StoreAgreement(cluster, catalog, store)
+        self._problems = StoreProblems()
         self._damaged = DamagedObjects(catalog, replicas)
         self._led: dict[int, _Watch] = {}  # by group
         self._tiered: list[_Watch] = []  # those with a local retention or with remote records
         self._surveyed: tuple[int, ...] = ()
         self._has_store = store is not None
         cluster.calls.serve(REPORT, self._report)
-        if store is None:
-            return
+        self._resumptions = 0
+        cluster.calls.serve(TAKE_OWNERSHIP, self._take_ownership)
+        if store is not None:
+            self._ownership = StoreOwnership(
+                cluster, catalog, store, self._agreement, fingerprint=fingerprint, grace_ms=grace_ms
+            )
+            self._use_store(store, damaged, repair, grace_ms)
+
+    def _use_store(
+        self,
+        store: RemoteStore,
+        damaged: Callable[[LocalReplica, StorageError], None],
+        repair: Callable[[LocalReplica, StorageError], Awaitable[bool]],
+        grace_ms: int,
+    ) -> None:
+        cluster, agreement, problems = self._cluster, self._agreement, self._problems
         self._collector = collector = ObjectCollector(
-            cluster, catalog, replicas, store, agreement, problems, led=self._find, damaged=damaged
+            cluster,
+            self._catalog,
+            self._replicas,
+            store,
+            agreement,
+            self._ownership,
+            problems,
+            grace_ms=grace_ms,
+            led=self._find,
+            damaged=damaged,
         )
         self._uploader = Uploader(
             cluster,
             store,
             agreement,
+            self._ownership,
             collector,
             problems,
             is_tiered=self._is_tiered,
             repair=repair,
             interval_s=self._interval_s,
         )
-        cache.on_fetch, cache.check_store = self._fetched, agreement.check_own
+        self._cache.on_fetch = self._fetched
+        self._cache.check_store = agreement.check_own
+        cluster.calls.serve(CHECK_OWNERSHIP, self._check_ownership)
         cluster.on_change(self._catalog_changed)
         cluster.watch_leaders(self._leader_changed)
 
@@ -124,6 +156,7 @@ class TieringService:
         return TieringStatus(
             has_store=True,
             problem=self._problems.oldest,
+            ownership_problem=self._ownership.refusal,
             damaged_objects=tuple(self._damaged.names()),
             offloaded_objects=self._uploader.offloaded_objects,
             offloaded_bytes=self._uploader.offloaded_bytes,
@@ -140,8 +173,49 @@ class TieringService:
         return NodeInfo(
             has_remote_store=status.has_store,
             remote_store_problem=status.problem,
+            remote_ownership_problem=status.ownership_problem,
             damaged_remote_objects=status.damaged_objects[:_REPORTED_OBJECTS_MAX],
         )
+
+    # --- ownership -------------------------------------------------------------------------------
+
+    async def _take_ownership(self, _request: OwnRemoteStoreRequest) -> OwnRemoteStoreResponse:
+        if not self._has_store:
+            raise PeerError("REFUSED", NO_STORE)
+        try:
+            return OwnRemoteStoreResponse(changed=await self._ownership.take())
+        except (NotOwner, StoreFailed, ControllerUnavailable) as error:
+            raise PeerError(
+                "REFUSED", f"the store has not become this cluster's: {error}"
+            ) from error
+
+    async def _check_ownership(self, _request: Empty) -> Empty:
+        with suppress(NotOwner, StoreFailed, ControllerUnavailable):
+            await self._ownership.require()
+        return Empty()
+
+    def _follow_ownership(self) -> None:
+        ownership = self._ownership
+        if ownership.has_work:
+            self._duties.start(_OWNING, self._maintain_ownership)
+        if self._resumptions != ownership.resumptions:
+            self._resumptions = ownership.resumptions
+            self._collector.request_sweep(CONTROLLER_GROUP_ID)
+            for group_id, watch in self._led.items():
+                watch.applied_index = 0
+                self._collector.request_sweep(group_id)
+
+    async def _maintain_ownership(self) -> None:
+        failures = 0
+        while self._ownership.has_work:
+            try:
+                await self._ownership.maintain()
+            except (StoreFailed, ControllerUnavailable) as error:
+                if isinstance(error, StoreFailed):
+                    self._problems.report(_OWNING, f"the store's owner is not confirmed: {error}")
+                failures += 1
+                await asyncio.sleep(retry_pause_s(failures))
+        self._problems.clear(_OWNING)
 
     # --- partitions ------------------------------------------------------------------------------
 
@@ -149,11 +223,12 @@ class TieringService:
         was_in_use: bool | None = None
         async for _ in every(self._interval_s, at_once=True):
             await self._survey()
-            if not self._has_store:
+            if not self._has_store or not self._catalog.cluster_id:  # All names begin with the id.
                 continue
             if was_in_use != self._agreement.is_in_use:
                 was_in_use = self._agreement.is_in_use
                 self._duties.start(_READING, self._check_store)
+            self._follow_ownership()
             async for watch in PacedItems(self._tiered, _PARTITIONS_PER_YIELD):
                 if watch.led.is_current:
                     self._look_at(watch)
@@ -216,6 +291,7 @@ class TieringService:
 
     def _leader_changed(self, group_id: int) -> None:
         if group_id == CONTROLLER_GROUP_ID:
+            self._ownership.controller_changed()
             self._collector.request_sweep(group_id)
 
     # --- reads -----------------------------------------------------------------------------------

@@ -14,6 +14,7 @@ class TieringStatus:
 
     has_store: bool = False
     problem: str = ""
+    ownership_problem: str = ""  # why the cluster does not own the store
     damaged_objects: tuple[str, ...] = ()
     offloaded_objects: int = 0
     offloaded_bytes: int = 0

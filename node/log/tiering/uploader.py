@@ -14,6 +14,7 @@ from functools import partial
 from cluster import features
 from cluster.api import (
     Cluster,
+    ControllerUnavailable,
     ProposalLost,
     ProposalOutcomeUnknown,
     RaftRefused,
@@ -26,11 +27,12 @@ from cluster.tasks import TaskGroup
 from node.base.background.timing import RETRY_S, SLOW_RETRY_S, poll_until, retry
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
-from node.log.tiering.agreement import StoreAgreement
+from node.log.tiering.agreement import WRITE_PAUSE_S, StoreAgreement
 from node.log.tiering.collector import ObjectCollector
 from node.log.tiering.health import StoreProblems, retry_pause_s
 from node.log.tiering.led import LedPartition
 from node.log.tiering.names import Upload, group_folder, segment_name
+from node.log.tiering.ownership import NotOwner, StoreOwnership
 from node.partition.commands import UNSTAMPED, Offload, RemoteSegment
 from node.partition.mirrors.table import Role
 from node.store.metadata.partition_router import propose
@@ -42,7 +44,7 @@ from node.store.tiering.remote import RemoteStore
 
 SEGMENTS_IN_MEMORY_MAX = 3  # per node
 _UNCOMMITTED_SEGMENTS_MAX = 4  # per partition
-_PUT_RETRY_S = 2.0  # For so long a put is repeated, which is cheaper than building it again.
+_PUT_RETRY_S = 2.5  # For so long a put is repeated, which is cheaper than building it again.
 _BULK_BYTES = 1 << 20  # A partition that uploads less at a time waits for the next interval.
 _HARMLESS_FAILURES_MAX = 5  # Trims and elections also make attempts fail.
 _NOT_PROPOSED = (RaftRefused, ProposalLost, ProposalOutcomeUnknown, RequestRefused)
@@ -72,6 +74,7 @@ class Uploader:
         cluster: Cluster,
         store: RemoteStore,
         agreement: StoreAgreement,
+        ownership: StoreOwnership,
         collector: ObjectCollector,
         problems: StoreProblems,
         *,
@@ -83,6 +86,7 @@ class Uploader:
         self._cluster = cluster
         self._store = store
         self._agreement = agreement
+        self._ownership = ownership
         self._collector = collector
         self._problems = problems
         self._is_tiered = is_tiered
@@ -92,7 +96,7 @@ class Uploader:
 
     def has_work(self, led: LedPartition) -> bool:
         try:
-            return self._draft(led) is not None
+            return not self._ownership.refusal and self._draft(led) is not None
         except CorruptRow:
             return True  # `run` has it repaired.
 
@@ -133,9 +137,12 @@ class Uploader:
             transfer.total_bytes = transfer.done_bytes + led.excess_bytes()
             if has_failed or not self._agreement.is_in_use:
                 await self._prepare(led)
+            await self._ownership.require_recent()
             await self._upload_backlog(led, transfer)
-        except StoreFailed as error:
+        except (StoreFailed, ControllerUnavailable) as error:
             return str(error)
+        except NotOwner:
+            return ""
         except (CorruptEntry, CorruptRow) as error:
             is_repaired = not led.is_current or await self._repair(led.local, error)
             return "" if is_repaired else f"group {led.local.group_id}: {error}"
@@ -148,6 +155,7 @@ class Uploader:
         async with self._memory:
             led.require_current()
             try:
+                await self._ownership.require_recent()
                 await self._agreement.prepare(led.local.raft)
             except StoreFailed:
                 await asyncio.sleep(SLOW_RETRY_S / 4)
@@ -223,6 +231,7 @@ class Uploader:
         try:
             await self._put(outgoing)
             await self._agreement.confirm(led.local.raft, segment.name)
+            await self._ownership.note_use()
             if earlier:
                 await asyncio.wait(earlier)
                 earlier.pop().result()
@@ -236,6 +245,7 @@ class Uploader:
             if not may_commit:
                 self._collector.abandon(segment.name)
         self._problems.clear(led)
+        self._ownership.note_change()
         self.offloaded_objects += 1
         self.offloaded_bytes += segment.object_bytes
         led.offloaded_bytes += segment.object_bytes
@@ -243,7 +253,7 @@ class Uploader:
     async def _put(self, outgoing: _Outgoing) -> None:
         assert outgoing.data is not None
         put = partial(self._store.put, outgoing.segment.name, outgoing.data)
-        await retry(put, Deadline(_PUT_RETRY_S), on=StoreFailed, pause_s=_PUT_RETRY_S / 4)
+        await retry(put, Deadline(_PUT_RETRY_S), on=StoreFailed, pause_s=WRITE_PAUSE_S)
         self._release(outgoing)
 
     async def _propose(self, led: LedPartition, segment: RemoteSegment) -> None:

@@ -17,6 +17,11 @@ def tiering_metrics(status: TieringStatus) -> Iterator[Metric]:
         status.is_failing,
     )
     yield gauge(
+        "remote_store_unowned",
+        "1 while this node finds that its cluster does not own the remote store, else 0.",
+        bool(status.ownership_problem),
+    )
+    yield gauge(
         "remote_damaged_objects",
         "Objects with live records that this node has found missing or damaged.",
         len(status.damaged_objects),

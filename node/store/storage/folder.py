@@ -43,6 +43,7 @@ from node.base.startup import (
     NoDiskRoom,
     WrongDataFolder,
 )
+from node.base.system_calls import birth_time_ns
 from node.store.storage import data_key
 from node.store.storage.data_key import DataKey
 from node.store.storage.durability import has_legacy_layout, sync_directory
@@ -175,6 +176,12 @@ class DataFolder:
     @property
     def former_cluster_id(self) -> str | None:
         return self._identity.former_cluster_id
+
+    def fingerprint(self) -> str:
+        """Returns a value that a copy of the files does not share. Renaming the folder, changing
+        its owner and mounting its disk elsewhere keep it."""
+        engine = self.path / ENGINE
+        return str(birth_time_ns(engine) or engine.stat().st_ino)
 
     def bind_cluster(self, cluster_id: str) -> None:
         """Durably assigns the folder to a cluster. Raises WrongDataFolder if the folder, or data

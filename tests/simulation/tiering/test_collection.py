@@ -9,6 +9,7 @@ from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.base.work.steps import completed
 from node.log.tiering import collector, names
 from node.log.tiering.led import LedPartition
+from node.store.objects.store import StoredFile
 from node.store.storage import keys
 from quorumq import QuorumqError
 from tests.integration.backups import values
@@ -88,6 +89,8 @@ def test_a_put_that_arrives_after_its_topic_is_gone_is_collected(crashes):
         put, late = scene.store.put, {}
 
         async def never_answered(name, data):
+            if not names.upload_of(name):
+                return await put(name, data)
             late[name] = data
             await asyncio.Event().wait()
 
@@ -127,7 +130,7 @@ def test_a_leader_spares_what_may_still_commit():
 
 
 @pytest.mark.parametrize("is_cut_off", [True, False])
-def test_only_a_confirmed_leader_deletes_objects_of_later_terms(is_cut_off):
+def test_only_a_confirmed_leader_reports_objects_of_later_terms(is_cut_off):
     """For a leader that is cut off, the object may be its successor's."""
 
     async def scenario(scene):
@@ -139,11 +142,13 @@ def test_only_a_confirmed_leader_deletes_objects_of_later_terms(is_cut_off):
         files = scene.store.files
 
         async def listed_once(folder):
+            if not names.group_of(folder):
+                return await files(folder)
             scene.store.files = files
             found = await files(folder)
             if is_cut_off:
                 scene.cluster.network.isolate(node.node_id, scene.cluster.nodes)
-            return found | {name: None}
+            return found | {name: StoredFile(0, 0.0)}
 
         deleted, delete = [], scene.store.delete
         scene.store.files = listed_once
@@ -151,7 +156,8 @@ def test_only_a_confirmed_leader_deletes_objects_of_later_terms(is_cut_off):
         node.broker.tiering._collector.request_sweep(group_id)
         await asyncio.sleep(15)
         assert scene.store.files == files
-        assert deleted == ([] if is_cut_off else [name])
+        assert name not in deleted
+        assert (name in node.broker.tiering.status().ownership_problem) != is_cut_off
 
     play(scenario)
 
@@ -173,6 +179,8 @@ def test_a_salvage_without_the_catalog_keeps_the_objects_of_unknown_groups():
         assert any("salvaged-" in finding for finding in await node.salvage())
         node.start()
         await scene.led()
+        await scene.reports("does not own")
+        await scene.client.admin.own_remote_store()
         await asyncio.sleep(LATE_S + 10)
         assert scene.stored() == sorted([*used, other])
         topic = f"salvaged-{scene.group_ids[0]}"
@@ -221,6 +229,8 @@ def test_a_forced_recovery_keeps_the_survivors_objects_and_collects_the_others()
         for node_id in lost_ids:
             await admin.remove_node(node_id, force=True)
         await admin.recover_partition("t")
+        await scene.reports("recovered by force")
+        await admin.own_remote_store()
         await scene.until(lambda: scene.stored() == used, "deletes")
         assert await scene.read() == kept
 

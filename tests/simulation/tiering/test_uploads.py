@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
-from node.log.tiering import service, uploader
+from node.log.tiering import names, service, uploader
 from node.log.tiering.status import KEEPS_ALL_RECORDS
 from quorumq import QuorumqError
 from tests.simulation.cluster import SimCluster
@@ -26,7 +26,7 @@ from tests.tiers import tiered
 pytestmark = pytest.mark.longer
 
 
-def test_the_excess_is_offloaded_and_an_idle_node_sends_no_requests():
+def test_the_excess_is_offloaded_and_an_idle_node_sends_no_requests_between_claims():
     async def scenario(scene):
         await scene.create()
         await scene.send(5)
@@ -37,7 +37,7 @@ def test_the_excess_is_offloaded_and_an_idle_node_sends_no_requests():
         assert scene.newest()[0].local_bytes() > LOCAL_BYTES / 2
         assert scene.stored() == scene.used() != []
         assert await scene.read() == scene.sent
-        await asyncio.sleep(LATE_S + 15)
+        await asyncio.sleep(LATE_S + 30)
         before = scene.store.requests.copy()
         await asyncio.sleep(3 * LATE_S)
         assert scene.store.requests == before
@@ -86,7 +86,7 @@ def test_an_upload_that_outlasts_tiering_does_not_keep_a_topic_from_being_compac
         put, is_held, may_end = scene.store.put, asyncio.Event(), asyncio.Event()
 
         async def slow(name, data):
-            if name.count("/") > 1:
+            if names.upload_of(name):
                 is_held.set()
                 await may_end.wait()
             await put(name, data)
@@ -126,7 +126,7 @@ def test_partitions_take_turns_with_a_bounded_number_of_uploads():
 
         async def counted(name, data):
             pending.append(name)
-            peaks.append(len(pending))
+            peaks.append(sum(1 for one in pending if names.upload_of(one)))
             await put(name, data)
             pending.remove(name)
 

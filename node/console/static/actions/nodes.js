@@ -45,6 +45,18 @@ export function limitTransfers({ transfer_bytes_per_s }) {
   });
 }
 
+export function ownRemoteStore() {
+  openForm({
+    title: "Own the remote store",
+    explanation:
+      "Do this only if this cluster replaces all other copies of it. After the grace period, it deletes the objects that only they need.",
+    confirmName: "remote store",
+    submit: "Take ownership",
+    danger: true,
+    run: () => admin("OwnRemoteStore", {}).then(() => "The cluster owns the remote store."),
+  });
+}
+
 /** @param {number} node_id */
 export function resumeNode(node_id) {
   openForm({

@@ -40,6 +40,7 @@ export function problemsOf(samples, cluster, operations, mirrors) {
   const sample = latest(samples);
   return [
     ...(cluster ? clusterProblems(cluster, sample) : []),
+    ...(cluster ? ownershipProblems(cluster) : []),
     ...replicationProblems(sample),
     ...sample.topics.flatMap((topic) => [
       ...transactionProblems(topic),
@@ -200,6 +201,16 @@ export function* nodeProblems(node, sample) {
       title,
       "Delays and expiry depend on it. Check its time synchronization.",
     );
+  }
+}
+
+/** @param {Api.GetClusterResponse} cluster */
+function* ownershipProblems({ nodes }) {
+  const node = nodes.find((it) => it.remote_ownership_problem);
+  if (node) {
+    const problem = leadingTo("View node", href(["nodes", node.node_id]));
+    const advice = `It offloads and deletes nothing, because ${node.remote_ownership_problem}.`;
+    yield problem("critical", "The cluster does not own its remote store", advice);
   }
 }
 

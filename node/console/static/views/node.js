@@ -1,4 +1,4 @@
-import { drainNode, removeNode, resumeNode } from "../actions/nodes.js";
+import { drainNode, ownRemoteStore, removeNode, resumeNode } from "../actions/nodes.js";
 import { clusterCharts } from "../components/cluster-charts.js";
 import { overTime } from "../components/history.js";
 import { badge, button, card, link, Page, tiles } from "../components/page.js";
@@ -41,6 +41,9 @@ export function NodeView({ id }) {
       : button("Drain", () => drainNode(id), { allowed }),
     button("Remove", () => removeNode(id), { kind: "destructive", allowed }),
   ];
+  if (node.remote_ownership_problem) {
+    actions.unshift(button("Own the remote store", ownRemoteStore, { allowed }));
+  }
   const badges = [
     nodeStatus(node, sample),
     query.data?.controller?.node_id === id && badge("info", "Controller"),

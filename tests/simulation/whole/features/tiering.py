@@ -43,6 +43,7 @@ def prepare(world, random):
     cluster.options = replace(
         cluster.options,
         remote_cache_bytes=random.choice([1, 5_000, 1 << 20]),
+        remote_grace_ms=random.choice([0, 4_000]),
         retention_interval_ms=random.choice([200, 1_000]),
     )
     objects = RemoteObjects(world)

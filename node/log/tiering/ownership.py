@@ -1,0 +1,378 @@
+"""Decides whether this cluster owns its folder in the remote store, and so may write and delete.
+
+A copy of the data directories has the cluster's id and catalog, so the evidence lies elsewhere:
+
+- The catalog lists the *fingerprints* of the owner's directories, which a copy of files changes.
+- The owner keeps adding *claims* to the store, each of which it first commits to the catalog. A
+  disk snapshot has the same fingerprints, but finds claims that its catalog lacks.
+
+Every claim has a new name, so the store needs no conditional writes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from math import inf
+
+from google.protobuf.empty_pb2 import Empty
+
+from cluster import features
+from cluster.api import Cluster, peer_method
+from cluster.controller.commands import CatalogReason, CatalogRefused
+from cluster.controller.model import CONTROLLER_GROUP_ID
+from node.base.rpc.fan_out import ask_each
+from node.log.tiering import names
+from node.log.tiering.agreement import StoreAgreement
+from node.log.tiering.names import Claim
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.objects.commands import PutObject
+from node.store.metadata.objects.model import NODE_KIND, REMOTE_STORE_NOTE, StoredObject
+from node.store.objects.store import StoredFile, StoreFailed
+from node.store.tiering.remote import UPLOAD_TIMEOUT_S, RemoteStore
+from node.v1.objects_pb2 import DataDirectory, RemoteOwner
+
+logger = logging.getLogger(__name__)
+
+RENEW_IDLE_S = 600.0
+RENEW_BUSY_S = 30.0
+RECHECK_S = 30.0
+# The first sweeps of a restored cluster can find later objects before it would write a claim.
+_FIRST_RENEWAL_S = 8.0
+_TRUSTED_S = 5.0  # For so long, uploads rely on the last check.
+_TOKENS_KEPT = 16
+_PEER_TIMEOUT_S = 2.0
+_CLAIM = b"This file tells the owner of the folder from copies of its data directories.\n"
+_DIRECTORY = peer_method("tiering.directory", Empty, DataDirectory)
+
+COPIED = "its data directories were copied, restored or salvaged"
+RECOVERED = "its controller was recovered by force"
+SUPERSEDED = "the store was used by a later state or by another copy of this cluster"
+DISPUTED = "two copies of this cluster have been running at the same time"
+
+
+class NotOwner(Exception):
+    """This cluster must leave the store as it is. The message gives the reason."""
+
+
+class StoreOwnership:
+    """Its coroutines raise NotOwner, StoreFailed or ControllerUnavailable.
+
+    `refusal` is the reason for which the last check denied ownership, or an empty string.
+    `resumptions` counts how often the cluster has become the owner again.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        catalog: TopicCatalog,
+        store: RemoteStore,
+        agreement: StoreAgreement,
+        *,
+        fingerprint: str,
+        grace_ms: int,
+    ) -> None:
+        self.refusal = ""
+        self.resumptions = 0
+        self._cluster = cluster
+        self._catalog = catalog
+        self._store = store
+        self._agreement = agreement
+        self._fingerprint = fingerprint
+        # An idle owner must notice a running snapshot before that can delete anything.
+        self._idle_s = min(RENEW_IDLE_S, grace_ms / 3000 or inf)
+        self._checking = asyncio.Lock()
+        self._checked_at = -inf
+        self._checked_facts: tuple[object, ...] = ()
+        self._owned_epoch: int | None = None  # in which this process has been the owner
+        self._changed_revision: int | None = None  # of the note, at this node's last write
+        self._renew_at = inf
+        cluster.calls.serve(_DIRECTORY, self._own_directory)
+
+    @property
+    def epoch(self) -> int:
+        """How often an operator has given ownership."""
+        return self._state().epoch
+
+    # --- checking --------------------------------------------------------------------------------
+
+    async def require(self) -> None:
+        """Precedes deletions. It asks the controller and the store."""
+        async with self._checking:
+            await self._cluster.controller.refresh()
+            await self._check()
+
+    async def require_recent(self) -> None:
+        """Precedes uploads, which go on while the controller has no leader."""
+        async with self._checking:
+            if self.refusal or self._is_outdated(_TRUSTED_S):
+                await self._check()
+
+    async def require_no_later(self, unexplained: dict[str, StoredFile]) -> None:
+        """Takes objects that this cluster's history cannot have written. They end its ownership,
+        unless they were stored or on their way when an operator gave it."""
+        for name, file in unexplained.items():
+            state = self._state()
+            if not state.epoch or file.modified_at_s > state.taken_at_s + UPLOAD_TIMEOUT_S:
+                await self._note_later(name, state.epoch)
+                await self.require()
+
+    async def _note_later(self, name: str, epoch: int) -> None:
+        def change(state: RemoteOwner) -> None:
+            if state.epoch == epoch and not state.later_object:
+                state.later_object = name
+
+        await self._update(change)
+
+    async def _check(self) -> None:
+        if not self._cluster.controller.has_refreshed:
+            await self._cluster.controller.refresh()
+        facts = self._facts()
+        refusal = await self._find_refusal()
+        if refusal and refusal != self.refusal:
+            logger.error("this cluster does not own its remote store: %s", refusal)
+        if not refusal and (self.refusal or self._owned_epoch not in (None, self.epoch)):
+            self.resumptions += 1
+        self.refusal = refusal
+        self._checked_at = _now()
+        self._checked_facts = facts
+        if refusal:
+            raise NotOwner(refusal)
+        if self._agreement.is_in_use:
+            self._owned_epoch = self.epoch
+
+    async def _find_refusal(self) -> str:
+        if later := self._state().later_object:
+            return f"the object {later} is from a later state of this cluster"
+        refusal = RECOVERED if self._is_recovered() else await self._check_directories()
+        if refusal and (self._agreement.is_in_use or await self._has_partition_folders()):
+            return refusal
+        return await self._check_claims()
+
+    def _is_outdated(self, age_s: float) -> bool:
+        return self._checked_facts != self._facts() or _now() > self._checked_at + age_s
+
+    def _facts(self) -> tuple[object, ...]:
+        """Returns what a check depends on in the catalog, apart from the claims."""
+        state = self._state()
+        own = state.directories.get(self._cluster.node_id)
+        is_in_use = self._agreement.is_in_use
+        return (
+            is_in_use,
+            self._is_enabled,
+            self._is_recovered(),
+            state.epoch,
+            state.later_object,
+            own,
+        )
+
+    def _is_recovered(self) -> bool:
+        """The nodes that were named as lost may be the live cluster."""
+        note = self._note()
+        accepted_ms = max(note.created_at_ms if note else 0, self._state().recovered_at_ms)
+        return self._recovered_at_ms() > accepted_ms
+
+    def _recovered_at_ms(self) -> int:
+        group = self._catalog.group(CONTROLLER_GROUP_ID)
+        return group.recovered_at_ms if group else 0
+
+    async def _has_partition_folders(self) -> bool:
+        """A salvage may have lost the catalog's note of the first upload."""
+        folders = await self._store.folders(names.cluster_folder(self._catalog.cluster_id))
+        return any(map(names.group_of, folders))
+
+    # --- directories -----------------------------------------------------------------------------
+
+    async def _check_directories(self) -> str:
+        """One listed directory among the members vouches for all, so nodes can be replaced."""
+        listed = self._state().directories
+        own = await self._own_directory(Empty())
+        may_list = self._is_enabled and self._agreement.is_in_use
+        if listed.get(self._cluster.node_id) == own or not (may_list or own.is_salvaged):
+            return ""
+        found = await self._ask_directories()
+        if listed:
+            is_original = any(listed.get(node_id) == one for node_id, one in found.items())
+        else:  # An older release has begun to use the store.
+            is_original = any(not one.is_salvaged for one in found.values())
+        if is_original and may_list:
+            await self._update(lambda state: self._list_directories(state, found))
+        return "" if is_original else COPIED
+
+    async def _own_directory(self, _request: Empty) -> DataDirectory:
+        is_salvaged = self._cluster.host.salvage_marks.below > 0
+        return DataDirectory(fingerprint=self._fingerprint, is_salvaged=is_salvaged)
+
+    async def _ask_directories(self) -> dict[int, DataDirectory]:
+        async def ask(node_id: int) -> tuple[int, DataDirectory | None]:
+            calls = self._cluster.calls
+            return node_id, await calls.try_ask(node_id, _DIRECTORY, Empty(), _PEER_TIMEOUT_S)
+
+        answers = await ask_each([member.node_id for member in self._catalog.members()], ask)
+        return {node_id: one for node_id, one in answers if one is not None}
+
+    def _list_directories(self, state: RemoteOwner, found: dict[int, DataDirectory]) -> None:
+        for node_id in [one for one in state.directories if self._catalog.member(one) is None]:
+            del state.directories[node_id]
+        for node_id, directory in found.items():
+            state.directories[node_id].CopyFrom(directory)
+
+    async def note_use(self) -> None:
+        """Precedes every Offload. The first one makes this cluster the owner."""
+        if self._agreement.is_in_use:
+            await self.require_recent()
+            return
+        found = await self._ask_directories() if self._is_enabled else {}
+        await self._update(lambda state: self._list_directories(state, found))
+
+    # --- claims ----------------------------------------------------------------------------------
+
+    async def _check_claims(self) -> str:
+        files = await self._list_claims()
+        if not self._refusal_in(files):
+            return ""
+        await self._cluster.controller.refresh()  # Another node may just have added a claim.
+        refusal = self._refusal_in(files)
+        is_taken = any(claim.epoch > self.epoch for claim in names.claims_in(files).values())
+        if refusal == SUPERSEDED and self._owned_epoch == self.epoch and not is_taken:
+            # Nothing tells which of the two is the original, so the other one must stop too.
+            await self._store.put(names.dispute_name(self._catalog.cluster_id, self.epoch), _CLAIM)
+            return DISPUTED
+        return refusal
+
+    def _refusal_in(self, files: Collection[str]) -> str:
+        state = self._state()
+        if names.dispute_name(self._catalog.cluster_id, state.epoch) in files:
+            return DISPUTED
+        forgotten = state.epoch, state.serial - len(state.tokens)
+        for claim in names.claims_in(files).values():
+            if (claim.epoch, claim.serial) > forgotten and claim.token not in state.tokens:
+                return SUPERSEDED
+        return ""
+
+    async def _list_claims(self) -> dict[str, StoredFile]:
+        return await self._store.files(names.claims_folder(self._catalog.cluster_id))
+
+    def note_change(self) -> None:
+        """Follows a write to the store. The next claim outdates all snapshots from before it."""
+        if (note := self._note()) is not None:
+            self._changed_revision = note.revision
+
+    def controller_changed(self) -> None:
+        self._renew_at = _now() + _FIRST_RENEWAL_S
+
+    @property
+    def has_work(self) -> bool:
+        return self._is_outdated(RECHECK_S if self.refusal else inf) or self._is_renewal_due()
+
+    async def maintain(self) -> None:
+        """Does what `has_work` announces. It does not raise NotOwner."""
+        with suppress(NotOwner):
+            await self.require()
+            if self._is_renewal_due():
+                await self._renew()
+
+    def _is_renewal_due(self) -> bool:
+        note = self._note()
+        if self.refusal or note is None or not self._is_enabled:
+            return False
+        age_s = abs(self._cluster.time.now_ms() - note.modified_at_ms) / 1000
+        if self._changed_revision == note.revision and age_s >= RENEW_BUSY_S:
+            return True
+        leader = self._cluster.leader_of(CONTROLLER_GROUP_ID)
+        return (
+            leader is not None and leader[0] == self._cluster.node_id and _now() >= self._renew_at
+        )
+
+    async def _renew(self) -> None:
+        await self._agreement.check_own()
+        token = self._new_token()
+
+        def change(state: RemoteOwner) -> None:
+            state.serial += 1
+            state.tokens[:] = [*state.tokens, token][-_TOKENS_KEPT:]
+
+        state = await self._update(change)
+        try:
+            await self._put_claim(Claim(state.epoch, state.serial, token))
+        except StoreFailed:
+            self.note_change()
+            raise
+        self._renew_at = _now() + max(self._idle_s, _FIRST_RENEWAL_S)
+        # The previous claim stays, or a listing that runs meanwhile could miss both.
+        for name, claim in names.claims_in(await self._list_claims()).items():
+            is_old = (claim.epoch, claim.serial) < (state.epoch, state.serial - 1)
+            if is_old and not self._refusal_in([name]):
+                await self._store.delete(name)
+
+    async def take(self) -> bool:
+        """Makes this cluster the owner, and returns False if it already was. The claim comes
+        first here, so that an interruption leaves no owner instead of two."""
+        with suppress(NotOwner):
+            await self.require()
+            return False
+        await self._agreement.check_own()
+        epochs = [claim.epoch for claim in names.claims_in(await self._list_claims()).values()]
+        claim = Claim(max([self.epoch, *epochs]) + 1, 1, self._new_token())
+        name = await self._put_claim(claim)
+        if (stored := (await self._list_claims()).get(name)) is None:
+            raise StoreFailed(f"{self._store.location} does not list {name} after storing it")
+        owner = RemoteOwner(
+            epoch=claim.epoch,
+            serial=claim.serial,
+            tokens=[claim.token],
+            directories=await self._ask_directories(),
+            recovered_at_ms=self._recovered_at_ms(),
+            taken_at_s=stored.modified_at_s,
+        )
+        await self._update(lambda state: state.CopyFrom(owner))
+        await self.require()
+        return True
+
+    async def _put_claim(self, claim: Claim) -> str:
+        name = names.claim_name(self._catalog.cluster_id, claim)
+        await self._store.put(name, _CLAIM)
+        return name
+
+    def _new_token(self) -> int:
+        return self._cluster.platform.random.randrange(2, 1 << 63)
+
+    # --- the catalog's note ----------------------------------------------------------------------
+
+    @property
+    def _is_enabled(self) -> bool:
+        return self._catalog.counters.machine_version >= features.REMOTE_OWNERS
+
+    def _note(self) -> StoredObject | None:
+        return self._catalog.object_by_name(NODE_KIND, REMOTE_STORE_NOTE)
+
+    def _state(self) -> RemoteOwner:
+        note = self._note()
+        return RemoteOwner.FromString(note.value if note else b"")
+
+    async def _update(self, change: Callable[[RemoteOwner], None]) -> RemoteOwner:
+        """Applies `change` again after each lost race, and returns what it has stored."""
+        while True:
+            note = self._note()
+            state = self._state()
+            change(state)
+            if note is not None and state == self._state():
+                return state
+            put = PutObject(
+                kind=NODE_KIND,
+                name=REMOTE_STORE_NOTE,
+                value=state.SerializeToString(deterministic=True),
+                revision=note.revision if note else 0,
+                request_id=self._new_token(),
+            )
+            reply = await self._cluster.controller.propose(put)
+            if not isinstance(reply, CatalogRefused):
+                return state
+            if reply.reason != CatalogReason.STALE:
+                raise StoreFailed(f"the catalog cannot note the store's owner: {reply.message}")
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()
