@@ -7,6 +7,7 @@ import pytest
 from jepsen.clients import mqtt_packets as p
 from node.messaging.mqtt.routing import matching, publishing, subscriptions
 from node.messaging.mqtt.routing.shares import share_name
+from node.store.metadata.routing.filter_index import FilterKind
 from node.store.metadata.topics.names import escape
 from tests.simulation.mqtt.harness import simulate
 
@@ -80,9 +81,12 @@ def test_subscriptions_end_with_an_unsubscribe_or_their_session():
         assert catalog_of(cluster).version == version, "a repeated subscription writes nothing"
         await kept.unsubscribe("a/#")
         await cluster.connect("cleaned")
+        pages = catalog_of(cluster).pages
         await cluster.until(
-            lambda: not list(catalog_of(cluster).pages.scan(b"f", b"h")), "empty index"
+            lambda: all(name[1:2] == FilterKind.OWNER.value for name, _ in pages.scan(b"f", b"h")),
+            "an index without filters",
         )
+        assert catalog_of(cluster).filters.count_sessions(None) == 1
         await kept.publish("a/b", b"unwanted")
         assert await kept.take_within(0.2) == []
 

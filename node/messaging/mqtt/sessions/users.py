@@ -21,6 +21,7 @@ from node.messaging.queues.replicated.declarations import QueueDeclarations
 from node.messaging.queues.replicated.directory import NamedQueue
 from node.messaging.queues.replicated.views import BrokerCall
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.copies import is_live
 from node.store.metadata.listing import scan_queue_keys
 from node.store.metadata.routing.filter_index import OWNER_ATTRIBUTE
 from node.store.metadata.topics.model import namespace_of
@@ -89,7 +90,7 @@ class UserSessions:
         if queue is None or client_id_of(queue) is None:
             return None
         topic = self._catalog.topic_by_id(queue.topic_id)
-        return None if topic is None or self._catalog.is_passive(topic.number) else queue
+        return queue if is_live(self._catalog, topic) else None
 
     async def _belongs_to(self, queue: NamedQueue, user: str) -> bool:
         if OWNER_ATTRIBUTE in queue.attributes:
