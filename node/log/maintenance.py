@@ -17,7 +17,7 @@ from cluster import features
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptRow
 from node.base.background.timing import every
-from node.log.queue_opening import due_opening
+from node.log.queue_opening import accounts_version, due_opening
 from node.partition.commands import Command, MirroredStamp, Promote
 from node.partition.mirrors.table import Role
 from node.store.metadata.catalog import TopicCatalog
@@ -33,9 +33,6 @@ _TRIM_STEPS_MAX, _TRIM_PAUSE_S = 100, 0.01  # per partition and interval
 _EVICTION_SCANS = 16  # So many calls of `due_eviction` cover all producers.
 _HELD_BACK_MS_MIN = 10_000
 _DROP_SCANS = 4  # So many calls of `due_drop` cover all positions.
-# An instance starts with this version. It needs later ones only for features that activate them,
-# and raising it would cost each new queue another entry.
-_INSTANCE_VERSION = features.SHARED_GROUPS
 
 
 @dataclass(slots=True)
@@ -118,10 +115,10 @@ class LeaderMaintenance:
         if (promotion := due_promotion(self._catalog, local)) is not None:
             self._propose(local, promotion)
             return
-        version = self._catalog.counters.machine_version
-        if local.group is not local.raft:
-            version = min(version, _INSTANCE_VERSION)
-        self._propose(local, store.due_machine_version(version))
+        if local.group is local.raft:
+            self._propose(local, store.due_machine_version(self._catalog.counters.machine_version))
+        else:
+            self.upgrade_instance(local.group_id)
         self._propose(local, store.due_configure(settings.machine))
         if self._replicas.is_catalog_current and (opening := due_opening(self._catalog, local)):
             local.moves_back()
@@ -140,6 +137,19 @@ class LeaderMaintenance:
         quiet_ms = store.time_to_expiry_ms() if is_done and not may_trim else 0
         found.quiet_state, found.has_proposed = self._state(local), False
         found.quiet_until = asyncio.get_running_loop().time() + quiet_ms / 1000
+
+    def upgrade_instance(self, group_id: int) -> None:
+        """Starts the accounts of an instance that is led here, before it removes anything.
+
+        Other versions are left to the features that need them, since each would cost an entry.
+        """
+        local = self._replicas.instances.get(group_id)
+        if local is None or local.store.machine.machine_version >= accounts_version(self._catalog):
+            return
+        machine = local.store.machine
+        is_served = local.group.is_leader and not self._catalog.is_passive(local.topic)
+        if is_served and (len(machine.queues) or machine.positions.count):
+            self._propose(local, local.store.due_machine_version(features.ACCOUNTS))
 
     def time_to_work_ms(self, local: LocalReplica) -> float:
         """Proposes what is due in an instance, and returns for how long it may then be unloaded.

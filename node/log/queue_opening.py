@@ -37,8 +37,14 @@ def due_opening(catalog: TopicCatalog, local: LocalReplica) -> OpenQueue | None:
         is_first = start == "earliest" and not machine.queues.changes
         if is_first or (start not in ("offset", "time_ms") and _is_marked(catalog, row)):
             position = machine.first_offset if start == "earliest" else machine.stable_offset
-            return OpenQueue(local.store.stamp(), row.subscription_id, position)
+            stamp, version = local.store.stamp(), accounts_version(catalog)
+            return OpenQueue(stamp, row.subscription_id, position, machine_version=version)
     return None
+
+
+def accounts_version(catalog: TopicCatalog) -> int:
+    """Returns the machine version that accounts need, or 0 while the cluster is below it."""
+    return features.ACCOUNTS if catalog.counters.machine_version >= features.ACCOUNTS else 0
 
 
 def _is_marked(catalog: TopicCatalog, row: Subscription) -> bool:

@@ -45,6 +45,7 @@ def append_batch(machine: Partition, index: int, append: c.Append) -> c.Outcome:
         return reply, ()
     if append.kept is not None:
         machine.compacted.add_gaps(base_offset, machine.next_offset, append.kept)
+        machine.count_unused(machine.next_offset - base_offset - append.kept.bit_count())
     if not machine.transactions.writing:
         machine.stable_offset = machine.next_offset
         if append.grants and not skipped:  # They refer to places in the whole batch.

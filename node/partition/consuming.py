@@ -3,12 +3,25 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 
 from cluster import features
 from node.partition import commands as c
-from node.partition.offset_bits import offsets_of
+from node.partition.accounts.account import Cause
+from node.partition.accounts.balance import (
+    stable_position,
+    start_queue_account,
+    start_stream_account,
+)
+from node.partition.accounts.removals import (
+    QueueRemoval,
+    count_stream_move,
+    note_deletion,
+    removing,
+)
+from node.partition.commands.mirrors import is_mirrors_own
+from node.partition.offset_bits import offsets_of, ranges_of
 from node.partition.partition import Partition
+from node.partition.queues.turn import SettlementOutcome
 from node.partition.queues.turn_applier import TurnApplier
 
 _UNKNOWN_QUEUE = c.CommandRefused(
@@ -34,9 +47,13 @@ def open_queue(machine: Partition, index: int, command: c.OpenQueue) -> c.Reply:
     position = _clamp_position(machine, command.position)
     owner = command.exclusive_session(machine.machine_version)
     limit = c.QUEUES_MAX if machine.machine_version >= features.MANY_QUEUES else c.OLD_QUEUES_MAX
-    return machine.queues.open(
+    reply = machine.queues.open(
         command.subscription_id, position, owner, index=index, count_max=limit
     )
+    queue = machine.queues.get(command.subscription_id)
+    if queue is not None and queue.account is None:
+        start_queue_account(machine, queue)
+    return reply
 
 
 def seek(machine: Partition, command: c.SeekQueue) -> c.Reply:
@@ -44,7 +61,14 @@ def seek(machine: Partition, command: c.SeekQueue) -> c.Reply:
     if queue is None:
         return _UNKNOWN_QUEUE
     position = _clamp_position(machine, command.position)
-    return c.QueueSought(position, queue.seek(position))
+    removal = QueueRemoval(machine, queue)
+    held = machine.mqtt.unsettled_records(queue, position)
+    passed = queue.seek(position)
+    if is_mirrors_own(command):
+        removal.count_consumed()
+    else:
+        removal.count_move(Cause.PURGE if command.is_purge else Cause.SEEK, passed + held)
+    return c.QueueSought(position, passed)
 
 
 def purge(machine: Partition, command: c.PurgeQueue) -> c.Reply:
@@ -53,10 +77,11 @@ def purge(machine: Partition, command: c.PurgeQueue) -> c.Reply:
         return _UNKNOWN_QUEUE
     position = _clamp_position(machine, command.position)
     pending = queue.pending_records(machine.stable_offset)
-    if command.spares_leases and machine.machine_version >= features.DECLARED_QUEUES:
-        queue.purge_ready(position)
-    else:
-        queue.purge(position)
+    with removing(machine, queue, Cause.PURGE):
+        if command.spares_leases and machine.machine_version >= features.DECLARED_QUEUES:
+            queue.purge_ready(position)
+        else:
+            queue.purge(position)
     return c.QueueSought(position, pending - queue.pending_records(machine.stable_offset))
 
 
@@ -75,8 +100,12 @@ def redrive(machine: Partition, command: c.Redrive | c.EndRedrive) -> c.Reply:
         reply = redrives.end(command)
     bits ^= redrives.departed.unsettled(base_offset, bits)
     if bits and machine.machine_version >= features.LEASE_OPTIONS:
+        cause = Cause.PURGE if isinstance(command, c.Redrive) else Cause.REDRIVE
+        offsets, departed = offsets_of(base_offset, bits), list(ranges_of(base_offset, bits))
+        note_deletion(machine, cause, departed)
         for queue in machine.queues:
-            queue.remove_departed(offsets_of(base_offset, bits), next_offset=machine.stable_offset)
+            with removing(machine, queue, cause, departed):
+                queue.remove_departed(offsets, next_offset=machine.stable_offset)
     return reply
 
 
@@ -92,7 +121,12 @@ def cancel(machine: Partition, command: c.CancelRecords) -> c.Reply:
             f" {c.CANCELLED_MAX} that can be",
             limit=("cancelled_records_per_queue", c.CANCELLED_MAX),
         )
-    return c.RecordsCancelled(queue.cancel(command.offsets, next_offset=machine.stable_offset))
+    removal = QueueRemoval(machine, queue)
+    outcomes = queue.cancel(command.offsets, next_offset=machine.stable_offset)
+    results = zip(command.offsets, outcomes, strict=True)
+    cancelled = ((n, n + 1) for n, outcome in results if outcome == SettlementOutcome.SETTLED)
+    removal.count(Cause.CANCELLATION, cancelled)
+    return c.RecordsCancelled(outcomes)
 
 
 def mark_idle(machine: Partition, command: c.MarkIdle) -> c.Noted:
@@ -110,16 +144,35 @@ def _clamp_position(machine: Partition, position: int) -> int:
 def drop_subscriptions(machine: Partition, subscription_ids: tuple[str, ...]) -> c.PositionsDropped:
     dropped = machine.positions.drop(subscription_ids)
     machine.origins.drop(subscription_ids)
+    for subscription_id in subscription_ids:
+        machine.accounts.drop(subscription_id)
     dropped += sum(map(machine.queues.drop, subscription_ids))
     machine.idle_marks.retain(machine.queues.numbered)
     return c.PositionsDropped(dropped)
 
 
 def commit_positions(machine: Partition, command: c.CommitPositions) -> c.PositionsCommitted:
-    commit = partial(
-        machine.positions.commit,
-        next_offset=machine.next_offset,
+    results = []
+    for commit in command.commits:
+        before = stable_position(machine, commit.subscription_id)
+        result = machine.positions.commit(
+            commit,
+            next_offset=machine.next_offset,
+            log_time_ms=machine.log_time_ms,
+            count_max=machine.positions_max,
+        )
+        if commit.cause or not 0 < before <= commit.position:  # Others are counted later.
+            count_stream_move(machine, commit.subscription_id, before, commit.cause)
+        results.append(result)
+    return c.PositionsCommitted(tuple(results))
+
+
+def assign_partition(machine: Partition, command: c.AssignPartition) -> c.Reply:
+    reply = machine.positions.assign(
+        command,
+        first_offset=machine.first_offset,
         log_time_ms=machine.log_time_ms,
         count_max=machine.positions_max,
     )
-    return c.PositionsCommitted(tuple(map(commit, command.commits)))
+    start_stream_account(machine, command.subscription_id)
+    return reply

@@ -14,6 +14,10 @@ from functools import partial
 from cluster import features
 from node.partition import appending, consuming, transaction_steps, trimming
 from node.partition import commands as c
+from node.partition.accounts.balance import (
+    activate_accounts,
+    start_missing_accounts,
+)
 from node.partition.cleanup.holes import Hole
 from node.partition.mirrors import copying
 from node.partition.mirrors.promotion import promote
@@ -128,15 +132,11 @@ class PartitionMachine(Partition):
             case c.CommitPositions():
                 reply = consuming.commit_positions(self, command)
             case c.AssignPartition():
-                reply = self.positions.assign(
-                    command,
-                    first_offset=self.first_offset,
-                    log_time_ms=self.log_time_ms,
-                    count_max=self.positions_max,
-                )
+                reply = consuming.assign_partition(self, command)
             case c.DropPositions():
                 reply = consuming.drop_subscriptions(self, command.subscription_ids)
             case c.OpenQueue():
+                self._raise_machine_version(command.machine_version)
                 reply = consuming.open_queue(self, index, command)
             case c.SeekQueue():
                 reply = consuming.seek(self, command)
@@ -170,9 +170,13 @@ class PartitionMachine(Partition):
 
     def _change_mqtt_session(self, command: c.ChangeMqttSession) -> c.Reply:
         """The command implies its machine version, which saves each new session an entry."""
-        if self.machine_version < features.MQTT:
-            self._set_machine_version(c.SetMachineVersion(command.stamp, features.MQTT))
-        return self.mqtt.apply(command.data, self.queues, self.stable_offset, self.log_time_ms)
+        self._raise_machine_version(features.MQTT)
+        now = c.Stamp(self.log_time_ms, self.wall_time_ms)
+        return self.mqtt.apply(command.data, self.queues, self.stable_offset, now)
+
+    def _raise_machine_version(self, version: int) -> None:
+        if self.machine_version < version:
+            self._set_machine_version(c.SetMachineVersion(c.UNSTAMPED, version))
 
     def _configure(self, settings: c.Settings) -> c.Configured:
         if settings.version > self.settings.version:
@@ -215,6 +219,9 @@ class PartitionMachine(Partition):
             elif not self.holes.add(Hole(self.next_offset, command.next_offset, 0, index, index)):
                 return c.CommandRefused(c.Reason.BAD_REQUEST, "the records have too many gaps")
             self.next_offset = self.stable_offset = command.next_offset
+            self.count_unused(command.next_offset - command.first_offset)
+            for queue in self.queues if self.machine_version >= features.ACCOUNTS else ():
+                queue.trim(self.first_offset)
         return None
 
     def _finish_import(self, command: c.FinishImport) -> c.CommandRefused | None:
@@ -234,6 +241,8 @@ class PartitionMachine(Partition):
         if state.entries.expiry.earliest_ms and self.machine_version < features.KEY_EXPIRY:
             text = f"the expiry of a key needs machine version {features.KEY_EXPIRY}"
             return c.CommandRefused(c.Reason.FEATURE_NOT_ENABLED, text)
+        if state.machine_version >= features.ACCOUNTS:
+            self._raise_machine_version(features.ACCOUNTS)
         if state.entries.is_active and self.entries.is_active:
             self.entries, self.idempotence = state.entries, state.idempotence
         transaction_steps.abort_transactions(state)
@@ -254,6 +263,12 @@ class PartitionMachine(Partition):
         self.compacted.forget_sizes()
         self.transactions.removals = state.transactions.removals
         self.origins.imported(self.machine_version, self.next_offset)
+        state.accounts.succeed(self.accounts)
+        self.accounts = state.accounts
+        if state.machine_version < features.ACCOUNTS <= self.machine_version:
+            activate_accounts(self)
+        else:
+            start_missing_accounts(self)
         self.imports.complete()
         self.mark_all_changed()
         return None
@@ -295,7 +310,10 @@ class PartitionMachine(Partition):
         )
         if self.machine_version < features.UNDONE_ENTRIES <= command.machine_version:
             forget_earlier_aborts(self)
+        begins_accounts = self.machine_version < features.ACCOUNTS <= command.machine_version
         self.machine_version = max(self.machine_version, command.machine_version)
+        if begins_accounts:
+            activate_accounts(self)
         self.queues.context.machine_version = self.machine_version
         if self.machine_version >= features.REDIS_STREAMS and not self.entries.is_active:
             self.entries.activate(self.next_offset, self.wall_time_ms, self.time_corrections)

@@ -12,8 +12,9 @@ from math import inf
 
 from google.protobuf.message import DecodeError
 
-from node.partition.commands import CommandRefused, Noted, Reason
-from node.partition.offset_bits import offsets_of
+from node.partition.accounts.account import Cause
+from node.partition.commands import CommandRefused, Noted, Reason, Stamp
+from node.partition.offset_bits import offsets_of, run_bits
 from node.partition.queues.queue import Queue
 from node.partition.queues.registry import Queues
 from node.partition.queues.rows import among
@@ -65,18 +66,28 @@ class MqttSessionTable:
         state = self.state
         if queue.subscription_id != state.subscription_id:
             return 0, 0
-        return len(state.held), int(state.phase == CONNECTED)
+        return self.unsettled_records(queue), int(state.phase == CONNECTED)
 
     def holds(self, queue: Queue, offset: int) -> bool:
         return queue.subscription_id == self.state.subscription_id and offset in self.state.held
+
+    def unsettled_records(self, queue: Queue, end: float = inf) -> int:
+        """Counts the held records below `end` that no seek, purge or trim has taken away."""
+        state = self.state
+        is_own = state.subscription_id == queue.subscription_id and state.seeks == queue.seeks
+        if not (is_own and state.held):
+            return 0
+        runs = _runs([offset for offset in state.held if offset < end])
+        return sum(stop - first - queue.settled.count(first, stop) for first, stop in runs)
 
     def offline_ms_max(self, limit_ms: int) -> float:
         """Returns the expiry interval under a policy's limit, which is 0 if there is none."""
         expiry_s = self.state.expiry_s
         return min(inf if expiry_s == NEVER_EXPIRES else expiry_s * 1000, limit_ms or inf)
 
-    def apply(self, data: bytes, queues: Queues, end: int, now_ms: int) -> Noted | CommandRefused:
-        """Applies a MqttSessionChange at a log time. `end` is the partition's stable offset."""
+    def apply(self, data: bytes, queues: Queues, end: int, now: Stamp) -> Noted | CommandRefused:
+        """Applies a MqttSessionChange. `end` is the partition's stable offset."""
+        now_ms = now.log_time_ms
         change, state = pb.MqttSessionChange.FromString(data), self.state
         match change.WhichOneof("kind"):
             case "open":
@@ -91,7 +102,7 @@ class MqttSessionTable:
                 queue = queues.get(state.subscription_id)
                 if queue is None or queue.seeks != state.seeks:
                     return _MOVED
-                self._progress(change.progress, queue, end, now_ms)
+                self._progress(change.progress, queue, end, now)
             case "abandon" if change.epoch >= state.epoch:
                 self._abandon(change.epoch, end, now_ms)
             case "expire_after_ms" if state.phase == OFFLINE:
@@ -143,11 +154,11 @@ class MqttSessionTable:
             state.doubtful_below = end
             _disconnect(state, now_ms)
 
-    def _progress(self, progress: pb.MqttProgress, queue: Queue, end: int, now_ms: int) -> None:
+    def _progress(self, progress: pb.MqttProgress, queue: Queue, end: int, now: Stamp) -> None:
         state = self._change()
         state.sequence = progress.sequence
         if progress.held or progress.settled or progress.expired:
-            _advance(state, queue, progress, end)
+            _advance(state, queue, progress, end, now.wall_time_ms)
         if progress.released or progress.completed:
             state.released[:] = _without((*state.released, *progress.released), progress.completed)
         if progress.received:
@@ -162,7 +173,7 @@ class MqttSessionTable:
                 receipt.packet_ids[:] = kept
         if progress.HasField("closing_expiry_s"):
             state.expiry_s = progress.closing_expiry_s
-            _disconnect(state, now_ms)
+            _disconnect(state, now.log_time_ms)
 
     def count_dropped(self, subscription_id: str, records: int) -> None:
         if subscription_id == self.state.subscription_id:
@@ -241,7 +252,9 @@ def _release_withdrawn(state: pb.MqttSessionState, queue: Queue) -> None:
         state.released[:] = dict.fromkeys((*state.released, *map(packet_id_of, gone)))
 
 
-def _advance(state: pb.MqttSessionState, queue: Queue, progress: pb.MqttProgress, end: int) -> None:
+def _advance(
+    state: pb.MqttSessionState, queue: Queue, progress: pb.MqttProgress, end: int, wall_time_ms: int
+) -> None:
     held = set(state.held)
     reported = sorted((*progress.held, *progress.settled, *progress.expired))
     taken = _take(queue, tuple(one for one in reported if one < end and one not in held))
@@ -253,15 +266,31 @@ def _advance(state: pb.MqttSessionState, queue: Queue, progress: pb.MqttProgress
         owned.update(late)
     settled = [one for one in progress.settled if one in owned]
     expired = [one for one in progress.expired if one in owned]
+    _count_acknowledged(queue, settled)
+    for first, run_end in _runs(sorted(expired)) if expired else ():
+        bits = queue.settled.unsettled(first, run_bits(0, run_end - first))
+        queue.count_removed(Cause.TTL, first, bits, wall_time_ms)
     for first, run_end in _runs(sorted((*settled, *expired))):
         queue.settled.add_run(first, run_end)
     queue.count_delivered(len(taken) - sum(one not in held for one in expired))
-    queue.count_acknowledged(len(settled))
     queue.dropped.ttl += len(expired)
     queue.context.counts.ttl_dropped_records += len(expired)
     queue.context.counts.ttl_discarded_records += len(expired)
     queue.has_changed = True
     state.held[:] = sorted(owned.difference(settled, expired))
+
+
+def _count_acknowledged(queue: Queue, offsets: Sequence[int]) -> None:
+    """A record that was removed on its way to the client has not been lost."""
+    records = 0
+    for first, end in _runs(sorted(offsets)):
+        bits = run_bits(0, end - first)
+        unsettled = queue.settled.unsettled(first, bits)
+        records += unsettled.bit_count()
+        if unsettled != bits and queue.account is not None:
+            for offset in offsets_of(first, bits ^ unsettled):
+                queue.account.acknowledge_removed(offset)
+    queue.count_acknowledged(len(offsets), records)
 
 
 def _take(queue: Queue, offsets: tuple[int, ...]) -> list[int]:

@@ -51,6 +51,11 @@ def runs(base: int, bits: int) -> Iterator[tuple[int, int]]:
         base += gap + count
 
 
+def ranges_of(base: int, bits: int) -> Iterator[tuple[int, int]]:
+    """Yields the first and the end offset of each run."""
+    return ((first, last + 1) for first, last in runs(base, bits))
+
+
 def first_bit(bits: int) -> int:
     """Returns the position of the lowest set bit."""
     return (bits & -bits).bit_length() - 1
@@ -166,6 +171,18 @@ class SettledOffsets:
             if block := self._blocks.get(number + place):
                 bits &= ~(block << place * BLOCK_OFFSETS >> shift)
         return bits
+
+    def ranges(self) -> Iterator[tuple[int, int]]:
+        """Yields the first and the end offset of sorted ranges that make up the set."""
+        yield 0, self.floor
+        for number in sorted(self._blocks):
+            base = max(self.floor, number * BLOCK_OFFSETS)
+            yield from ranges_of(base, self._blocks[number] >> base - number * BLOCK_OFFSETS)
+
+    def copy(self) -> SettledOffsets:
+        copy = SettledOffsets(self.floor)
+        copy._blocks = self._blocks.copy()
+        return copy
 
     def move(self, floor: int) -> None:
         """Resets the set to exactly the offsets below `floor`."""

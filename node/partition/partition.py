@@ -8,6 +8,8 @@ from typing import Self
 
 from cluster import features
 from node.partition import commands as c
+from node.partition.accounts.account import Account
+from node.partition.accounts.table import AccountTable
 from node.partition.cleanup.compacted import (
     CompactedOffsets,
     skip_gaps,
@@ -78,6 +80,7 @@ class Partition:
         self.entries = EntryTable(is_active=machine_version >= features.REDIS_STREAMS)
         self.idempotence = IdempotenceWindow()
         self.positions = Positions()
+        self.accounts = AccountTable()
         self.holes = Holes()
         self.compacted = CompactedOffsets()
         self.compaction = CompactionProgress()
@@ -107,6 +110,21 @@ class Partition:
         if known is not None and known.position >= self.shared_end:
             return self.stable_offset
         return 0 if known is None else known.position
+
+    def account_of(self, subscription_id: str) -> Account | None:
+        queue = self.queues.get(subscription_id)
+        return self.accounts.get(subscription_id) if queue is None else queue.account
+
+    @property
+    def arrived_records(self) -> int:
+        """A number that rises by one with each record that becomes stable."""
+        unstable_gaps = self.compacted.above(self.stable_offset)[0]
+        return self.stable_offset - self.accounts.unused_offsets + unstable_gaps
+
+    def count_unused(self, offsets: int) -> None:
+        """Notes offsets that will never have a stable record."""
+        if self.machine_version >= features.ACCOUNTS:
+            self.accounts.unused_offsets += offsets
 
     @property
     def local_offset(self) -> int:
@@ -217,6 +235,7 @@ class Partition:
     def _tables(self) -> dict[bytes, StateTable]:
         """Returns the tables by the first part of their segment names."""
         return {
+            b"accounts": self.accounts,
             b"compacted": self.compacted,
             b"compaction": self.compaction,
             b"coordinator": self.coordinator,

@@ -93,6 +93,10 @@ class Positions(BucketTable[str, Position]):
         """Returns the transactions that have staged a position of the subscription."""
         return sorted(self._staged.of(subscription_id))
 
+    def staged_in(self, transaction: int) -> list[str]:
+        """Returns the subscriptions whose positions the transaction has staged."""
+        return [commit.subscription_id for commit in self._staged.of_transaction(transaction)]
+
     def get(self, subscription_id: str) -> Position | None:
         return self._rows(subscription_bucket(subscription_id)).get(subscription_id)
 

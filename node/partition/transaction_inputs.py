@@ -6,6 +6,8 @@ the queues, the positions and the MQTT session, and is checkpointed with them.
 
 from __future__ import annotations
 
+from node.partition.accounts.balance import stable_position, start_stream_account
+from node.partition.accounts.removals import count_stream_move
 from node.partition.commands import CommandRefused, Reason, StageInputs
 from node.partition.partition import Partition
 from node.partition.queues import prepared_acks
@@ -46,6 +48,7 @@ def prepare_inputs(machine: Partition, transaction: int, inputs: StageInputs) ->
         machine.positions.stage(
             transaction, commit, first_offset=machine.first_offset, log_time_ms=machine.log_time_ms
         )
+        start_stream_account(machine, commit.subscription_id)
 
 
 def end_inputs(machine: Partition, transaction: int, *, is_committed: bool) -> None:
@@ -57,9 +60,14 @@ def end_inputs(machine: Partition, transaction: int, *, is_committed: bool) -> N
                 queue, transaction, is_committed=is_committed, wall_time_ms=machine.wall_time_ms
             )
     machine.mqtt.end_transaction(transaction, is_committed=is_committed)
+    before = {
+        one: stable_position(machine, one) for one in machine.positions.staged_in(transaction)
+    }
     machine.positions.end_transaction(
         transaction,
         is_committed=is_committed,
         next_offset=machine.next_offset,
         log_time_ms=machine.log_time_ms,
     )
+    for subscription_id, position in before.items():
+        count_stream_move(machine, subscription_id, position)

@@ -6,19 +6,25 @@ from bisect import bisect_left
 
 from cluster import features
 from node.partition import commands as c
+from node.partition.accounts.account import Cause
+from node.partition.accounts.removals import Deletion
 from node.partition.cleanup.compacted import (
     CHUNK_OFFSETS,
 )
 from node.partition.cleanup.holes import Hole
+from node.partition.commands.mirrors import is_mirrors_own
 from node.partition.mirrors.table import Role
 from node.partition.partition import Partition
 
 
-def trim(machine: Partition, command: c.Trim) -> c.Outcome:
+def trim(machine: Partition, command: c.Trim, cause: Cause | None = None) -> c.Outcome:
     """Keeps pending dead letters, even those given up after the leader proposed the trim."""
-    records = machine.count_records()
+    records, former_first = machine.count_records(), machine.first_offset
+    end = max([command.first_offset, *(hole.next_offset for hole in command.holes)])
+    deletion = Deletion(machine, end, machine.queues)
+    cause = cause or _cause_of(machine, command)
     counts_drops = machine.machine_version >= features.DROP_COUNTS
-    is_counted = counts_drops and not _is_operator_trim(machine, command)
+    is_counted = counts_drops and cause is Cause.RETENTION and not command.is_purge
     counted = machine.queues if is_counted else ()
     pending = [(queue, queue.pending_records(machine.stable_offset)) for queue in counted]
     letters = machine.queues.dead_letter_offsets(machine.machine_version)
@@ -47,15 +53,22 @@ def trim(machine: Partition, command: c.Trim) -> c.Outcome:
         return c.Trimmed(first_offset), ()
     for queue, before in pending:
         queue.count_trimmed(before - queue.pending_records(machine.stable_offset))
+    prefix = [(former_first, first_offset)] if former_first < first_offset else []
+    deletion.count(cause, prefix + [hole[:2] for hole in in_order if hole[0] >= first_offset])
     trimmed = c.Trimmed(first_offset, tuple(added), records - machine.count_records())
     return trimmed, (trimmed,)
 
 
-def _is_operator_trim(machine: Partition, command: c.Trim) -> bool:
-    """Whether the trim removes only records that an operator has deleted or redriven."""
+def _cause_of(machine: Partition, command: c.Trim) -> Cause:
+    if command.is_purge:
+        return Cause.RETENTION if is_mirrors_own(command) else Cause.PURGE
     departed = machine.redrives.departed
     ranges = [(machine.first_offset, command.first_offset), *(hole[:2] for hole in command.holes)]
-    return command.is_purge or all(departed.holds_run(first, end) for first, end in ranges)
+    if not all(departed.holds_run(first, end) for first, end in ranges):
+        return Cause.RETENTION
+    # These dead letters were redriven or purged earlier.
+    departure = machine.accounts.deletions.find(ranges[-1][1] - 1)
+    return Cause.PURGE if departure and departure.cause is Cause.PURGE else Cause.REDRIVE
 
 
 def _add_hole(machine: Partition, hole: Hole) -> bool:
@@ -83,8 +96,10 @@ def compact(machine: Partition, command: c.Compact | c.EndCompaction) -> c.Outco
     bits = machine.removable(base, wanted)
     records = bits.bit_count()
     stored_bytes = command.stored_bytes * records // max(1, command.bits.bit_count())
+    deletion = Deletion(machine, base + bits.bit_length(), ())  # No queue needs these records.
     if not (bits and machine.compacted.add(base, bits, stored_bytes)):
         return c.RecordsCompacted(held_records=wanted.bit_count()), ()
+    deletion.count(Cause.COMPACTION, [(base, base + bits.bit_length())])
     compacted = c.RecordsCompacted(records, stored_bytes, wanted.bit_count() - records)
     return compacted, (compacted,)
 

@@ -11,10 +11,12 @@ from itertools import islice
 from cluster.api import Cluster
 from cluster.interfaces import CorruptRow
 from node.api.admin.group_sample import add_group_members
+from node.base.accounts import HARMLESS_CAUSES
 from node.base.background.timing import wait_at_most
 from node.base.rpc.call import Deadline
 from node.base.work.runners import WorkPace
 from node.delivery.dead_letters.pending import PendingLetters
+from node.partition.accounts.balance import Balance, balance_of
 from node.partition.machine import PartitionMachine
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Row
@@ -157,6 +159,8 @@ class LeaderSampler:
                     self._add_stream(part.sums, local, known_id)
                     if (owner := machine.positions.owners.get(known_id)) is not None:
                         owners[owner.session_id] = None
+                if machine.next_offset and (balance := balance_of(machine, known_id)):
+                    _add_balance(part.sums, balance)
                 yield _STEP_US * (1 + visited_rows // _ROWS_PER_STEP)
             if any(local.partition == 0 for local in reported):
                 members = group_members(self._router.catalog, topic, row)
@@ -198,6 +202,17 @@ class LeaderSampler:
             if (appended_ms := local.store.appended_at_ms(offset)) is not None:
                 age_ms = self._cluster.time.now_ms() - appended_ms
                 sums.oldest_unsettled_ms = max(sums.oldest_unsettled_ms, age_ms)
+
+
+def _add_balance(sums: pb.SubscriptionStatistics, balance: Balance) -> None:
+    sums.received_records += balance.received
+    sums.acknowledged_records += balance.acknowledged
+    for (cause, is_dead_letter), (records, at_ms) in balance.totals.items():
+        if is_dead_letter:
+            sums.dead_lettered_records += records
+        elif cause not in HARMLESS_CAUSES:
+            sums.removed_records += records
+            sums.last_removed_at_ms = max(sums.last_removed_at_ms, at_ms)
 
 
 def _present_records(machine: PartitionMachine) -> int:

@@ -27,6 +27,7 @@ _COUNTS: Final = (
     "blocking_transaction_id",
     "consumers",
     "activity",
+    "account",
 )
 
 

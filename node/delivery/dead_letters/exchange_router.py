@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from itertools import islice
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from cluster import features
@@ -78,6 +79,12 @@ def dead_letter(
         record.subject = routing_key
     record.dedup_id = ""  # The next queue would take a returning message for a repeat.
     return RoutedLetter(record, frozenset(cycle_queues(history)), reason == DEATH_REASON_EXPIRED)
+
+
+class _PendingLetter(NamedTuple):
+    letter: RoutedLetter
+    size: int
+    on_end: Callable[[bool], None] | None
 
 
 @dataclass(eq=False)
@@ -185,6 +192,7 @@ class DeadLetterRouter:
         for (topic_id, addressee), bits in plan.topics.items():
             if (topic := self._router.catalog.topic_by_id(topic_id)) is not None:
                 new = bits & ~await self._stored_before_growth(topic, addressee, origin, bits)
+                plan.stored |= bits ^ new
                 parts = split_by_partition(topic, addressee, plan.letters, new, origin.partition)
                 shares |= parts
                 prompt |= dict.fromkeys(parts, plan.prompt.get((topic_id, addressee), 0))
@@ -206,6 +214,7 @@ class DeadLetterRouter:
             place = self._window.passing(plan.exchange, target.group_id, len(batch))
             async with place if is_paced else nullcontext():
                 response = await self._store.store(target, replace(origin, bits=bits), batch)
+            plan.stored |= int.from_bytes(response.stored_bits, "little")
             return response.refused_records
 
         targets, refused = [target for target, bits in shares.items() if bits], 0
@@ -242,6 +251,8 @@ class DeadLetterRouter:
         if not copies:
             return 0
         outcomes = await self._exchanges().copy_letters(plan.namespace, plan.exchange, copies)
+        for place, outcome in zip(sorted(plan.copied), outcomes, strict=True):
+            plan.stored |= (outcome is None) << place
         refusals = [refused for refused in outcomes if refused is not None]
         for refused in refusals:
             if refused.error.retriable or refused.reason not in _FINAL:
@@ -265,10 +276,12 @@ class DeadLetterRouter:
         *,
         exchange: str,
         routing_key: str | None,
+        on_end: Callable[[bool], None] | None = None,
     ) -> None:
         """Routes records that no partition stores, in order. A crash loses them.
 
-        The records are not modified. Those beyond PENDING_BYTES_MAX are dropped.
+        The records are not modified. Those beyond PENDING_BYTES_MAX are dropped. A caller that has
+        checked `has_room` learns from `on_end` whether a destination has stored its record.
         """
         try:
             pending = self._pending[namespace, exchange]
@@ -286,7 +299,7 @@ class DeadLetterRouter:
                 return
             self._pending_bytes += size
             letter = dead_letter(Record.FromString(data), queue, reason, origin, routing_key)
-            pending.append((letter, size))
+            pending.append(_PendingLetter(letter, size, on_end))
 
     async def route_held(
         self, namespace: str, exchange: str, source_id: str, letter: RoutedLetter
@@ -309,26 +322,28 @@ class DeadLetterRouter:
         finally:
             held.waiting.pop(key, None)
 
-    async def _route_next(
-        self, key: tuple[str, str], pending: deque[tuple[RoutedLetter, int]]
-    ) -> None:
+    async def _route_next(self, key: tuple[str, str], pending: deque[_PendingLetter]) -> None:
         namespace, exchange = key
-        sizes = (size - _RECORD_OVERHEAD_BYTES for _, size in pending)
+        sizes = (one.size - _RECORD_OVERHEAD_BYTES for one in pending)
         batch = [pending.popleft() for _ in range(batch_length(sizes, BATCH_RECORDS, BATCH_BYTES))]
-        letters = [letter for letter, _ in batch]
+        letters = [one.letter for one in batch]
+        stored = 0
         try:
             source = f"{self._process} to {exchange}"
-            await self._route_numbered(namespace, exchange, source, letters)
+            stored = await self._route_numbered(namespace, exchange, source, letters)
         except RequestRefused as refused:
             self._counters.lost_dead_letters += len(letters)
             logger.warning("dead letters for exchange %r may be lost: %s", exchange, refused)
-        self._pending_bytes -= sum(size for _, size in batch)
+        for place, one in enumerate(batch):
+            self._pending_bytes -= one.size
+            if one.on_end is not None:
+                one.on_end(bool(stored >> place & 1))
         self._is_full &= self._pending_bytes > 0
 
     async def _route_numbered(
         self, namespace: str, exchange: str, source: str, letters: Sequence[RoutedLetter]
-    ) -> None:
-        """Makes several attempts, and raises the refusal of the last."""
+    ) -> int:
+        """Returns `RoutePlan.stored`. Makes several attempts, and raises the last refusal."""
         origin = DeadLetterOrigin(source, 0, "", self._next_number)
         self._next_number += len(letters)
         is_upgraded = self._router.catalog.counters.machine_version >= features.ROUTED_LETTERS
@@ -338,9 +353,10 @@ class DeadLetterRouter:
                 await self.route(
                     plan, origin, uses_publisher=not is_upgraded, is_upgraded=is_upgraded
                 )
-                return
+                break
             except RequestRefused:
                 # Without an origin, a repeat would be stored again.
                 if not is_upgraded or attempt == _MEMORY_ATTEMPTS_MAX:
                     raise
             await asyncio.sleep(retry_after_s(attempt))
+        return plan.stored

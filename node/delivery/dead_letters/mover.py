@@ -12,6 +12,7 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from itertools import chain
 from typing import NamedTuple
 
 from cluster import features
@@ -38,7 +39,7 @@ from node.delivery.dead_letters.storing import LetterStore, TargetPartition
 from node.delivery.queue.leader.planner import EXPIRED, MAXLEN
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.partition.commands import DEAD_LETTERS_MAX, DeadLetterOrigin
-from node.partition.offset_bits import runs
+from node.partition.offset_bits import ranges_of, run_bits, runs
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import DeadLetters, FailedAttempt
 from node.store.metadata.copies import is_inert
@@ -72,6 +73,13 @@ class _GivenUp(NamedTuple):
     data: bytes
 
 
+class _Moved(NamedTuple):
+    """Holds the arguments of `DeadLetterProgress.record_moved`."""
+
+    below: int
+    discarded: tuple[int, ...] = ()
+
+
 class DeadLetterMover:
     """Runs a task for each queue that this node leads and that has dead letters.
 
@@ -103,8 +111,8 @@ class DeadLetterMover:
         failures, fetcher = 0, Fetcher()
         while leader.queue.dead_letters and not leader.has_ended:
             try:
-                if below := await self._move_batch(local, leader):
-                    await leader.dead_letters.record_moved(below)
+                if moved := await self._move_batch(local, leader):
+                    await leader.dead_letters.record_moved(*moved)
                 failures = 0
             except NotCached as miss:
                 failures += 1
@@ -126,9 +134,8 @@ class DeadLetterMover:
             if failures:
                 await asyncio.sleep(retry_after_s(failures))
 
-    async def _move_batch(self, local: LocalReplica, leader: QueueLeader) -> int:
-        """Moves one batch. Returns the number below which all are stored now, or 0 if there are
-        none. Raises RequestRefused."""
+    async def _move_batch(self, local: LocalReplica, leader: QueueLeader) -> _Moved | None:
+        """Moves one batch, if there is any. Raises RequestRefused."""
         settings, queue, target = leader.settings(), leader.queue, None
         is_routed = settings.rules is not None and settings.rules.dead_letter_exchange is not None
         if is_routed or settings.dead_letter_topic:
@@ -138,11 +145,11 @@ class DeadLetterMover:
         # The row is read after the lookup, during which its records may have been trimmed.
         row = next(iter(queue.dead_letters.values()), None)
         if row is None:
-            return 0
+            return None
         if target is None and not is_routed:
             below = min(queue.next_dead_letter, row.first_number + DEAD_LETTERS_MAX)
             self._counters.plain_dead_letters += below - row.first_number
-            return below  # discard
+            return _Moved(below, (row.first_number, below))
         source = self._router.catalog.topic(local.topic)
         if source is None:
             raise RequestRefused("TOPIC_NOT_FOUND", "the topic of the dead letters was deleted")
@@ -152,7 +159,7 @@ class DeadLetterMover:
         )
         batch = _next_batch(local, queue)
         if (served := held_for(self._router.catalog, source.name)) is not None:
-            return await self._to_served_topic(served, origin, batch)
+            return _Moved(await self._to_served_topic(served, origin, batch))
         if target is None:
             return await self._through_exchange(local, leader, source, origin, batch)
         if subscription := self._router.catalog.subscription_by_id(queue.subscription_id):
@@ -162,7 +169,7 @@ class DeadLetterMover:
         records = self._with_headers(leader, source, local, batch)
         below = (await self._store.store(partition, origin, batch_of(records))).next_number
         self._counters.plain_dead_letters += max(0, below - origin.number)
-        return below
+        return _Moved(below)
 
     async def _to_served_topic(
         self, name: str, origin: DeadLetterOrigin, batch: Sequence[_GivenUp]
@@ -188,7 +195,7 @@ class DeadLetterMover:
         source: Topic,
         origin: DeadLetterOrigin,
         batch: Sequence[_GivenUp],
-    ) -> int:
+    ) -> _Moved:
         settings, machine = leader.settings(), local.store.machine
         rules, names = settings.rules, self._exchanges.names_of(origin.subscription_id)
         subscription = self._router.catalog.subscription_by_id(origin.subscription_id)
@@ -222,7 +229,8 @@ class DeadLetterMover:
         await self._exchanges.route(
             plan, origin, uses_publisher=unnumbered > 0, is_upgraded=is_upgraded
         )
-        return origin.number + len(letters)
+        discarded = ranges_of(origin.number, run_bits(0, len(letters)) & ~plan.stored)
+        return _Moved(origin.number + len(letters), tuple(chain.from_iterable(discarded)))
 
     def _refuse_if_inert(self, local: LocalReplica) -> None:
         topic = self._router.catalog.topic(local.topic)

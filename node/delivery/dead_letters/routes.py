@@ -75,7 +75,7 @@ class RoutePlan:
     `topics` is keyed by topic id and addressee. `copied` lists, by letter, the queues that are
     served by the publisher. `routed` has the letters that go anywhere, and `retried` those that go
     only to delay queues. `prompt` has, by the keys of `topics`, those that reach the topic without
-    passing a delayed exchange.
+    passing a delayed exchange. Afterwards, `stored` has those that a destination has accepted.
     """
 
     namespace: str
@@ -86,6 +86,7 @@ class RoutePlan:
     copied: dict[int, list[ReceivingQueue]] = field(default_factory=dict)
     routed: int = 0
     retried: int = 0
+    stored: int = 0
 
 
 class RoutePlanner:

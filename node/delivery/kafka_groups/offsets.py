@@ -10,6 +10,7 @@ from cluster.controller.commands import Done
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring, of_reply
 from node.delivery.kafka_groups.model import NO_OFFSET, GroupError, GroupRefused
+from node.log.queue_opening import accounts_version
 from node.partition.commands import (
     DAY_MS,
     CommandRefused,
@@ -135,6 +136,7 @@ class GroupOffsets:
         version = features.TRANSACTIONS if request.transaction else features.GROUPS
         if request.HasField("leader_epoch"):
             version = features.COMMITTED_EPOCHS
+        version = accounts_version(self._catalog) or version
         await self._router.ensure_machine_version(local, version)
         position = machine.first_offset if request.offset < 0 else request.offset
         if position < machine.done_below(subscription_id):

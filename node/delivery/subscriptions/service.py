@@ -6,6 +6,7 @@ import logging
 
 from cluster import features
 from cluster.controller import commands as c
+from node.base.accounts import total_account
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, ignoring
 from node.base.rpc.fan_out import ask_all
@@ -294,14 +295,16 @@ class AdminSubscriptions:
         for answer in answers:
             if not isinstance(answer, RequestRefused) and answer.partition in owners:
                 answer.session_id = owners[answer.partition]
+        partitions = [
+            pb.SubscriptionPartition(partition=partition, error=answer.error)
+            if isinstance(answer, RequestRefused)
+            else answer
+            for partition, answer in zip(chosen, answers, strict=True)
+        ]
         return pb.DescribeSubscriptionResponse(
             subscription=subscription_info(topic, row),
-            partitions=[
-                pb.SubscriptionPartition(partition=partition, error=answer.error)
-                if isinstance(answer, RequestRefused)
-                else answer
-                for partition, answer in zip(chosen, answers, strict=True)
-            ],
+            partitions=partitions,
+            account=total_account(partitions),
         )
 
 

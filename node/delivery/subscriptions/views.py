@@ -15,8 +15,10 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring, of_reply
 from node.delivery.kafka_groups.model import NO_OFFSET
 from node.delivery.queue.leader.leader_link import FindQueue
+from node.log.queue_opening import accounts_version
 from node.log.read.held_back import await_purge_end
 from node.partition import commands
+from node.partition.accounts.account import Cause
 from node.store.metadata.objects.group_records import using_group
 from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.metadata.read_only import require_writable, stored_id
@@ -81,10 +83,12 @@ class SubscriptionViews:
                 exclusive.session_id,
                 exclusive.session_timeout_ms,
                 exclusive.consumer_name,
+                accounts_version(catalog),
             )
             local.moves_back()
             await propose(local, open_queue)
             return progress_of(local, subscription_id)
+        await self._router.ensure_machine_version(local, accounts_version(catalog))
         await _commit(local, subscription_id, position, mark=mark)
         return progress_of(local, subscription_id)
 
@@ -144,7 +148,9 @@ class SubscriptionViews:
         self, local: LocalReplica, request: pb.SeekRequest
     ) -> messaging.PartitionPosition:
         """`start` names an offset."""
-        position, _ = await self._move(local, request.subscription, request.start.offset)
+        position, _ = await self._move(
+            local, request.subscription, request.start.offset, Cause.SEEK
+        )
         return messaging.PartitionPosition(
             partition=local.partition,
             position=position,
@@ -162,28 +168,30 @@ class SubscriptionViews:
             assert isinstance(reply, commands.QueueSought), f"{reply}"
             leader.changed()
             return pb.PurgeResponse(purged_records=reply.passed_records)
-        _, passed = await self._move(local, request.subscription, end)
+        _, passed = await self._move(local, request.subscription, end, Cause.PURGE)
         return pb.PurgeResponse(purged_records=passed)
 
     async def _move(
-        self, local: LocalReplica, subscription_id: str, offset: int
+        self, local: LocalReplica, subscription_id: str, offset: int, cause: Cause
     ) -> tuple[int, int]:
         """The position that holds then, and how many records it passes that were not settled."""
         require_writable(self._router.catalog, local.topic)
         machine = local.store.machine
         if machine.queues.get(subscription_id) is not None:
             _, leader = self._find(local.group_id, subscription_id)
-            seek = commands.SeekQueue(local.store.stamp(), subscription_id, offset)
+            seek = commands.SeekQueue(
+                local.store.stamp(), subscription_id, offset, cause is Cause.PURGE
+            )
             local.moves_back()
             reply = await propose(local, seek)
             assert isinstance(reply, commands.QueueSought), f"{reply}"
             leader.changed()
             return reply.position, reply.passed_records
-        before = await _move_stream(local, subscription_id, offset)
+        before = await _move_stream(local, subscription_id, offset, cause)
         return offset, machine.count_records(before, offset)
 
 
-async def _move_stream(local: LocalReplica, subscription_id: str, offset: int) -> int:
+async def _move_stream(local: LocalReplica, subscription_id: str, offset: int, cause: Cause) -> int:
     """Returns the previous position. The owner loses the partition first, because it could commit
     an older position afterwards."""
     positions = local.store.machine.positions
@@ -196,7 +204,7 @@ async def _move_stream(local: LocalReplica, subscription_id: str, offset: int) -
                 reply = await propose(local, revoke)
                 assert isinstance(reply, commands.PartitionAssigned), f"{reply}"
                 generation = reply.generation
-            await _commit(local, subscription_id, offset, generation=generation)
+            await _commit(local, subscription_id, offset, generation=generation, cause=cause)
             return known.position
     text = f"partition {local.partition} does not know the subscription yet: create it again"
     raise RequestRefused("SUBSCRIPTION_NOT_FOUND", text)
@@ -209,8 +217,9 @@ async def _commit(
     *,
     generation: int | None = None,
     mark: commands.GroupMark | None = None,
+    cause: Cause = Cause.UNSPECIFIED,
 ) -> None:
-    commit = commands.PositionCommit(subscription_id, position, generation, mark=mark)
+    commit = commands.PositionCommit(subscription_id, position, generation, mark=mark, cause=cause)
     local.moves_back()
     reply = await propose(local, commands.CommitPositions(local.store.stamp(), (commit,)))
     assert isinstance(reply, commands.PositionsCommitted), f"{reply}"

@@ -103,3 +103,8 @@ class Promote(Command):
     end_producer_id: int
     keeps_origins: bool
     source_topic_id: str
+
+
+def is_mirrors_own(command: Command) -> bool:
+    """Returns whether a mirror has made the command, instead of reading it in its source's log."""
+    return type(command.stamp) is MirroredStamp and not command.stamp.source_index

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from node.partition.accounts.account import Cause
 from node.partition.commands.base import Command, CommandRefused, Reply
 
 NO_LEADER_EPOCH = -1
@@ -23,13 +24,15 @@ class GroupMark:
 @dataclass(slots=True)
 class PositionCommit:
     """Sets the next offset to read. It may move back, except in a commit of the partition's owner,
-    which names its `generation`. A generation of None is not checked."""
+    which names its `generation`. A generation of None is not checked. With a `cause`, the
+    records that it passes count as removed instead of consumed."""
 
     subscription_id: str
     position: int
     generation: int | None = None
     metadata: str = ""
     mark: GroupMark | None = None
+    cause: Cause = Cause.UNSPECIFIED
 
 
 @dataclass(slots=True)

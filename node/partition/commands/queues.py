@@ -12,7 +12,8 @@ class OpenQueue(Command):
     """Starts a queue subscription at `position`, unless it exists.
 
     From features.INHERITED_USE on, the other fields describe a session that has exclusive use of
-    the queue in the topic's older partitions, and so begins with it here.
+    the queue in the topic's older partitions, and so begins with it here. From features.ACCOUNTS
+    on, `machine_version` raises that of the partition first, which saves a new queue an entry.
     """
 
     subscription_id: str
@@ -20,6 +21,7 @@ class OpenQueue(Command):
     exclusive_session_id: str = ""
     session_timeout_ms: int = 0
     consumer_name: str = ""
+    machine_version: int = 0
 
     def exclusive_session(self, machine_version: int) -> SessionOpening | None:
         if machine_version < features.INHERITED_USE or not self.exclusive_session_id:
@@ -55,10 +57,12 @@ class Delivered(Reply):
 @dataclass(slots=True)
 class SeekQueue(Command):
     """Moves a queue back or ahead to `position`, within the stored records. All sessions, leases
-    and retries are discarded. Records given up below `position` still become dead letters."""
+    and retries are discarded. Records given up below `position` still become dead letters. With
+    `is_purge`, the skipped records count as purged."""
 
     subscription_id: str
     position: int
+    is_purge: bool = False
 
 
 @dataclass(slots=True)

@@ -104,6 +104,7 @@ def abandon(machine: Partition) -> tuple[c.Effect, ...]:
         return ()
     if first == machine.first_offset:
         machine.first_offset = end
+        machine.count_unused(end - first)
         for queue in machine.queues:
             queue.trim(end)
         return (c.Trimmed(end),)

@@ -70,8 +70,7 @@ def end(queue: Queue, transaction: int, *, is_committed: bool, wall_time_ms: int
         queue.prepared.remove(row_id, row, row.bits)
         if is_committed and row.letter is None:
             queue.settled.add(row.base_offset, row.bits)
-            queue.context.counts.acknowledged_records += row.bits.bit_count()
-            queue.acknowledged_records += row.bits.bit_count()
+            queue.count_acknowledged(row.bits.bit_count())
             continue
         rules = QueueTurn(queue.number, row.failed_attempts_max, keeps_attempts=True)
         requeuer = Requeuer(queue, rules, wall_time_ms)

@@ -22,6 +22,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from cluster import features
+from node.partition.accounts.account import Account, Cause, with_total
 from node.partition.cleanup.compacted import CompactedOffsets, skip_gaps
 from node.partition.cleanup.holes import Hole, Holes
 from node.partition.commands import (
@@ -31,7 +32,7 @@ from node.partition.commands import (
     QUEUE_ROWS_MAX,
     SESSIONS_MAX,
 )
-from node.partition.offset_bits import SettledOffsets, lowest, run_bits, runs
+from node.partition.offset_bits import SettledOffsets, lowest, ranges_of, run_bits, runs
 from node.partition.queues.rows import (
     DroppedRecords,
     History,
@@ -43,6 +44,7 @@ from node.partition.queues.rows import (
     Waiting,
     among,
     below,
+    numbered,
     within,
 )
 from node.partition.queues.tables import (
@@ -53,7 +55,7 @@ from node.partition.queues.tables import (
     SessionTable,
     WaitingTable,
 )
-from node.partition.queues.turn import SessionOpening, SettlementOutcome
+from node.partition.queues.turn import DUE, SessionOpening, SettlementOutcome
 from node.partition.redis_groups.group import StreamGroup
 
 _NEVER_DELIVERED = History()
@@ -94,6 +96,19 @@ class QueueContext:
     counts: QueueCounts = field(default_factory=QueueCounts)
     transaction_changes: TransactionChanges = field(default_factory=TransactionChanges)
 
+    def count_removed(
+        self,
+        subscription_id: str,
+        account: Account,
+        cause: Cause,
+        records: int,
+        at_ms: int,
+        *,
+        is_dead_letter: bool = False,
+    ) -> None:
+        """Counts records that leave a queue or a stream of the partition unacknowledged."""
+        account.totals = with_total(account.totals, cause, is_dead_letter, records, at_ms)
+
 
 class Queue:
     """Combines a queue's cursor and tables, enforces its limits, and moves it as a whole.
@@ -123,6 +138,7 @@ class Queue:
         self.prepared = PreparedTable(self.ids)
         self.group: StreamGroup | None = None
         self.dropped = DroppedRecords()
+        self.account: Account | None = None  # from features.ACCOUNTS on
         self.seeks = 0
         self.withdrawals = 0  # counts removals by operators or retention; not checkpointed
         self.delivered_records = self.acknowledged_records = 0  # for rates; not checkpointed
@@ -272,9 +288,33 @@ class Queue:
         self.delivered_records += records
         self.context.counts.delivered_records += records
 
-    def count_acknowledged(self, records: int) -> None:
+    def count_acknowledged(self, records: int, unsettled: int | None = None) -> None:
+        """`unsettled` leaves out those of the records that had been removed already."""
         self.acknowledged_records += records
         self.context.counts.acknowledged_records += records
+        if self.account is not None:
+            self.account.acknowledged += records if unsettled is None else unsettled
+
+    def count_filtered(self, records: int) -> None:
+        if self.account is not None:
+            self.account.filtered += records
+
+    def count_removed(
+        self, cause: Cause, base: int, bits: int, at_ms: int, *, is_dead_letter: bool = False
+    ) -> None:
+        """Counts records that the caller settles without an acknowledgement."""
+        if (account := self.account) is None or not bits:
+            return
+        self.context.count_removed(
+            self.subscription_id,
+            account,
+            cause,
+            bits.bit_count(),
+            at_ms,
+            is_dead_letter=is_dead_letter,
+        )
+        ranges, end = ranges_of(base, bits), base + bits.bit_length()
+        account.history = account.history.added(ranges, end, cause, is_dead_letter, at_ms)
 
     def advance(self, count: int, *, is_for_group: bool = False) -> int:
         """Moves the cursor over `count` offsets and settles the cancelled and removed ones.
@@ -328,14 +368,21 @@ class Queue:
 
     # --- settling without a consumer -------------------------------------------------------------
 
-    def confirm_dead_letters(self, number: int) -> None:
-        """Settles the dead letters below a number, which were stored or discarded."""
+    def confirm_dead_letters(self, number: int, discarded: Sequence[int], at_ms: int) -> None:
+        """Settles the dead letters below a number. All were stored, except for the runs in
+        `QueueTurn.discarded_letters`."""
         for row_id, row in list(self.dead_letters.items()):
             if row.first_number >= number:
                 return
             bits = lowest(row.bits, number - row.first_number)
             self.dead_letters.remove(row_id, row, bits)
             self.settled.add(row.base_offset, bits)
+            if row.reason == DUE and not row.cause:  # A holding queue has passed them on.
+                self.count_acknowledged(0, bits.bit_count())
+                continue
+            lost = bits & numbered(row, discarded)
+            self.count_removed(row.cause, row.base_offset, lost, at_ms)
+            self.count_removed(row.cause, row.base_offset, bits ^ lost, at_ms, is_dead_letter=True)
 
     def cancel(self, offsets: tuple[int, ...], *, next_offset: int) -> bytes:
         """Applies CancelRecords. It scans all rows, which is acceptable for a rare request."""
@@ -465,6 +512,13 @@ class Queue:
             self.has_changed = True
             self.group.overtaken(0, position)
         self.trim(position)
+
+    def skip_unwanted(self, position: int) -> None:
+        """Skips the records up to `position`, which are not meant for this queue."""
+        if position > self.cursor:
+            backlog = self.backlog_records(position)
+            self.skip_to(position)
+            self.count_filtered(backlog - self.backlog_records(self.cursor))
 
     def skip_to(self, position: int) -> None:
         """Settles the records from the cursor to `position`."""

@@ -1,8 +1,8 @@
 """Holds the queue subscriptions of a partition, and writes them to checkpoints.
 
 The segments are `queues/<number>/core`, `/dropped`, `/presence`, `/rows/<block>`, `/sessions`,
-`/settled/<block>` and `/group/...`. Only changed ones are written, so a lease that lasts for hours
-is written once.
+`/settled/<block>`, `/totals` and `/group/...`. Only changed ones are written, so a lease that lasts
+for hours is written once.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from dataclasses import astuple
 from functools import partial
 
 from cluster import features
+from node.partition.accounts.account import read_account
 from node.partition.commands import QUEUES_MAX, CommandRefused, QueueOpened, Reason
 from node.partition.offset_bits import first_bit, offsets_of
 from node.partition.queues.presence import SessionPresence, decode_presence, encode_presence
@@ -169,6 +170,8 @@ class Queues:
             queue.sessions.presence.update(presence)
         elif kind == b"dropped":
             queue.dropped = DroppedRecords(*SegmentReader(name, data).numbers(_DROPPED))
+        elif kind == b"totals":
+            queue.account = read_account(SegmentReader(name, data))
         elif kind == b"settled":
             queue.settled.restore(name, int(block, 16), data)
         elif kind == b"group":
@@ -188,6 +191,9 @@ def _freeze(queue: Queue, stored: dict[bytes, None]) -> list[FrozenSegment]:
     if queue.dropped != DroppedRecords():
         dropped = VERSION_BYTE + _DROPPED.pack(*astuple(queue.dropped))
         frozen.append((prefix + b"dropped", lambda: dropped))
+    if queue.account is not None:
+        account = queue.account.copy()
+        frozen.append((prefix + b"totals", lambda: VERSION_BYTE + account.encode()))
     for block, rows in _changed_rows(queue).items():
         name = prefix + b"rows/%016x" % block
         if rows:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from cluster import features
+from node.partition.accounts.account import Cause
 from node.partition.queues.old_versions import DEAD_LETTER_RETRY_MS, retries_dead_letters
 from node.partition.queues.queue import Queue
 from node.partition.queues.retry_rows import RetryRows
@@ -40,7 +41,15 @@ class Requeuer:
             return
         self._queue.waiting.add(waiting)
 
-    def fail(self, row: Lease | Waiting, bits: int, reason: str, due_at_ms: int = 0) -> None:
+    def fail(
+        self,
+        row: Lease | Waiting,
+        bits: int,
+        reason: str,
+        due_at_ms: int = 0,
+        *,
+        cause: Cause = Cause.DELIVERY_LIMIT,
+    ) -> None:
         """Counts a failed attempt, and gives the records up if it was their last."""
         counts = self._queue.context.counts
         counts.failed_records += bits.bit_count()
@@ -50,7 +59,7 @@ class Requeuer:
         if self._machine_version >= features.DROP_COUNTS:
             self._queue.dropped.attempt_limit += bits.bit_count()
             counts.attempt_limit_dropped_records += bits.bit_count()
-        self.give_up(row, bits, reason)
+        self.give_up(row, bits, reason, cause=cause)
 
     def take_from_lost(
         self, lease: Lease, bits: int, reason: str, held_records: int, *, is_alone: bool
@@ -71,12 +80,13 @@ class Requeuer:
         else:
             self.requeue(row, bits)
 
-    def discard(self, row: Waiting, bits: int, reason: str) -> None:
+    def discard(self, row: Waiting, bits: int, reason: str, cause: Cause) -> None:
         """Gives up records that have not failed, or settles them if `reason` is empty."""
         if reason:
-            self.give_up(row, bits, reason, has_failed=False)
+            self.give_up(row, bits, reason, cause=cause, has_failed=False)
         else:
             self._queue.settled.add(row.base_offset, bits)
+            self._queue.count_removed(cause, row.base_offset, bits, self._now_ms)
 
     def give_up(
         self,
@@ -85,6 +95,7 @@ class Requeuer:
         reason: str,
         headers: bytes = b"",
         *,
+        cause: Cause = Cause.REJECTION,
         has_failed: bool = True,
     ) -> None:
         """Turns records into dead letters. `Queue.is_backpressured` bounds their number."""
@@ -95,7 +106,11 @@ class Requeuer:
         self._queue.context.counts.dead_letters += bits.bit_count()
         history = self._with_failure(row.history, reason) if has_failed else row.history
         number = letters.next_number
-        letters.add(DeadLetters(row.base_offset, bits, history, number, now_ms, reason, headers))
+        if self._machine_version < features.ACCOUNTS:
+            cause = Cause.UNSPECIFIED
+        letters.add(
+            DeadLetters(row.base_offset, bits, history, number, now_ms, reason, headers, cause)
+        )
 
     def _with_failure(self, history: History, reason: str) -> History:
         kept_reason = reason if self._turn.keeps_attempts else None

@@ -7,13 +7,14 @@ waiting row may span several. Rows are replaced, never modified in place.
 from __future__ import annotations
 
 import struct
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from operator import itemgetter
 from typing import NamedTuple
 
-from node.partition.offset_bits import bytes_of, run_bits
+from node.partition.accounts.account import Cause
+from node.partition.offset_bits import bytes_of, lowest, run_bits
 from node.partition.queues.turn import LEASE_EXPIRED
 from node.partition.state import VERSION_BYTE, SegmentReader, UnknownFormat
 
@@ -171,6 +172,7 @@ class DeadLetters(_Records):
     given_up_at_ms: int
     reason: str
     headers: bytes
+    cause: Cause = Cause.UNSPECIFIED
 
 
 @dataclass(slots=True)
@@ -207,6 +209,17 @@ def among(row: Row, offsets: tuple[int, ...], found: dict[int, None]) -> int:
         if bit := row.bits & 1 << (offset - row.base_offset):
             bits |= bit
             found[offset] = None
+    return bits
+
+
+def numbered(row: DeadLetters, bounds: Sequence[int]) -> int:
+    """Returns the bits of the letters in sorted runs, each given by its first and end number."""
+    bits, end_number = 0, row.first_number + row.bits.bit_count()
+    begin = bisect_right(bounds, row.first_number) // 2 * 2
+    for at in range(begin, bisect_left(bounds, end_number), 2):
+        skipped = bounds[at] - row.first_number
+        earlier = lowest(row.bits, skipped) if skipped > 0 else 0
+        bits |= lowest(row.bits, bounds[at + 1] - row.first_number) ^ earlier
     return bits
 
 
@@ -257,6 +270,7 @@ _ATTEMPT = struct.Struct("<QH")  # wall time, length of the reason
 _SESSION = struct.Struct("<QQHH")  # number, timeout, lengths of the id and the name
 _LEASE, _WAITING, _DEAD_LETTERS = 1, 2, 3
 _PREPARED = 4  # from version 12 on
+_LETTERS_WITH_CAUSE = 5  # from version 23 on
 _PREPARED_TAIL = struct.Struct("<I?")  # the limit of failed attempts, whether a letter follows
 _HAS_ATTEMPTS = 0x80  # a flag in the kind: a count and the attempts follow the bits
 _WAS_LOST, _IS_SUSPECT, _HAS_DEADLINES = 0x40, 0x20, 0x10  # more flags, from version 5 on
@@ -276,7 +290,8 @@ def encode_rows(rows: list[tuple[int, Row]]) -> bytes:
             case Waiting():
                 kind, first, second = _WAITING, row.due_at_ms, 0
             case DeadLetters():
-                kind, first, second = _DEAD_LETTERS, row.first_number, row.given_up_at_ms
+                kind = _LETTERS_WITH_CAUSE if row.cause else _DEAD_LETTERS
+                first, second = row.first_number, row.given_up_at_ms
             case Prepared():
                 kind, first, second = _PREPARED, row.transaction, row.lease_id
         history = row.history
@@ -311,6 +326,7 @@ def encode_rows(rows: list[tuple[int, Row]]) -> bytes:
         parts.append(deadlines)
         if type(row) is DeadLetters:
             parts.append(_encode_letter(row.reason, row.headers))
+            parts.append(bytes((row.cause,)) if row.cause else b"")
         elif type(row) is Prepared:
             parts.append(_PREPARED_TAIL.pack(row.failed_attempts_max, row.letter is not None))
             parts.append(_encode_letter(*row.letter) if row.letter is not None else b"")
@@ -336,8 +352,10 @@ def decode_rows(name: bytes, data: bytes) -> list[tuple[int, Row]]:
             rows.append((row_id, Lease(*common, first, second, expired, deadlines)))
         elif kind == _WAITING:
             rows.append((row_id, Waiting(*common, first)))
-        elif kind == _DEAD_LETTERS:
-            rows.append((row_id, DeadLetters(*common, first, second, *_decode_letter(reader))))
+        elif kind in (_DEAD_LETTERS, _LETTERS_WITH_CAUSE):
+            reason, headers = _decode_letter(reader)
+            cause = Cause(reader.take(1)[0] if kind == _LETTERS_WITH_CAUSE else 0)
+            rows.append((row_id, DeadLetters(*common, first, second, reason, headers, cause)))
         elif kind == _PREPARED:
             failed_attempts_max, has_letter = reader.numbers(_PREPARED_TAIL)
             letter = _decode_letter(reader) if has_letter else None

@@ -177,6 +177,9 @@ class QueueTurn:
     From machine version 17 on, `grant_terms` has three numbers for some leases from the cursor: the
     first offset, and the priority and the expiry that the records keep if they return.
     `expiry_delays_ms` has the first and the longest retry delay of records whose lease expires.
+
+    From machine version 23 on, `discarded_letters` has the first and the end number of each run of
+    dead letters below `dead_lettered_below` that no destination has stored.
     """
 
     queue: int
@@ -214,3 +217,4 @@ class QueueTurn:
     interrupted: tuple[int, ...] = ()
     grant_terms: tuple[int, ...] = ()
     expiry_delays_ms: tuple[int, ...] = ()
+    discarded_letters: tuple[int, ...] = ()

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from cluster import features
+from node.partition.accounts.account import Cause
 from node.partition.offset_bits import run_bits
 from node.partition.queues.lease_deadlines import overdue, with_deadline
 from node.partition.queues.old_versions import ALL_TURN_FIELDS_SINCE, without_newer_fields
@@ -87,7 +88,9 @@ class TurnApplier:
             else:
                 self._classify(sorting, next_offset)
         if turn.dead_lettered_below:
-            queue.confirm_dead_letters(turn.dead_lettered_below)
+            queue.confirm_dead_letters(
+                turn.dead_lettered_below, turn.discarded_letters, self._wall_time_ms
+            )
         self._grant(next_offset)
         for eviction in turn.evicted:
             self._evict(eviction)
@@ -103,8 +106,7 @@ class TurnApplier:
         outcome, lease, bits = self._take(lease_id, first, count)
         if lease is not None:
             self._queue.settled.add(lease.base_offset, bits)
-            self._counts.acknowledged_records += (settled := bits.bit_count())
-            self._queue.acknowledged_records += settled
+            self._queue.count_acknowledged(bits.bit_count())
             if bits == lease.bits:
                 self._queue.leases.note_settled(lease_id)
         return outcome
@@ -119,8 +121,7 @@ class TurnApplier:
             return False
         self._queue.waiting.remove(row_id, row, bits)
         self._queue.settled.add(row.base_offset, bits)
-        self._counts.acknowledged_records += count
-        self._queue.acknowledged_records += count
+        self._queue.count_acknowledged(count)
         return True
 
     def _return_all(self) -> bytearray:
@@ -135,6 +136,7 @@ class TurnApplier:
                 continue
             if entry in undelivered and lease_id < turn.purged_below:
                 self._queue.settled.add(lease.base_offset, bits)
+                self._queue.count_removed(Cause.PURGE, lease.base_offset, bits, self._wall_time_ms)
             elif entry in undelivered or (
                 entry in interrupted and lease.history.delivery_count > 1
             ):
@@ -302,6 +304,7 @@ class TurnApplier:
         for group in sorting.groups:
             if group.is_unwanted:
                 queue.settled.add(first, group.bits & live)
+                queue.count_filtered((group.bits & live).bit_count())
             elif bits := group.bits & live:
                 self._add_group(first, bits, group)
 
@@ -352,17 +355,19 @@ class TurnApplier:
             self._counts.ttl_dropped_records += row.bits.bit_count()
         if not reason:
             self._counts.ttl_discarded_records += row.bits.bit_count()
-        self._requeuer.discard(row, row.bits, reason)
+        self._requeuer.discard(row, row.bits, reason, Cause.TTL)
 
     def _evict(self, eviction: Eviction) -> None:
         row = self._queue.waiting.get(eviction.source)
         if row is not None and (bits := eviction.bits & row.bits):
             self._queue.waiting.remove(eviction.source, row, bits)
             self._queue.bypass_group(row, bits)
+            cause = Cause.UNSPECIFIED
             if self._turn.evicted_reason != DUE:
+                cause = Cause.LENGTH_LIMIT
                 self.evicted_records += bits.bit_count()
                 self._counts.length_limit_dropped_records += bits.bit_count()
-            self._requeuer.discard(row, bits, self._turn.evicted_reason)
+            self._requeuer.discard(row, bits, self._turn.evicted_reason, cause)
 
     # --- leasing ---------------------------------------------------------------------------------
 

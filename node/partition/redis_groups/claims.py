@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from itertools import groupby, islice
 
+from node.partition.accounts.account import Cause
+from node.partition.accounts.removals import removing
 from node.partition.queues.rows import Waiting
 from node.partition.redis_groups.chunk import CHUNK_OFFSETS, NO_CONSUMER, Pending
 from node.partition.redis_groups.context import (
@@ -26,7 +28,8 @@ def claim(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> No
     group, now_ms = context.group, context.now_ms
     if step.HasField("id") and (last_id := id_of(step.id)) > (group.last_id or 0):
         group.last_id = last_id
-        context.queue.skip_to(min(step.position, context.machine.stable_offset))
+        with removing(context.machine, context.queue, Cause.SEEK):
+            context.queue.skip_to(min(step.position, context.machine.stable_offset))
     at_ms = now_ms - step.idle_ms if step.HasField("idle_ms") else now_ms
     at_ms = step.time_ms if step.HasField("time_ms") else at_ms
     at_ms = at_ms if 0 <= at_ms <= now_ms else now_ms

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from node.partition.accounts.account import Cause
 from node.partition.partition import Partition
 from node.partition.queues.queue import Queue
 from node.partition.queues.requeuer import Requeuer
@@ -65,7 +66,9 @@ class StepContext:
         history = history_of(entry)
         history.failed_attempts = max(0, history.delivery_count - 1)
         rules = QueueTurn(queue.number, history.failed_attempts + 1, keeps_attempts=True)
-        Requeuer(queue, rules, self.now_ms).fail(Waiting(entry.offset, 1, history, 0), 1, reason)
+        row = Waiting(entry.offset, 1, history, 0)
+        cause = Cause.REJECTION if is_fatal else Cause.DELIVERY_LIMIT
+        Requeuer(queue, rules, self.now_ms).fail(row, 1, reason, cause=cause)
         return True
 
 

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from node.partition.accounts.balance import start_queue_account
+from node.partition.accounts.removals import QueueRemoval
 from node.partition.partition import Partition
 from node.partition.redis_groups.chunk import NO_CONSUMER, Pending
 from node.partition.redis_groups.consumers import Consumer
 from node.partition.redis_groups.context import StepContext
 from node.partition.redis_groups.group import StreamGroup
 from node.partition.redis_groups.ids import id_message
-from node.partition.redis_groups.steps import set_id
+from node.partition.redis_groups.steps import move_group
 from node.partition.redis_streams.ids import SEQUENCE_MAX, unpack_id
-from node.v1.pending_pb2 import GroupStep, StepResult
+from node.v1.pending_pb2 import GroupStep
 from node.v1.stream_copy_pb2 import GroupCopy, PendingCopy
 
 
@@ -19,6 +21,9 @@ def copy_group(machine: Partition, copy: GroupCopy) -> None:
     machine.queues.open(copy.subscription_id, machine.live_offset(0), index=machine.applied_index)
     if (queue := machine.queues.get(copy.subscription_id)) is None:
         return
+    if queue.account is None:
+        start_queue_account(machine, queue)
+    removal = QueueRemoval(machine, queue)
     group = queue.group = queue.group or StreamGroup(queue.settled)
     queue.has_changed = group.is_created = True
     pending, consumers = group.pending, group.consumers
@@ -40,7 +45,8 @@ def copy_group(machine: Partition, copy: GroupCopy) -> None:
     if copy.HasField("entries_read"):
         step.entries_read = copy.entries_read
     # This also decides which of the pending entries hold their records.
-    set_id(StepContext(machine, queue, group), step, StepResult())
+    move_group(StepContext(machine, queue, group), step)
+    removal.count_consumed()
 
 
 def _put_pending(group: StreamGroup, entry: PendingCopy) -> None:

@@ -111,11 +111,11 @@ class NewEntries:
     def _take_fresh(self, wanted: int, owner: int, taken: pb.EntryColumns) -> None:
         context, known = self._context, self._offsets
         queue, group = context.queue, context.group
-        queue.skip_to(self._window.first_offset)
+        queue.skip_unwanted(self._window.first_offset)
         while wanted and (first := bisect_left(known, base := queue.cursor)) < len(known):
             end = min(first + wanted, bisect_left(known, base + _SPAN_OFFSETS_MAX, first))
             if end == first:
-                queue.skip_to(known[first])
+                queue.skip_unwanted(known[first])
                 continue
             offsets, ms, seq = known[first:end], self._ms[first:end], self._seq[first:end]
             span = offsets[-1] + 1 - base
@@ -126,6 +126,7 @@ class NewEntries:
                 kept = [at for at, offset in enumerate(offsets) if bits >> offset - base & 1]
                 offsets, ms, seq = ([column[at] for at in kept] for column in (offsets, ms, seq))
                 unused ^= sum(1 << offset - base for offset in offsets)
+                queue.count_filtered(unused.bit_count())
             if owner:
                 group.pending.add_delivered(offsets, ms, seq, owner, group.stamp(context.now_ms))
             if settled := unused if owner else bits:

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from node.partition.accounts.account import Cause
+from node.partition.accounts.removals import removing
 from node.partition.offset_bits import run_bits
+from node.partition.partition import Partition
 from node.partition.queues.queue import Queue
 from node.partition.redis_streams.ids import SEQUENCE_MAX
 from node.v1.entries_pb2 import EntryChange
@@ -49,16 +52,20 @@ def is_referenced(
     return False
 
 
-def drop_references(queues: Iterable[Queue], ranges: Sequence[tuple[int, int]]) -> None:
+def drop_references(machine: Partition, ranges: Sequence[tuple[int, int]], cause: Cause) -> None:
     """Removes the entries in sorted (first, end) ranges from all pending lists."""
-    for queue in queues:
-        if queue.group is not None and queue.group.pending.remove_ranges(ranges):
-            queue.has_changed = True
+    for queue in machine.queues:
+        if queue.group is not None and queue.group.pending.count:
+            with removing(machine, queue, cause):
+                queue.has_changed |= queue.group.pending.remove_ranges(ranges) > 0
 
 
-def drop_id(queues: Iterable[Queue], entry_id: int) -> None:
+def drop_id(queues: Iterable[Queue], entry_id: int, wall_time_ms: int) -> None:
     """Removes an entry from all pending lists, even if it no longer exists."""
     ms, seq = [entry_id >> 64], [entry_id & SEQUENCE_MAX]
     for queue in queues:
-        if queue.group is not None and queue.group.pending.remove_ids(ms, seq):
+        if queue.group is not None and (entry := queue.group.pending.get(entry_id)) is not None:
+            queue.group.pending.remove_ids(ms, seq)
+            if entry.holds:
+                queue.count_removed(Cause.CANCELLATION, entry.offset, 1, wall_time_ms)
             queue.has_changed = True

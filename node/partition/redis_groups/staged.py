@@ -35,7 +35,9 @@ def prepare(queue: Queue, transaction: int, acks: QueueAcks) -> None:
 def end(queue: Queue, transaction: int, *, is_committed: bool) -> None:
     if queue.group is not None and transaction in (pending := queue.group.pending).staged:
         queue.has_changed = True
-        queue.count_acknowledged(pending.end_transaction(transaction, is_committed=is_committed))
+        held = pending.held
+        entries = pending.end_transaction(transaction, is_committed=is_committed)
+        queue.count_acknowledged(entries, held - pending.held)
 
 
 def _runs(acks: QueueAcks) -> Iterator[tuple[int, int]]:

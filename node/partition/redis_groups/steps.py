@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from cluster import features
+from node.partition.accounts.account import Cause
+from node.partition.accounts.balance import start_queue_account
+from node.partition.accounts.removals import QueueRemoval, removing
 from node.partition.commands import CommandRefused, Effect, GroupChanged, Reason, Reply
 from node.partition.offset_bits import run_bits
 from node.partition.partition import Partition
@@ -71,6 +74,7 @@ def _create(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> 
         return
     if queue.cursor != context.machine.live_offset(step.position):
         queue.seek(_position(context, step))
+        start_queue_account(context.machine, queue)  # The group begins only here.
     _set_counters(group, step)
 
 
@@ -85,11 +89,17 @@ def _is_only_classified(context: StepContext, step: pb.GroupStep) -> bool:
     return queue.waiting_records == machine.count_records(first, queue.cursor)
 
 
-def set_id(context: StepContext, step: pb.GroupStep, _result: pb.StepResult) -> None:
-    """Seeks the queue. Entries stay pending, and those below the position keep their records."""
+def _set_id(context: StepContext, step: pb.GroupStep, _result: pb.StepResult) -> None:
+    removal = QueueRemoval(context.machine, context.queue)
+    removal.count_move(Cause.SEEK, move_group(context, step))
+
+
+def move_group(context: StepContext, step: pb.GroupStep) -> int:
+    """Seeks the queue, and returns how many records it has skipped. Entries stay pending, and those
+    below the position keep their records."""
     machine, queue, pending = context.machine, context.queue, context.group.pending
     position = _position(context, step)
-    queue.seek(position, is_for_group=True)
+    passed = queue.seek(position, is_for_group=True)
     queue.settled.move(0)
     done = 0
     for chunk in pending.chunks(machine.first_offset, position):
@@ -102,6 +112,7 @@ def set_id(context: StepContext, step: pb.GroupStep, _result: pb.StepResult) -> 
         done = base + count
     queue.settled.add_run(done, position)
     _set_counters(context.group, step)
+    return max(0, passed - pending.held)
 
 
 def _position(context: StepContext, step: pb.GroupStep) -> int:
@@ -122,13 +133,16 @@ def _delete_consumer(context: StepContext, step: pb.GroupStep, result: pb.StepRe
     """As in Redis, the consumer's pending entries are never delivered again."""
     group = context.group
     if (consumer := group.consumers.get(step.consumer)) is not None:
-        result.count = group.pending.remove_consumer(consumer.number)
+        with removing(context.machine, context.queue, Cause.CANCELLATION):
+            result.count = group.pending.remove_consumer(consumer.number)
         group.consumers.remove(consumer)
 
 
 def _ack(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
-    result.count = context.group.pending.remove_ids(step.entries.ms, step.entries.seq)
-    context.queue.count_acknowledged(result.count)
+    pending = context.group.pending
+    held = pending.held
+    result.count = pending.remove_ids(step.entries.ms, step.entries.seq)
+    context.queue.count_acknowledged(result.count, held - pending.held)
 
 
 def _ack_delete(
@@ -142,7 +156,7 @@ def _ack_delete(
             result.outcomes.append(_NOT_PENDING)
             continue
         pending.remove_range(entry.offset, entry.offset + 1)
-        context.queue.count_acknowledged(1)
+        context.queue.count_acknowledged(1, entry.holds)
         offset = entry.offset if context.is_stored(entry.offset) else None
         if step.mode == _Step.MODE_ACKED and references.is_referenced(
             queues, offset, entry_id, needed_from
@@ -150,7 +164,7 @@ def _ack_delete(
             result.outcomes.append(_STILL_REFERENCED)
             continue
         if step.mode == _Step.MODE_DELETE_REFERENCES:
-            references.drop_id(queues, entry_id)
+            references.drop_id(queues, entry_id, machine.wall_time_ms)
         if offset is not None:
             doomed[place] = offset, entry_id
         result.outcomes.append(_DELETED)
@@ -163,7 +177,7 @@ def _ack_delete(
 
 _APPLIERS: dict[int, Callable[[StepContext, pb.GroupStep, pb.StepResult], None]] = {
     _Step.KIND_CREATE: _create,
-    _Step.KIND_SET_ID: set_id,
+    _Step.KIND_SET_ID: _set_id,
     _Step.KIND_CREATE_CONSUMER: _create_consumer,
     _Step.KIND_DELETE_CONSUMER: _delete_consumer,
     _Step.KIND_READ_HISTORY: read_history,

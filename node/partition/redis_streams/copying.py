@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from node.partition.accounts.account import Cause
 from node.partition.commands import Effect
 from node.partition.consuming import drop_subscriptions
 from node.partition.partition import Partition
@@ -17,7 +18,8 @@ COPY_WRITER = 1
 
 
 def apply_copy(machine: Partition, copy: StreamCopy) -> tuple[Effect, ...]:
-    effects = remove_ranges(machine, list(zip(copy.removed[::2], copy.removed[1::2], strict=True)))
+    removed = list(zip(copy.removed[::2], copy.removed[1::2], strict=True))
+    effects = remove_ranges(machine, removed, Cause.RETENTION)
     if copy.HasField("head"):
         table, head = machine.entries, copy.head
         table.last_id, table.max_deleted_id = map(unpack_id, (head.last_id, head.max_deleted_id))

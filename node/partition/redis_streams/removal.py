@@ -10,6 +10,8 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 
 from node.partition import trimming
+from node.partition.accounts.account import Cause
+from node.partition.accounts.removals import Deletion
 from node.partition.cleanup.compacted import CHUNK_OFFSETS
 from node.partition.commands import UNSTAMPED, Effect, EntriesDeleted, Trim
 from node.partition.offset_bits import lowest, offsets_of, runs
@@ -35,7 +37,7 @@ def delete_entries(
     for offset, entry_id in entries:
         is_stored = 0 <= offset < machine.stable_offset and machine.live_offset(offset) == offset
         if policy is RefPolicy.DROP:
-            references.drop_id(queues, entry_id)
+            references.drop_id(queues, entry_id, machine.wall_time_ms)
         if offset in held or (
             policy is RefPolicy.ACKED
             and references.is_referenced(
@@ -49,7 +51,8 @@ def delete_entries(
             outcomes.append(DeleteOutcome.DELETED)
             deleted[offset] = None
             table.max_deleted_id = max(table.max_deleted_id, entry_id)
-    return outcomes, remove_ranges(machine, [(n, n + 1) for n in sorted(deleted)])
+    ranges = [(n, n + 1) for n in sorted(deleted)]
+    return outcomes, remove_ranges(machine, ranges, Cause.CANCELLATION)
 
 
 def offset_keeping(machine: Partition, count: int, end: int) -> int:
@@ -92,7 +95,7 @@ def acknowledged_ranges(machine: Partition, end: int, count_max: int) -> list[Ra
     return ranges
 
 
-def remove_ranges(machine: Partition, ranges: Sequence[Range]) -> tuple[Effect, ...]:
+def remove_ranges(machine: Partition, ranges: Sequence[Range], cause: Cause) -> tuple[Effect, ...]:
     """Removes the records in sorted ranges of stable offsets. They stay in the pending lists."""
     if not ranges:
         return ()
@@ -103,15 +106,17 @@ def remove_ranges(machine: Partition, ranges: Sequence[Range]) -> tuple[Effect, 
         prefix_end = max(prefix_end, machine.live_offset(end))
     effects: tuple[Effect, ...] = ()
     if prefix_end > machine.live_offset(0):
-        _, effects = trimming.trim(machine, Trim(UNSTAMPED, prefix_end, is_purge=True))
+        _, effects = trimming.trim(machine, Trim(UNSTAMPED, prefix_end, is_purge=True), cause)
     if not (deleted := list(removable_runs(machine, ranges))):
         return effects
+    deletion = Deletion(machine, deleted[-1][1], machine.queues)
     # The index has the exact sizes, but the machine cannot read it.
     record_bytes = machine.stored_bytes_ever // machine.next_offset
     for first, end in deleted:
         machine.compacted.add_run(first, end, record_bytes * (end - first))
     for queue in machine.queues:
         queue.remove_deleted(deleted)
+    deletion.count(cause, deleted)
     return (*effects, EntriesDeleted())
 
 

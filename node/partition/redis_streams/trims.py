@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 
+from node.partition.accounts.account import Cause
 from node.partition.commands import Effect
 from node.partition.partition import Partition
 from node.partition.redis_groups import references
@@ -29,12 +30,14 @@ class Trimmer:
         self._base_offset = machine.next_offset - len(new_ids)
         self._first = machine.first_offset  # All records below it are due for removal.
         self._effects: list[Effect] = []
+        self._cause = Cause.LENGTH_LIMIT  # Merged trims count under that of the last.
 
     def trim(self, trim: EntryTrim, new_count: int = 0) -> None:
         """Trims the stream as it was after the first `new_count` of the new records."""
         machine, policy = self._machine, trim.policy
         end = min(self._base_offset + new_count, machine.stable_offset)
         is_by_length = trim.HasField("length_max")
+        self._cause = Cause.LENGTH_LIMIT if is_by_length else Cause.RETENTION
         if is_by_length:
             offset = removal.offset_keeping(machine, trim.length_max, end)
         else:
@@ -46,7 +49,7 @@ class Trimmer:
             ranges = removal.acknowledged_ranges(
                 machine, bound if is_by_length else min(bound, offset), count
             )
-            self._effects += removal.remove_ranges(machine, ranges)
+            self._effects += removal.remove_ranges(machine, ranges, self._cause)
         elif policy == RefPolicy.DROP:  # Redis does not round these, but it limits them by blocks.
             self._flush()
             offset = min(offset, removal.limited(machine, self._first, end, trim.limit))
@@ -72,8 +75,8 @@ class Trimmer:
     def _drop_references(self, end: int) -> None:
         """Entries that were deleted earlier stay pending, as they do in Redis."""
         runs = list(removal.removable_runs(self._machine, [(self._first, end)]))
-        references.drop_references(self._machine.queues, runs)
+        references.drop_references(self._machine, runs, self._cause)
 
     def _flush(self) -> None:
         if self._first > self._machine.first_offset:
-            self._effects += removal.remove_ranges(self._machine, [(0, self._first)])
+            self._effects += removal.remove_ranges(self._machine, [(0, self._first)], self._cause)

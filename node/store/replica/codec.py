@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from cluster import features
+from node.partition.accounts.account import Cause
 from node.partition.cleanup.holes import Hole
 from node.partition.commands import (
     Append,
@@ -505,6 +506,7 @@ def position_message(commit: PositionCommit) -> pb.PositionCommit:
         position=commit.position,
         generation=commit.generation,
         metadata=commit.metadata,
+        cause=commit.cause,
     )
     if commit.mark is not None:
         body.mark.epoch = commit.mark.epoch
@@ -522,7 +524,10 @@ def position_of(body: pb.PositionCommit) -> PositionCommit:
         mark = GroupMark(body.mark.epoch, body.mark.sequence, body.mark.offset)
         if body.mark.HasField("leader_epoch"):
             mark.leader_epoch = body.mark.leader_epoch
-    return PositionCommit(body.subscription_id, body.position, generation, body.metadata, mark)
+    cause = Cause(body.cause) if body.cause else Cause.UNSPECIFIED
+    return PositionCommit(
+        body.subscription_id, body.position, generation, body.metadata, mark, cause
+    )
 
 
 def _encode_trim(message: pb.Command, command: Trim) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from node.base.accounts import account_message
+from node.partition.accounts.balance import balance_of
 from node.partition.queues.queue import Queue
 from node.store.replica.local import LocalReplica
 from quorumq.v1 import admin_pb2 as pb
@@ -27,6 +29,7 @@ def progress_of(local: LocalReplica, subscription_id: str) -> pb.SubscriptionPar
         backlog_records=backlog,
         oldest_unsettled_ms=max(0, age_ms),
         session_id=owner.session_id if owner is not None else "",
+        account=account_message(balance_of(machine, subscription_id)),
         generation=known.generation if known is not None else 0,
         next_offset=machine.next_offset,
     )
@@ -63,6 +66,7 @@ def _queue_progress(local: LocalReplica, queue: Queue) -> pb.SubscriptionPartiti
     return pb.SubscriptionPartition(
         partition=local.partition,
         ack_floor=floor,
+        account=account_message(balance_of(machine, queue.subscription_id)),
         backlog_records=queue.backlog_records(machine.stable_offset),
         leased_records=in_flight_records_of(local, queue),
         delayed_records=queue.delayed_records,

@@ -16,10 +16,12 @@ from typing import Protocol
 from cluster.interfaces import CheckpointMeta, Engine, Entry, EntryKind, FrozenState
 from node.base.records.sparse import is_dense, places_of
 from node.partition import commands as c
+from node.partition.accounts.account import Cause
+from node.partition.accounts.balance import start_missing_accounts
 from node.partition.cleanup.compacted import CHUNK_OFFSETS, CompactedOffsets
 from node.partition.machine import PartitionMachine
 from node.partition.mirrors.table import Role
-from node.partition.offset_bits import bits_at, run_bits, runs
+from node.partition.offset_bits import bits_at, ranges_of, run_bits, runs
 from node.partition.redis_streams.changes import concerns_only_expiry, repeat_expiry_rules
 from node.partition.redis_streams.expiry import Expiry
 from node.partition.redis_streams.removal import Range, removable_runs, remove_ranges
@@ -139,6 +141,7 @@ def salvage_partition(
         _repeat_removals(stored, machine, loss.guessed_offsets)
     for row in queues:
         machine.queues.open(id_in(machine, row), machine.live_offset(0), None, index=0)
+    start_missing_accounts(machine)
     _remove_lost_records(stored, machine, index, loss)
     if machine.mirror.role == Role.COPY and (loss.repeats_deliveries or loss.lost_offsets):
         machine.mirror.lineage = SALVAGED_LINEAGE
@@ -222,7 +225,7 @@ def _repeat_removals(
                 for low, high in spared:
                     if (low := max(low, base)) < min(high, base + CHUNK_OFFSETS):
                         bits &= ~run_bits(low - base, high - low)
-                remove_ranges(machine, [(low, high + 1) for low, high in runs(base, bits)])
+                remove_ranges(machine, list(ranges_of(base, bits)), Cause.COMPACTION)
 
 
 def _remove_lost_records(
@@ -236,7 +239,7 @@ def _remove_lost_records(
             first, _ = loss.lost_offsets.pop()
         loss.lost_offsets.append((first, end))
     loss.lost_entries = max(loss.lost_entries, len(ranges))
-    remove_ranges(machine, ranges)
+    remove_ranges(machine, ranges, Cause.DAMAGE)
     batch = stored.engine.new_batch()
     for row in index.rows(0):
         is_remote = row.base_offset < machine.remote.end_offset

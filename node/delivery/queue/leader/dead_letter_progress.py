@@ -17,6 +17,7 @@ class DeadLetterProgress(LeaderPart):
     def __init__(self, context: QueueContext) -> None:
         super().__init__(context)
         self._moved_below = 0  # a dead letter number, or 0 if there is nothing to record
+        self._discarded: tuple[int, ...] = ()
         self._waiters: list[asyncio.Future[None]] = []
         self._has_ended = False
 
@@ -32,10 +33,12 @@ class DeadLetterProgress(LeaderPart):
         is_removing = scheduler.plan.removes_records or scheduler.backlog.expiry.expired_rows
         return bool(self._queue.dead_letters or (is_removing and self._settings().gives_up_expired))
 
-    async def record_moved(self, below: int) -> None:
-        """Records that the dead letters with lower numbers are stored, or have no destination."""
+    async def record_moved(self, below: int, discarded: tuple[int, ...]) -> None:
+        """Records that the dead letters with lower numbers have left. QueueTurn explains the column
+        of those that were `discarded`."""
         if not self._has_ended:
             self._moved_below = below
+            self._discarded = discarded
             self._wake()
             await self._new_waiter()
 
@@ -46,10 +49,12 @@ class DeadLetterProgress(LeaderPart):
 
     def add_to(self, turn: QueueTurn) -> None:
         turn.dead_lettered_below = self._moved_below
+        turn.discarded_letters = self._discarded
 
     def turn_ended(self) -> None:
         if self._waiters and not self._has_any(self._moved_below):
             self._moved_below = 0
+            self._discarded = ()
             self._resume_waiters()
 
     def end(self) -> None:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from cluster import features
+from node.base.accounts import total_account
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.delivery.push.source import ConsumerOptions, LeasingSource, MessageSource
@@ -292,7 +293,7 @@ class ReplicatedQueue:
 
 def total_counts(parts: Sequence[pb.QueueInfo]) -> pb.QueueInfo:
     """Returns only the counts of a queue, given those of its partitions or members."""
-    info = pb.QueueInfo()
+    info = pb.QueueInfo(account=total_account(parts))
     info.ready_messages = sum(one.ready_messages for one in parts)
     info.unacknowledged_messages = sum(one.unacknowledged_messages for one in parts)
     if all(one.HasField("delayed_messages") for one in parts):  # Older leaders omit it.

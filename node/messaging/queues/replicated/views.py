@@ -9,6 +9,7 @@ from functools import partial
 from cluster import features
 from cluster.api import NotLeader
 from cluster.tasks import TaskGroup
+from node.base.accounts import account_message
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.timing import wait_at_most
 from node.base.rpc.errors import RequestRefused
@@ -22,6 +23,7 @@ from node.log.queue_opening import due_opening
 from node.log.read.held_back import await_purge_end, held_back_records
 from node.messaging.queues.replicated.declarations import QueueDeclarations
 from node.partition import commands
+from node.partition.accounts.balance import balance_of
 from node.partition.queues.queue import Queue
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter, propose
 from node.store.metadata.read_only import read_only_refusal, require_writable
@@ -114,7 +116,7 @@ class QueueViews:
             return await _counts_of_session(leader, request.session_id)
         if request.is_poll:
             local.note_pull(request.subscription_id)
-        return await _counts(local, leader, renew=request.renew)
+        return await _counts(local, leader, renew=request.renew, is_poll=request.is_poll)
 
     async def _claim(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
         if self._is_read_only(local):
@@ -162,7 +164,9 @@ class QueueViews:
             await self._declarations.delete(queue, BrokerCall())
 
 
-async def _counts(local: LocalReplica, leader: QueueLeader, *, renew: bool) -> pb.QueueInfo:
+async def _counts(
+    local: LocalReplica, leader: QueueLeader, *, renew: bool, is_poll: bool = False
+) -> pb.QueueInfo:
     if renew:
         leader.lifetime.renew()
         await leader.idle_mark.record_use()
@@ -173,6 +177,7 @@ async def _counts(local: LocalReplica, leader: QueueLeader, *, renew: bool) -> p
         delayed_messages=leader.queue.delayed_records - leader.scheduler.backlog.due_retry_records,
         consumers=leader.consumers.census.consumers + sessionless_consumers_of(local, leader.queue),
         activity=leader.activity.report(),
+        account=None if is_poll else _account(local, leader.queue, leader.reserves.records),
         withheld_messages=blocking.withheld_records if blocking else None,
         blocking_transaction_id=blocking.transaction_id if blocking else None,
     )
@@ -185,7 +190,17 @@ def _stored_counts(local: LocalReplica, queue: Queue) -> pb.QueueInfo:
         ready_messages=backlog - queue.delayed_records,
         unacknowledged_messages=in_flight_records_of(local, queue),
         delayed_messages=queue.delayed_records,
+        account=_account(local, queue),
     )
+
+
+def _account(local: LocalReplica, queue: Queue, reserved: int = 0) -> pb.MessageAccount | None:
+    """The `reserved` records are leased ahead, and still wait for a consumer."""
+    account = account_message(balance_of(local.store.machine, queue.subscription_id))
+    if account is not None:
+        account.waiting += reserved
+        account.in_flight -= reserved
+    return account
 
 
 async def _counts_of_session(leader: QueueLeader, session_id: str) -> pb.QueueInfo:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from cluster import features
 from cluster.api import Cluster, peer_method
+from node.base.accounts import account_message
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
@@ -105,4 +106,5 @@ def _state_of(queue: InMemoryQueue) -> QueueInfo:
         delayed_messages=queue.delayed_count,
         unacknowledged_messages=queue.unsettled_count,
         consumers=queue.consumer_count,
+        account=account_message(queue.balance()),
     )

@@ -6,6 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from math import inf
 from typing import NamedTuple, Protocol
 
@@ -32,6 +33,8 @@ from node.messaging.queues.transient.delayed import DelayedMessages
 from node.messaging.queues.transient.directory import TransientTarget
 from node.messaging.queues.transient.spill import SpillAccount, SpillPage, SpillStore
 from node.messaging.queues.transient.targeted import TargetedConsumers
+from node.partition.accounts.account import Cause, Totals, with_total
+from node.partition.accounts.balance import Balance
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.records_pb2 import Record
 
@@ -42,6 +45,12 @@ _DROPS_PER_TURN = 2_000
 DEAD_LETTERS_MAX = 10_000
 _DEAD_LETTER_PAUSE_S = 0.02
 _BROWSED_PER_TURN = 200
+_CAUSES = {
+    pb.DEATH_REASON_EXPIRED: Cause.TTL,
+    pb.DEATH_REASON_MAXLEN: Cause.LENGTH_LIMIT,
+    pb.DEATH_REASON_DELIVERY_LIMIT: Cause.DELIVERY_LIMIT,
+    pb.DEATH_REASON_REJECTED: Cause.REJECTION,
+}
 
 
 class InMemoryQueueHost(Protocol):
@@ -55,8 +64,18 @@ class InMemoryQueueHost(Protocol):
     def has_dead_letter_room(self) -> bool:
         """Returns whether `dead_letter` can take a message of any size."""
 
-    def dead_letter(self, queue: InMemoryQueue, record: Record, reason: pb.DeathReason) -> None:
-        """Takes a message for the queue's dead-letter exchange, and calls no queue meanwhile."""
+    def dead_letter(
+        self,
+        queue: InMemoryQueue,
+        record: Record,
+        reason: pb.DeathReason,
+        on_end: Callable[[bool], None] | None = None,
+    ) -> None:
+        """Takes a message for the queue's dead-letter exchange, and calls no queue meanwhile.
+        `on_end` learns whether a destination has stored it."""
+
+    def wall_ms(self) -> int:
+        """Returns the cluster's time."""
 
     def queue_closed(self, queue: InMemoryQueue) -> None:
         """Learns that a queue has ended."""
@@ -92,6 +111,9 @@ class InMemoryQueue:
         self.used_bytes = 0
         self.unsettled_count = 0
         self._host = host
+        self._created_at_ms = host.wall_ms()
+        self._received = self._acknowledged = self._filtered = self._letters_in_transit = 0
+        self._totals: Totals | None = None
         self._loop = asyncio.get_running_loop()
         self._ready = ReadyMessages()
         self._delayed = DelayedMessages(self._put_due)
@@ -149,6 +171,22 @@ class InMemoryQueue:
     def is_spilling(self) -> bool:
         return bool(self._spilled.pages)
 
+    def balance(self) -> Balance:
+        return Balance(
+            since_ms=self._created_at_ms,
+            received=self._received,
+            acknowledged=self._acknowledged,
+            waiting=self.message_count + self.delayed_count,
+            in_flight=self.unsettled_count + len(self._dead_letters) + self._letters_in_transit,
+            totals=self._totals or {},
+            filtered=self._filtered,
+        )
+
+    def _count_removed(self, cause: Cause, count: int, *, is_dead_letter: bool = False) -> None:
+        if count:
+            now_ms = self._host.wall_ms()
+            self._totals = with_total(self._totals, cause, is_dead_letter, count, now_ms)
+
     def reserve(self, data: bytes, *, is_alone: bool) -> Reservation | RequestRefused:
         """Makes room for a message of an open transaction, or returns why there is none.
 
@@ -187,6 +225,7 @@ class InMemoryQueue:
         """
         now, record = self._loop.time(), Record.FromString(data)
         if self._is_wanted is not None and not self._is_wanted(record):
+            self._filtered += 1
             return None
         if record.delay_ms > 0:
             return self._delay(data, now + record.delay_ms / 1000, is_committed)
@@ -213,6 +252,7 @@ class InMemoryQueue:
             self._host.counters.transient_refused_messages += 1
             return refused
         self._host.counters.transient_enqueued_messages += 1
+        self._received += 1
         if receiver is not None:
             receiver.deliver(self._lease(message, data, is_auto_ack=receiver.is_auto_ack))
             return None
@@ -231,6 +271,7 @@ class InMemoryQueue:
     def purge(self) -> int:
         """Discards the ready messages, and returns their number."""
         count = len(self._ready)
+        self._count_removed(Cause.PURGE, count)
         for removed in self._ready.clear():
             self._forget(removed)
         if self._targeted is not None:
@@ -374,6 +415,7 @@ class InMemoryQueue:
             if self._targeted is not None:
                 self._targeted.settled(message)
             if disposition is Disposition.ACKNOWLEDGE:
+                self._acknowledged += 1
                 self._forget(message)
             elif disposition is Disposition.REJECT:
                 self._drop(message, pb.DEATH_REASON_REJECTED)
@@ -420,6 +462,7 @@ class InMemoryQueue:
             self._host.counters.transient_refused_messages += 1
             return self._no_memory()
         self._charge(size)
+        self._received += 1
         self._delayed.add(data, due_at, is_committed)
         return None
 
@@ -437,7 +480,10 @@ class InMemoryQueue:
             record.ttl_ms = max(1, record.ttl_ms - record.delay_ms)
         record.ClearField("due")
         self.touch()
-        self.put(record.SerializeToString(), is_committed=is_committed)
+        if self.put(record.SerializeToString(), is_committed=is_committed) is None:
+            self._received -= 1  # It was also counted when it arrived.
+        else:
+            self._count_removed(Cause.LENGTH_LIMIT, 1)
 
     def _spill(self, message: HeldMessage, priority: int) -> RequestRefused | None:
         entry = message.data, message.body_bytes, message.expires_at
@@ -513,6 +559,7 @@ class InMemoryQueue:
             before = len(ready)
             ready.pop()
             self._host.counters.transient_unreadable_messages += before - len(ready)
+            self._count_removed(Cause.DAMAGE, before - len(ready))
             self._forget(head)
         if isinstance(head, SpilledRun):
             self._load(head.page)
@@ -585,6 +632,7 @@ class InMemoryQueue:
         self._host.counters.transient_delivered_messages += 1
         message.deliveries += 1
         if is_auto_ack:
+            self._acknowledged += 1
             self._forget(message)
         else:
             message.is_unsettled = True
@@ -594,6 +642,7 @@ class InMemoryQueue:
     def _drop(self, message: HeldMessage, reason: pb.DeathReason) -> None:
         self._host.counters.transient_dropped_messages += 1
         if not self.config.HasField("dead_letter_exchange"):
+            self._count_removed(_CAUSES[reason], 1)
             self._forget(message)
             return
         self._dead_letters.append((message, reason))
@@ -609,18 +658,25 @@ class InMemoryQueue:
             message, reason = letters[0]
             if message.page is not None and message.page.is_lost:
                 self._host.counters.transient_unreadable_messages += 1
+                self._count_removed(Cause.DAMAGE, 1)
             elif not self.config.HasField("dead_letter_exchange"):
-                pass  # Its policy was deleted meanwhile.
+                self._count_removed(_CAUSES[reason], 1)  # Its policy was deleted meanwhile.
             elif not self._host.has_dead_letter_room:
                 self._resume_after(_DEAD_LETTER_PAUSE_S)
                 return
             elif (data := self._content(message)) is None:
                 return
             else:
-                self._host.dead_letter(self, Record.FromString(data), reason)
+                self._letters_in_transit += 1
+                on_end = partial(self._letter_ended, _CAUSES[reason])
+                self._host.dead_letter(self, Record.FromString(data), reason, on_end)
             letters.popleft()
             self._forget(message)
         self._resume_after(0)
+
+    def _letter_ended(self, cause: Cause, is_stored: bool) -> None:
+        self._letters_in_transit -= 1
+        self._count_removed(cause, 1, is_dead_letter=is_stored)
 
     def _forget(self, gone: HeldMessage | SpilledRun) -> None:
         if isinstance(gone, SpilledRun):

@@ -194,7 +194,16 @@ class TransientQueues:
     def has_dead_letter_room(self) -> bool:
         return self._dead_letters.has_room
 
-    def dead_letter(self, queue: InMemoryQueue, record: Record, reason: DeathReason) -> None:
+    def wall_ms(self) -> int:
+        return self._cluster.time.now_ms()
+
+    def dead_letter(
+        self,
+        queue: InMemoryQueue,
+        record: Record,
+        reason: DeathReason,
+        on_end: Callable[[bool], None] | None = None,
+    ) -> None:
         config = queue.config
         has_key = config.HasField("dead_letter_routing_key")
         self._dead_letters.submit(
@@ -204,6 +213,7 @@ class TransientQueues:
             reason,
             exchange=config.dead_letter_exchange,
             routing_key=config.dead_letter_routing_key if has_key else None,
+            on_end=on_end,
         )
 
     def queue_closed(self, queue: InMemoryQueue) -> None:

@@ -33,12 +33,20 @@ class RecordingHost:
         self.spill = SpillStore(self.files, self.counters, self.tasks)
         self.has_dead_letter_room = True
         self.dead = []
+        self.queues = []
 
     def queue(self, **config):
         target = TransientTarget(name="q", key="default/q", node_id=1, token=new_token())
-        return InMemoryQueue(target, pb.QueueConfig(dead_letter_exchange="dlx", **config), self)
+        queue = InMemoryQueue(target, pb.QueueConfig(dead_letter_exchange="dlx", **config), self)
+        self.queues.append(queue)
+        return queue
 
-    def dead_letter(self, _queue, record, reason):
+    def wall_ms(self):
+        return 1_000
+
+    def dead_letter(self, _queue, record, reason, on_end=None):
+        if on_end is not None:
+            on_end(True)
         self.dead.append((record.value, pb.DeathReason.Name(reason).removeprefix("DEATH_REASON_")))
 
     def queue_closed(self, queue):
@@ -49,6 +57,7 @@ def hosted(scenario):
     async def run(_random):
         host = RecordingHost()
         await scenario(host)
+        assert not any(one.balance().unaccounted for one in host.queues if not one.is_closed)
         await host.tasks.join()
 
     def test():

@@ -1,0 +1,1 @@
+"""Counts what becomes of the records of each subscription."""

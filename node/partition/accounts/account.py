@@ -1,0 +1,180 @@
+"""Holds the counts of one subscription in one partition, and the offsets of its latest removals."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from enum import IntEnum
+from itertools import islice
+from operator import attrgetter
+from typing import NamedTuple
+
+from node.partition.state import SegmentReader
+
+RUNS_KEPT = 100
+
+Range = tuple[int, int]  # the first and the end offset
+
+_HEAD = struct.Struct("<Q?qQQQQB")  # the numbers of an Account, and how many totals follow
+_TOTAL = struct.Struct("<B?QQ")
+_HISTORY = struct.Struct("<QH")  # `complete_from`, and how many runs follow
+_RUN = struct.Struct("<QQB?QQ")
+
+
+class Cause(IntEnum):
+    """Mirrors quorumq.v1.RemovalCause."""
+
+    UNSPECIFIED = 0
+    TTL = 1
+    LENGTH_LIMIT = 2
+    DELIVERY_LIMIT = 3
+    REJECTION = 4
+    RETENTION = 5
+    PURGE = 6
+    SEEK = 7
+    CANCELLATION = 8
+    DAMAGE = 9
+    COMPACTION = 10
+    REDRIVE = 11
+
+
+# Maps a cause, and whether the records became dead letters, to their number and the latest time.
+Totals = Mapping[tuple[Cause, bool], tuple[int, int]]
+
+
+def with_total(
+    totals: Totals | None, cause: Cause, is_dead_letter: bool, records: int, at_ms: int
+) -> Totals:
+    """Returns the totals with more records, or with fewer if their number is negative."""
+    changed = dict(totals or ())
+    before, _ = changed.pop((cause, is_dead_letter), (0, 0))
+    if before + records > 0:
+        changed[cause, is_dead_letter] = before + records, at_ms
+    return changed
+
+
+class RemovedRun(NamedTuple):
+    """Describes the offsets from `first` to `end`, which left between two wall times."""
+
+    first: int
+    end: int
+    cause: Cause
+    is_dead_letter: bool
+    first_at_ms: int
+    last_at_ms: int
+
+
+class RemovalHistory(NamedTuple):
+    """Lists the last RUNS_KEPT runs of removed offsets, oldest first. It has every removal of an
+    offset from `complete_from` on."""
+
+    complete_from: int = 0
+    runs: tuple[RemovedRun, ...] = ()
+
+    def find(self, offset: int) -> RemovedRun | None:
+        """Returns the earliest run with the offset, since later ones may span removed records."""
+        return next((run for run in self.runs if run.first <= offset < run.end), None)
+
+    def added(
+        self, ranges: Iterable[Range], end: int, cause: Cause, is_dead_letter: bool, at_ms: int
+    ) -> RemovalHistory:
+        """Adds sorted ranges below `end`. It reads no more of them than it can keep."""
+        runs = list(self.runs)
+        new = list(islice(ranges, RUNS_KEPT + 1))
+        for first, stop in new:
+            start, first_at_ms = first, at_ms
+            if runs and runs[-1][1:4] == (first, cause, is_dead_letter):
+                joined = runs.pop()
+                start, first_at_ms = joined.first, joined.first_at_ms
+            runs.append(RemovedRun(start, stop, cause, is_dead_letter, first_at_ms, at_ms))
+        complete_from = max(self.complete_from, end if len(new) > RUNS_KEPT else 0)
+        return _bounded(complete_from, runs)
+
+    def without(self, first: int, end: int) -> RemovalHistory:
+        """Forgets the offsets from `first` to `end`, which no longer count as removed."""
+        runs = []
+        for run in self.runs:
+            if run.first < first:
+                runs.append(run if run.end <= first else run._replace(end=first))
+            if run.end > end:
+                runs.append(run if run.first >= end else run._replace(first=end))
+        is_reset = first < self.complete_from <= end
+        return _bounded(first if is_reset else self.complete_from, runs)
+
+    def encode(self) -> bytes:
+        head = _HISTORY.pack(self.complete_from, len(self.runs))
+        return head + b"".join([_RUN.pack(*run) for run in self.runs])
+
+
+NO_REMOVALS = RemovalHistory()
+
+
+def _bounded(complete_from: int, runs: list[RemovedRun]) -> RemovalHistory:
+    for forgotten in runs[:-RUNS_KEPT]:
+        complete_from = max(complete_from, forgotten.end)
+    return RemovalHistory(complete_from, tuple(runs[-RUNS_KEPT:]))
+
+
+def read_history(reader: SegmentReader) -> RemovalHistory:
+    complete_from, count = reader.numbers(_HISTORY)
+    rows = [reader.numbers(_RUN) for _ in range(count)]
+    runs = tuple(RemovedRun(first, end, Cause(cause), *rest) for first, end, cause, *rest in rows)
+    return RemovalHistory(complete_from, runs)
+
+
+@dataclass(slots=True)
+class Account:
+    """Counts the records that have left a subscription since wall time `since_ms`.
+
+    The received records follow from the log, so that an append visits no subscription. They are the
+    partition's `arrived_records`, less `arrived_before` and `filtered`, plus `replayed`.
+
+    A stream's `acknowledged` covers the offsets below `counted_below`, which catches up with its
+    position only before a removal or a move back. The values of all fields are immutable.
+    """
+
+    since_ms: int
+    began_late: bool
+    arrived_before: int
+    acknowledged: int = 0
+    replayed: int = 0
+    filtered: int = 0
+    counted_below: int = 0
+    totals: Totals | None = None
+    history: RemovalHistory = NO_REMOVALS
+
+    def copy(self) -> Account:
+        return Account(*_values(self))
+
+    def acknowledge_removed(self, offset: int) -> None:
+        """Corrects the removal of a record that had reached its consumer nevertheless."""
+        run = self.history.find(offset)
+        if run is None or run.is_dead_letter or not self.totals:
+            return
+        if (total := self.totals.get((run.cause, False))) is not None:
+            self.totals = with_total(self.totals, run.cause, False, -1, total[1])
+            self.history = self.history.without(offset, offset + 1)
+            self.acknowledged += 1
+
+    def encode(self) -> bytes:
+        totals = sorted((self.totals or {}).items())
+        start = self.since_ms, self.began_late, self.arrived_before
+        counts = self.acknowledged, self.replayed, self.filtered
+        parts = [_HEAD.pack(*start, *counts, self.counted_below, len(totals))]
+        parts += [_TOTAL.pack(*key, *total) for key, total in totals]
+        return b"".join(parts) + self.history.encode()
+
+
+_values = attrgetter(*Account.__match_args__)
+
+
+def read_account(reader: SegmentReader) -> Account:
+    """Reverses `Account.encode`. Raises UnknownFormat."""
+    *numbers, count = reader.numbers(_HEAD)
+    account = Account(*numbers)
+    for _ in range(count):
+        cause, *total = reader.numbers(_TOTAL)
+        account.totals = with_total(account.totals, Cause(cause), *total)
+    account.history = read_history(reader)
+    return account

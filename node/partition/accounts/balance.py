@@ -1,0 +1,123 @@
+"""Starts accounts, and compares them with the log and with what their subscriptions hold."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from cluster import features
+from node.partition.accounts.account import NO_REMOVALS, Account, RemovalHistory, Totals
+from node.partition.partition import Partition
+from node.partition.queues.queue import Queue
+
+
+class Balance(NamedTuple):
+    """Holds the terms of quorumq.v1.MessageAccount. None of them is derived from the others."""
+
+    since_ms: int
+    received: int
+    acknowledged: int
+    waiting: int
+    in_flight: int
+    totals: Totals
+    began_late: bool = False
+    replayed: int = 0
+    filtered: int = 0
+
+    @property
+    def unaccounted(self) -> int:
+        gone = sum(records for records, _ in self.totals.values())
+        return self.received - self.acknowledged - self.waiting - self.in_flight - gone
+
+
+def balance_of(machine: Partition, subscription_id: str) -> Balance | None:
+    """Returns None if the subscription has no account in this partition."""
+    if (account := machine.account_of(subscription_id)) is None:
+        return None
+    acknowledged, filtered = account.acknowledged, account.filtered
+    if (queue := machine.queues.get(subscription_id)) is not None:
+        waiting = queue.backlog_records(machine.stable_offset)
+        in_flight = in_flight_records(machine, queue)
+    else:
+        position = stable_position(machine, subscription_id)
+        acknowledged += machine.count_records(account.counted_below, position)
+        waiting = machine.count_records(position, machine.shared_end)
+        filtered += machine.count_records(max(position, machine.shared_end))
+        in_flight = 0
+    return Balance(
+        since_ms=account.since_ms,
+        received=machine.arrived_records - account.arrived_before + account.replayed - filtered,
+        acknowledged=acknowledged,
+        waiting=waiting,
+        in_flight=in_flight,
+        totals=account.totals or {},
+        began_late=account.began_late,
+        replayed=account.replayed,
+        filtered=filtered,
+    )
+
+
+def in_flight_records(machine: Partition, queue: Queue) -> int:
+    return queue.leased_records + queue.dead_letters.records + machine.mqtt.unsettled_records(queue)
+
+
+def remaining_records(machine: Partition, queue: Queue) -> int:
+    """Returns the number of records that wait in the queue or are in flight."""
+    return queue.backlog_records(machine.stable_offset) + in_flight_records(machine, queue)
+
+
+def stable_position(machine: Partition, subscription_id: str) -> int:
+    """Returns a stream's position, unless it is beyond records that may still be aborted."""
+    known = machine.positions.get(subscription_id)
+    return 0 if known is None else min(known.position, machine.stable_offset)
+
+
+def start_queue_account(machine: Partition, queue: Queue, *, is_late: bool = False) -> None:
+    """Starts counting, with the queue's present records as the received ones."""
+    if machine.machine_version >= features.ACCOUNTS:
+        untouched_from = max(queue.cursor, max(queue.cancelled, default=-1) + 1)
+        records = remaining_records(machine, queue)
+        queue.account = _new_account(machine, records, untouched_from, is_late)
+        queue.has_changed = True
+
+
+def start_stream_account(
+    machine: Partition, subscription_id: str, *, is_late: bool = False
+) -> None:
+    """Does the same for a stream that has a position and no account yet."""
+    is_due = machine.machine_version >= features.ACCOUNTS
+    if not is_due or machine.accounts.get(subscription_id) is not None:
+        return
+    if machine.positions.get(subscription_id) is not None:
+        position = max(stable_position(machine, subscription_id), machine.first_offset)
+        account = _new_account(machine, machine.count_records(position), position, is_late)
+        account.counted_below = position
+        machine.accounts.put(subscription_id, account)
+
+
+def start_missing_accounts(machine: Partition) -> None:
+    """Starts the accounts of subscriptions that an upgrade, a restore or a salvage has found."""
+    is_late = machine.next_offset > 0
+    for queue in machine.queues:
+        if queue.account is None:
+            start_queue_account(machine, queue, is_late=is_late)
+    for subscription_id in machine.positions.ids():
+        start_stream_account(machine, subscription_id, is_late=is_late)
+
+
+def activate_accounts(machine: Partition) -> None:
+    """Adapts a state from below the machine version of accounts."""
+    machine.accounts.deletions = _history_from(machine, machine.first_offset)
+    start_missing_accounts(machine)
+
+
+def _new_account(machine: Partition, records: int, untouched_from: int, is_late: bool) -> Account:
+    history = _history_from(machine, untouched_from)
+    arrived_before = machine.arrived_records - records
+    return Account(machine.wall_time_ms, is_late, arrived_before, history=history)
+
+
+def _history_from(machine: Partition, offset: int) -> RemovalHistory:
+    """Returns an empty history, which makes no claim about records that are gone already."""
+    if machine.count_records(offset) < machine.stable_offset - offset:
+        offset = machine.stable_offset
+    return RemovalHistory(offset) if offset else NO_REMOVALS

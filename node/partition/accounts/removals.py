@@ -1,0 +1,184 @@
+"""Counts the commands that remove or skip whole ranges of records.
+
+Such a command is measured by what each subscription holds before and after it. A record that
+disappears at any other time is counted nowhere, and so shows in the balance.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import islice
+
+from cluster import features
+from node.partition.accounts.account import Account, Cause, Range
+from node.partition.accounts.balance import (
+    remaining_records,
+    stable_position,
+    start_stream_account,
+)
+from node.partition.partition import Partition
+from node.partition.queues.queue import Queue
+
+_NO_END = 1 << 63
+_RANGES_MAX = 1_000  # A more scattered removal is counted, but its offsets are not kept.
+
+
+class QueueRemoval:
+    """Is created before a command changes a queue, and counts the change afterwards."""
+
+    __slots__ = ("_machine", "_records", "_settled", "queue")
+
+    def __init__(self, machine: Partition, queue: Queue) -> None:
+        self.queue = queue
+        self._machine = machine
+        self._records = remaining_records(machine, queue)
+        self._settled = queue.settled.copy()
+
+    def count(self, cause: Cause, ranges: Iterable[Range] | None = None) -> None:
+        """Counts what the queue has lost within sorted ranges, by default the settled ones."""
+        if records := self._records - remaining_records(self._machine, self.queue):
+            self._count(cause, records, ranges)
+
+    def count_move(self, cause: Cause, skipped_records: int) -> None:
+        """Counts a seek, which can skip some records and replay others."""
+        if (account := self.queue.account) is None:
+            return
+        kept = self._records - skipped_records
+        account.replayed += max(0, remaining_records(self._machine, self.queue) - kept)
+        account.history = account.history.without(self.queue.cursor, _NO_END)
+        self._count(cause, skipped_records, None)
+
+    def count_consumed(self) -> None:
+        """Counts a move by which a mirror follows the consumers of another broker."""
+        if (account := self.queue.account) is not None:
+            records = self._records - remaining_records(self._machine, self.queue)
+            account.acknowledged += max(0, records)
+            account.replayed += max(0, -records)
+
+    def _count(self, cause: Cause, records: int, ranges: Iterable[Range] | None) -> None:
+        queue, now_ms = self.queue, self._machine.wall_time_ms
+        if (account := queue.account) is None or records <= 0:
+            return
+        queue.has_changed = True
+        queue.context.count_removed(queue.subscription_id, account, cause, records, now_ms)
+        for row in queue.dead_letters.values():  # They keep their own causes.
+            self._settled.add(row.base_offset, row.bits)
+        within = list(islice(queue.settled.ranges() if ranges is None else ranges, _RANGES_MAX))
+        spared = list(islice(self._settled.ranges(), _RANGES_MAX))
+        end = self._machine.stable_offset
+        if _RANGES_MAX in (len(within), len(spared)):
+            account.history = account.history._replace(complete_from=end)
+        else:
+            removed = _difference(within, spared)
+            account.history = account.history.added(removed, end, cause, False, now_ms)
+
+
+class Deletion:
+    """Does the same for all subscriptions, when records below `end` leave the partition."""
+
+    def __init__(self, machine: Partition, end: int, queues: Iterable[Queue]) -> None:
+        self._machine = machine
+        self._queues = [
+            QueueRemoval(machine, queue)
+            for queue in queues
+            if queue.account is not None and queue.settled.floor < end
+        ]
+        # Thousands of abandoned groups share one position, which is then measured only once.
+        self._streams: dict[int, list[tuple[str, Account]]] = {}
+        for subscription_id, known in () if machine.accounts.is_empty else machine.accounts.items():
+            if known.counted_below < end:
+                position = stable_position(machine, subscription_id)
+                account = _count_commits(machine, subscription_id, position)
+                if position < end:
+                    position = max(position, machine.first_offset)
+                    self._streams.setdefault(position, []).append((subscription_id, account))
+        self._backlogs = list(map(self._backlog, self._streams))
+
+    def _backlog(self, position: int) -> tuple[int, int]:
+        """Returns the records that a stream has yet to read, and those for queues behind them."""
+        machine, end = self._machine, self._machine.shared_end
+        return machine.count_records(position, end), machine.count_records(max(position, end))
+
+    def count(self, cause: Cause, ranges: Sequence[Range]) -> None:
+        """Takes sorted ranges that cover the deleted records."""
+        machine = self._machine
+        end, now_ms = ranges[-1][1], machine.wall_time_ms
+        if cause not in (Cause.RETENTION, Cause.COMPACTION, Cause.REDRIVE):
+            note_deletion(machine, cause, ranges)
+        for removal in self._queues:
+            removal.count(cause, ranges)
+        for (position, accounts), before in zip(self._streams.items(), self._backlogs, strict=True):
+            waiting, addressed = self._backlog(position)
+            unread = [(max(position, ranges[0][0]), end)]
+            for subscription_id, account in accounts:
+                account.filtered += before[1] - addressed
+                if records := before[0] - waiting:
+                    context = machine.queues.context
+                    context.count_removed(subscription_id, account, cause, records, now_ms)
+                    if len(ranges) == 1 and cause is not Cause.COMPACTION:
+                        account.history = account.history.added(unread, end, cause, False, now_ms)
+                    elif account.history.complete_from < end:
+                        account.history = account.history._replace(complete_from=end)
+
+
+def note_deletion(machine: Partition, cause: Cause, ranges: Sequence[Range]) -> None:
+    """Remembers why the records of sorted ranges have left the partition."""
+    if machine.machine_version >= features.ACCOUNTS:
+        table, end = machine.accounts, ranges[-1][1]
+        table.deletions = table.deletions.added(ranges, end, cause, False, machine.wall_time_ms)
+
+
+@contextmanager
+def removing(
+    machine: Partition, queue: Queue, cause: Cause, ranges: Iterable[Range] | None = None
+) -> Iterator[None]:
+    """Counts the records that the queue loses within the block."""
+    removal = QueueRemoval(machine, queue)
+    yield
+    removal.count(cause, ranges)
+
+
+def count_stream_move(
+    machine: Partition, subscription_id: str, before: int, cause: Cause = Cause.UNSPECIFIED
+) -> None:
+    """Counts a commit, given the `stable_position` before it. Without a cause, the records that it
+    has passed were consumed, and are counted later."""
+    if machine.accounts.get(subscription_id) is None:
+        start_stream_account(machine, subscription_id)
+        return
+    position, now_ms = stable_position(machine, subscription_id), machine.wall_time_ms
+    if position >= before and not cause:
+        return
+    account = _count_commits(machine, subscription_id, before)
+    account.counted_below = position
+    if position < before:
+        account.replayed += machine.count_records(position, before)
+        account.history = account.history.without(machine.live_offset(position), _NO_END)
+    elif records := machine.count_records(before, position):
+        machine.queues.context.count_removed(subscription_id, account, cause, records, now_ms)
+        skipped = [(before, position)]
+        account.history = account.history.added(skipped, position, cause, False, now_ms)
+
+
+def _count_commits(machine: Partition, subscription_id: str, position: int) -> Account:
+    """Counts a stream's records below `position`, and returns its account for modification."""
+    account = machine.accounts.edit(subscription_id)
+    if account.counted_below < position:
+        account.acknowledged += machine.count_records(account.counted_below, position)
+        account.counted_below = position
+    return account
+
+
+def _difference(ranges: Iterable[Range], spared: Iterable[Range]) -> Iterator[Range]:
+    """Yields the parts of sorted ranges that lie outside other sorted ranges."""
+    others = iter(spared)
+    spared_first = spared_end = 0
+    for first, end in ranges:
+        at = first
+        while at < end:
+            while spared_end <= at:
+                spared_first, spared_end = next(others, (_NO_END, _NO_END))
+            if at < spared_first:
+                yield at, min(end, spared_first)
+            at = spared_end

@@ -1,0 +1,102 @@
+"""Holds the accounts of a partition's stream subscriptions, and what all its accounts share."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Mapping
+
+from node.partition.accounts.account import (
+    NO_REMOVALS,
+    Account,
+    RemovalHistory,
+    read_account,
+    read_history,
+)
+from node.partition.buckets import SUBSCRIPTION_BUCKETS, BucketTable, subscription_bucket
+from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
+
+_PREFIX = b"accounts/"
+_LOG = b"accounts/log"
+_UNUSED_OFFSETS = struct.Struct("<Q")
+_ID_BYTES = struct.Struct("<H")
+_UNCHANGED = 0, NO_REMOVALS
+
+
+class AccountTable(BucketTable[str, Account]):
+    """Maps the ids of stream subscriptions to their accounts. A queue holds its own.
+
+    `unused_offsets` counts the offsets whose records were aborted or never stored. `deletions` has
+    the records that anything but retention and compaction has deleted from the partition.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(_PREFIX, SUBSCRIPTION_BUCKETS, encode=_encode, decode=_decode)
+        self.unused_offsets = 0
+        self.deletions = NO_REMOVALS
+        self._stored: tuple[int, RemovalHistory] | None = _UNCHANGED  # None forces a write.
+
+    def get(self, subscription_id: str) -> Account | None:
+        """Returns an account that the caller must not modify."""
+        return self._rows(subscription_bucket(subscription_id)).get(subscription_id)
+
+    def put(self, subscription_id: str, account: Account) -> None:
+        self._change(subscription_bucket(subscription_id))[subscription_id] = account
+
+    def edit(self, subscription_id: str) -> Account:
+        """Replaces an account with a copy for modification, since a checkpoint may refer to it."""
+        rows = self._change(subscription_bucket(subscription_id))
+        account = rows[subscription_id] = rows[subscription_id].copy()
+        return account
+
+    def drop(self, subscription_id: str) -> None:
+        if self.get(subscription_id) is not None:
+            del self._change(subscription_bucket(subscription_id))[subscription_id]
+
+    def rename(self, ids: Mapping[str, str]) -> None:
+        """Replaces the ids, and drops the accounts that have no new one."""
+        accounts = self.items()
+        for old_id, _ in accounts:
+            self.drop(old_id)
+        for old_id, account in accounts:
+            if old_id in ids:
+                self.put(ids[old_id], account)
+
+    def mark_all_changed(self) -> None:
+        super().mark_all_changed()
+        if self._stored != _UNCHANGED:
+            self._stored = None
+
+    def succeed(self, replaced: BucketTable[str, Account]) -> None:
+        super().succeed(replaced)
+        self._stored = None
+
+    def freeze(self) -> list[FrozenSegment]:
+        frozen = super().freeze()
+        if self._stored != (self.unused_offsets, self.deletions):
+            self._stored = self.unused_offsets, self.deletions
+            head = VERSION_BYTE + _UNUSED_OFFSETS.pack(self.unused_offsets)
+            data = head + self.deletions.encode()
+            frozen.append((_LOG, None if self._stored == _UNCHANGED else lambda: data))
+        return frozen
+
+    def restore(self, name: bytes, data: bytes) -> None:
+        if name != _LOG:
+            super().restore(name, data)
+            return
+        reader = SegmentReader(name, data)
+        (self.unused_offsets,) = reader.numbers(_UNUSED_OFFSETS)
+        self.deletions = read_history(reader)
+        self._stored = self.unused_offsets, self.deletions
+
+
+def _encode(bucket: dict[str, Account]) -> bytes:
+    parts = [VERSION_BYTE]
+    for subscription_id in sorted(bucket):
+        name = subscription_id.encode()
+        parts += (_ID_BYTES.pack(len(name)), name, bucket[subscription_id].encode())
+    return b"".join(parts)
+
+
+def _decode(name: bytes, data: bytes) -> dict[str, Account]:
+    reader = SegmentReader(name, data)
+    return {reader.text(size): read_account(reader) for (size,) in reader.rows(_ID_BYTES)}
