@@ -112,3 +112,4 @@ CONFINED_COPIES: Final = 23  # What a mirror or a restore copies affects only th
 SESSION_USERS: Final = 23  # The catalog knows the user of an MQTT session, and limits their number.
 AUTHORS: Final = 23  # A share group's dead-letter topic depends on the rights of whoever set it.
 REMOTE_OWNERS: Final = 23  # The catalog tells the owner of the remote store from its copies.
+REDRIVE_ROOM: Final = 23  # A redrive asks how much a queue can take without discarding.

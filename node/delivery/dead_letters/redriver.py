@@ -14,7 +14,6 @@ import logging
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from functools import cache, partial
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
@@ -41,6 +40,7 @@ from node.delivery.dead_letters.letters import (
 from node.delivery.dead_letters.pending import PendingLetters
 from node.delivery.dead_letters.provenance import NotesBuilder, append_of
 from node.delivery.dead_letters.recognition import LetterRecognizer
+from node.delivery.dead_letters.room import Room, RoomProbe
 from node.delivery.dead_letters.selection import decode_arguments, is_move, selected_offsets
 from node.delivery.dead_letters.targets import has_owned, partition_of_key
 from node.log.dependencies import depend_on, depend_on_sender
@@ -81,11 +81,20 @@ _GONE = RequestRefused("SUBSCRIPTION_NOT_FOUND", "the subscription was deleted m
 _NO_MQTT_TOPIC = RequestRefused(
     "BAD_REQUEST", "MQTT clients cannot receive a record whose subject or key is no MQTT topic"
 )
+_FULL = RequestRefused(
+    "QUOTA", "the queue is at its length limit and would discard messages; redrive when it has room"
+)
 _FIRST_EPOCH = 1  # Every partition that existed before a growth refuses it.
 # These errors concern the records themselves, so a retry would fail too.
 _PERMANENT_ERRORS = ("MALFORMED_BATCH", "RECORD_TOO_LARGE", "BATCH_TOO_LARGE")
 
 _Original = tuple[Letter | None, records_pb2.Record]
+
+
+class _Queue(NamedTuple):
+    topic: Topic
+    row: Subscription
+    is_mqtt: bool
 
 
 class _Destination(NamedTuple):
@@ -104,6 +113,10 @@ class _Selection:
     size: int = 0
     stuck_records: int = 0
     stuck: RequestRefused | None = None
+    queues: dict[tuple[str, str], _Queue | RequestRefused] = field(
+        default_factory=dict
+    )  # by source
+    rooms: dict[_Destination, Room] = field(default_factory=dict)
 
     def add_stuck(self, count: int, refused: RequestRefused) -> None:
         """Counts records that have no usable destination."""
@@ -127,6 +140,7 @@ class Redriver:
         self._router = router
         self._access = access
         self._tasks = tasks
+        self._rooms = RoomProbe(router)
         self._locks: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()  # by group
         # A leader that predates selections lacks the second name, so the operation waits and
         # reports why.
@@ -291,8 +305,6 @@ class Redriver:
         selected = selected_offsets(wanted, local.partition)
         found = _Selection(_next_candidate(local, selected, pending.next_candidate(position), end))
         scan_end = found.next_offset + _SCANNED_MAX
-        queues: dict[tuple[str, str], tuple[Topic, Subscription] | RequestRefused] = {}
-        is_for_mqtt = cache(partial(is_mqtt_queue, catalog))
         fetcher, within = Fetcher(), Deadline(_FETCHING_S)
         while found.next_offset < min(end, scan_end) and (
             within.left_s() or not fetcher.has_fetched
@@ -314,20 +326,10 @@ class Redriver:
                     letter = Letter("", "", local.partition, "")
                 if letter is None or not _is_wanted(wanted, letter, record):
                     continue
-                destination = _Destination()
-                if not wanted.discard:
-                    if (names := (letter.topic, letter.subscription)) not in queues:
-                        queues[names] = await self._queue_of(letter, wanted)
-                    if isinstance(queue := queues[names], RequestRefused):
-                        found.add_stuck(1, _without_names(queue, wanted))
-                        continue
-                    if is_for_mqtt(queue[1]) and not _has_mqtt_topic(body, letter):
-                        found.add_stuck(1, _NO_MQTT_TOPIC)
-                        continue
-                    partition = _partition_of(queue[0], letter, record)
-                    destination = _Destination(
-                        queue[1].subscription_id, queue[0].topic_id, partition
-                    )
+                destination = await self._place(found, wanted, letter, record)
+                if isinstance(destination, RequestRefused):
+                    found.add_stuck(1, destination)
+                    continue
                 found.letters.setdefault(destination, []).append(offset)
                 found.count += 1
                 found.size += len(body)
@@ -335,9 +337,34 @@ class Redriver:
             found.next_offset = _next_candidate(local, selected, found.next_offset, end)
         return found
 
+    async def _place(
+        self,
+        found: _Selection,
+        wanted: admin.RedriveRequest,
+        letter: Letter,
+        record: records_pb2.Record,
+    ) -> _Destination | RequestRefused:
+        """Returns where a letter goes, or why it stays. Raises RequestRefused like `_queue_of`."""
+        if wanted.discard:
+            return _Destination()
+        if (source := (letter.topic, letter.subscription)) not in found.queues:
+            found.queues[source] = await self._queue_of(letter, wanted)
+        if isinstance(queue := found.queues[source], RequestRefused):
+            return _without_names(queue, wanted)
+        if queue.is_mqtt and not _has_mqtt_topic(record.SerializeToString(), letter):
+            return _NO_MQTT_TOPIC
+        partition = _partition_of(queue.topic, letter, record)
+        to = _Destination(queue.row.subscription_id, queue.topic.topic_id, partition)
+        if wanted.dry_run:  # It needs no right on the destination, so it must not reveal a backlog.
+            return to
+        if to not in found.rooms:
+            group_id = queue.topic.group_ids[partition]
+            found.rooms[to] = await self._rooms.room_in(queue.row, group_id, Deadline(_ASK_S))
+        return to if found.rooms[to].take(len(record.value)) else _FULL
+
     async def _queue_of(
         self, letter: Letter, wanted: admin.RedriveRequest
-    ) -> tuple[Topic, Subscription] | RequestRefused:
+    ) -> _Queue | RequestRefused:
         """Returns the letter's destination, or why it has none. Raises RequestRefused if that is
         not known now."""
         names, wanted_id = (letter.topic, letter.subscription), wanted.source_subscription_id
@@ -359,7 +386,7 @@ class Redriver:
         if row.kind is not SubscriptionKind.QUEUE:
             text = f"{topic.name} has no queue subscription {row.name}, but one of kind STREAM"
             return RequestRefused("SUBSCRIPTION_NOT_FOUND", text)
-        return topic, row
+        return _Queue(topic, row, is_mqtt_queue(self._router.catalog, row))
 
     # --- on the destination's leader -------------------------------------------------------------
 
