@@ -398,7 +398,7 @@ class Services:
         importer = BackupImporter(cluster, router, access, self._disk)
         fetching = FetchService(router, self._offsets, self._reading)
         groups, share_groups, group_configs = self._new_group_apis()
-        queues = QueueApi(self._queues, admission)
+        queues = QueueApi(self._queues, admission, self._admin.ranking)
         renaming = StreamRenaming(router, access, self._random)
         admin = AdminApi(self._admin, admission, self._new_connection_api(), self._routing.barrier)
         routing = RoutingApi(self._routing, queues, admission, usage, self._disk)

@@ -29,7 +29,7 @@ from quorumq.merged_pages import merged_summary, merged_trace
 from quorumq.offsets import Start, start_position
 from quorumq.records import Record, record_of
 from quorumq.v1 import admin_pb2 as pb
-from quorumq.v1 import connections_pb2, errors_pb2, messaging_pb2, transactions_pb2
+from quorumq.v1 import connections_pb2, errors_pb2, messaging_pb2, queues_pb2, transactions_pb2
 
 PAGE_SIZE = 1000
 _MATCHES_MAX = 20
@@ -156,13 +156,16 @@ class Admin(ServiceCalls):
         name_contains: str = "",
         placement: pb.Placement | None = None,
         limit: int | None = None,
+        order: queues_pb2.ListOrder | None = None,
     ) -> list[pb.TopicInfo]:
-        """Returns the matching topics by name, or the first `limit` of them."""
+        """Returns the matching topics by name, or the first `limit` of them. With an `order`, this
+        and the other lists return at most the 1,000 highest."""
         request = pb.ListTopicsRequest(
             namespace=namespace,
             name_prefix=prefix,
             name_contains=name_contains,
             placement=placement,
+            order=order,
         )
         return await self._listed(methods.LIST_TOPICS, request, lambda page: page.topics, limit)
 
@@ -298,10 +301,15 @@ class Admin(ServiceCalls):
         return await self._call(methods.DESCRIBE_SUBSCRIPTION, request)
 
     async def list_subscriptions(
-        self, topic: str = "", *, name_contains: str = "", limit: int | None = None
+        self,
+        topic: str = "",
+        *,
+        name_contains: str = "",
+        limit: int | None = None,
+        order: queues_pb2.ListOrder | None = None,
     ) -> list[pb.SubscriptionInfo]:
         """Returns the matching subscriptions of one topic or of all, or the first `limit`."""
-        request = pb.ListSubscriptionsRequest(topic=topic, name_contains=name_contains)
+        request = pb.ListSubscriptionsRequest(topic=topic, name_contains=name_contains, order=order)
         method = methods.LIST_SUBSCRIPTIONS
         return await self._listed(method, request, lambda page: page.subscriptions, limit)
 

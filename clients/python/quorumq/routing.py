@@ -154,6 +154,7 @@ class Routing(ServiceCalls):
         name_contains: str = "",
         names: Sequence[str] = (),
         limit: int | None = None,
+        order: queues_pb2.ListOrder | None = None,
     ) -> list[queues_pb2.QueueInfo]:
         """Returns the matching queues of one namespace or of all, or the first `limit` of them."""
         request = queues_pb2.ListQueuesRequest(
@@ -163,6 +164,7 @@ class Routing(ServiceCalls):
             with_counts=with_counts,
             name_contains=name_contains,
             names=names,
+            order=order,
         )
         return await self._listed(methods.LIST_QUEUES, request, lambda page: page.queues, limit)
 

@@ -9,11 +9,12 @@ from itertools import chain
 
 from node.api.admin.dead_letter_census import DeadLetterCensus
 from node.base.work.runners import PacedItems, WorkPace
+from node.delivery.dead_letters.targets import lacks_target
+from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.survey import is_surveyed, surveyed_topics
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
-from node.store.metadata.topics.tables import TopicTables
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
 
@@ -34,6 +35,7 @@ class ClusterSample:
 
     `cost` is the number of partitions, topics and places that the nodes have visited for it.
     `omitted` is the number of shared topics that it leaves out because they are too many.
+    `has_rates` is set if a recent sample of the same topics preceded it.
     """
 
     topics: list[pb.TopicStatistics] = field(default_factory=list)
@@ -41,6 +43,7 @@ class ClusterSample:
     totals: pb.StatisticsTotals = field(default_factory=pb.StatisticsTotals)
     cost: int = 0
     omitted: int = 0
+    has_rates: bool = False
 
     @property
     def has_unread(self) -> bool:
@@ -49,7 +52,9 @@ class ClusterSample:
 
 
 async def merge_samples(
-    router: PartitionRouter, samples: Iterable[own.LeaderSample], only: Sequence[Topic] = ()
+    router: PartitionRouter,
+    samples: Iterable[own.LeaderSample],
+    only: Sequence[Topic] | None = None,
 ) -> ClusterSample:
     """Returns an entry for each surveyed topic, whether or not a leader reported it, and for each
     other one that was reported. `only` takes the place of the surveyed topics."""
@@ -60,7 +65,7 @@ async def merge_samples(
         await asyncio.sleep(0)
     merged, pace = ClusterSample(), WorkPace()
     census = DeadLetterCensus(router.catalog)
-    topics = only or await surveyed_topics(router.catalog)
+    topics = await surveyed_topics(router.catalog) if only is None else only
     others = sorted(shares.keys() - {topic.number for topic in topics})
     for topic in chain(topics, filter(None, map(router.catalog.topic, others))):
         own_shares = shares.get(topic.number, [])
@@ -89,7 +94,7 @@ async def merge_samples(
     await asyncio.sleep(0)
     merged.subscriptions.sort(key=_subscription_rank)
     merged.totals = await totals_of(merged.topics, merged.subscriptions)
-    if not (only or is_surveyed(router.catalog)):
+    if only is None and not is_surveyed(router.catalog):
         catalog, totals = router.catalog, merged.totals
         topic_count = catalog.topic_count + catalog.shared.counters.topics
         merged.omitted = max(0, topic_count - totals.topics)
@@ -98,6 +103,18 @@ async def merge_samples(
         totals.topics = topic_count
         totals.subscriptions = catalog.subscription_count + catalog.shared.counters.subscriptions
     return merged
+
+
+async def add_rates(sample: ClusterSample, previous: ClusterSample, seconds: float) -> None:
+    """Sets the rate of each topic that is complete in both samples."""
+    before = {
+        one.name: one.appended_records
+        async for one in PacedItems(previous.topics, ITEMS_PER_TURN)
+        if one.reported_partitions == one.partitions
+    }
+    async for one in PacedItems(sample.topics, ITEMS_PER_TURN):
+        if one.name in before and one.reported_partitions == one.partitions:
+            one.appended_per_s = max(0, one.appended_records - before[one.name]) / seconds
 
 
 async def totals_of(
@@ -145,7 +162,7 @@ def _topic(
 
 
 def _subscription(
-    catalog: TopicTables,
+    catalog: TopicCatalog,
     topic: Topic,
     row: Subscription,
     parts: Sequence[tuple[int, own.SubscriptionShare]],
@@ -156,6 +173,7 @@ def _subscription(
         kind=pb.SubscriptionKind.Name(row.kind),
         is_partial=sum(partitions for partitions, _ in parts) < topic.partitions,
         is_unknown=not any(partitions for partitions, _ in parts),
+        is_read_only=catalog.why_read_only(topic) is not None,
     )
     for _, part in parts:
         for descriptor, value in part.sums.ListFields():
@@ -166,6 +184,8 @@ def _subscription(
         merged.consumers = len({owner for _, part in parts for owner in part.owners})
         return merged
     settings = settings_with_policies(catalog, row)
+    if not merged.is_read_only:
+        merged.lacks_dead_letter_target = lacks_target(catalog, topic, settings)
     if settings.dead_letter_topic:
         merged.dead_letter_topic = full_name(settings.dead_letter_topic)
     if settings.delay_ms is not None and not (merged.consumers or merged.polled_partitions):
@@ -185,5 +205,5 @@ def _topic_rank(topic: pb.TopicStatistics) -> tuple[int, int, int, bool, int, st
 
 
 def _subscription_rank(one: pb.SubscriptionStatistics) -> tuple[int, int, str, str]:
-    troubled = one.failing_records + one.dead_lettering_records
+    troubled = one.failing_records + one.dead_lettering_records + one.lacks_dead_letter_target
     return -troubled, -one.backlog_records, one.topic, one.name

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from node.api.admin.ranking import Ranked, Ranking, size_by_name
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.store.metadata.catalog_access import CatalogAccess
@@ -21,7 +22,8 @@ _NAMESPACES_MAX = 64  # A prefix is looked up in each of so many, and is otherwi
 class AdminListings:
     """Lists what the caller may describe."""
 
-    def __init__(self, access: CatalogAccess) -> None:
+    def __init__(self, access: CatalogAccess, ranking: Ranking) -> None:
+        self._ranking = ranking
         self._access = access
         self._catalog = access.catalog
 
@@ -36,7 +38,7 @@ class AdminListings:
         prefix = request.name_prefix
         if not is_short_name(prefix):  # Only the escaped names of other protocols can match.
             prefix = escaped_prefix(prefix)
-        page = Page[Topic](catalog, request.page_size, request.page_token)
+        page = Page[Topic](catalog, size_by_name(request), request.page_token)
 
         def is_wanted(name: str) -> bool:
             its_namespace, _, short = name.partition("/")
@@ -57,6 +59,11 @@ class AdminListings:
         )
         await page.fill(scan, select)
         topics, token = page.result()
+        if request.order:
+            listed = [Ranked(topic.name) for topic in topics]
+            ranked = await self._ranking.page(request, listed, lambda one: select(one.topic), call)
+            topics = [topic for _, topic in ranked]
+            token = ""
         infos = (topic_info(topic, catalog.why_read_only(topic)) for topic in topics)
         return pb.ListTopicsResponse(topics=infos, next_page_token=token)
 
@@ -78,7 +85,7 @@ class AdminListings:
         first = await self._access.topic(request.topic, None, deadline) if request.topic else None
         if first is None:
             await self._access.fresh(deadline)
-        page = Page[tuple[Topic, Subscription]](catalog, request.page_size, request.page_token)
+        page = Page[tuple[Topic, Subscription]](catalog, size_by_name(request), request.page_token)
 
         def wanted(
             topic: Topic, rows: Iterable[Subscription]
@@ -94,11 +101,22 @@ class AdminListings:
             page.count_row()
             return wanted(rows.topic, rows.subscriptions)
 
+        def select_ranked(one: Ranked) -> list[tuple[Topic, Subscription]]:
+            topic = catalog.topic_by_name(one.topic)
+            if topic is None or (first is not None and topic.number != first.number):
+                return []
+            row = catalog.subscription_by_name(topic.number, one.subscription)
+            return [item for _, item in wanted(topic, [row] if row else [])]
+
         if first := first or catalog.topic_by_name(page.after.partition("\0")[0]):
             page.add(wanted(first, catalog.subscriptions_of(first.number)))
         if not request.topic:
             await page.fill(scan_topics(catalog, "", page.start), select)
         chosen, token = page.result()
+        if request.order:
+            listed = [Ranked(topic.name, row.name) for topic, row in chosen]
+            chosen = await self._ranking.page(request, listed, select_ranked, call)
+            token = ""
         return pb.ListSubscriptionsResponse(
             subscriptions=[subscription_info(topic, row) for topic, row in chosen],
             next_page_token=token,

@@ -19,6 +19,7 @@ from node.api.admin.partition_views import PartitionViews
 from node.api.admin.partitions import AdminPartitions
 from node.api.admin.pending_replication import PendingReplication
 from node.api.admin.placement import AdminPlacement
+from node.api.admin.ranking import Ranking
 from node.api.admin.records import AdminRecords
 from node.api.admin.statistics import AdminStatistics
 from node.api.admin.trace.operations import TraceOperations
@@ -72,7 +73,6 @@ class AdminService:
         replication = PendingReplication(cluster, access, tasks)
         PolicyMoves(cluster, access, tasks)
         self.topics = AdminTopics(cluster, router, access, growth, tiering)
-        self.listings = AdminListings(access)
         self.metadata = MetadataService(cluster, router, access)
         self.topology = Topology(cluster, router, access)
         self.cluster = AdminCluster(cluster, router, access, disk=disk, limits=limits)
@@ -104,5 +104,7 @@ class AdminService:
         self.statistics = AdminStatistics(
             cluster, router, counters=counters, disk=disk, tasks=tasks
         )
+        self.ranking = Ranking(self.statistics)
+        self.listings = AdminListings(access, self.ranking)
         self.history = AdminHistory(cluster, router, self.statistics)
         self.groups = AdminConsumerGroups(access, self.subscriptions, self.statistics, groups)

@@ -17,7 +17,13 @@ from google.protobuf.empty_pb2 import Empty
 
 from cluster.api import Cluster, PeerError, peer_method
 from cluster.tasks import TaskGroup
-from node.api.admin.cluster_sample import ITEMS_PER_TURN, ClusterSample, merge_samples, totals_of
+from node.api.admin.cluster_sample import (
+    ITEMS_PER_TURN,
+    ClusterSample,
+    add_rates,
+    merge_samples,
+    totals_of,
+)
 from node.api.admin.leader_sample import LeaderSampler, ParkedShares
 from node.api.admin.worker_totals import node_statistics
 from node.api.auth.permissions import ALL_SUBSCRIPTIONS, ALL_TOPICS
@@ -29,9 +35,12 @@ from node.base.work.runners import PacedItems
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.survey import is_surveyed
 from node.store.metadata.workers import by_node
+from node.store.replica.instance_sizes import Figure
+from node.store.shared.largest import LargestInstances
 from node.store.storage.disk_watch import DiskRoom
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1 import queues_pb2
 
 logger = logging.getLogger(__name__)
 
@@ -44,10 +53,14 @@ SAMPLE_S_PER_COST = 0.000_8  # A unit of cost takes about 25 µs, so sampling us
 
 _SAMPLE_TIMEOUT_S = 5.0
 _RENEWAL_WAIT_S = 0.5
+_RANKED_AGE_S_MAX = 5.0
+_RANKING_SAMPLES_MAX = 4
+_RATE_SPAN_S_MAX = 2 * SAMPLE_S_MAX
 _QUEUES_PER_TURN = 1_000
 _COUNTERS = peer_method("statistics.counters", Empty, pb.NodeStatistics)
 _SAMPLE = peer_method("statistics.sample", Empty, own.LeaderSample)
 _SAMPLE_OF = peer_method("statistics.sample_of", own.SampledTopics, own.LeaderSample)
+_LARGEST = peer_method("statistics.largest", own.LargestTopics, own.LeaderSample)
 _COUNTER_NAMES = [field.name for field in fields(NodeCounters) if "meaning" in field.metadata]
 
 
@@ -89,6 +102,8 @@ class AdminStatistics:
         self._cached: TimedSample | None = None
         self._renewal: asyncio.Task[None] | None = None
         self._parked = ParkedShares(router.instances)
+        self._largest = {figure: LargestInstances(figure) for figure in Figure}
+        cluster.calls.serve(_LARGEST, self._sample_largest_here)
         cluster.calls.serve(_COUNTERS, lambda _: self.own_counters())
         cluster.calls.serve(_SAMPLE, lambda _: self._sampler().take())
         cluster.calls.serve(_SAMPLE_OF, self._sample_here)
@@ -136,6 +151,58 @@ class AdminStatistics:
             self._add_nodes(response, answers)
         return response
 
+    async def sample_for_ranking(
+        self, order: queues_pb2.ListOrder, names: set[str], call: Call
+    ) -> ClusterSample:
+        """Returns recent entries for the named topics and all that can rank high, whatever the
+        caller's rights. The result has no totals."""
+        deadline = Deadline(Deadline.of(call).left_s() / 2)
+        node_ids = self._live_node_ids()
+        by_rate = order == queues_pb2.LIST_ORDER_RATE
+        sample = await self._recent_sample(node_ids, deadline, needs_rates=by_rate)
+        if is_surveyed(self._router.catalog):
+            return sample
+        parts = [sample, await self._sample_omitted(names, sample, node_ids, call)]
+        if not by_rate:
+            request = own.LargestTopics(by_backlog=order == queues_pb2.LIST_ORDER_BACKLOG)
+            ask = partial(self._cluster.calls.try_ask, method=_LARGEST, request=request)
+            answers = await ask_each(node_ids, lambda one: ask(one, timeout_s=deadline.left_s()))
+            parts.append(await merge_samples(self._router, filter(None, answers), only=()))
+        return ClusterSample(
+            topics=[one for part in parts for one in part.topics],
+            subscriptions=[one for part in parts for one in part.subscriptions],
+        )
+
+    async def _recent_sample(
+        self, node_ids: Sequence[int], deadline: Deadline, *, needs_rates: bool
+    ) -> ClusterSample:
+        """Renews the sample early. Rates need two, and a leader may need several to read all."""
+        now = asyncio.get_running_loop().time
+        oldest = now() - _RANKED_AGE_S_MAX
+        cached = await self.sample(node_ids, deadline)
+        for _ in range(_RANKING_SAMPLES_MAX):
+            sample = cached.sample
+            is_complete = not sample.has_unread and (sample.has_rates or not needs_rates)
+            if (is_complete and cached.taken_at >= oldest) or deadline.left_s() < SAMPLE_S_MIN:
+                break
+            await asyncio.sleep(max(0.0, cached.taken_at + SAMPLE_S_MIN - now()))
+            if self._cached is cached:
+                await asyncio.wait([self._start_renewal(node_ids)], timeout=deadline.left_s())
+            cached = self._cached or cached
+        return cached.sample
+
+    async def _sample_largest_here(self, request: own.LargestTopics) -> own.LeaderSample:
+        # Instances that an earlier release has parked have a size, but no backlog.
+        figures = (Figure.BACKLOG, Figure.SIZE) if request.by_backlog else (Figure.SIZE,)
+        numbers: list[int] = []
+        for figure in figures:
+            numbers += await self._largest[figure].numbers(self._router.led())
+        return await self._sample_here(own.SampledTopics(numbers=dict.fromkeys(numbers)))
+
+    def _live_node_ids(self) -> list[int]:
+        node_ids = sorted(member.node_id for member in self._router.catalog.members())
+        return list(filter(self._cluster.is_alive, node_ids))
+
     async def _sample_omitted(
         self, names: set[str], sample: ClusterSample, node_ids: Sequence[int], call: Call
     ) -> ClusterSample:
@@ -175,10 +242,7 @@ class AdminStatistics:
     ) -> list[pb.SubscriptionStatistics]:
         """Returns the sampled subscriptions of these names in all topics, whatever the caller's
         rights."""
-        node_ids = sorted(member.node_id for member in self._router.catalog.members())
-        cached = await self.sample(
-            list(filter(self._cluster.is_alive, node_ids)), Deadline.of(call)
-        )
+        cached = await self.sample(self._live_node_ids(), Deadline.of(call))
         return await _kept(cached.sample.subscriptions, lambda one: one.name in names)
 
     async def _counters_of(self, node_id: int) -> pb.NodeStatistics | pb.UnreachableNode:
@@ -225,31 +289,43 @@ class AdminStatistics:
 
     async def sample(self, node_ids: Sequence[int], deadline: Deadline) -> TimedSample:
         """Returns a valid sample, or the previous one if its renewal takes long."""
-        catalog = self._router.catalog
-        shape = (
-            *(catalog.numbers.next_topic, catalog.numbers.next_subscription),
-            *(catalog.topic_count, catalog.subscription_count, *node_ids),
-            *(catalog.shared.counters.topics, catalog.shared.counters.subscriptions),
-        )
         now, previous = asyncio.get_running_loop().time(), self._cached
-        if previous is not None and previous.is_valid(now, shape):
+        if previous is not None and previous.is_valid(now, self._shape(node_ids)):
             return previous
-        if self._renewal is None or self._renewal.done():
-            self._renewal = self._tasks.start(self._renew(node_ids, shape), name="statistics")
+        renewal = self._start_renewal(node_ids)
         if previous is not None and now - previous.taken_at > 2 * SAMPLE_S_MAX:
             self._cached = None  # A sample from an earlier period of polling would mislead.
         wait_s = deadline.left_s() if self._cached is None else _RENEWAL_WAIT_S
-        await asyncio.wait([self._renewal], timeout=min(wait_s, deadline.left_s()))
+        await asyncio.wait([renewal], timeout=min(wait_s, deadline.left_s()))
         if self._cached is None:
             text = "the partitions have not been sampled yet"
             raise RequestRefused("THROTTLED", text, retry_after_ms=1_000)
         return self._cached
 
-    async def _renew(self, node_ids: Sequence[int], shape: tuple[int, ...]) -> None:
+    def _shape(self, node_ids: Sequence[int]) -> tuple[int, ...]:
+        catalog = self._router.catalog
+        return (
+            *(catalog.numbers.next_topic, catalog.numbers.next_subscription),
+            *(catalog.topic_count, catalog.subscription_count, *node_ids),
+            *(catalog.shared.counters.topics, catalog.shared.counters.subscriptions),
+        )
+
+    def _start_renewal(self, node_ids: Sequence[int]) -> asyncio.Task[None]:
+        if self._renewal is None or self._renewal.done():
+            self._renewal = self._tasks.start(self._renew(node_ids), name="statistics")
+        return self._renewal
+
+    async def _renew(self, node_ids: Sequence[int]) -> None:
+        previous = self._cached
+        shape = self._shape(node_ids)
         taken_at = asyncio.get_running_loop().time()
         try:
             samples = await ask_each(node_ids, self._sample_of)
-            self._cached = TimedSample(await merge_samples(self._router, samples), taken_at, shape)
+            sample = await merge_samples(self._router, samples)
+            if previous is not None and 0 < taken_at - previous.taken_at <= _RATE_SPAN_S_MAX:
+                await add_rates(sample, previous.sample, taken_at - previous.taken_at)
+                sample.has_rates = previous.shape == shape and not previous.sample.has_unread
+            self._cached = TimedSample(sample, taken_at, shape)
         except Exception:  # A failed task would stop the node, which statistics must never do.
             logger.exception("sampling the partitions for GetStatistics failed")
 

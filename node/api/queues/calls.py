@@ -9,8 +9,10 @@ from functools import partial
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.queue_rights import declaring, queue_right, require_on_queue, with_chosen_name
 from node.api.access.rules import require
+from node.api.admin.ranking import Ranking
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
+from node.api.queues.listing import QueueListing
 from node.api.queues.named_queues import NamedQueueApi
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.paging import PAGE_SIZE_MAX
@@ -18,7 +20,9 @@ from node.messaging.queues.replicated.directory import NamedQueue as Queue
 from node.messaging.queues.service import NamedQueues
 from node.messaging.queues.spec import QueueChange, QueueSpec
 from node.store.metadata.listing import key_prefixes, scan_queue_keys
+from node.store.metadata.topics.model import namespace_of
 from node.v1.objects_pb2 import AuditedQueue
+from quorumq.v1 import queues_pb2
 from quorumq.v1.admin_pb2 import SubscriptionConfig
 from quorumq.v1.queues_pb2 import DeleteQueueRequest
 
@@ -34,10 +38,28 @@ class QueueApi(NamedQueueApi):
     The name of a missing queue counts as a topic name.
     """
 
-    def __init__(self, service: NamedQueues, admission: Admission) -> None:
+    def __init__(self, service: NamedQueues, admission: Admission, ranking: Ranking) -> None:
         super().__init__(service, admission)
         self._declarations = service.declarations
         self._directory = service.declarations.directory
+        self._ranking = ranking
+        self.list_queues = admission.query("ListQueues", self._list, lambda *_: ())
+
+    async def _list(
+        self, request: queues_pb2.ListQueuesRequest, context: RequestContext
+    ) -> queues_pb2.ListQueuesResponse:
+        await self._service.declarations.refresh(context)
+        listing = QueueListing(self._service, self._admission.catalog, request, context)
+        if request.order:
+            chosen, token = await listing.ranked(self._ranking), ""
+        else:
+            chosen, token = await listing.page()
+        infos = await self._service.describe_all(chosen, context, with_counts=request.with_counts)
+        await self._members.complete(chosen, infos, context, with_counts=request.with_counts)
+        if request.order:
+            places = {(namespace_of(one.key), one.name): n for n, one in enumerate(chosen)}
+            infos = sorted(infos, key=lambda info: places[info.namespace, info.name])
+        return queues_pb2.ListQueuesResponse(queues=infos, next_page_token=token)
 
     async def find(
         self, name: str, context: RequestContext, *, fresh: bool = False

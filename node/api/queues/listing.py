@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from node.api.access.queue_rights import queue_right
+from node.api.admin.ranking import Ranked, Ranking, size_by_name
 from node.api.auth.permissions import Action
 from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused, bad_request
@@ -61,8 +62,30 @@ class QueueListing:
             raise bad_request("page_token", "too many queues were created since; list them anew")
         return await self._by_name(after)
 
+    async def ranked(self, ranking: Ranking) -> list[QueueHandle]:
+        """Returns the highest queues. Exclusive ones have no statistics, and come last."""
+        directory = self._queues.declarations.directory
+        listed: list[Ranked] = []
+        exclusive: list[QueueHandle] = []
+        by_name, _ = await self.page()
+        async for queue in PacedItems(by_name, ROWS_PER_TURN):
+            if (row := directory.get(queue.key)) is not None:
+                listed.append(Ranked(row.topic, row.subscription))
+            else:
+                exclusive.append(queue)
+
+        def select(one: Ranked) -> Iterator[QueueHandle]:
+            rows = directory.of_topic(one.topic)
+            for key in (row.key for row in rows if row.subscription == one.subscription):
+                is_wanted = self._namespace in (None, namespace_of(key)) and self._is_wanted(key)
+                if is_wanted and (queue := self._visible(key)):
+                    yield queue
+
+        found = await ranking.page(self._request, listed, select, self._context)
+        return (found + exclusive)[: page_size(self._request.page_size)]
+
     async def _by_name(self, after: str) -> tuple[list[QueueHandle], str]:
-        size, places = page_size(self._request.page_size), dict[str, str]()
+        size, places = page_size(size_by_name(self._request)), dict[str, str]()
         keys = (
             PacedItems(self._named_keys(), ROWS_PER_TURN)
             if self._names
@@ -80,7 +103,9 @@ class QueueListing:
         return chosen, ""
 
     async def _by_key(self) -> tuple[list[QueueHandle], str]:
-        page = Page[QueueHandle](self._catalog, self._request.page_size, self._request.page_token)
+        page = Page[QueueHandle](
+            self._catalog, size_by_name(self._request), self._request.page_token
+        )
 
         def select(key: str) -> Iterator[tuple[str, QueueHandle]]:
             if self._is_wanted(key):

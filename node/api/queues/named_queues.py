@@ -18,7 +18,6 @@ from node.api.access.queue_rights import (
 from node.api.access.rules import require
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
-from node.api.queues.listing import QueueListing
 from node.api.queues.member_queues import MemberQueues
 from node.base.rpc.errors import RequestRefused
 from node.messaging.queues.handle import QueueHandle
@@ -46,7 +45,6 @@ class NamedQueueApi:
         self._admission = admission
         self._members = MemberQueues(service, admission.catalog)
         self.is_surveyed = partial(is_surveyed, admission.catalog)
-        self.list_queues = admission.query("ListQueues", self._list, lambda *_: ())
         self.review_exchange = service.review_exchange
 
     async def declare_queue(
@@ -178,16 +176,6 @@ class NamedQueueApi:
                     await self._members.complete([queue], [info], context, with_counts=True)
                 return pb.GetQueueResponse(queue=info)
         raise _no_queue(request, context)
-
-    async def _list(
-        self, request: pb.ListQueuesRequest, context: RequestContext
-    ) -> pb.ListQueuesResponse:
-        await self._service.declarations.refresh(context)
-        listing = QueueListing(self._service, self._admission.catalog, request, context)
-        chosen, token = await listing.page()
-        infos = await self._service.describe_all(chosen, context, with_counts=request.with_counts)
-        await self._members.complete(chosen, infos, context, with_counts=request.with_counts)
-        return pb.ListQueuesResponse(queues=infos, next_page_token=token)
 
     async def _delete(
         self, owner: QueueOwner | None, request: pb.DeleteQueueRequest, context: RequestContext

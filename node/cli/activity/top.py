@@ -19,6 +19,7 @@ from node.cli.framework.session import current_output, current_settings, run
 from quorumq import Client
 from quorumq.errors import NotFound
 from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1.queues_pb2 import LIST_ORDER_RATE
 
 TOPICS_MAX = 100  # each is asked of all its leaders
 _AT_ONCE = 10
@@ -65,7 +66,7 @@ Looks = dict[tuple[str, str], Look]
 def command(topics: tuple[str, ...], interval_s: float, times: int | None) -> None:
     """Show live throughput and backlog, busiest topics first, until interrupted.
 
-    Without TOPICS, the first 100 topics by name are shown. Subscriptions appear below their topic.
+    Without TOPICS, the 100 busiest topics are shown. Subscriptions appear below their topic.
     """
     output = current_output()
     printer = ItemPrinter[dict[str, Any]](output.form, lambda row: json_line(row).encode())
@@ -73,15 +74,17 @@ def command(topics: tuple[str, ...], interval_s: float, times: int | None) -> No
     async def work(client: Client) -> None:
         if current_settings().timeout_s < _REQUESTS * _WITHOUT_LEADER_S:
             client.admin.timeout_ms = max(1, client.admin.timeout_ms // _REQUESTS)
-        chosen = topics or [one.name for one in await client.admin.list_topics(limit=TOPICS_MAX)]
+        chosen = topics or await busiest_topics(client)
         next_at = monotonic() + interval_s
         before, looked_at = await look(client, chosen, may_be_gone=not topics), monotonic()
         for number in count(1):
             # Partitions without a leader make a look last for seconds.
             await asyncio.sleep(max(_PAUSE_S_MIN, next_at - monotonic()))
             next_at = monotonic() + interval_s
-            now, began = await look(client, chosen), monotonic()
-            rows = _rows(before, now, began - looked_at)
+            # A topic that has become busy is read once before it is shown, which gives it a rate.
+            shown, chosen = chosen, topics or await busiest_topics(client)
+            now, began = await look(client, list(dict.fromkeys([*shown, *chosen]))), monotonic()
+            rows = [row for row in _rows(before, now, began - looked_at) if row["topic"] in shown]
             if output.form == "table":
                 click.clear()
                 output.items(rows, _COLUMNS)
@@ -96,6 +99,13 @@ def command(topics: tuple[str, ...], interval_s: float, times: int | None) -> No
         run(work)
     finally:
         printer.end()
+
+
+async def busiest_topics(client: Client) -> list[str]:
+    found = await client.admin.list_topics(limit=TOPICS_MAX + 1)
+    if len(found) > TOPICS_MAX:
+        found = await client.admin.list_topics(limit=TOPICS_MAX, order=LIST_ORDER_RATE)
+    return [one.name for one in found]
 
 
 async def look(client: Client, topics: Sequence[str], *, may_be_gone: bool = True) -> Looks:

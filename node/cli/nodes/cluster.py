@@ -12,6 +12,8 @@ from typing import Any
 import click
 
 from node.base.config.values import ValueRefused, parse_endpoint
+from node.base.rpc.paging import PAGE_SIZE_MAX
+from node.base.rpc.readable_names import readable
 from node.cli.completion import complete_topic
 from node.cli.framework import failures
 from node.cli.framework.groups import CommandGroup
@@ -30,10 +32,11 @@ from node.cli.nodes import encryption, recovery, remote_store, set_aside, transf
 from node.cli.nodes.operations import operate, show_operation, wait_option
 from node.store.metadata.topics.model import SHARED_TOPIC
 from quorumq import Client, QuorumqError
-from quorumq.errors import from_message
+from quorumq.errors import FeatureNotEnabled, from_message
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import errors_pb2
 
+_QUEUE_WARNINGS_MAX = 10
 _NODE_COLUMNS = (
     "node",
     "state",
@@ -141,12 +144,14 @@ def health(strict: bool) -> int:
 
     async def look(client: Client) -> tuple[pb.GetClusterResponse, list[str]]:
         seen = await _seen(client, current_target())
-        return seen, await mirror_warnings(client) if seen.HasField("controller") else []
+        if not seen.HasField("controller"):
+            return seen, []
+        return seen, await mirror_warnings(client) + await dead_letter_warnings(client)
 
-    cluster, of_mirrors = run(look)
+    cluster, of_resources = run(look)
     problems = problems_of(cluster)
     seen_by = cluster.controller.node_id or cluster.answering_node_id
-    warnings = warnings_of(cluster) + of_mirrors
+    warnings = warnings_of(cluster) + of_resources
     output = current_output()
     if output.form != "table":
         verdict = {"healthy": not problems, "problems": problems, "warnings": warnings}
@@ -157,6 +162,25 @@ def health(strict: bool) -> int:
         for warning in warnings:
             failures.warn(warning)
     return failures.OTHER if problems or (strict and warnings) else failures.OK
+
+
+async def dead_letter_warnings(client: Client) -> list[str]:
+    """Names the queues whose dead letters have nowhere to go. The statistics list those first."""
+    try:
+        statistics = await client.admin.get_statistics(max_items=PAGE_SIZE_MAX)
+    except FeatureNotEnabled:  # The node has an earlier release.
+        return []
+    except QuorumqError as error:
+        return [f"the state of dead-letter topics is unknown: {error.message}"]
+    lacking = [one for one in statistics.subscriptions if one.lacks_dead_letter_target]
+    warnings = []
+    for one in lacking[:_QUEUE_WARNINGS_MAX]:
+        target = f"topic {one.dead_letter_topic}" if one.dead_letter_topic else "exchange"
+        text = f"the dead-letter {target} of subscription {one.name} of {one.topic} does not exist"
+        warnings.append(shown(readable(text)))
+    if more := len(lacking) - len(warnings):
+        warnings.append(f"at least {more:,} more subscriptions lack their dead-letter target")
+    return warnings
 
 
 @command.command("operations")

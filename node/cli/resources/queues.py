@@ -20,8 +20,11 @@ from node.cli.framework.numbers import ByteSize, Milliseconds
 from node.cli.framework.output import as_dict
 from node.cli.framework.session import confirm, current_output, options, run, yes_option
 from node.cli.resources.effective_settings import EffectiveSettings, describe_with_settings
+from node.cli.resources.list_figures import SIZE_COLUMN, ListFigures, sort_option
 from node.cli.resources.topics import READ_ONLY_COLUMNS, placement_option, warn_if_placed_otherwise
+from quorumq import Client
 from quorumq.v1 import queues_pb2 as pb
+from quorumq.v1.queues_pb2 import ListOrder
 
 _force_option = click.option(
     "--force", is_flag=True, help="Also if the queue is exclusive to a connection."
@@ -34,6 +37,7 @@ _COLUMNS = (
     ("delayed", "delayed_messages"),
     ("refused", "refused_messages"),
     ("consumers", "consumers"),
+    SIZE_COLUMN,
     ("settings", "settings"),
 )
 _POLICY_COLUMNS = (("policy", "policy_name"), ("operator policy", "operator_policy_name"))
@@ -195,20 +199,28 @@ def create(
 @click.option("--prefix", default="", help="List only names with this prefix.")
 @contains_option
 @limit_option
-def list_queues(namespace: str | None, prefix: str, contains: str, limit: int) -> None:
-    """List queues with their numbers of messages and consumers."""
-    found = run(
-        lambda client: client.routing.list_queues(
+@sort_option
+def list_queues(
+    namespace: str | None, prefix: str, contains: str, limit: int, order: ListOrder | None
+) -> None:
+    """List queues with their sizes and their numbers of messages and consumers."""
+    figures = ListFigures()
+
+    async def work(client: Client) -> list[pb.QueueInfo]:
+        found = await client.routing.list_queues(
             namespace=namespace,
             prefix=prefix,
             with_counts=True,
             name_contains=contains,
             limit=limit + 1,
-        ),
-    )
-    found = limited(found, limit)
+            order=order,
+        )
+        await figures.load(client, (queue.topic for queue in found[:limit]))
+        return found
+
+    found = limited(run(work), limit)
     output = current_output()
-    rows = [as_dict(queue) for queue in found]
+    rows = [as_dict(queue) | figures.of(queue.topic, queue.subscription) for queue in found]
     if output.form == "table":
         for row in rows:
             settings = _notable(row.get("config") or {}) | _notable(row.get("policy", {}))
@@ -219,7 +231,7 @@ def list_queues(namespace: str | None, prefix: str, contains: str, limit: int) -
     is_withheld = any(queue.withheld_messages for queue in found)
     optional = _POLICY_COLUMNS + READ_ONLY_COLUMNS
     used = tuple(one for one in optional if any(row.get(one[1]) for row in rows))
-    output.items(rows, _COLUMNS + used + _TRANSACTION_COLUMNS * is_withheld)
+    figures.show(rows, _COLUMNS + used + _TRANSACTION_COLUMNS * is_withheld, order)
 
 
 @command.command("describe")

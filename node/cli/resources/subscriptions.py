@@ -20,9 +20,11 @@ from node.cli.framework.output import as_dict, shown_time
 from node.cli.framework.session import confirm, current_output, options, run, yes_option
 from node.cli.messages.read import one_start_for_all, parse_start, partitions_option, start_option
 from node.cli.resources.effective_settings import describe_with_settings
+from node.cli.resources.list_figures import BACKLOG_COLUMN, ListFigures, sort_option
 from quorumq import Client, QuorumqError, Start
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import errors_pb2
+from quorumq.v1.queues_pb2 import ListOrder
 
 _LIST_COLUMNS = (
     ("topic", "topic"),
@@ -30,6 +32,8 @@ _LIST_COLUMNS = (
     ("kind", "kind"),
     ("created", "created"),
     ("id", "subscription_id"),
+    ("topic size", "stored_bytes"),
+    BACKLOG_COLUMN,
 )
 PARTITION_COLUMNS = (
     ("partition", "partition"),
@@ -139,16 +143,21 @@ def create(
 @click.argument("topic", shell_complete=complete_topic, default="")
 @contains_option
 @limit_option
-def list_subscriptions(topic: str, contains: str, limit: int) -> None:
+@sort_option
+def list_subscriptions(topic: str, contains: str, limit: int, order: ListOrder | None) -> None:
     """List the subscriptions of TOPIC, or of all topics."""
+    figures = ListFigures()
 
-    found = run(
-        lambda client: client.admin.list_subscriptions(
-            topic, name_contains=contains, limit=limit + 1
+    async def work(client: Client) -> list[pb.SubscriptionInfo]:
+        found = await client.admin.list_subscriptions(
+            topic, name_contains=contains, limit=limit + 1, order=order
         )
-    )
-    rows = [_subscription_dict(row) for row in limited(found, limit)]
-    current_output().items(rows, _LIST_COLUMNS)
+        await figures.load(client, (row.topic for row in found[:limit]))
+        return found
+
+    found = limited(run(work), limit)
+    rows = [_subscription_dict(row) | figures.of(row.topic, row.name) for row in found]
+    figures.show(rows, _LIST_COLUMNS, order)
 
 
 @command.command("describe")

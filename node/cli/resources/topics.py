@@ -17,9 +17,11 @@ from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import as_dict, shown_bytes, shown_name, shown_time, table
 from node.cli.framework.session import confirm, current_output, options, run, yes_option
 from node.cli.resources.effective_settings import describe_with_settings
+from node.cli.resources.list_figures import BACKLOG_COLUMN, SIZE_COLUMN, ListFigures, sort_option
 from node.store.metadata.topics.model import SHARED_TOPIC, is_short_name
 from quorumq import Client
 from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1.queues_pb2 import ListOrder
 
 _LIST_COLUMNS = (
     ("topic", "name"),
@@ -30,6 +32,8 @@ _LIST_COLUMNS = (
     ("retention time", "retention_ms"),
     ("created", "created"),
     ("id", "topic_id"),
+    SIZE_COLUMN,
+    BACKLOG_COLUMN,
 )
 READ_ONLY_COLUMNS = (("read-only", "read_only_reason"),)
 _PARTITION_HEADINGS = (
@@ -131,18 +135,25 @@ def warn_if_placed_otherwise(wanted: str | None, is_shared: bool) -> None:
 @click.option("--namespace", help="List only this namespace.")
 @contains_option
 @limit_option
-def list_topics(prefix: str, namespace: str | None, contains: str, limit: int) -> None:
-    """List topics by name."""
+@sort_option
+def list_topics(
+    prefix: str, namespace: str | None, contains: str, limit: int, order: ListOrder | None
+) -> None:
+    """List topics with their sizes, and the largest backlog of their subscriptions."""
     if namespace is None and "/" in prefix and is_short_name(prefix.partition("/")[0]):
         namespace, _, prefix = prefix.partition("/")
-    found = run(
-        lambda client: client.admin.list_topics(
-            namespace=namespace, prefix=prefix, name_contains=contains, limit=limit + 1
+    figures = ListFigures()
+
+    async def work(client: Client) -> list[pb.TopicInfo]:
+        found = await client.admin.list_topics(
+            namespace=namespace, prefix=prefix, name_contains=contains, limit=limit + 1, order=order
         )
-    )
-    topics = [_topic_dict(topic) for topic in limited(found, limit)]
+        await figures.load(client, (topic.name for topic in found[:limit]))
+        return found
+
+    topics = [_topic_dict(topic) | figures.of(topic.name) for topic in limited(run(work), limit)]
     has_read_only = any("read_only_reason" in topic for topic in topics)
-    current_output().items(topics, _LIST_COLUMNS + READ_ONLY_COLUMNS * has_read_only)
+    figures.show(topics, _LIST_COLUMNS + READ_ONLY_COLUMNS * has_read_only, order)
 
 
 @command.command("describe")

@@ -24,6 +24,7 @@ from node.store.metadata.topics.model import (
 )
 from node.store.metadata.topics.names import escape
 from node.store.metadata.topics.slot_map import grown_slot_map
+from node.store.metadata.topics.subscription_settings import QueueSettings
 
 _OWN_SUBSCRIPTION = "queue"  # A queue without an object is this subscription of its topic.
 
@@ -71,6 +72,17 @@ def named_subscriptions(catalog: TopicCatalog, topic: Topic) -> list[Subscriptio
         for row in catalog.queues_of(topic.number)
         if row.name == _OWN_SUBSCRIPTION or row.subscription_id in ids
     ]
+
+
+def lacks_target(catalog: TopicCatalog, source: Topic, settings: QueueSettings) -> bool:
+    """Returns whether a queue names a dead-letter topic or exchange that does not exist."""
+    exchange = None if settings.rules is None else settings.rules.dead_letter_exchange
+    if exchange is None:
+        name = settings.dead_letter_topic
+        return bool(name) and catalog.topic_by_name(full_name(name)) is None
+    if exchange == DEFAULT_EXCHANGE:
+        return False
+    return catalog.exchange(namespace_of(source.name), exchange) is None
 
 
 class TargetFinder:

@@ -4,12 +4,24 @@ The leader logs the size of an instance when it parks it, so the sums need no sc
 They are pages of the group:
 
     b  topic number u64   the instance's size u64, and its namespace
+    l  topic number u64   the largest backlog of its subscriptions u64, for ranked lists
     u  namespace          the sum of these sizes
 """
 
 from __future__ import annotations
 
+from enum import Enum
+from itertools import islice
+
 from cluster.pages import Pages
+from node.store.storage.keys import prefix_end
+
+
+class Figure(Enum):
+    """Names a figure of an instance by the prefix of its pages."""
+
+    SIZE = b"b"
+    BACKLOG = b"l"
 
 
 class InstanceSizes:
@@ -33,6 +45,20 @@ class InstanceSizes:
             self._pages.put(b"b" + number.to_bytes(8), page)
             self._add(old_namespace, -old_size)
             self._add(namespace, size)
+
+    def set_backlog(self, number: int, records: int) -> None:
+        name = Figure.BACKLOG.value + number.to_bytes(8)
+        page = records.to_bytes(8) if records else None
+        if self._pages.get(name) != page:
+            self._pages.put(name, page)
+
+    def scan(self, figure: Figure, first: int, count: int) -> list[tuple[int, int]]:
+        """Returns the figure and the number of up to `count` instances, from the number `first`."""
+        pages = self._pages.scan(figure.value + first.to_bytes(8), prefix_end(figure.value))
+        return [
+            (int.from_bytes(page[:8]), int.from_bytes(name[1:]))
+            for name, page in islice(pages, count)
+        ]
 
     def _add(self, namespace: str, size: int) -> None:
         if size:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from node.base.accounts import account_message
 from node.partition.accounts.balance import balance_of
+from node.partition.machine import PartitionMachine
 from node.partition.queues.queue import Queue
 from node.store.replica.local import LocalReplica
 from quorumq.v1 import admin_pb2 as pb
@@ -19,7 +20,7 @@ def progress_of(local: LocalReplica, subscription_id: str) -> pb.SubscriptionPar
     known = machine.positions.get(subscription_id)
     position = known.position if known is not None else machine.first_offset
     owner = machine.positions.owners.get(subscription_id)
-    backlog = machine.count_records(position, machine.shared_end)
+    backlog = backlog_of(machine, subscription_id)
     # Without a backlog, any later records were redriven to another subscription.
     oldest_ms = local.store.appended_at_ms(machine.live_offset(position)) if backlog else None
     age_ms = _now_ms(local) - oldest_ms if oldest_ms is not None else 0
@@ -33,6 +34,15 @@ def progress_of(local: LocalReplica, subscription_id: str) -> pb.SubscriptionPar
         generation=known.generation if known is not None else 0,
         next_offset=machine.next_offset,
     )
+
+
+def backlog_of(machine: PartitionMachine, subscription_id: str) -> int:
+    """Counts the records that wait for a queue's or a stream's consumers."""
+    if (queue := machine.queues.get(subscription_id)) is not None:
+        return queue.backlog_records(machine.stable_offset)
+    known = machine.positions.get(subscription_id)
+    position = machine.first_offset if known is None else known.position
+    return machine.count_records(position, machine.shared_end)
 
 
 def consumers_of(local: LocalReplica, queue: Queue) -> int:

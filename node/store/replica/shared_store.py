@@ -336,6 +336,7 @@ class SharedStore(PartitionStore):
         for size in changes.sizes:
             if size.number in self.awake:
                 self.sizes.set(size.number, size.namespace, size.stored_bytes)
+                self.sizes.set_backlog(size.number, size.backlog_records)
         for number, due_at_ms in zip(changes.parked, changes.due_at_ms, strict=True):
             if self._may_park(number):
                 self.awake.pop(number, None)
@@ -360,6 +361,7 @@ class SharedStore(PartitionStore):
         self.awake.pop(number, None)
         self._set_due(number, 0)
         self.sizes.set(number)
+        self.sizes.set_backlog(number, 0)
 
     def _delete(self, number: int, batch: WriteBatch) -> None:
         self._retire(number)

@@ -16,6 +16,7 @@ from cluster.interfaces import Engine, EntryKind
 from node.store.metadata.topics.model import Subscription
 from node.store.replica import codec
 from node.store.replica.instance import InstanceIndex, head_name, unswept_name
+from node.store.replica.instance_sizes import Figure
 from node.store.replica.segment_list import DESCRIPTOR
 from node.store.replica.shared_store import STATE, decode_entry, due_name
 from node.store.replica.store import is_recovery
@@ -184,7 +185,8 @@ class StoredSharedGroup:
     def _delete(self, number: int) -> None:
         self._pages.delete_starting_with(head_name(number))
         self._set_due(number, 0)
-        self._pages.ensure(b"b" + number.to_bytes(8), None)
+        for figure in Figure:
+            self._pages.ensure(figure.value + number.to_bytes(8), None)
         self._pages.ensure(unswept_name(number), None)
         self._awake.pop(number, None)
         self.sealed.pop(number, None)

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice
 
+from cluster import features
 from cluster.api import (
     Changes,
     Cluster,
@@ -25,12 +26,14 @@ from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import wait_at_most
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.instances import Instances
+from node.store.metadata.read_only import id_in
 from node.store.metadata.shared.commands import BeginMove, ForgetNotices
 from node.store.metadata.shared.model import slot_of_instance
 from node.store.metadata.shared.moving import refuse_move, staying_voters
 from node.store.metadata.topics.model import Topic, namespace_of
 from node.store.replica.instance import head_name
 from node.store.replica.local import LocalReplica, LocalReplicas
+from node.store.replica.progress import backlog_of
 from node.store.replica.shared_store import SharedStore, encode_changes
 from node.v1.shared_pb2 import InstanceChanges, InstanceSize
 
@@ -140,7 +143,15 @@ class _Keeper:
                     number=number,
                     namespace=namespace_of(topic.name),
                     stored_bytes=self._store.instance(number).stored_bytes(),
+                    backlog_records=self._largest_backlog(number),
                 )
+
+    def _largest_backlog(self, number: int) -> int:
+        if self._catalog.counters.machine_version < features.PARKED_BACKLOGS:
+            return 0  # An older replica would ignore it, and have other pages.
+        machine = self._store.instance(number).machine
+        rows = self._catalog.subscriptions_of(number)
+        return max((backlog_of(machine, id_in(machine, row)) for row in rows), default=0)
 
     async def run(self) -> None:
         while self.leads:

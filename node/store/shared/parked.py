@@ -20,12 +20,15 @@ READ_US = 500  # the cost of a reading that is not remembered
 READING_S = 1.5
 _UNUSED_MAX = 80  # in one shared group
 LOADED_SHOWN_MAX = 1_000
+_LATEST_SHOWN_MAX = 200  # A busy queue whose consumers keep up stores little.
 
 
 def busiest_instances(replicas: Iterable[LocalReplica]) -> list[LocalReplica]:
-    """Returns those of the instances that store the most records."""
+    """Returns those of the instances that store the most records, or have changed last."""
     instances = [local for local in replicas if local.group is not local.raft]
-    return nlargest(LOADED_SHOWN_MAX, instances, key=_span)
+    largest = nlargest(LOADED_SHOWN_MAX, instances, key=_span)
+    latest = nlargest(_LATEST_SHOWN_MAX, instances, key=lambda one: one.store.machine.wall_time_ms)
+    return list({one.topic: one for one in largest + latest}.values())
 
 
 def _span(local: LocalReplica) -> int:
