@@ -299,8 +299,10 @@ class TurnApplier:
             assert not group.bits & grouped, f"records from {first} on are in two groups"
             grouped |= group.bits
         assert grouped == run_bits(0, count), f"records from {first} on are in no group"
-        is_for_group = self._machine_version >= features.CLASSIFIED_GROUPS and _keeps_order(sorting)
+        is_for_group = self._machine_version >= features.CLASSIFIED_GROUPS
         live = queue.advance(count, is_for_group=is_for_group)
+        if is_for_group and queue.group is not None and not _keeps_order(sorting, live):
+            queue.group.overtaken(first, first + count)
         for group in sorting.groups:
             if group.is_unwanted:
                 queue.settled.add(first, group.bits & live)
@@ -406,13 +408,15 @@ class TurnApplier:
             self._counts.redelivered_records += count
 
 
-def _keeps_order(sorting: Sorting) -> bool:
-    """Returns whether a Redis group will read all these records, and in the order of offsets."""
+def _keeps_order(sorting: Sorting, live: int) -> bool:
+    """Returns whether a Redis group will read all `live` records, and in the order of offsets."""
     end = 0
     for group in sorting.groups:
-        if group.is_unwanted or group.due_at_ms or group.priority or group.bits & run_bits(0, end):
+        if not (bits := group.bits & live):
+            continue
+        if group.is_unwanted or group.due_at_ms or group.priority or bits & run_bits(0, end):
             return False
-        end = group.bits.bit_length()
+        end = bits.bit_length()
     return True
 
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from itertools import groupby, islice
 
+from cluster import features
 from node.partition.accounts.account import Cause
 from node.partition.accounts.removals import removing
-from node.partition.queues.rows import Waiting
+from node.partition.queues.queue import Queue
+from node.partition.queues.rows import Row, Waiting, below
 from node.partition.redis_groups.chunk import CHUNK_OFFSETS, NO_CONSUMER, Pending
 from node.partition.redis_groups.context import (
     DELIVERIES_MAX,
@@ -29,7 +31,7 @@ def claim(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> No
     if step.HasField("id") and (last_id := id_of(step.id)) > (group.last_id or 0):
         group.last_id = last_id
         with removing(context.machine, context.queue, Cause.SEEK):
-            context.queue.skip_to(min(step.position, context.machine.stable_offset))
+            _skip_unread(context.queue, min(step.position, context.machine.stable_offset))
     at_ms = now_ms - step.idle_ms if step.HasField("idle_ms") else now_ms
     at_ms = step.time_ms if step.HasField("time_ms") else at_ms
     at_ms = at_ms if 0 <= at_ms <= now_ms else now_ms
@@ -43,6 +45,19 @@ def claim(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> No
             _take(context, step, entry, consumer.number, at_ms, result)
     if result.entries.ms:
         context.activate(consumer)
+
+
+def _skip_unread(queue: Queue, position: int) -> None:
+    """Settles the entries below `position` that were never delivered."""
+
+    def unread(row: Row) -> int:
+        return 0 if row.history.delivery_count or row.due_at_ms else below(row, position)
+
+    if queue.waiting and queue.context.machine_version >= features.CLASSIFIED_GROUPS:
+        queue.withdrawals += 1
+        for base_offset, bits in queue.waiting.remove_selected(unread):
+            queue.settled.add(base_offset, bits)
+    queue.skip_to(position)
 
 
 def auto_claim(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
