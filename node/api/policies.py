@@ -109,7 +109,7 @@ class PolicyApi:
             return self._of_topic(_topic_name(request, namespace), request.subscription, policies)
         if (exchange := self._catalog.exchange(namespace, request.exchange)) is None:
             raise no_exchange(namespace, request.exchange)
-        matched = policies.matching(exchange_subject(exchange))
+        matched = policies.matching(exchange_subject(self._catalog, exchange))
         return _response(exchange_values(exchange, matched), matched)
 
     async def _of_queue(

@@ -191,7 +191,9 @@ class Services:
         self._build_admin()
         self._build_messaging(spill_files)
         self._build_mqtt()
-        self._mirror_context = MirrorContext(cluster, router, self._access, disk, self._tasks)
+        self._mirror_context = MirrorContext(
+            cluster, router, self._access, disk, self._tasks, self._routing.barrier.spread
+        )
         self.mirrors = MirrorService(
             self._mirror_context,
             self._transactions.inspector,

@@ -1,11 +1,13 @@
-"""A standby of the current code takes over from a cluster of the previous release."""
+"""Mirrors continue between releases, and through the upgrade of their standby."""
 
 from __future__ import annotations
 
 from node.local_cluster import LocalCluster
 from quorumq import connect
 from tests.compatibility.releases import Releases
-from tests.integration.mirrors import is_promoted, until_mirror
+from tests.compatibility.test_upgrade import SETTINGS, outdated, upgrade
+from tests.integration.mirrors import is_promoted, until_mirror, values
+from tests.integration.watching import until_none
 
 
 async def test_a_queue_keeps_its_state_and_its_binding(release: Releases) -> None:
@@ -33,3 +35,60 @@ async def test_a_queue_keeps_its_state_and_its_binding(release: Releases) -> Non
             await standby.routing.publish("events", value, dedup_id=value.decode())
         pulled = await standby.pull(queue.topic, queue.subscription, 10, wait_ms=10_000)
         assert [one.record.value for one in pulled] == [b"waiting", b"last", b"new"]
+
+
+async def test_what_an_earlier_release_has_mirrored_is_confined(release: Releases) -> None:
+    old = release("5d78f39d").environment
+    async with (
+        LocalCluster(1, environment=old) as east,
+        LocalCluster(environment=old, settings=SETTINGS) as west,
+        await connect(east.servers) as source,
+        await connect(west.servers) as standby,
+    ):
+        for client, queue in (source, "jobs"), (source, "gone"), (standby, "own"):
+            await client.routing.declare_queue(queue)
+            await client.routing.bind("amq.fanout", queue=queue)
+            await client.security.create_user(f"user-{queue}")
+            await client.security.create_token(f"user-{queue}")
+        await source.policies.set_policy("cap", "", length_max=2)
+        await source.routing.publish("amq.fanout", b"before")
+        await standby.admin.create_topic("load")  # `upgrade` waits for its replicas.
+        address = f"quorumq://{east.servers}"
+        for name in "jobs", "gone":
+            await standby.mirrors.create_mirror(
+                name, address, pattern=name, include_security=name == "gone"
+            )
+            await until_mirror(
+                standby,
+                name,
+                lambda one: any(p.next_offset for p in one.parts) and not one.is_copying,
+            )
+        await source.routing.delete_queue("gone")
+        await until_mirror(standby, "gone", lambda one: one.set_aside_topics)
+
+        for node_id in west.nodes:
+            await upgrade(west, standby, node_id)
+            await source.security.create_user(f"user-{node_id}")
+        await until_none(lambda: outdated(west, standby))
+        await source.routing.publish("amq.fanout", b"after")
+        for _ in range(5):
+            await standby.routing.publish("amq.fanout", b"own")
+        (aside,) = await standby.admin.list_topics(namespace="set-aside")
+        assert (aside.is_inert, aside.former_names) == (True, ["default/gone"])
+
+        async def other_users(*expected: object) -> str:
+            names = {one.name for one in await standby.security.list_users()}
+            return " ".join(names ^ {f"user-{one}" for one in expected})
+
+        await source.security.delete_user("user-gone")
+        await until_none(lambda: other_users("own", "jobs", *west.nodes))
+        await standby.mirrors.delete_mirror("gone", delete_topics=True)
+        await until_none(lambda: other_users("own"))
+        assert [one.user for one in await standby.security.list_tokens()] == ["user-own"]
+
+        await standby.mirrors.promote_mirror("jobs")
+        await until_mirror(standby, "jobs", is_promoted)
+        assert await values(standby, "jobs") == [b"before", b"after"]
+        assert (await standby.routing.get_queue("jobs")).policy_name == "cap"
+        assert not (await standby.routing.get_queue("own")).policy_name
+        assert await values(standby, "own") == [b"own"] * 5

@@ -38,7 +38,7 @@ _CONTROLLER_MACHINE = _each(
 _CATALOG_MACHINE = _each(
     "node.store.metadata",
     "catalog holding_queues restore routing security objects.apply objects.commands objects.model "
-    "mirrors renaming sweeps "
+    "copies mirrors policies.scope renaming sweeps "
     "shared topics.apply topics.commands topics.growth topics.model topics.slot_map topics.tables",
 )
 
@@ -87,6 +87,10 @@ EXCEPTIONS = {
     # The attributes of a queue are part of its stored definition.
     _each("node.store.metadata", "holding_queues routing.filter_index"): (
         *("node.v1", "google.protobuf"),
+    ),
+    # What a mirror may do to a policy or a group depends on its stored value.
+    _each("node.store.metadata", "mirrors.definitions policies.scope"): (
+        *("node.v1", "quorumq.v1", "google.protobuf"),
     ),
     # The catalog evaluates the selection of a mirror, which is part of its configuration.
     ("node.store.metadata.mirrors.selection",): (

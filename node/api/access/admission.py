@@ -14,8 +14,8 @@ from node.api.access.rules import AccessRule, Rule, missing_right
 from node.api.access.ticket import Ticket
 from node.api.auth.audit import AuditLog
 from node.api.auth.authenticator import Authenticator, unless_outdated
-from node.api.auth.authorizer import Authorizer
 from node.api.auth.credentials import Origin, Password, ScramProof, SignedRequest
+from node.api.auth.mirrored_rights import StandbyAuthorizer
 from node.api.auth.options import AuthMode, SecurityOptions
 from node.api.auth.permissions import ANONYMOUS, AuthMethod, Permission, Principal
 from node.api.auth.quotas import PrincipalQuotas, Traffic
@@ -60,7 +60,7 @@ class Admission:
         self.is_enabled = options.mode is not AuthMode.DISABLED
         self.hides_names = self.is_enabled and options.hides_names
         self.catalog = access.catalog
-        self.authorizer = Authorizer(access.catalog)
+        self.authorizer = StandbyAuthorizer(access.catalog)
         self.reply_rule = ReplyRule(access.catalog, hides_names=options.hides_names)
         self.quotas = PrincipalQuotas(access.catalog, counters)
         self.challenge = authenticator.challenge

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 
 from node.api.auth import channel_rules, server_named
@@ -11,7 +12,7 @@ from node.api.auth.rule_index import RuleIndex
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.holding_queues import HOLDING_SUFFIX, held_for
 from node.store.metadata.objects.model import QUEUE_KIND
-from node.store.metadata.security.model import DEFAULT_PRINCIPAL, AclRule
+from node.store.metadata.security.model import DEFAULT_PRINCIPAL, AclRule, StoredAcl
 from node.store.metadata.topics.model import namespace_of
 
 _OWNER_ACTIONS = (Action.PRODUCE, Action.CONSUME, Action.DESCRIBE)
@@ -24,7 +25,10 @@ class Authorizer:
     """Checks permissions against this node's catalog. Whatever no entry allows is denied, and a
     deny entry overrides all that allow."""
 
-    def __init__(self, catalog: TopicCatalog) -> None:
+    def __init__(
+        self, catalog: TopicCatalog, applies: Callable[[StoredAcl], bool] | None = None
+    ) -> None:
+        self._applies = applies  # By default, all entries do.
         self._catalog = catalog
         self._version = -1
         self._has_denies = False
@@ -203,6 +207,7 @@ class Authorizer:
     def _load(self, name: str) -> RuleIndex | None:
         if not (rows := self._catalog.acls_of(name)):
             return None
+        rows = list(filter(self._applies, rows))
         denies = [row.rule for row in rows if row.rule.is_deny]
         self._denies[name] = DenyRules(self._catalog, denies) if denies else None
         index = self._indexes[name] = RuleIndex([row.rule for row in rows if not row.rule.is_deny])

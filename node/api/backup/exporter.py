@@ -29,6 +29,7 @@ from node.partition.redis_streams.ids import pack_runs
 from node.store.metadata.catalog_access import CatalogAccess, shown
 from node.store.metadata.catalog_codec import CATALOG_CODEC
 from node.store.metadata.listing import scan_topics
+from node.store.metadata.mirrors.definitions import exported_scope
 from node.store.metadata.objects.group_records import exported_group
 from node.store.metadata.objects.model import GROUP_KIND, SCHEDULE_KIND, StoredObject
 from node.store.metadata.objects.schedule_sessions import awaited_session
@@ -125,6 +126,8 @@ class BackupExporter:
             size += message.ByteSize()
             if row_type is StoredObject and rows[number].kind == GROUP_KIND:
                 message.value = exported_group(message.value)
+            elif row_type is StoredObject:
+                message.value += exported_scope(self._access.catalog, rows[number])
             getattr(response.rows, request.table).append(message)
             response.next_after = number
             if size >= PAGE_BYTES:

@@ -27,7 +27,7 @@ from node.cli.backup.errors import BackupFailed
 from node.cli.backup.manifest import Manifest, TopicFiles
 from node.cli.backup.pack_restore import PackRestore
 from node.cli.backup.store import BackupStore
-from node.cli.backup.topology import policies_in, restored_bindings
+from node.cli.backup.topology import policies_in, promote_policies, restored_bindings
 from node.cli.backup.transfer import Pace, TransferProgress
 from node.cli.backup.translation import Translation, drop_compacted
 from node.cli.backup.verify import verify
@@ -84,6 +84,7 @@ class BackupRestore:
     _policies: PolicySet = field(default_factory=lambda: PolicySet(()))  # after the restore
     _files: list[TopicFiles] = field(default_factory=list)  # of the topics in `_catalog`
     _committed: frozenset[TransactionKey] = frozenset()
+    _promotions_ms: dict[int, set[int]] = field(default_factory=dict)  # by mirror
     _omitted_warnings: int = 0
     restored_packed: int = 0  # how many topics of the packs this run has restored
 
@@ -96,6 +97,8 @@ class BackupRestore:
         self._catalog = await asyncio.to_thread(reader.read_catalog, self.store, self.backup)
         self._files = list(self.backup.topics)
         await asyncio.to_thread(self._unpack_named)
+        self._promotions_ms = promote_policies(self._catalog)
+        self._promote_topics(self._catalog)
         names = sorted({*self.names.values(), *(row.name for row in self._catalog.topics)})
         target = await self.calls.catalog(
             ("topics", "objects", "exchanges"), lambda _: self.calls.topic_rows(names=names)
@@ -133,6 +136,10 @@ class BackupRestore:
             self.warnings.append(f"small topics caused {self._omitted_warnings} more such warnings")
         return topics
 
+    def _promote_topics(self, rows: pb.BackupCatalog) -> None:
+        for row in rows.topics:
+            row.promotions_ms.extend(sorted(self._promotions_ms.get(row.mirror, ())))
+
     def _unpack_named(self) -> None:
         """Treats the packed topics that a restore of single ones needs like all others: those with
         the names, their holding queues, and the targets of their dead letters."""
@@ -155,6 +162,7 @@ class BackupRestore:
         warnings_max = len(self.warnings) + _PACK_WARNINGS_MAX
 
         def adapt(rows: pb.BackupCatalog) -> None:
+            self._promote_topics(rows)
             self._choose_replication(rows.topics[0], target)
             self._choose_retention(rows.topics[0], _queue_topics(rows))
             self._omitted_warnings += len(self.warnings[warnings_max:])

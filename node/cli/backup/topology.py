@@ -26,6 +26,21 @@ def policies_in(catalog: BackupCatalog) -> PolicySet:
     return PolicySet(filter(None, found))
 
 
+def promote_policies(catalog: BackupCatalog) -> dict[int, set[int]]:
+    """Detaches the policies in a standby's backup from their mirrors. Returns, by mirror, the times
+    that its copies need to stay in their scope; see node/store/metadata/policies/scope.py."""
+    promotions_ms: dict[int, set[int]] = {}
+    for row in catalog.objects:
+        policy = stored_policy(row.kind, row.name, row.value)
+        if policy is None or not policy.mirrors:
+            continue
+        for number in filter(str.isdecimal, policy.mirrors):
+            promotions_ms.setdefault(int(number), set()).update(policy.promotions_ms[-1:])
+        policy.ClearField("mirrors")
+        row.value = policy.SerializeToString(deterministic=True)
+    return promotions_ms
+
+
 def dead_letter_exchanges(catalog: BackupCatalog) -> dict[int, DeadLetterRoute]:
     """Returns where queues publish their dead letters, by the numbers of their subscriptions."""
     namespaces = {row.number: row.name.partition("/")[0] for row in catalog.topics}

@@ -32,7 +32,14 @@ from node.cli.mirrors.source import (
     source_options,
 )
 from quorumq import Client
-from quorumq.errors import ConnectionLost, NotFound, RequestTimeout, Unavailable
+from quorumq.errors import (
+    ConnectionLost,
+    NotFound,
+    PermissionDenied,
+    RequestTimeout,
+    Unauthenticated,
+    Unavailable,
+)
 from quorumq.v1 import mirrors_pb2 as pb
 
 _POLL_S = 0.25
@@ -257,8 +264,9 @@ def promote(name: str, force: bool, wait: bool, wait_s: float, yes: bool) -> Non
 def delete(name: str, delete_topics: bool, wait: bool, wait_s: float, yes: bool) -> None:
     """Delete a mirror.
 
-    Promoted topics stay, and so do set-aside topics with records of their own. At a source that has
-    handed over, this makes the topics writable again.
+    Unless it was promoted, the users, rights, policies and exchanges that it has copied are deleted
+    too. Promoted topics stay, and so do set-aside topics with records of their own. At a source
+    that has handed over, this makes the topics writable again.
     """
     mirror = run(lambda client: client.mirrors.get_mirror(name))
     question = f"Delete mirror {name}?"
@@ -266,12 +274,22 @@ def delete(name: str, delete_topics: bool, wait: bool, wait_s: float, yes: bool)
         question = f"Another cluster has taken over. Delete {name}, so that both accept writes?"
     elif delete_topics and (doomed := mirror.set_aside_topics + mirror.topics):
         question = f"Delete mirror {name} and {doomed:,} read-only topics?"
+    is_standby = mirror.config.source and not mirror.HasField("promotion")
+    has_logins = is_standby and mirror.config.include_security
+    if has_logins:
+        question = f"The users and rights that it has copied are deleted too. {question}"
     confirm(yes, "deleting a mirror", question)
 
     async def work(client: Client) -> pb.Mirror | None:
         await client.mirrors.delete_mirror(name, delete_topics=delete_topics)
         deleting = pb.Mirror(name=name, state=pb.MIRROR_STATE_DELETING)
-        return await _watch(client, deleting, (deleting.state,), wait_s) if wait else None
+        try:
+            return await _watch(client, deleting, (deleting.state,), wait_s) if wait else None
+        except (Unauthenticated, PermissionDenied):
+            if not has_logins:
+                raise
+            failures.warn("your login or its rights were deleted with the mirror")
+            return None
 
     if (left := run(work, changes=True)) and left.state == pb.MIRROR_STATE_DELETING:
         text = "the deletion continues. Repeat this command to wait for it"

@@ -145,7 +145,8 @@ def list_policies(namespace: str | None) -> None:
     """List policies and operator policies."""
     found = run(lambda client: client.policies.list_policies(namespace=namespace))
     output = current_output()
-    output.items([_row(one) if output.form == "table" else as_dict(one) for one in found], _COLUMNS)
+    columns = _COLUMNS + (("scope", "scope"),) * any(map(_scope, found))
+    output.items([_row(one) if output.form == "table" else as_dict(one) for one in found], columns)
 
 
 @command.command("describe")
@@ -236,11 +237,21 @@ def _show(policy: pb.Policy, output: Output) -> None:
 
 def _row(policy: pb.Policy) -> dict[str, Any]:
     row = as_dict(policy)
+    for field in "mirrors", "promotions_ms":
+        row.pop(field, None)
+    if scope := _scope(policy):
+        row["scope"] = scope
     return row | {
         "pattern": policy.pattern or "''",
         "target": row["target"].lower().replace("_", "-"),
         "settings": readable_settings(policy.settings) or None,
     }
+
+
+def _scope(policy: pb.Policy) -> str:
+    if policy.mirrors:
+        return f"the copies of mirror {', '.join(policy.mirrors)}"
+    return "promoted copies and newer resources" if policy.promotions_ms else ""
 
 
 def _not_found(name: str, namespace: str, is_operator: bool) -> failures.CommandFailed:

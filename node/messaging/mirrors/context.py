@@ -33,6 +33,7 @@ class MirrorContext:
     access: CatalogAccess
     disk: DiskRoom
     tasks: TaskGroup
+    spread: Callable[[], Awaitable[None]]  # It returns when all nodes route by this catalog.
     catalog_listeners: list[Callable[[], None]] = field(default_factory=list)
     handed_over: list[Callable[[Deadline], Awaitable[None]]] = field(default_factory=list)
 

@@ -71,6 +71,7 @@ class Promoter:
 
     async def release(self, row: StoredMirror) -> None:
         catalog, context = self._catalog, self._context
+        await context.spread()  # No node may pass over a copy that is writable.
         for outgoing in list(catalog.mirrors.values()):  # After a failback, this one is active.
             if row.config in outgoing.taken_back or not await self._takes_back(row, outgoing):
                 continue

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import heapq
 from contextlib import suppress
 from itertools import islice
 
@@ -86,6 +87,8 @@ async def describe(
             report.missing_records = shown.lag_records
             report.parts.extend(part for part in shown.parts if part.lag_ms)
             report.notes.extend([*shown.problems, *shown.notices][:LISTED_MAX])
+        if is_followed and not shown.is_copying and selection_of(row.config).includes_security:
+            _add_local_logins(catalog, row, shown)
         if row.phase in FOLLOWING_PHASES and any(map(is_conflict, problems)):
             shown.notices.add(
                 message=f"`quorumq mirror resume {row.name} {REPLACE_FLAG}` sets aside the topics"
@@ -140,6 +143,23 @@ def _add_position(row: StoredMirror, shown: pb.Mirror) -> None:
     if is_replacing(row):
         shown.notices.add(message="what conflicts with the source is being replaced")
         shown.is_copying = True
+
+
+def _add_local_logins(catalog: TopicCatalog, row: StoredMirror, shown: pb.Mirror) -> None:
+    """A restore, or a mirror of an earlier release, may have left logins that the source has since
+    revoked. Those are among the oldest."""
+    users = heapq.nsmallest(_EXAMINED_PER_STEP, catalog.users.values(), lambda one: one.number)
+    tokens = heapq.nsmallest(_EXAMINED_PER_STEP, catalog.tokens.values(), lambda one: one.number)
+    lacking = [one.name for one in users if not catalog.is_copied(row.number, one)]
+    names = [f"user {name}" for name in lacking]
+    names += (
+        f"token {one.token_id} of {one.user}"
+        for one in tokens
+        if one.user not in lacking and not catalog.is_copied(row.number, one)
+    )
+    if names:
+        text = "the source lacks these logins, whose rights here may cover the copies"
+        shown.notices.add(message=f"{text}: {', '.join(names)}")
 
 
 def _add_kept_topics(catalog: TopicCatalog, row: StoredMirror, shown: pb.Mirror) -> None:

@@ -197,7 +197,7 @@ class ImpactEstimator:
         names = [row.name for row in catalog.exchanges.values() if row.namespace == namespace]
         async for name in PacedItems((*PREDECLARED, *names), MATCHED_PER_TURN):
             if (exchange := catalog.exchange(namespace, name)) is not None:
-                subject = exchange_subject(exchange)
+                subject = exchange_subject(self._catalog, exchange)
                 before, after = (
                     _values(exchange_values(exchange, policies.matching(subject)))
                     for policies in (estimate.before, estimate.after)

@@ -17,6 +17,7 @@ from node.store.metadata.objects.model import OPERATOR_POLICY_KIND, POLICY_KIND,
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.checks import NAMESPACE_POLICIES_MAX, POLICIES_MAX, check_policy
 from node.store.metadata.policies.matching import PolicySet, policies_of, stored_policy
+from node.store.metadata.policies.scope import clear_scope
 from node.store.metadata.topics.names import escape
 from quorumq.v1 import policies_pb2 as pb
 
@@ -49,6 +50,7 @@ class PolicyService:
     async def set(self, request: pb.SetPolicyRequest, deadline: Deadline) -> pb.SetPolicyResponse:
         policy = request.policy
         policy.target = policy.target or pb.POLICY_TARGET_ALL
+        clear_scope(policy)
         check_policy(policy)
         await self._router.ensure_cluster_version(features.POLICIES)
         await self._objects.refresh(deadline)
@@ -115,7 +117,7 @@ class PolicyService:
 
     def _put(self, policy: pb.Policy, request_id: int) -> PutObject | None:
         row, value = self._row_of(policy), policy.SerializeToString(deterministic=True)
-        if row is not None and row.value == value:
+        if row is not None and row.value == value and not self._catalog.mirrors_of(row):
             return None
         self._refuse_if_full(policy)
         kind, name = _identity(policy)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import islice
 
 from node.base.records.origin import exchange_field
@@ -29,6 +30,7 @@ from node.messaging.routing.matching import (
     TopicMatcher,
 )
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.copies import awaits_promotion, is_standing_by
 from node.store.metadata.objects.mqtt_mappings import MappingDirectory
 from node.store.metadata.policies.topics import alternates_of
 from node.store.metadata.routing.model import (
@@ -127,7 +129,16 @@ _HEADERS_PER_STEP, _HEADER_US = 100, 5
 class _Message:
     """Gives exchanges the parts of a message, and notes whether they read more than its keys."""
 
-    __slots__ = ("_headers", "_pairs", "_record", "budget", "is_cacheable", "keys", "misses_queue")
+    __slots__ = (
+        "_headers",
+        "_pairs",
+        "_record",
+        "budget",
+        "is_cacheable",
+        "is_skipped",
+        "keys",
+        "misses_queue",
+    )
 
     def __init__(
         self, keys: Sequence[str], headers: Headers, record: LazyRecord, steps_max: float
@@ -136,6 +147,7 @@ class _Message:
         self.keys = tuple(dict.fromkeys(keys))
         self.is_cacheable = True
         self.misses_queue = False
+        self.is_skipped: Callable[[StoredBinding], bool] | None = None
         self._headers = headers
         self._record = record
         self._pairs: dict[Pair, None] | None = None
@@ -227,7 +239,8 @@ class ExchangeRouter:
         if (first := self._catalog.exchange(namespace, exchange)) is None:
             return None
         seen = {first.name}
-        queues = yield from self._walk(first, message, seen)
+        walk = self._walk_on_standby if self._catalog.is_standby else self._walk
+        queues = yield from walk(first, message, seen)
         route = Route(first, queues, exchanges=seen)
         if version != self._catalog.version:
             return route
@@ -255,6 +268,23 @@ class ExchangeRouter:
         self._alterations = self._catalog.alterations
         self._routes.clear()
         self._incomplete.clear()
+
+    def _walk_on_standby(
+        self, first: StoredExchange, message: _Message, seen: set[str]
+    ) -> Steps[list[RoutedQueue]]:
+        """Routes as if the mirrored bindings did not exist. A message that only copies would get is
+        meant for the source, so they are returned to refuse it, which keeps it from being lost."""
+        catalog = self._catalog
+        message.is_skipped = partial(awaits_promotion, catalog)
+        if own := (yield from self._walk(first, message, seen)):
+            return own
+        message.is_skipped = None
+        copies = []
+        for queue in (yield from self._walk(first, message, {first.name})):
+            if is_standing_by(catalog, catalog.topic_by_id(queue.topic_id)):
+                copies.append(queue)
+            yield _QUEUE_US
+        return copies
 
     def _walk(
         self, first: StoredExchange, message: _Message, seen: set[str]
@@ -302,6 +332,8 @@ class ExchangeRouter:
             if outbox is not None:
                 found[outbox.name] = RoutedQueue(outbox.name, outbox.name, topic_id=outbox.topic_id)
             bindings = yield from self._matching(exchange, message)
+            if message.is_skipped is not None:
+                bindings = yield from _without(bindings, message.is_skipped)
             following = [] if bindings or outbox else alternates_of(self._catalog, exchange)
             for number, binding in enumerate(bindings, 1):
                 if not binding.queue_key:
@@ -342,8 +374,19 @@ class ExchangeRouter:
         if isinstance(matcher, HeadersMatcher):
             return (yield from matcher.match((yield from message.pairs())))
         if isinstance(matcher, HashMatcher):
-            return (yield from matcher.match(message.hashed_by(exchange)))
+            return (yield from matcher.match(message.hashed_by(exchange), message.is_skipped))
         return (yield from matcher.match(message.keys, message.budget))
+
+
+def _without(
+    bindings: Sequence[StoredBinding], is_skipped: Callable[[StoredBinding], bool]
+) -> Steps[list[StoredBinding]]:
+    kept = []
+    for binding in bindings:
+        if not is_skipped(binding):
+            kept.append(binding)
+        yield _QUEUE_US
+    return kept
 
 
 def resource_of(namespace: str, name: str) -> str:

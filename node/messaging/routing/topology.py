@@ -181,7 +181,11 @@ class RoutingTopology:
         def make() -> r.AddBindings | None:
             check()
             known = self._catalog.binding_by_identity
-            rows = tuple(self._resolved(row) for row in bindings if row.identity not in known)
+            rows = tuple(
+                self._resolved(row)
+                for row in bindings
+                if row.identity not in known or self._catalog.mirrors_of(row)  # It becomes local.
+            )
             keys = (row.queue_key for row in rows if row.queue_key and not row.subscription_id)
             objects = tuple(self._catalog.objects[QUEUE_KIND, key].number for key in keys)
             return r.AddBindings(bindings=rows, queue_objects=objects) if rows else None

@@ -13,6 +13,7 @@ from cluster.controller.catalog import Catalog, Handlers
 from cluster.controller.commands import CatalogCommand, CatalogReply
 from node.store.metadata.copies import activate_topic
 from node.store.metadata.mirrors import apply as apply_mirrors
+from node.store.metadata.mirrors.definitions import defining
 from node.store.metadata.mirrors.model import RECOVERY_CHANGES
 from node.store.metadata.mirrors.tables import MirrorTables
 from node.store.metadata.mirrors.topics import unlist_deleted
@@ -66,19 +67,19 @@ class TopicCatalog(MirrorTables, Catalog):
         s.RemoveUser: apply_security.remove_user,
         s.AddToken: apply_security.add_token,
         s.RemoveToken: apply_security.remove_token,
-        s.AddAcls: apply_security.add_acls,
+        s.AddAcls: defining(apply_security.add_acls),
         s.RemoveAcls: apply_security.remove_acls,
-        s.ChangeQuota: apply_security.change_quota,
+        s.ChangeQuota: defining(apply_security.change_quota),
         **apply_restore.HANDLERS,
         **apply_mirrors.HANDLERS,
-        o.PutObject: apply_objects.put_object,
+        o.PutObject: defining(apply_objects.put_object),
         o.DeleteObject: apply_objects.delete_object,
         o.DeclareQueue: apply_objects.declare_queue,
         o.ChangeQueue: apply_objects.change_queue,
         o.ImportObjects: apply_objects.import_objects,
         x.PutExchange: apply_routing.put_exchange,
         x.DropExchange: apply_routing.drop_exchange,
-        x.AddBindings: apply_routing.add_bindings,
+        x.AddBindings: defining(apply_routing.add_bindings),
         x.DropBindings: apply_routing.drop_bindings,
         x.ImportTopology: apply_routing.import_topology,
         shared.ForgetNotices: apply_shared.forget_notices,

@@ -16,6 +16,8 @@ from cluster.controller.commands import CatalogReply, Done
 from node.store.metadata.holding_queues import HOLDING_SUFFIX
 from node.store.metadata.mirrors.model import SET_ASIDE_NAMESPACE
 from node.store.metadata.mirrors.tables import MirrorTables
+from node.store.metadata.objects.model import StoredObject
+from node.store.metadata.routing.model import StoredBinding
 from node.store.metadata.topics.commands import ActivateTopic
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.tables import TopicTables
@@ -66,6 +68,16 @@ def is_standing_by(tables: MirrorTables, topic: Topic | None) -> bool:
     """Returns whether routes pass over this copy of a mirror. That ends for all its copies at once,
     or a message could be confirmed after reaching only those that are already writable."""
     return topic is not None and topic.mirror > 0 and tables.mirrors[topic.mirror].is_unpromoted
+
+
+def awaits_promotion(tables: MirrorTables, row: StoredBinding | StoredObject) -> bool:
+    """Returns whether a binding or a mapping routes nothing yet, because a mirror has copied it."""
+    if isinstance(row, StoredObject):
+        topic = tables.topic_by_id(row.topic_id)
+    else:
+        queue = tables.subscription_by_id(row.subscription_id)
+        topic = None if queue is None else tables.topic(queue.topic)
+    return is_standing_by(tables, topic) or bool(tables.mirrors_of(row))
 
 
 def former_names(name: str, recorded: Sequence[str]) -> tuple[str, ...]:

@@ -8,7 +8,7 @@ from node.partition import commands as c
 from node.partition.machine import PartitionMachine
 from node.partition.mirrors.table import Role
 from node.store.metadata.catalog import TopicCatalog
-from node.store.metadata.mirrors.tables import SET_ASIDE, SLOT
+from node.store.metadata.mirrors.tables import FORMER_MIRRORS, SET_ASIDE, SLOT
 from node.store.metadata.shared.model import slot_of_instance
 from node.store.metadata.topics.model import Topic
 from node.store.salvage.pages import StoredPages
@@ -62,5 +62,5 @@ def drop_stale_pages(catalog: TopicCatalog, pages: StoredPages, listed: set[byte
     kept = listed | {listing_page(one) for one in catalog.topics() if one.kept_until_ms}
     for key, _ in pages.starting_with(b"m"):
         is_stale = key[8:9] in (SLOT, SET_ASIDE) and b"m" + key not in kept
-        if is_stale or int.from_bytes(key[:8]) not in catalog.mirrors:
+        if is_stale or int.from_bytes(key[:8]) not in (FORMER_MIRRORS, *catalog.mirrors):
             pages.put(b"m" + key, None)

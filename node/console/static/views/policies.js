@@ -28,6 +28,12 @@ function settingLines(it) {
 }
 
 /** @param {Api.Policy} it */
+function scope(it) {
+  if (it.mirrors?.length) return ` (the copies of mirror ${it.mirrors.join(", ")})`;
+  return it.promotions_ms?.length ? " (promoted copies and newer resources)" : "";
+}
+
+/** @param {Api.Policy} it */
 function actions(it) {
   const allowed = can("ADMIN", it.is_operator ? undefined : `${it.namespace}/*`);
   return [
@@ -44,7 +50,7 @@ const COLUMNS = [
     cell: (it) => (it.is_operator ? badge("warning", "Operator") : badge("info", "Policy")),
   },
   { label: "Pattern", cell: (it) => (it.pattern ? code(it.pattern) : "All names") },
-  { label: "Applies to", cell: (it) => TARGETS[it.target] },
+  { label: "Applies to", cell: (it) => `${TARGETS[it.target]}${scope(it)}` },
   numeric("Priority", (it) => it.priority),
   { label: "Settings", kind: "wide", cell: settingLines },
   { label: "Actions", kind: "actions", cell: actions },

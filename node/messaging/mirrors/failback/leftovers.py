@@ -1,7 +1,8 @@
 """Lists the rows that a cluster once gave to the source of a mirror, which has since taken over.
 
 Those that the source does not have were deleted there, or were created here too late to be copied.
-They would come back to life at a failback, such as a token that was revoked in the meantime.
+They would come back to life at a failback, such as a token that was revoked in the meantime. The
+same holds for the definitions that a promoted mirror of the same source has left here.
 """
 
 from __future__ import annotations
@@ -18,8 +19,10 @@ from node.messaging.mirrors.standby.link import SourceLink
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import shown
 from node.store.metadata.mirrors import keys
+from node.store.metadata.mirrors.definitions import was_promoted_from
 from node.store.metadata.mirrors.model import MirrorPhase
 from node.store.metadata.mirrors.selection import Selection, selection_of
+from node.store.metadata.mirrors.tables import COPIED, FORMER_MIRRORS
 from node.store.metadata.objects.model import StoredObject
 from node.store.metadata.routing.model import StoredBinding, StoredExchange
 from node.store.metadata.security.model import StoredAcl, StoredQuota, StoredToken, StoredUser
@@ -59,29 +62,31 @@ async def leftovers(
     """Yields pages of the keys and rows that both mirrors select and the source lacks. The rights
     of a local user that conflicts with one of the source are not among them."""
     catalog, born_at_ms = run.context.catalog, run.row.created_at_ms or run.context.now_ms()
-    for rows in _pages(catalog) if selections else ():
+    has_promoted = catalog.mirror_pages(FORMER_MIRRORS, COPIED, 1)
+    for rows in _pages(catalog, with_shared=bool(selections)) if selections or has_promoted else ():
         page = []
         for row in rows:
             key = keys.key_of(row)
             if key is None or getattr(row, "created_at_ms", 0) > born_at_ms:
                 continue
-            is_selected = _is_selected(catalog, run.selection, key, row) and any(
+            was_common = was_promoted_from(catalog, run.row, row) or any(
                 _is_selected(catalog, one, key, row) for one in selections
             )
-            if is_selected and not source_has(key, row) and not keeps_user(_user_of(row)):
+            is_selected = was_common and _is_selected(catalog, run.selection, key, row)
+            if is_selected and not source_has(key, row) and not keeps_user(keys.principal_of(row)):
                 page.append((key, row))
         if page:
             yield page
         await asyncio.sleep(0)
 
 
-def _pages(catalog: TopicCatalog) -> Iterator[list[Any]]:
+def _pages(catalog: TopicCatalog, *, with_shared: bool) -> Iterator[list[Any]]:
     """Omits the rows that belong to a topic. The catalog may change between two pages."""
     tables = (table.rows.values() for table in catalog.tables() if table.row_type in _TABLES)
     rows = [row for row in chain(catalog.topics(), *tables) if not _belongs_to_topic(row)]
     yield from map(list, slices(rows, KEYS_MAX))
     after = 0
-    while numbers := list(islice(catalog.shared.numbers(after), KEYS_MAX)):
+    while with_shared and (numbers := list(islice(catalog.shared.numbers(after), KEYS_MAX))):
         after = numbers[-1]
         yield list(filter(None, map(catalog.topic, numbers)))
 
@@ -98,12 +103,3 @@ def _is_selected(catalog: TopicCatalog, selection: Selection, key: str, row: obj
     response = own.ReadCatalogResponse()
     SelectedRows(catalog, selection, response).add(key, reports_absence=False)
     return any(one.key == key for one in response.rows)
-
-
-def _user_of(row: object) -> str:
-    match row:
-        case StoredToken(user=user) | StoredQuota(principal=user):
-            return user
-        case StoredAcl():
-            return row.rule.principal
-    return ""

@@ -19,7 +19,7 @@ from node.messaging.mirrors.run import MirrorRun
 from node.messaging.mirrors.standby.link import SourceLink
 from node.store.metadata.mirrors import keys
 from node.store.metadata.mirrors.commands import NoteLeftovers, SetAside, SettleConflicts
-from node.store.metadata.mirrors.model import LEFTOVER, MirrorPhase, StoredMirror
+from node.store.metadata.mirrors.model import DIFFERS, LEFTOVER, MirrorPhase, StoredMirror
 from node.store.metadata.mirrors.tables import COPIED, PROBLEM, RowProblem
 from node.store.metadata.topics.model import Topic
 from node.v1 import mirror_feed_pb2 as pb
@@ -34,8 +34,8 @@ def is_replacing(row: StoredMirror) -> bool:
 
 
 def is_conflict(problem: RowProblem) -> bool:
-    """Returns whether a local topic or a leftover is in the way, which a replacement solves."""
-    return bool(problem.topic_id) or problem.message == LEFTOVER
+    """Returns whether a local topic or definition is in the way, which a replacement solves."""
+    return bool(problem.topic_id) or problem.message in (LEFTOVER, DIFFERS)
 
 
 def conflicting_names(problems: list[RowProblem]) -> dict[str, str]:
@@ -56,8 +56,7 @@ class Replacement:
 
     async def survey(self) -> None:
         """Leaves a problem for each row that only this cluster has. The source must be listed."""
-        if not (selections := await taken_over(self._run, self._link)):
-            return
+        selections = await taken_over(self._run, self._link)
         pages = self._catalog.row_problem_pages(self._mirror)
         holders = {problem.topic_id for problems in pages for problem in problems}
 
@@ -102,7 +101,7 @@ class Replacement:
         dropped = (
             one.key
             for one in problems
-            if not one.topic_id and (one.message == LEFTOVER or one.subject.startswith("exchange "))
+            if not one.topic_id and (is_conflict(one) or one.subject.startswith("exchange "))
         )
         command = SettleConflicts(
             mirror=self._mirror,

@@ -17,6 +17,7 @@ from node.messaging.mirrors.context import MirrorContext
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import shown
 from node.store.metadata.catalog_codec import CATALOG_CODEC
+from node.store.metadata.copies import confines_copies
 from node.store.metadata.mirrors import keys
 from node.store.metadata.mirrors.commands import PutMirror
 from node.store.metadata.mirrors.model import OUTGOING_PHASES, MirrorPhase, StoredMirror
@@ -247,7 +248,7 @@ class SelectedRows:
         if (key := keys.key_of(row)) is None:
             return False
         if self._added.get(key) != row:
-            if not self._add_parents(row):
+            if self._is_of_other_source(row) or not self._add_parents(row):
                 return False
             self._added[key] = row
             added = self._response.rows.add(key=key, row=CATALOG_CODEC.encode_segment((row,)))
@@ -255,6 +256,14 @@ class SelectedRows:
             if isinstance(row, Subscription) and (topic := self._catalog.topic(row.topic)):
                 added.topic_id = topic.topic_id
         return True
+
+    def _is_of_other_source(self, row: object) -> bool:
+        """Mirrored definitions would affect the copies of this cluster's own topics, so only those
+        are passed on that such topics can use."""
+        is_group = isinstance(row, StoredObject) and row.kind == objects.GROUP_KIND
+        if is_group or isinstance(row, StoredExchange | NamedProducer):
+            return False
+        return confines_copies(self._catalog) and bool(self._catalog.mirrors_of(row))
 
     def _add_parents(self, row: object) -> bool:
         catalog, selection = self._catalog, self._selection

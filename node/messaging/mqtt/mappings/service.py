@@ -173,7 +173,8 @@ class MappingService:
         if (target := self._target(kind, mapping)) is None:
             return None if wanted is None else self._creation(kind, mapping, wanted, request_id)
         filters = _with_filter(target.filters, mapping.topic_filter, wanted)
-        if not target.filters or filters == target.filters:
+        becomes_local = wanted is not None and self._catalog.mirrors_of(target.row)
+        if not target.filters or (filters == target.filters and not becomes_local):
             return None
         return o.PutObject(
             kind=kind,

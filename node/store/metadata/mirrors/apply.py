@@ -12,7 +12,9 @@ from cluster.controller.commands import (
     CatalogReply,
     Done,
 )
+from node.store.metadata.copies import confines_copies
 from node.store.metadata.mirrors import commands as m
+from node.store.metadata.mirrors import definitions
 from node.store.metadata.mirrors.conflicts import note_leftovers, settle_conflicts
 from node.store.metadata.mirrors.model import (
     MIRRORS_MAX,
@@ -23,7 +25,14 @@ from node.store.metadata.mirrors.model import (
     StoredMirror,
 )
 from node.store.metadata.mirrors.rows import copy_rows
-from node.store.metadata.mirrors.tables import COPIED, NOTE, PROBLEM, PRODUCER, MirrorTables
+from node.store.metadata.mirrors.tables import (
+    COPIED,
+    NOTE,
+    PROBLEM,
+    PRODUCER,
+    UNRECORDED,
+    MirrorTables,
+)
 from node.store.metadata.mirrors.topics import release, set_aside
 from node.store.metadata.objects import commands as o
 from node.store.metadata.objects.model import SCHEDULE_KIND
@@ -37,6 +46,8 @@ from node.store.metadata.topics import commands as t
 from node.store.metadata.topics.model import Topic
 
 _TIDIED_TOPICS, _TIDIED_PAGES = 32, 1_000  # by one command
+_TIDIED_DEFINITIONS = 100
+_KEYS_OF_TOPICS = b'["topic",', b'["subscription",', b'["object","queue",'
 _ENDED_PHASES = MirrorPhase.PROMOTED, MirrorPhase.DELETING
 _ENDED_PAGES = COPIED, PRODUCER, PROBLEM
 
@@ -46,6 +57,14 @@ def put_mirror(tables: MirrorTables, command: m.PutMirror) -> CatalogReply:
     old = tables.mirror_by_name.get(new.name)
     if (new.number, new.revision) != ((old.number, old.revision) if old else (0, 0)):
         return CatalogRefused(reason=CatalogReason.STALE, message=f"mirror {new.name} has changed")
+    if old is None and len(tables.mirrors) >= MIRRORS_MAX:
+        message = f"the limit mirrors_max of {MIRRORS_MAX} is reached"
+        return CatalogRefused(reason=CatalogReason.QUOTA, message=message)
+    if confines_copies(tables):
+        definitions.record_older_origins(tables)
+        if old is not None and old.is_unpromoted and new.phase is MirrorPhase.RELEASING:
+            definitions.promote_policies(tables, old)
+            old = tables.mirrors[old.number]
     if old is not None:
         if old.phase is MirrorPhase.HANDED_OVER and new.phase is not old.phase:
             wake_all(tables, WakeAll())  # Read-only instances were parked without a due time.
@@ -64,9 +83,6 @@ def put_mirror(tables: MirrorTables, command: m.PutMirror) -> CatalogReply:
             )
         )
         return Done()
-    if len(tables.mirrors) >= MIRRORS_MAX:
-        message = f"the limit mirrors_max of {MIRRORS_MAX} is reached"
-        return CatalogRefused(reason=CatalogReason.QUOTA, message=message)
     if new.phase in OUTGOING_PHASES and not tables.is_mirrored:
         tables.forget_changes()
     if tables.counters.next_operation == 1:  # A promoted partition remembers a redrive as 1.
@@ -98,13 +114,31 @@ def tidy_mirror(tables: MirrorTables, command: m.TidyMirror) -> CatalogReply:
     for topic in map(tables.topic, _unwanted_topics(tables, row, tables.counters.wall_ms)):
         if topic is not None:
             apply_topics.delete_topic(tables, t.DeleteTopic(topic_id=topic.topic_id))
+    if confines_copies(tables) and row.phase in _ENDED_PHASES:
+        # The deny entries must outlast the copies that they protect.
+        if not tables.changed:
+            _conclude_rows(tables, row)
+        if tables.changed:
+            return Done()
     notes = (NOTE,) if row.phase is MirrorPhase.DELETING else ()
     for kind in (*_ENDED_PAGES, *notes) if row.phase in _ENDED_PHASES else ():
         for name, _ in tables.mirror_pages(row.number, kind, _TIDIED_PAGES):
             tables.put_mirror_page(row.number, kind, name, None)
     if row.phase is MirrorPhase.DELETING and not tables.changed:
+        tables.put_mirror_page(row.number, UNRECORDED, b"", None)
         tables.drop(row)
     return Done()
+
+
+def _conclude_rows(tables: MirrorTables, row: StoredMirror) -> None:
+    concluded = 0
+    for name, _ in tables.mirror_pages(row.number, COPIED, _TIDIED_PAGES):
+        if not name.startswith(_KEYS_OF_TOPICS):
+            definitions.conclude(tables, row, name.decode())
+            concluded += 1
+        tables.put_mirror_page(row.number, COPIED, name, None)
+        if concluded == _TIDIED_DEFINITIONS:
+            return
 
 
 def needs_tidying(tables: MirrorTables, row: StoredMirror, now_ms: int) -> bool:

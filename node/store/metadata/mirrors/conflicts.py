@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from cluster.controller.commands import CatalogReply, Done
-from node.store.metadata.mirrors import keys
+from node.store.metadata.mirrors import definitions, keys
 from node.store.metadata.mirrors.commands import NoteLeftovers, SettleConflicts
-from node.store.metadata.mirrors.model import LEFTOVER, SET_ASIDE_NAMESPACE
+from node.store.metadata.mirrors.model import DIFFERS, LEFTOVER, SET_ASIDE_NAMESPACE
 from node.store.metadata.mirrors.tables import COPIED, NOTE, PROBLEM, MirrorTables, RowProblem
 from node.store.metadata.mirrors.topics import expire
 from node.store.metadata.topics.model import Topic, namespace_of
@@ -24,11 +24,13 @@ def settle_conflicts(tables: MirrorTables, command: SettleConflicts) -> CatalogR
     if (mirror := command.mirror) not in tables.mirrors:
         return Done()
     for key in command.dropped_keys:
-        if tables.mirror_page(mirror, PROBLEM, name := key.encode()) is not None:
+        name = key.encode()
+        if (problem := tables.mirror_page(mirror, PROBLEM, name)) is not None:
             tables.put_mirror_page(mirror, PROBLEM, name, None)
             row = keys.find(tables, keys.parts_of(key))
-            if row is not None and tables.mirror_page(mirror, COPIED, name) is None:
-                tables.drop(row)
+            is_copied = tables.mirror_page(mirror, COPIED, name) is not None
+            if row is not None and (not is_copied or DIFFERS.encode() in problem):
+                definitions.remove(tables, row)
     for topic_id, note in zip(command.topic_ids, command.notes, strict=True):
         topic = tables.topic_by_id(topic_id)
         if topic is None or topic.mirror or namespace_of(topic.name) != SET_ASIDE_NAMESPACE:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from node.store.metadata.objects.model import StoredObject
+from node.store.metadata.objects.model import NODE_KIND, QUEUE_KIND, StoredObject
 from node.store.metadata.routing.model import StoredBinding, StoredExchange
 from node.store.metadata.routing.tables import RoutingTables
 from node.store.metadata.security.model import (
@@ -23,6 +23,8 @@ from node.store.metadata.topics.model import NamedProducer, Subscription, Topic
 
 TOPIC, SUBSCRIPTION, BINDING = "topic", "subscription", "binding"
 _SUBSCRIPTION_IN_BINDING = 5
+
+SecurityRow = StoredUser | StoredToken | StoredAcl | StoredQuota
 
 
 def key(*parts: str | int) -> str:
@@ -67,6 +69,29 @@ def key_of(row: object) -> str | None:
         case StoredQuota():
             return key("quota", row.principal, row.namespace)
     return None
+
+
+def is_definition(row: object) -> bool:
+    """Returns whether mirrors copy the row although it belongs to no topic."""
+    if isinstance(row, StoredObject):
+        return not row.topic_id and row.kind not in (QUEUE_KIND, NODE_KIND)
+    if isinstance(row, StoredBinding):
+        return not row.queue_key
+    return isinstance(row, StoredExchange | NamedProducer | SecurityRow)
+
+
+def page_name(row: object) -> bytes:
+    return (key_of(row) or "").encode()
+
+
+def principal_of(row: object) -> str:
+    """Returns whose token, ACL entry or quota this is, and an empty string for other rows."""
+    match row:
+        case StoredToken(user=user) | StoredQuota(principal=user):
+            return user
+        case StoredAcl():
+            return row.rule.principal
+    return ""
 
 
 def find(tables: RoutingTables, parts: list[Any]) -> Any:

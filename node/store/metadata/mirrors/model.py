@@ -9,6 +9,7 @@ MIRRORS_MAX = 100
 SET_ASIDE_NAMESPACE = "set-aside"
 SET_ASIDE_TOPICS_MAX = 100_000  # of one mirror; beyond this, the oldest are deleted early
 LEFTOVER = "only this cluster has it"  # the problem of a row that a former source has kept
+DIFFERS = "this cluster has its own with other settings, which is kept"
 RECOVERY_CHANGES = 1 << 48  # A forced recovery of the controller counts as so many changes.
 
 
@@ -25,6 +26,14 @@ class MirrorPhase(IntEnum):
     DELETING = 7
     OUTGOING = 8
     HANDED_OVER = 9
+
+
+class Origin(IntEnum):
+    """States how a definition that a mirror's source has came to be in this cluster."""
+
+    MIRRORED = 1  # Only mirrors have brought it.
+    LOCAL = 2  # This cluster has defined it too.
+    RETURNED = 3  # The two clusters have it in common since a failover.
 
 
 COPYING_PHASES = MirrorPhase.RUNNING, MirrorPhase.DRAINING

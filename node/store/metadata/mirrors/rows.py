@@ -1,7 +1,6 @@
 """Applies the rows of a source to this catalog, deterministically.
 
-The source's row replaces a local one of the same name, except that a local topic, queue or user is
-never taken over. Only rows that a mirror has copied are deleted with the source's.
+A local topic, queue or user is never taken over, and definitions.py decides on the other rows.
 """
 
 from __future__ import annotations
@@ -11,14 +10,20 @@ from dataclasses import replace
 from typing import Any
 
 from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
-from node.store.metadata.mirrors import keys
+from node.store.metadata.copies import confines_copies
+from node.store.metadata.mirrors import definitions, keys
 from node.store.metadata.mirrors.commands import CopyRows, MirroredRow
-from node.store.metadata.mirrors.model import COPYING_PHASES, StoredMirror
+from node.store.metadata.mirrors.model import COPYING_PHASES, DIFFERS, Origin, StoredMirror
 from node.store.metadata.mirrors.tables import COPIED, PROBLEM, PRODUCER, MirrorTables
 from node.store.metadata.mirrors.topics import NotCopied, TopicCopier, require, set_aside
 from node.store.metadata.objects.apply import put_object
 from node.store.metadata.objects.commands import PutObject
-from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
+from node.store.metadata.objects.model import (
+    GROUP_CONFIG_KIND,
+    GROUP_KIND,
+    QUEUE_KIND,
+    StoredObject,
+)
 from node.store.metadata.restore.apply import refuse_rows
 from node.store.metadata.restore.commands import ImportRows
 from node.store.metadata.routing.apply import import_topology
@@ -45,7 +50,6 @@ from node.store.metadata.topics.model import (
     TopicCounters,
 )
 
-_SecurityRow = StoredUser | StoredToken | StoredAcl | StoredQuota
 _NO_ROWS = ImportRows(
     backup_id="", next_producer_id=0, producers=(), users=(), tokens=(), acls=(), quotas=()
 )
@@ -90,8 +94,11 @@ class _RowCopier:
     def apply(self, one: MirroredRow) -> None:
         tables, name, problem, row = self._tables, one.key.encode(), None, None
         try:
-            if one.row:
-                number = self._put(row := tables.decode_page(one.row), one)
+            row = tables.decode_page(one.row) if one.row else None
+            if keys.is_definition(row) and confines_copies(tables):
+                self._put_definition(row, one)
+            elif one.row:
+                number = self._put(row, one)
                 tables.put_mirror_page(self._mirror, COPIED, name, number.to_bytes(8))
             elif tables.mirror_page(self._mirror, COPIED, name) is not None:
                 self._drop(keys.parts_of(one.key))
@@ -100,8 +107,41 @@ class _RowCopier:
             pass
         except NotCopied as error:
             subject = f"{keys.parts_of(one.key)[0]} {getattr(row, 'name', '')}".strip()
+            if str(error) == DIFFERS and not isinstance(row, StoredExchange):
+                subject = " ".join(keys.label_of(one.key, row))
             problem = json.dumps((subject, str(error), error.topic_id)).encode()
         tables.put_mirror_page(self._mirror, PROBLEM, name, problem)
+
+    def _put_definition(self, source: object, one: MirroredRow) -> None:
+        tables = self._tables
+        mirror = tables.mirrors[self._mirror]
+        local = keys.find(tables, keys.parts_of(one.key))
+        origin = definitions.origin_of(tables, mirror, local)
+        if self._configures_own_group(source):
+            raise _NoParent
+        if local is None or self._is_followed(local, source):
+            self._put(source, one)
+        elif definitions.conflicts(local, source):
+            raise NotCopied(DIFFERS)
+        elif isinstance(source, NamedProducer):  # The promotion needs its id and its epoch.
+            self._put_producer(replace(source, owner=local.owner))
+        tables.set_origin(self._mirror, source, origin)
+
+    def _is_followed(self, local: object, source: object) -> bool:
+        mirror = self._tables.mirrors[self._mirror]
+        # The drivers of other brokers merge their rows with the local ones themselves.
+        if isinstance(local, StoredUser) or not mirror.peer_cluster_id:
+            return True
+        if isinstance(local, StoredExchange) and not definitions.conflicts(local, source):
+            # It comes again with each of its bindings, which are too many to visit every time.
+            return definitions.origin_of(self._tables, mirror, local) is not Origin.LOCAL
+        return definitions.may_change(self._tables, mirror, local)
+
+    def _configures_own_group(self, source: object) -> bool:
+        if not isinstance(source, StoredObject) or source.kind != GROUP_CONFIG_KIND:
+            return False
+        group = self._tables.objects.get((GROUP_KIND, source.name))
+        return group is not None and not self._is_followed(group, source)
 
     def _put(self, row: object, one: MirroredRow) -> int:
         """Returns the local number by which the row is found later, or 0 if its key suffices."""
@@ -229,7 +269,7 @@ class _RowCopier:
         name = source.producer_id.to_bytes(8)
         tables.put_mirror_page(self._mirror, PRODUCER, name, row.producer_id.to_bytes(8))
 
-    def _put_security(self, source: _SecurityRow, old: _SecurityRow | None) -> None:
+    def _put_security(self, source: keys.SecurityRow, old: keys.SecurityRow | None) -> None:
         tables = self._tables
         if isinstance(source, StoredUser):
             is_same = isinstance(old, StoredUser) and old.created_at_ms == source.created_at_ms
@@ -245,7 +285,7 @@ class _RowCopier:
 
     def _has_principal(self, source: StoredToken | StoredAcl | StoredQuota) -> bool:
         """A local user gains the copied rights of `*`, so it gets the deny entries of its name."""
-        name = _principal(source)
+        name = keys.principal_of(source)
         if (user := self._tables.users.get(name)) is None:
             return not is_user_principal(name)
         return self._is_copied(user) or (isinstance(source, StoredAcl) and source.rule.is_deny)
@@ -261,7 +301,11 @@ class _RowCopier:
             if (one := tables.copied_subscription(mirror, parts[1])) is not None:
                 delete_subscription(tables, DeleteSubscription(subscription_id=one.subscription_id))
         elif (row := keys.find(tables, parts)) is not None and self._is_same(row, parts):
-            tables.drop(row)
+            is_checked = keys.is_definition(row) and confines_copies(tables)
+            if is_checked and not definitions.may_change(tables, tables.mirrors[mirror], row):
+                tables.set_origin(mirror, row, None)
+            else:
+                definitions.remove(tables, row)
 
     def _is_same(self, row: object, parts: list[str]) -> bool:
         """Returns whether a local row is still the copy of the deleted one."""
@@ -274,9 +318,3 @@ class _RowCopier:
 def _lacks_subscriptions(tables: MirrorTables, topic: Topic, source: Subscription) -> bool:
     _, (_, limit, count) = subscription_limits(tables, topic.number, source.kind)
     return count >= limit
-
-
-def _principal(row: StoredToken | StoredAcl | StoredQuota) -> str:
-    if isinstance(row, StoredToken):
-        return row.user
-    return row.rule.principal if isinstance(row, StoredAcl) else row.principal

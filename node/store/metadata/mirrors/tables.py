@@ -3,11 +3,14 @@
 The pages of a mirror begin with `m` and its number as a u64, followed by one of these:
 
     i  id of a source's producer u64     the local id of that named producer
-    k  key of a source's row             the local number of a topic or subscription
+    k  key of a source's row             the local number of a topic or subscription, or an Origin
     n  topic number u64                  what only a local topic that it has set aside holds
     p  key of a source's row             why it is not copied: a JSON list, as in RowProblem
     s  slot u8, topic number u64         a shared topic that it fills
+    u                                    the Origin of the definitions whose pages hold none
     z  wall time u64, topic number u64   a topic that it has set aside until then
+
+The pages `k` of the number 0 name the source clusters of definitions that were promoted.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from itertools import islice
 from operator import attrgetter
 from typing import Any, NamedTuple
 
+from cluster import features
 from cluster.controller.table import Table
 from node.store.metadata.mirrors import keys
 from node.store.metadata.mirrors.model import (
@@ -28,14 +32,18 @@ from node.store.metadata.mirrors.model import (
     OUTGOING_PHASES,
     MirrorCounters,
     MirrorPhase,
+    Origin,
     StoredMirror,
 )
 from node.store.metadata.mirrors.selection import selection_of
+from node.store.metadata.objects.model import OPERATOR_POLICY_KIND, POLICY_KIND, StoredObject
 from node.store.metadata.routing.model import StoredBinding
 from node.store.metadata.sweeps.tables import SweepTables
 from node.store.metadata.topics.model import Subscription, Topic
 
 PRODUCER, COPIED, NOTE, PROBLEM, SLOT, SET_ASIDE = b"i", b"k", b"n", b"p", b"s", b"z"
+UNRECORDED = b"u"
+FORMER_MIRRORS = 0
 REMEMBERED_CHANGES_MAX = 50_000
 _SKIPPED_CHANGES = 1 << 32
 _PROBLEMS_PER_PAGE = 64
@@ -161,7 +169,66 @@ class MirrorTables(SweepTables):
 
     def is_copied(self, mirror: int, row: object) -> bool:
         """Takes a row whose key contains no id."""
-        return self.mirror_page(mirror, COPIED, (keys.key_of(row) or "").encode()) is not None
+        return self.mirror_page(mirror, COPIED, keys.page_name(row)) is not None
+
+    def origin(self, mirror: StoredMirror, row: object) -> Origin | None:
+        """Returns None unless the mirror's source has this definition."""
+        page = self.mirror_page(mirror.number, COPIED, keys.page_name(row))
+        if page is None:
+            return None
+        if recorded := int.from_bytes(page):
+            return Origin(recorded)
+        if isinstance(row, StoredObject) and row.created_at_ms < mirror.created_at_ms:
+            return Origin.RETURNED
+        return self.unrecorded_origin(mirror)
+
+    def unrecorded_origin(self, mirror: StoredMirror) -> Origin:
+        """Earlier releases recorded no origins. What they copied may be this cluster's own if the
+        source has copied it from here, of which a replacement can be the only trace."""
+        if page := self.mirror_page(mirror.number, UNRECORDED, b""):
+            return Origin(page[0])
+        return Origin.RETURNED if mirror.rescans or self.is_source_of(mirror) else Origin.MIRRORED
+
+    def is_source_of(self, mirror: StoredMirror) -> bool:
+        """Returns whether the mirror's source copies this cluster, or has taken over from it."""
+        outgoing = (one for one in self.mirrors.values() if one.phase in OUTGOING_PHASES)
+        return any(one.peer_cluster_id == mirror.peer_cluster_id for one in outgoing)
+
+    def set_origin(self, mirror: int, row: object, origin: Origin | None) -> None:
+        name = keys.page_name(row)
+        page = None if origin is None else origin.to_bytes(8)
+        if self.mirror_page(mirror, COPIED, name) != page:
+            self.put_mirror_page(mirror, COPIED, name, page)
+            self.note_change(row)
+            self.edits += 1
+            if isinstance(row, StoredObject) and row.kind in (POLICY_KIND, OPERATOR_POLICY_KIND):
+                self._forget_policies()
+                self._policy_changed(row)
+
+    def mirrors_of(self, row: object) -> list[StoredMirror]:
+        if isinstance(row, Topic):
+            return [self.mirrors[row.mirror]] if row.mirror else []
+        if not self.mirrors or not keys.is_definition(row):
+            return []
+        mirrors = (one for _, one in sorted(self.mirrors.items()))
+        found = [one for one in mirrors if self.origin(one, row) is Origin.MIRRORED]
+        return found if all(one.is_unpromoted for one in found) else []
+
+    @property
+    def is_standby(self) -> bool:
+        return any(one.is_unpromoted for one in self.mirrors.values())
+
+    def put(self, row: object) -> None:
+        super().put(row)
+        if isinstance(row, StoredMirror):  # Its phase decides what its policies apply to.
+            self._forget_policies()
+
+    def drop(self, row: object) -> None:
+        """A later definition of the same name must not inherit the origin of this one."""
+        super().drop(row)
+        if keys.is_definition(row) and self.counters.machine_version >= features.CONFINED_COPIES:
+            for mirror in FORMER_MIRRORS, *sorted(self.mirrors):
+                self.put_mirror_page(mirror, COPIED, keys.page_name(row), None)
 
     def update_mirror(self, number: int, **values: Any) -> None:
         """Does not count among the `edits`, each of which makes services review their caches."""

@@ -21,6 +21,7 @@ from node.base.filters.topic_filters import (
 )
 from node.base.work.steps import Steps
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.copies import awaits_promotion
 from node.store.metadata.objects.model import MQTT_INBOUND_KIND, MQTT_OUTBOUND_KIND, StoredObject
 from node.store.metadata.topics.model import Topic, namespace_of
 from node.v1.mqtt_topics_pb2 import MappedFilter, StoredMappings
@@ -78,6 +79,7 @@ class MappingDirectory:
         self._catalog = catalog
         self._edits = -1
         self._rows: list[StoredObject] = []
+        self._waiting: set[int] = set()  # the numbers of those that await a promotion
         self._all: list[TargetMappings] = []
         self._inbound: dict[str, FilterTrie[int, InboundMatch]] = {}  # by namespace
         self._outbound: dict[str, TargetMappings] = {}  # by topic id
@@ -112,11 +114,15 @@ class MappingDirectory:
             return
         self._edits = catalog.alterations
         rows = catalog.objects_of(MQTT_INBOUND_KIND) + catalog.objects_of(MQTT_OUTBOUND_KIND)
-        if rows == self._rows:
+        waiting = {row.number for row in rows if awaits_promotion(catalog, row)}
+        if (rows, waiting) == (self._rows, self._waiting):
             return
+        self._waiting = waiting
         self._rows, self._inbound, self._outbound, self._exchanges = rows, {}, {}, {}
         self._all = list(filter(None, map(_decoded, sorted(rows, key=attrgetter("number")))))
         for target in self._all:
+            if target.row.number in waiting:
+                continue
             if target.row.kind == MQTT_INBOUND_KIND:
                 trie = self._inbound.setdefault(target.namespace, FilterTrie())
                 for place, mapped in enumerate(target.filters):

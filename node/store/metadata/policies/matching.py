@@ -11,8 +11,9 @@ from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from node.store.metadata.objects.model import OPERATOR_POLICY_KIND, POLICY_KIND
+from node.store.metadata.objects.model import OPERATOR_POLICY_KIND, POLICY_KIND, StoredObject
 from node.store.metadata.policies.patterns import NamePattern, compile_pattern
+from node.store.metadata.policies.scope import Provenance, reaches
 from node.store.metadata.topics.model import namespace_of
 from node.store.metadata.topics.tables import TopicTables
 from quorumq.v1 import policies_pb2 as pb
@@ -38,6 +39,7 @@ class Subject(NamedTuple):
     namespace: str
     name: str
     kind: ResourceKind
+    provenance: Provenance = Provenance()
 
 
 class Matched(NamedTuple):
@@ -85,7 +87,8 @@ class PolicySet:
         }
         known = earlier._since if earlier else {}
         for one in self.policies:
-            key = one.namespace, one.is_operator, _rank(one), one.target, one.pattern
+            scope = *one.mirrors, *one.promotions_ms
+            key = one.namespace, one.is_operator, _rank(one), one.target, one.pattern, scope
             since = self._since[key] = known.get(key, self._generation)
             with suppress(ValueError):  # Only a restore can store an unchecked pattern.
                 rule = _Rule(_rank(one), one.target, compile_pattern(one.pattern), one, since)
@@ -126,7 +129,8 @@ class PolicySet:
             rules = chain(added[: bisect_left(added, start)], ranked[bisect_left(ranked, start) :])
         name, targets = subject.name, (pb.POLICY_TARGET_ALL, *subject.kind.value)
         for rule in rules:
-            if rule.target in targets and rule.pattern.occurs_in(name):
+            is_named = rule.target in targets and rule.pattern.occurs_in(name)
+            if is_named and reaches(rule.policy, subject.provenance):
                 return rule.policy
         return None
 
@@ -140,11 +144,18 @@ def policies_of(catalog: TopicTables) -> PolicySet:
     known = catalog.policy_set
     if not isinstance(known, PolicySet) or catalog.is_policy_set_stale:
         rows = (*catalog.objects_of(POLICY_KIND), *catalog.objects_of(OPERATOR_POLICY_KIND))
-        found = (stored_policy(row.kind, row.name, row.value) for row in rows)
+        found = (_with_mirrors(catalog, row) for row in rows)
         earlier = known if isinstance(known, PolicySet) else None
         known = catalog.policy_set = PolicySet(filter(None, found), earlier)
         catalog.is_policy_set_stale = False
     return known
+
+
+def _with_mirrors(catalog: TopicTables, row: StoredObject) -> pb.Policy | None:
+    policy = stored_policy(row.kind, row.name, row.value)
+    if policy is not None:
+        policy.mirrors[:] = [one.name for one in catalog.mirrors_of(row)]
+    return policy
 
 
 def stored_policy(kind: str, key: str, value: bytes) -> pb.Policy | None:

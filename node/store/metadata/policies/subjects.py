@@ -7,6 +7,7 @@ from google.protobuf.message import DecodeError
 from node.store.metadata.holding_queues import held_for
 from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.store.metadata.policies.matching import ResourceKind, Subject
+from node.store.metadata.policies.scope import provenance_of
 from node.store.metadata.topics.model import Subscription, Topic
 from node.store.metadata.topics.names import SEPARATOR, unescape
 from node.store.metadata.topics.tables import TopicTables
@@ -37,6 +38,11 @@ def queue_subject(catalog: TopicTables, row: Subscription) -> Subject | None:
     topic = catalog.topic(row.topic)
     if topic is None or held_for(catalog, topic.name):
         return None
+    subject = _named_queue(catalog, topic, row)
+    return subject and subject._replace(provenance=provenance_of(catalog, topic))
+
+
+def _named_queue(catalog: TopicTables, topic: Topic, row: Subscription) -> Subject | None:
     kind = queue_kind(SubscriptionConfig.FromString(row.settings).declared)
     if (stored := catalog.queue_object_of(row.subscription_id)) is None:
         return named_subject(topic.name, kind)
@@ -54,7 +60,8 @@ def topic_subject(catalog: TopicTables, topic: Topic) -> Subject | None:
         return None
     if (row := owning_queue(catalog, topic)) is not None:
         return queue_subject(catalog, row)
-    return named_subject(topic.name, ResourceKind.TOPIC)
+    subject = named_subject(topic.name, ResourceKind.TOPIC)
+    return subject._replace(provenance=provenance_of(catalog, topic))
 
 
 def owning_queue(catalog: TopicTables, topic: Topic) -> Subscription | None:

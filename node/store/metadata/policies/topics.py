@@ -23,6 +23,7 @@ from node.store.metadata.policies.precedence import (
     values_of,
     with_source,
 )
+from node.store.metadata.policies.scope import provenance_of
 from node.store.metadata.policies.subjects import named_subject, topic_subject
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE, StoredExchange
 from node.store.metadata.topics.model import Topic
@@ -96,14 +97,16 @@ def policy_placement(catalog: TopicTables, subject: Subject | None, asked: int) 
 def topic_factor(catalog: TopicTables, topic: Topic) -> int:
     """Works like `policy_factor`. A holding queue gets the replicas of the topic that it serves."""
     if (served := held_for(catalog, topic.name)) is not None:
-        return policy_factor(catalog, named_subject(served, ResourceKind.TOPIC))
+        subject = named_subject(served, ResourceKind.TOPIC)
+        return policy_factor(catalog, subject._replace(provenance=provenance_of(catalog, topic)))
     return policy_factor(catalog, topic_subject(catalog, topic))
 
 
-def exchange_subject(exchange: StoredExchange) -> Subject | None:
+def exchange_subject(catalog: TopicTables, exchange: StoredExchange) -> Subject | None:
     if exchange.name == DEFAULT_EXCHANGE:
         return None
-    return Subject(exchange.namespace, exchange.name, ResourceKind.EXCHANGE)
+    provenance = provenance_of(catalog, exchange)
+    return Subject(exchange.namespace, exchange.name, ResourceKind.EXCHANGE, provenance)
 
 
 def exchange_values(exchange: StoredExchange, matched: Matched) -> Settings:
@@ -117,5 +120,5 @@ def alternates_of(catalog: TopicTables, exchange: StoredExchange) -> list[str]:
     """Returns the exchange that takes the unroutable messages of this one, if there is one."""
     if not (policies := policies_of(catalog)).sets(_ALTERNATE):
         return [*(exchange.alternate or exchange.default_alternate)]
-    values = exchange_values(exchange, policies.matching(exchange_subject(exchange)))
+    values = exchange_values(exchange, policies.matching(exchange_subject(catalog, exchange)))
     return [one.value for one in values.values()]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TypeVar
 
+from cluster import features
 from cluster.controller.table import Table
 from node.store.metadata.security.model import (
     DEFAULT_PRINCIPAL,
@@ -73,13 +74,21 @@ class SecurityTables(TopicTables):
     def principal_limit(self, principal: str, name: str) -> int:
         """Returns one of PRINCIPAL_LIMITS, or 0 if neither the principal nor `*` sets it."""
         for key in (principal, DEFAULT_PRINCIPAL):
-            quota = self.quotas.get((key, ""))
+            quota = self.quota_in_force(key, "")
             if quota is not None and (limit := int(getattr(quota, name))):
                 return limit
         return 0
 
     def namespace_quota(self, namespace: str) -> StoredQuota | None:
-        return self.quotas.get(("", namespace))
+        return self.quota_in_force("", namespace)
+
+    def quota_in_force(self, principal: str, namespace: str) -> StoredQuota | None:
+        """A mirrored quota waits for the promotion, unless it is that of a mirrored user."""
+        quota = self.quotas.get((principal, namespace))
+        if quota is None or principal in self.users:
+            return quota
+        is_confined = self.counters.machine_version >= features.CONFINED_COPIES
+        return None if is_confined and self.mirrors_of(quota) else quota
 
     def storage_quotas(self) -> list[StoredQuota]:
         """Returns the quotas that limit stored bytes."""

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from cluster.controller.model import CatalogGroup, number_of
 from cluster.controller.table import Table
 from cluster.controller.tables import Changes, Tables
+from node.store.metadata.mirrors.model import StoredMirror
 from node.store.metadata.objects.model import (
     OPERATOR_POLICY_KIND,
     POLICY_KIND,
@@ -172,6 +173,11 @@ class TopicTables(Tables):
 
     def note_change(self, row: object) -> None:
         """Is called before a row is stored or dropped."""
+
+    def mirrors_of(self, row: object) -> list[StoredMirror]:
+        """Returns the mirrors to whose copies a definition is confined, or the mirror of a topic.
+        There are none for what is this cluster's own."""
+        return []
 
     def has_persistent_members(self, row: Subscription) -> bool:
         """Returns whether this is the queue of an MQTT share that a persistent session is in."""

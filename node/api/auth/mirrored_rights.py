@@ -1,0 +1,123 @@
+"""Confines the ACL entries that a mirror has copied to its copies, until it is promoted."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from node.api.auth.authorizer import Authorizer
+from node.api.auth.permissions import Action, Permission, Principal
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.copies import former_names
+from node.store.metadata.mirrors.selection import selection_of
+from node.store.metadata.objects.group_records import object_name
+from node.store.metadata.objects.model import GROUP_KIND, QUEUE_KIND
+from node.store.metadata.routing.model import StoredExchange
+from node.store.metadata.security.model import MQTT_TOPIC_PREFIX, StoredAcl
+from node.store.metadata.topics.model import RETAINED_TOPIC
+from node.store.metadata.topics.names import unescape
+
+_DESCRIBING = Action.DESCRIBE, Action.DESCRIBE_CONFIGS
+
+
+class StandbyAuthorizer(Authorizer):
+    """Decides each permission by the entries that apply to its resource.
+
+    The source's administrators must be able to promote the standby, so `admin` on the cluster
+    applies everywhere, and so do the deny entries that limit them.
+    """
+
+    def __init__(self, catalog: TopicCatalog) -> None:
+        super().__init__(catalog)
+        self._all = Authorizer(catalog)
+        self._by_mirrors: dict[frozenset[int], Authorizer] = {}
+        self._edits = -1
+        self._has_mirrored_entries = False
+
+    def allows(self, principal: Principal, permission: Permission) -> bool:
+        if principal.is_unrestricted or not self._is_confining():
+            return self._all.allows(principal, permission)
+        is_allowed = self._for_permission(permission).allows(principal, permission)
+        return is_allowed and not self.denies(principal, permission)
+
+    def denies(self, principal: Principal, permission: Permission) -> bool:
+        is_denied = self._all.denies(principal, permission)
+        if not is_denied or not self._is_confining():
+            return is_denied
+        topic = self._catalog.topic_by_name(permission.topic or "")
+        if topic is not None and former_names(topic.name, topic.former_names):
+            return True  # It may hold the records of any mirror.
+        if any(self.denies(principal, effect) for effect in permission.effects):
+            return True
+        return self._for_permission(permission).denies(principal, permission)
+
+    def allows_group(self, principal: Principal, action: Action, key: str) -> bool:
+        return self._for_group(key).allows_group(principal, action, key)
+
+    def denies_group(self, principal: Principal, action: Action, key: str) -> bool:
+        return self._for_group(key).denies_group(principal, action, key)
+
+    def is_user_of(self, principal: Principal, namespace: str) -> bool:
+        return self._for_row(None).is_user_of(principal, namespace)
+
+    def is_mqtt_user_of(self, principal: Principal, namespace: str) -> bool:
+        authorizers = self._all, self._for_row(None)
+        return any(one.is_mqtt_user_of(principal, namespace) for one in authorizers)
+
+    def _is_confining(self) -> bool:
+        if self._edits != self._catalog.edits:
+            self._edits = self._catalog.edits
+            self._by_mirrors.clear()
+            self._has_mirrored_entries = any(
+                one.is_unpromoted and selection_of(one.config).includes_security
+                for one in self._catalog.mirrors.values()
+            )
+        return self._has_mirrored_entries
+
+    def _for_permission(self, permission: Permission) -> Authorizer:
+        if (channel := permission.channel) is not None:
+            is_read = channel.prefix == MQTT_TOPIC_PREFIX and permission.action != Action.PRODUCE
+            retained = self._catalog.topic_by_name(f"{channel.namespace}/{RETAINED_TOPIC}")
+            return self._for_row(retained if is_read else None)
+        if permission.topic is None:
+            is_operating = permission.action in (Action.ADMIN, *_DESCRIBING)
+            return self._all if is_operating else self._for_row(None)
+        row = self._resource(permission.topic)
+        if isinstance(row, StoredExchange) and permission.action not in _DESCRIBING:
+            return self._for_row(None)  # Even a copied one leads only to this cluster's queues.
+        is_pattern = permission.topic.endswith("*")
+        is_reading = permission.action is Action.CONSUME and not is_pattern
+        if row is None and (is_reading or permission.action in _DESCRIBING):
+            return self._all  # The mirror may be about to copy it.
+        return self._for_row(row)
+
+    def _resource(self, name: str) -> object:
+        catalog = self._catalog
+        if (topic := catalog.topic_by_name(name)) is not None:
+            return topic
+        if (queue := catalog.object_by_name(QUEUE_KIND, name)) is not None:
+            return catalog.topic_by_id(queue.topic_id) or queue
+        namespace, _, escaped = name.partition("/")
+        return catalog.exchange(namespace, unescape(escaped) or escaped)
+
+    def _for_group(self, key: str) -> Authorizer:
+        return self._for_row(self._catalog.object_by_name(GROUP_KIND, object_name(key)))
+
+    def _for_row(self, row: object) -> Authorizer:
+        """Takes None for a resource of this cluster's own that has no row."""
+        if not self._is_confining():
+            return self._all
+        mirrors = frozenset(one.number for one in self._catalog.mirrors_of(row))
+        if mirrors not in self._by_mirrors:
+            applies = partial(_applies, self._catalog, mirrors)
+            self._by_mirrors[mirrors] = Authorizer(self._catalog, applies)
+        return self._by_mirrors[mirrors]
+
+
+def _applies(catalog: TopicCatalog, mirrors: frozenset[int], entry: StoredAcl) -> bool:
+    """One of several mirrors of a source may copy the rights for all of them."""
+    sources = {one.peer_cluster_id for one in catalog.mirrors_of(entry)}
+    if not sources or any(catalog.mirrors[one].peer_cluster_id in sources for one in mirrors):
+        return True
+    if entry.rule.is_deny:
+        return bool(catalog.mirrors_of(catalog.users.get(entry.rule.principal)))
+    return entry.rule.action is Action.ADMIN and not entry.rule.topic

@@ -1,0 +1,231 @@
+"""Decides what a mirror may do to *definitions*, the rows that belong to no topic.
+
+Each has an `Origin` for every mirror whose source has it. A mirror changes and removes only what it
+has brought, or what has returned after a failover and affects nothing else here.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import cache, partial
+from typing import Any
+
+from google.protobuf.message import DecodeError
+
+from cluster.controller.commands import CatalogCommand, CatalogRefused, CatalogReply
+from node.store.metadata.copies import confines_copies
+from node.store.metadata.mirrors import keys
+from node.store.metadata.mirrors.model import (
+    OUTGOING_PHASES,
+    SET_ASIDE_NAMESPACE,
+    Origin,
+    StoredMirror,
+)
+from node.store.metadata.mirrors.tables import COPIED, FORMER_MIRRORS, UNRECORDED, MirrorTables
+from node.store.metadata.objects.commands import PutObject
+from node.store.metadata.objects.model import (
+    GROUP_KIND,
+    OPERATOR_POLICY_KIND,
+    POLICY_KIND,
+    StoredObject,
+)
+from node.store.metadata.policies.scope import clear_scope
+from node.store.metadata.routing.commands import AddBindings
+from node.store.metadata.routing.model import StoredBinding, StoredExchange
+from node.store.metadata.security.apply import remove_user
+from node.store.metadata.security.commands import AddAcls, ChangeQuota, RemoveUser
+from node.store.metadata.security.model import StoredQuota, StoredUser
+from node.store.metadata.topics.model import NamedProducer, namespace_of
+from node.v1.groups_pb2 import GroupRecord
+from quorumq.v1.policies_pb2 import Policy
+
+_POLICY_KINDS = POLICY_KIND, OPERATOR_POLICY_KIND
+_Handler = Callable[[Any, Any], CatalogReply]
+
+
+def origin_of(tables: MirrorTables, mirror: StoredMirror, row: object) -> Origin:
+    """Takes the local definition, if any, that has the key of one of the source's."""
+    if row is None:
+        return Origin.MIRRORED
+    if (recorded := tables.origin(mirror, row)) is not None:
+        return recorded
+    if tables.mirrors_of(row):
+        return Origin.MIRRORED
+    # A user is followed only if it is the source's own, and then its credentials are too.
+    user = tables.users.get(keys.principal_of(row))
+    is_of_source = isinstance(row, StoredUser) or (user and tables.is_copied(mirror.number, user))
+    if is_of_source or tables.is_source_of(mirror) or was_promoted_from(tables, mirror, row):
+        return Origin.RETURNED
+    return Origin.LOCAL
+
+
+def was_promoted_from(tables: MirrorTables, mirror: StoredMirror, row: object) -> bool:
+    """Returns whether an earlier mirror of the same source has brought the definition."""
+    source = tables.mirror_page(FORMER_MIRRORS, COPIED, keys.page_name(row))
+    return source == mirror.peer_cluster_id.encode()
+
+
+def may_change(tables: MirrorTables, mirror: StoredMirror, row: object) -> bool:
+    """Returns whether replacing or deleting a local definition would affect only copies."""
+    origin = origin_of(tables, mirror, row)
+    has_other_source = any(
+        one.peer_cluster_id != mirror.peer_cluster_id for one in tables.mirrors_of(row)
+    )
+    if origin is Origin.LOCAL or has_other_source:
+        return False
+    match row:
+        case StoredExchange(namespace=namespace, name=name):
+            outward = tables.bindings_from(namespace, name).values()
+            inward = tables.bindings_to_exchange(namespace, name).values()
+            return not any(_is_own_binding(tables, mirror, one) for one in (*outward, *inward))
+        case StoredObject() if row.kind in _POLICY_KINDS and not tables.mirrors_of(row):
+            return not has_own_topics(tables, mirror, namespace_of(row.name))
+        case StoredObject() if row.kind == GROUP_KIND and origin is Origin.MIRRORED:
+            topics = map(tables.topic_by_name, _topics_of_group(row))
+            return all(topic is None or topic.mirror for topic in topics)
+    return True
+
+
+def _topics_of_group(row: StoredObject) -> list[str]:
+    try:
+        return list(GroupRecord.FromString(zlib.decompress(row.value)).topics)
+    except (zlib.error, DecodeError):  # The source's values are not checked.
+        return []
+
+
+def _is_own_binding(tables: MirrorTables, mirror: StoredMirror, row: StoredBinding) -> bool:
+    if not row.queue_key:
+        return tables.origin(mirror, row) in (None, Origin.LOCAL)
+    queue = tables.subscription_by_id(row.subscription_id)
+    topic = queue and tables.topic(queue.topic)
+    return topic is None or not topic.mirror
+
+
+def has_own_topics(tables: MirrorTables, mirror: StoredMirror, namespace: str) -> bool:
+    """Returns False if the namespace certainly has only the mirror's copies. Shared topics are too
+    many to visit, so they are counted."""
+    if any(topic.mirror != mirror.number for topic in tables.topics_in(namespace)):
+        return True
+    if not tables.shared.count_in(namespace):
+        return False
+    copies = tables.mirrors[mirror.number].topics - len(tables.dedicated_copies(mirror.number))
+    return tables.shared.counters.topics > copies + tables.shared.count_in(SET_ASIDE_NAMESPACE)
+
+
+def conflicts(local: Any, source: object) -> bool:
+    """Returns whether the copies cannot do with the local definition in place of the source's."""
+    match source:
+        case StoredExchange():
+            return bool(source.difference(local))
+        case StoredQuota():
+            return bool(replace(source, number=local.number) != local)
+        case StoredObject() if source.kind != GROUP_KIND:
+            return _content(source) != _content(local)
+    return False
+
+
+def _content(row: StoredObject) -> object:
+    if row.kind not in _POLICY_KINDS:
+        return row.value
+    try:
+        policy = Policy.FromString(row.value)
+    except DecodeError:
+        return row.value
+    clear_scope(policy)
+    return policy
+
+
+def remove(tables: MirrorTables, row: object) -> None:
+    """A user's local tokens and rights would otherwise pass to the next user of its name."""
+    if isinstance(row, StoredUser) and confines_copies(tables):
+        remove_user(tables, RemoveUser(number=row.number))
+    else:
+        tables.drop(row)
+
+
+def record_older_origins(tables: MirrorTables) -> None:
+    """Precedes every change of a mirror, which could alter what `unrecorded_origin` infers."""
+    for number, mirror in sorted(tables.mirrors.items()):
+        if mirror.phase not in OUTGOING_PHASES:
+            origin = tables.unrecorded_origin(mirror)
+            tables.put_mirror_page(number, UNRECORDED, b"", origin.to_bytes())
+
+
+def promote_policies(tables: MirrorTables, mirror: StoredMirror) -> None:
+    """Keeps the mirror's policies from this cluster's own topics; see policies/scope.py."""
+    now_ms = tables.counters.wall_ms
+    added_field = Policy(promotions_ms=[now_ms]).SerializeToString()
+    is_mixed = cache(partial(has_own_topics, tables, mirror))
+    rows = (row for kind in _POLICY_KINDS for row in tables.objects_of(kind))
+    for row in sorted(rows, key=lambda row: row.number):
+        mirrors = tables.mirrors_of(row)
+        is_copied = any(one.number == mirror.number for one in mirrors)
+        if not is_copied or not is_mixed(namespace_of(row.name)):
+            continue
+        tables.put(replace(row, value=row.value + added_field))
+        for one in mirrors:
+            if now_ms not in one.promotions_ms:
+                tables.update_mirror(one.number, promotions_ms=(*one.promotions_ms, now_ms))
+
+
+def exported_scope(tables: MirrorTables, row: StoredObject) -> bytes:
+    """Returns the fields that a backup adds to a mirrored policy, since a restore promotes it."""
+    is_policy = row.kind in _POLICY_KINDS and confines_copies(tables)
+    mirrors = tables.mirrors_of(row) if is_policy else []
+    if not mirrors or not has_own_topics(tables, mirrors[0], namespace_of(row.name)):
+        return b""
+    numbers = [str(one.number) for one in mirrors]  # A backup's topics know no names of mirrors.
+    return Policy(mirrors=numbers, promotions_ms=[tables.counters.wall_ms]).SerializeToString()
+
+
+def conclude(tables: MirrorTables, mirror: StoredMirror, key: str) -> None:
+    """Removes a definition with its unpromoted mirror, or notes the source of a promoted one."""
+    row = keys.find(tables, keys.parts_of(key))
+    if not keys.is_definition(row) or keys.key_of(row) != key:
+        return
+    origin = tables.origin(mirror, row)
+    if not mirror.is_unpromoted:
+        _make_own(tables, row, Origin.RETURNED)
+        # A binding or an exchange can be dropped with another row, which would leave its page.
+        is_noted = isinstance(row, keys.SecurityRow | StoredObject) and origin is not Origin.LOCAL
+        if is_noted and mirror.peer_cluster_id:
+            source = mirror.peer_cluster_id.encode()
+            tables.put_mirror_page(FORMER_MIRRORS, COPIED, key.encode(), source)
+    elif origin is Origin.MIRRORED and not isinstance(row, NamedProducer):
+        is_last = len(tables.mirrors_of(row)) == 1
+        if is_last and may_change(tables, mirror, row):
+            remove(tables, row)
+    tables.set_origin(mirror.number, row, None)
+
+
+def _make_own(tables: MirrorTables, row: object, origin: Origin) -> None:
+    for number, mirror in sorted(tables.mirrors.items()):
+        if tables.origin(mirror, row) is Origin.MIRRORED:
+            tables.set_origin(number, row, origin)
+
+
+def defining(handler: _Handler) -> _Handler:
+    """Extends a command of clients, so that a mirrored definition which it sets becomes local."""
+
+    def apply(tables: MirrorTables, command: CatalogCommand) -> CatalogReply:
+        reply = handler(tables, command)
+        if tables.mirrors and confines_copies(tables) and not isinstance(reply, CatalogRefused):
+            for row in filter(keys.is_definition, _defined_by(tables, command)):
+                _make_own(tables, row, Origin.LOCAL)
+        return reply
+
+    return apply
+
+
+def _defined_by(tables: MirrorTables, command: CatalogCommand) -> Iterator[object]:
+    match command:
+        case PutObject() if command.kind != GROUP_KIND:  # A coordinator writes that by itself.
+            yield tables.objects.get((command.kind, command.name))
+        case AddAcls():
+            yield from map(tables.acls.get, command.rules)
+        case ChangeQuota():
+            yield tables.quotas.get((command.quota.principal, command.quota.namespace))
+        case AddBindings():
+            yield from command.bindings
