@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
-from node.api.admin.history import points
+from node.api.admin.history import backlogs, points
 from node.api.admin.history.points import COARSE, FINE, UNKNOWN
 from node.api.admin.history.store import HistoryStore
 from node.api.admin.leader_sample import LeaderSampler
@@ -79,6 +79,9 @@ async def test_an_incident_shows_in_every_scope_and_range(cluster, client):
     for response in (await ask(), await ask("jobs"), await ask("jobs", "q")):
         backlog = figures(response)["backlog_records"]
         assert (backlog[0], backlog.count(50), backlog[-1]) == (0, 3, 0)
+    for name in "received_records_per_s", "removed_records_per_s":
+        rates = figures(await ask("jobs", "q"))[name]
+        assert 10 * sum(rate for rate in rates if rate > 0) == pytest.approx(50, rel=0.01)
     ages = [age for age in figures(await ask("jobs", "q"))["oldest_unsettled_ms"] if age]
     assert [round(b - a, -2) for a, b in pairwise(ages)] == [10_000] * 2
     assert sum(ms > 0 for ms in figures(await ask())["produce_latency_p99_ms"]) == 1
@@ -96,7 +99,20 @@ async def test_an_incident_shows_in_every_scope_and_range(cluster, client):
 
     await client.admin.delete_topic("jobs")
     await client.admin.create_topic("jobs")
-    assert max(figures(await ask("jobs"))["backlog_records"]) == 0
+    assert not any((await ask("jobs")).is_recorded)
+    await asyncio.sleep(20)
+    assert figures(await ask("jobs"))["backlog_records"] == [0, 0]
+
+
+@recording(nodes=1)
+async def test_a_change_that_is_not_sampled_yet_is_unknown_instead_of_zero(cluster, client):
+    with patch.object(backlogs, "_PAUSE_S_PER_COST", 100):
+        await asyncio.sleep(25)
+        await send(client, 5)
+        await asyncio.sleep(20)
+    for scope in (), ("jobs",), ("jobs", "q"):
+        found = figures(await client.admin.get_statistics_history(*scope))
+        assert (found["backlog_records"][0], found["backlog_records"][-1]) == (0, UNKNOWN)
 
 
 @recording(nodes=1)
@@ -113,7 +129,7 @@ async def test_an_idle_cluster_samples_nothing_and_a_point_is_bounded(cluster, c
     assert figures(await ask(range_ms=30_000))["backlog_records"] == [6] * 3
     for name, backlog in ("c", 3), ("b", 2), ("a", UNKNOWN):
         assert figures(await ask(name, range_ms=30_000))["backlog_records"] == [backlog] * 3
-    assert not any((await ask("a", "q")).is_recorded)
+    assert set(figures(await ask("a", "q"))["backlog_records"]) == {UNKNOWN}
 
 
 @recording(nodes=1)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from math import inf
+from operator import attrgetter
 
 from node.api.admin.cluster_sample import ITEMS_PER_TURN, ClusterSample
 from node.api.admin.history import points
@@ -15,6 +16,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import PacedItems
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.topics.model import Subscription
 from node.v1 import monitoring_pb2 as own
 
 # A unit of cost takes about 25 µs, so a cluster spends 0.5 % of one core on these samples.
@@ -22,8 +24,15 @@ _PAUSE_S_PER_COST, _PAUSE_S_MAX = 0.005, 300.0
 _SAMPLE_WAIT_S = 2.0
 _TOTALS = ("backlog_records", "leased_records", "stored_bytes")
 _AGE = "oldest_unsettled_ms"
-_SUBSCRIPTION_FIGURES = ("backlog_records", "leased_records", "failing_records", _AGE)
+SUBSCRIPTION_FIGURES = ("backlog_records", "leased_records", "failing_records", _AGE)
 TOPIC_RATE = "produce_records_per_s"
+_ACCOUNT = ("received_records", "acknowledged_records", "dead_lettered_records", "removed_records")
+SUBSCRIPTION_RATES = tuple(f"{name}_per_s" for name in _ACCOUNT)
+_account_of = attrgetter(*_ACCOUNT)
+
+_Names = tuple[str, str]  # a topic, and one of its subscriptions or ""
+_Counts = Mapping[_Names, tuple[int, ...] | None]  # None if partitions are missing
+_Rates = dict[_Names, dict[str, float]]
 
 
 class BacklogMeter:
@@ -36,19 +45,20 @@ class BacklogMeter:
         self._point = _unknown_point()
         self._taken_at = self._renew_at = -inf
         self._covered: object = None  # The cluster was in this state before the sample.
-        self._appended: dict[str, int] = {}  # by topic
-        self._appended_at = -inf
+        self._appended: _Counts = {}
+        self._accounts: _Counts = {}
+        self._counted_at = -inf
 
     async def read(self, members: Sequence[own.MemberActivity]) -> own.HistoryPoint:
         """Returns a new point without a slot, rates of nodes and latencies."""
         now = self._now()
         state = self._catalog.version, [(one.node_id, one.progress) for one in members]
         if state == self._covered:
-            self._appended_at, self._point.omits_topics = now, False
-            for scope in [one for one in self._point.scopes if one.startswith(points.TOPIC)]:
-                del self._point.scopes[scope]
+            self._note_no_traffic(now)
         elif now >= self._renew_at:
             await self._renew([one.node_id for one in members], state)
+        else:
+            _forget_zeros(self._point)
         point = own.HistoryPoint()
         point.CopyFrom(self._point)
         for figures in point.scopes.values():
@@ -70,7 +80,7 @@ class BacklogMeter:
             value = UNKNOWN if is_partial else getattr(sample.totals, name)
             point.scopes[points.CLUSTER].values[name] = value
         await self._add_subscriptions(point, sample)
-        await self._add_topics(point, sample, taken_at)
+        await self._add_rates(point, sample, taken_at)
         self._point, self._taken_at = point, taken_at
         self._renew_at = taken_at + min(_PAUSE_S_MAX, sample.cost * _PAUSE_S_PER_COST)
         # A sample that other callers have begun earlier may lack the latest changes.
@@ -78,6 +88,7 @@ class BacklogMeter:
 
     async def _add_subscriptions(self, point: own.HistoryPoint, sample: ClusterSample) -> None:
         """The sample lists those with failures first, and then by backlog."""
+        point.omits_subscriptions = sample.omitted > 0
         room = points.SUBSCRIPTIONS_MAX
         async for one in PacedItems(sample.subscriptions, ITEMS_PER_TURN):
             if not (one.is_partial or one.backlog_records or one.leased_records):
@@ -85,30 +96,82 @@ class BacklogMeter:
             if not room:
                 point.omits_subscriptions = True
                 return
-            topic = self._catalog.topic_by_name(one.topic)
-            if topic and (row := self._catalog.subscription_by_name(topic.number, one.name)):
+            if row := self._subscription(one.topic, one.name):
                 room -= 1
                 values = point.scopes[f"{points.SUBSCRIPTION}{row.number}"].values
-                for name in _SUBSCRIPTION_FIGURES:
+                for name in SUBSCRIPTION_FIGURES:
                     if value := UNKNOWN if one.is_partial else getattr(one, name):
                         values[name] = value
 
-    async def _add_topics(
+    async def _add_rates(
         self, point: own.HistoryPoint, sample: ClusterSample, taken_at: float
     ) -> None:
-        before, seconds = self._appended, taken_at - self._appended_at
-        self._appended, self._appended_at = {}, taken_at
-        rates: dict[str, float] = {}
-        async for one in PacedItems(sample.topics, ITEMS_PER_TURN):
-            if one.reported_partitions == one.partitions:
-                self._appended[one.name] = one.appended_records
-            added = self._appended.get(one.name, -inf) - before.get(one.name, inf)
-            if added:
-                rates[one.name] = added / seconds if added > 0 and seconds > 0 else UNKNOWN
-        point.omits_topics = len(rates) > points.TOPICS_MAX
-        for name in heapq.nlargest(points.TOPICS_MAX, rates, key=rates.__getitem__):
+        seconds = taken_at - self._counted_at
+        self._counted_at = taken_at
+        appended = {
+            (one.name, ""): (one.appended_records,)
+            if one.reported_partitions == one.partitions
+            else None
+            async for one in PacedItems(sample.topics, ITEMS_PER_TURN)
+        }
+        rates = await _rates(appended, self._appended, (TOPIC_RATE,), seconds)
+        self._appended = appended
+        point.omits_topics = len(rates) > points.TOPICS_MAX or sample.omitted > 0
+        for name, _ in _busiest(rates, points.TOPICS_MAX):
             if topic := self._catalog.topic_by_name(name):
-                point.scopes[f"{points.TOPIC}{topic.number}"].values[TOPIC_RATE] = rates[name]
+                point.scopes[f"{points.TOPIC}{topic.number}"].values.update(rates[name, ""])
+
+        accounts = {
+            (one.topic, one.name): None if one.is_partial else _account_of(one)
+            async for one in PacedItems(sample.subscriptions, ITEMS_PER_TURN)
+        }
+        rates = await _rates(accounts, self._accounts, SUBSCRIPTION_RATES, seconds)
+        self._accounts = accounts
+        point.has_all_rates = len(rates) <= points.SUBSCRIPTIONS_MAX and not sample.omitted
+        for names in _busiest(rates, points.SUBSCRIPTIONS_MAX):
+            if row := self._subscription(*names):
+                point.scopes[f"{points.RATES}{row.number}"].values.update(rates[names])
+
+    def _subscription(self, topic_name: str, name: str) -> Subscription | None:
+        topic = self._catalog.topic_by_name(topic_name)
+        return None if topic is None else self._catalog.subscription_by_name(topic.number, name)
+
+    def _note_no_traffic(self, now: float) -> None:
+        self._counted_at = now
+        self._point.omits_topics = False
+        self._point.has_all_rates = True
+        for scope in list(self._point.scopes):
+            if scope.startswith((points.TOPIC, points.RATES)):
+                del self._point.scopes[scope]
+
+
+async def _rates(now: _Counts, before: _Counts, series: Sequence[str], seconds: float) -> _Rates:
+    """Leaves out what has not changed."""
+    rates: _Rates = {}
+    async for names, counts in PacedItems(list(now.items()), ITEMS_PER_TURN):
+        earlier = before.get(names)
+        if counts is None or earlier is None or seconds <= 0:
+            rates[names] = dict.fromkeys(series, UNKNOWN)
+        elif counts != earlier:
+            rates[names] = {
+                name: (new - old) / seconds if new > old else UNKNOWN
+                for name, new, old in zip(series, counts, earlier, strict=True)
+                if new != old
+            }
+    return rates
+
+
+def _busiest(rates: _Rates, count: int) -> list[_Names]:
+    return heapq.nlargest(count, rates, key=lambda names: max(rates[names].values()))
+
+
+def _forget_zeros(point: own.HistoryPoint) -> None:
+    """Keeps a repeated sample from claiming that nothing has happened since it was taken."""
+    point.omits_topics = point.omits_subscriptions = True
+    point.has_all_rates = False
+    totals = point.scopes[points.CLUSTER].values
+    for name in _TOTALS:
+        totals[name] = totals[name] or UNKNOWN
 
 
 def _unknown_point() -> own.HistoryPoint:

@@ -11,6 +11,7 @@ from node.v1.monitoring_pb2 import HistoryPoint
 UNKNOWN = -1.0
 CLUSTER = "cluster"
 NODE, TOPIC, SUBSCRIPTION = "node ", "topic ", "subscription "  # A number follows.
+RATES = "rates "  # of the subscription whose number follows
 # These bound the size of a point, whatever the number of topics and subscriptions.
 TOPICS_MAX = SUBSCRIPTIONS_MAX = 100
 
@@ -36,6 +37,8 @@ def combined(name: str, values: Sequence[float]) -> float:
 
 def is_omitted(point: HistoryPoint, scope: str) -> bool:
     """Returns whether the absence of a scope means that its figures are unknown, and not 0."""
+    if scope.startswith(RATES):
+        return not point.has_all_rates
     if scope.startswith(TOPIC):
         return point.omits_topics
     return point.omits_subscriptions if scope.startswith(SUBSCRIPTION) else True
@@ -48,6 +51,7 @@ def rolled_up(points: Sequence[HistoryPoint], slot: int) -> HistoryPoint:
         slot=slot,
         omits_topics=any(point.omits_topics for point in points),
         omits_subscriptions=any(point.omits_subscriptions for point in points),
+        has_all_rates=all(point.has_all_rates for point in points),
     )
     scopes: dict[str, dict[str, float]] = {}
     for scope in sorted({scope for point in points for scope in point.scopes}):
@@ -57,6 +61,8 @@ def rolled_up(points: Sequence[HistoryPoint], slot: int) -> HistoryPoint:
         scopes[scope] = {n: combined(n, [row.get(n, 0.0) for row in rows]) for n in names}
     merged.omits_topics |= _keep_largest(scopes, TOPIC, TOPICS_MAX)
     merged.omits_subscriptions |= _keep_largest(scopes, SUBSCRIPTION, SUBSCRIPTIONS_MAX)
+    if _keep_largest(scopes, RATES, SUBSCRIPTIONS_MAX):
+        merged.has_all_rates = False
     for scope, figures in scopes.items():
         merged.scopes[scope].values.update(figures)
     return merged
@@ -66,8 +72,9 @@ def _keep_largest(scopes: dict[str, dict[str, float]], kind: str, count: int) ->
     """Returns whether it has removed any scope of this kind."""
 
     def size(scope: str) -> tuple[float, ...]:
-        names = "failing_records", "backlog_records", "leased_records", "produce_records_per_s"
-        return tuple(scopes[scope].get(name, 0.0) for name in names)
+        names = "failing_records", "backlog_records", "leased_records"
+        rate = sum(value for name, value in scopes[scope].items() if name.endswith(_RATE_SUFFIX))
+        return *(scopes[scope].get(name, 0.0) for name in names), rate
 
     ranked = sorted((scope for scope in scopes if scope.startswith(kind)), key=size, reverse=True)
     for scope in ranked[count:]:

@@ -8,7 +8,7 @@ from functools import cache, partial
 
 from cluster.api import Cluster
 from node.api.admin.history import points
-from node.api.admin.history.backlogs import TOPIC_RATE
+from node.api.admin.history.backlogs import SUBSCRIPTION_FIGURES, SUBSCRIPTION_RATES, TOPIC_RATE
 from node.api.admin.history.points import COARSE, FINE, UNKNOWN
 from node.api.admin.history.recorder import HistoryRecorder
 from node.api.admin.history.store import HistoryStore
@@ -93,18 +93,18 @@ class AdminHistory:
             row = self._catalog.subscription_by_name(topic.number, request.subscription)
             if row is None or not call.may_list(topic.name, row.name):
                 return None
-            return partial(_figures, scope=f"{points.SUBSCRIPTION}{row.number}")
+            return _since(row.created_at_ms, partial(_subscription_figures, number=row.number))
         if not call.may_list(topic.name):
             return None
         sums, scope = self._sums(call, topic.number), f"{points.TOPIC}{topic.number}"
         if not call.may_list(topic.name, ""):  # The right is only on some of its subscriptions.
-            return sums
+            return _since(topic.created_at_ms, sums)
 
         def select(point: HistoryPoint) -> Mapping[str, float]:
             rates = _figures(point, scope)
             return {**(sums(point) or {}), **({TOPIC_RATE: UNKNOWN} if rates is None else rates)}
 
-        return select
+        return _since(topic.created_at_ms, select)
 
     def _sums(self, call: Call, topic_number: int | None) -> Selection:
         """Adds up the recorded subscriptions that the caller may describe, in one topic or all."""
@@ -135,6 +135,21 @@ def _figures(point: HistoryPoint, scope: str) -> Mapping[str, float] | None:
     if scope in point.scopes:
         return dict(point.scopes[scope].values)
     return None if points.is_omitted(point, scope) else {}
+
+
+def _subscription_figures(point: HistoryPoint, number: int) -> Mapping[str, float]:
+    levels = _figures(point, f"{points.SUBSCRIPTION}{number}")
+    if levels is None:
+        levels = dict.fromkeys(SUBSCRIPTION_FIGURES, UNKNOWN)
+    rates = _figures(point, f"{points.RATES}{number}")
+    if rates is None:
+        rates = dict.fromkeys(SUBSCRIPTION_RATES, UNKNOWN)
+    return {**levels, **rates}
+
+
+def _since(created_at_ms: int, select: Selection) -> Selection:
+    """Leaves a gap, instead of zeros, for the time before something existed."""
+    return lambda point: select(point) if (point.slot + 1) * point.step_ms > created_at_ms else None
 
 
 def _check(request: pb.GetStatisticsHistoryRequest) -> None:

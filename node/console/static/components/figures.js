@@ -1,6 +1,6 @@
 // Shows sums over partitions. Without some partitions, a sum is a lower bound, and 0 says nothing.
 
-import { count, NONE } from "../lib/format.js";
+import { count, NONE, rate, size } from "../lib/format.js";
 import { isPartial } from "../lib/statistics.js";
 import { html } from "../lib/ui.js";
 import { notice } from "./states.js";
@@ -49,6 +49,20 @@ export function figureColumn(label, sumsOf, read, format) {
     cell: (row) => muteUnknown(figure(sumsOf(row), value(row), format)),
     sort: (row) => value(row) ?? -1,
   };
+}
+
+/** Returns the columns of the size and the append rate of each row's topic.
+ * @template T
+ * @param {Api.TopicStatistics[] | undefined} topics
+ * @param {(row: T) => string} topicOf */
+export function topicColumns(topics, topicOf) {
+  const byName = new Map(topics?.map((it) => [it.name, it]));
+  /** @param {T} row */
+  const sums = (row) => byName.get(topicOf(row));
+  return [
+    figureColumn("Size", sums, (it) => it.stored_bytes, size),
+    figureColumn("Rate", sums, (it) => it.appended_per_s, rate),
+  ];
 }
 
 /** Shows a figure that the node leaves out when it does not know it.

@@ -1,24 +1,29 @@
 // Loads a list of topics, subscriptions or queues of any length. The browser filters and pages a
 // short one, and the node a long one.
 
-import { count, plural } from "../lib/format.js";
+import { admin } from "../lib/api.js";
+import { count, plural, size } from "../lib/format.js";
 import { STATISTICS_MAX } from "../lib/listing.js";
 import { SLOW_MS, useQuery } from "../lib/query.js";
 import { setParams, useRoute } from "../lib/router.js";
 import { html, useState } from "../lib/ui.js";
+import { figure } from "./figures.js";
+import { segmented } from "./page.js";
 import { empty, loaded } from "./states.js";
 import { useTokenPage } from "./token-pages.js";
 
 /** @import { Content } from "../lib/ui.js" */
 
 const TYPING_MS = 200;
+const ORDERS = { name: "Name", size: "Size", backlog: "Backlog", rate: "Rate" };
 
 /** @template T
  * @param {string} noun
- * @param {(request: {name_contains: string, page_size: number, page_token: string}, signal: AbortSignal) => Promise<[T[], string]>} fetchPage
+ * @param {(request: {name_contains: string, page_size: number, page_token: string, order?: Api.ListOrder}, signal: AbortSignal) => Promise<[T[], string]>} fetchPage
  * Returns the items of a page and the token of the next one. */
 export function useListing(noun, fetchPage) {
-  const filter = useRoute().params.q ?? "";
+  const { q: filter = "", by = "" } = useRoute().params;
+  const order = Object.keys(ORDERS).includes(by) ? by : "name";
   const [isLong, setLong] = useState(false);
   const { paging, controls } = useTokenPage();
 
@@ -35,12 +40,17 @@ export function useListing(noun, fetchPage) {
     const page = { rows: /** @type {T[]} */ ([]), next_page_token: paging.page_token };
     // A search returns an empty page for each part of the names that has no match.
     do {
-      const request = { ...paging, name_contains: filter.trim(), page_token: page.next_page_token };
+      const request = {
+        ...paging,
+        ...rankedBy(order),
+        name_contains: filter.trim(),
+        page_token: page.next_page_token,
+      };
       [page.rows, page.next_page_token] = await fetchPage(request, signal);
     } while (page.next_page_token && !page.rows.length);
     return page;
   }
-  const inputs = isLong ? [filter, paging.page_token] : [];
+  const inputs = isLong ? [filter, order, paging.page_token] : [];
   const query = useQuery(inputs, isLong ? loadPage : loadAll, SLOW_MS);
   const rows = query.data?.rows ?? [];
 
@@ -54,6 +64,7 @@ export function useListing(noun, fetchPage) {
     return [
       html`<div class="toolbar">
         <input type="search" placeholder="Search" aria-label="Search ${noun}s" value=${filter} onInput=${onInput} />
+        ${segmented("Order", ORDERS, order, (next) => setParams({ by: next, after: "" }))}
       </div>`,
       loaded(state, (page) => [
         rows.length || !filter ? table() : empty("search", "Nothing matches the search"),
@@ -61,11 +72,28 @@ export function useListing(noun, fetchPage) {
       ]),
     ];
   }
-  const total = query.data && plural(rows.length, noun);
+  /** @param {AbortSignal} signal */
+  const loadTotals = (signal) => admin("GetStatistics", { max_items: 1 }, signal);
+  const totals = useQuery([], loadTotals, SLOW_MS).data?.totals;
+  const extent = isLong
+    ? `Up to ${count(paging.page_size)} ${noun}s at a time, by ${order}`
+    : query.data && plural(rows.length, noun);
   return {
     rows,
     isLong,
     show,
-    summary: isLong ? `Up to ${count(paging.page_size)} ${noun}s at a time, by name` : total,
+    summary: extent && html`<span>${extent}</span>${totals && totalsText(totals)}`,
   };
+}
+
+/** @param {string} order */
+function rankedBy(order) {
+  if (order === "name") return {};
+  return { order: /** @type {Api.ListOrder} */ (`LIST_ORDER_${order.toUpperCase()}`) };
+}
+
+/** @param {Api.StatisticsTotals} totals */
+function totalsText(totals) {
+  const stored = figure(totals, totals.stored_bytes, size);
+  return ` · Size of all topics: ${stored} · Total backlog: ${figure(totals, totals.backlog_records)}`;
 }

@@ -54,6 +54,7 @@ export function subscriptionStatus(it) {
   if (!it) return NONE;
   if (it.is_unknown) return badge("neutral", "Not reported");
   if (it.is_partial) return badge("neutral", "Partly reported");
+  if (it.is_read_only) return badge("neutral", "Copy");
   if (it.failing_records) return badge("warning", `${count(it.failing_records)} failing`);
   if (it.consumers || it.name === MQTT_MAPPING) return badge("good", "Active");
   if (isMqttSession(it)) return badge("neutral", "Offline");

@@ -286,6 +286,8 @@ function* deadLetterProblems({ name, is_dead_letter_topic, dead_letter_records }
 /** @param {Api.SubscriptionStatistics} it
  * @param {Sample[]} samples */
 export function* subscriptionProblems(it, samples) {
+  // A copy has the backlog and failures of its source, and nothing can be done about them here.
+  if (it.is_read_only) return;
   const name = subscriptionLabel(it.topic, it.name);
   /** @param {string} action
    * @param {string} tab
@@ -303,7 +305,15 @@ export function* subscriptionProblems(it, samples) {
     );
   }
   const pending = history((old) => old.dead_lettering_records);
-  if (pending.length && pending.every(Boolean)) {
+  if (it.lacks_dead_letter_target) {
+    yield to("View settings", "settings")(
+      "warning",
+      `The dead-letter ${it.dead_letter_topic ? "topic" : "exchange"} of ${name} does not exist`,
+      it.dead_letter_topic
+        ? `Create the topic ${shortName(it.dead_letter_topic)}. Until then, its dead letters wait.`
+        : "Create the exchange and bind a queue. Until then, its dead letters are discarded.",
+    );
+  } else if (pending.length && pending.every(Boolean)) {
     yield to("View settings", "settings")(
       "warning",
       `${plural(it.dead_lettering_records, "dead letter")} of ${name} not stored yet`,

@@ -134,20 +134,38 @@ export function quantile(histogram, share, nodeId = 0) {
   });
 }
 
-/** Measures the records appended per second to the only topic of the samples.
- * @type {Measure} */
-export const appendRate = recordedAs("produce_records_per_s", (now, before) => {
-  const [topic, old] = [now.topics[0], before?.topics[0]];
-  if (!before || [topic, old].some((it) => !it || it.reported_partitions < it.partitions))
-    return null;
-  const ms = now.now_ms - now.sample_age_ms - (before.now_ms - before.sample_age_ms);
-  const appended = topic.appended_records - (old?.appended_records ?? 0);
-  return ms > 100 && appended >= 0 ? (1000 * appended) / ms : null;
-});
+/** Measures the increase per second of a count from the nodes' sample of the partitions.
+ * @param {string} series
+ * @param {(sample: Sample) => number | undefined} read
+ * @returns {Measure} */
+function sampledRate(series, read) {
+  return recordedAs(series, (now, before) => {
+    const [count, old] = [read(now), before && read(before)];
+    if (!before || count === undefined || old === undefined) return null;
+    const ms = now.now_ms - now.sample_age_ms - (before.now_ms - before.sample_age_ms);
+    return ms > 100 && count >= old ? (1000 * (count - old)) / ms : null;
+  });
+}
+
+/** Measures the records appended per second to the only topic of the samples. */
+export const appendRate = sampledRate("produce_records_per_s", ({ topics: [topic] }) =>
+  topic && !isPartial(topic) ? topic.appended_records : undefined,
+);
 
 /** @param {Sample} sample
  * @param {string} topic
  * @param {string} name */
 export function subscriptionIn(sample, topic, name) {
   return sample.subscriptions.find((it) => it.topic === topic && it.name === name);
+}
+
+/** Measures the increase per second of a count in a subscription's account.
+ * @param {string} topic
+ * @param {string} name
+ * @param {`${"received" | "acknowledged" | "dead_lettered" | "removed"}_records`} field */
+export function accountRate(topic, name, field) {
+  return sampledRate(`${field}_per_s`, (sample) => {
+    const it = subscriptionIn(sample, topic, name);
+    return it && !it.is_partial ? it[field] : undefined;
+  });
 }

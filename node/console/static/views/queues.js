@@ -1,7 +1,7 @@
 // Lists the named queues of all namespaces.
 
 import { createQueue } from "../actions/queues.js";
-import { countOrUnknown, figureColumn } from "../components/figures.js";
+import { countOrUnknown, figureColumn, topicColumns } from "../components/figures.js";
 import { useListing } from "../components/listing.js";
 import { badge, button, card, link, Page } from "../components/page.js";
 import { empty } from "../components/states.js";
@@ -35,7 +35,10 @@ export function Queues() {
     listing,
     rows.flatMap((it) => it.topic || []),
   );
-  const columns = columnsOf(statistics.data?.subscriptions ?? [], partsOf);
+  const columns = [
+    ...columnsOf(statistics.data?.subscriptions ?? [], partsOf),
+    ...topicColumns(statistics.data?.topics, (/** @type {Api.QueueInfo} */ it) => it.topic),
+  ];
   const create = button("Create queue", createQueue, {
     kind: "primary",
     allowed: can("ADMIN", "*"),

@@ -19,13 +19,21 @@ import { subscriptionStatus } from "../components/status.js";
 import { numeric, table } from "../components/table.js";
 import { withheldNotice } from "../components/withheld.js";
 import { admin, listSubscriptions } from "../lib/api.js";
-import { compact, duration, enumLabel, NONE, shortName, subscriptionName } from "../lib/format.js";
+import {
+  compact,
+  duration,
+  enumLabel,
+  NONE,
+  rate,
+  shortName,
+  subscriptionName,
+} from "../lib/format.js";
 import { queueOf } from "../lib/names.js";
 import { subscriptionProblems } from "../lib/problems.js";
 import { NORMAL_MS, SLOW_MS, useQuery } from "../lib/query.js";
 import { href, queueHref, subscriptionHref, topicHref, useRoute } from "../lib/router.js";
 import { can, fullName } from "../lib/session.js";
-import { latest, recordedAs, subscriptionIn, useSamples } from "../lib/statistics.js";
+import { accountRate, latest, recordedAs, subscriptionIn, useSamples } from "../lib/statistics.js";
 import { html, useEffect } from "../lib/ui.js";
 import { Consumers, Leases } from "./subscription-consumers.js";
 import { SubscriptionRecords } from "./subscription-records.js";
@@ -173,10 +181,17 @@ export function subscriptionCharts(samples, { topic, name, config }) {
     Backlog: of("backlog_records"),
     ...(config.kind === QUEUE && { Leased: of("leased_records"), Failing: of("failing_records") }),
   };
+  const rates = {
+    Received: accountRate(topic, name, "received_records"),
+    Acknowledged: accountRate(topic, name, "acknowledged_records"),
+    "Dead-lettered": accountRate(topic, name, "dead_lettered_records"),
+    Removed: accountRate(topic, name, "removed_records"),
+  };
   return overTime(
     { topic, subscription: name },
     samples,
     (plot) => html`<div class="columns">
+    ${chart({ title: "Message rates", ...plot(rates), format: rate })}
     ${chart({ title: "Unsettled records", ...plot(measures), format: compact })}
     ${chart({ title: "Age of the oldest unsettled record", ...plot({ Age: of("oldest_unsettled_ms") }), format: duration })}
   </div>`,

@@ -1,5 +1,5 @@
 import { createSubscription } from "../actions/subscriptions.js";
-import { figureColumn } from "../components/figures.js";
+import { figureColumn, topicColumns } from "../components/figures.js";
 import { useListing } from "../components/listing.js";
 import { button, card, link, Page } from "../components/page.js";
 import { empty } from "../components/states.js";
@@ -33,18 +33,16 @@ export function Subscriptions() {
   return html`<${Page} title="Subscriptions" summary=${listing.summary} actions=${create}>
     ${card(
       "",
-      listing.show(statistics.error, () =>
-        subscriptionTable(rows, statistics.data?.subscriptions, true, isLong),
-      ),
+      listing.show(statistics.error, () => subscriptionTable(rows, statistics.data, true, isLong)),
     )}
   <//>`;
 }
 
 /** @param {Api.SubscriptionInfo[]} rows
- * @param {Api.SubscriptionStatistics[] | undefined} statistics
+ * @param {Api.GetStatisticsResponse | undefined} statistics
  * @param {boolean} ofAllTopics */
 export function subscriptionTable(rows, statistics, ofAllTopics, isPage = false) {
-  const byName = new Map(statistics?.map((it) => [`${it.topic} ${it.name}`, it]));
+  const byName = new Map(statistics?.subscriptions.map((it) => [`${it.topic} ${it.name}`, it]));
   /** @param {Api.SubscriptionInfo} it */
   const figures = (it) => byName.get(`${it.topic} ${it.name}`);
   /** @type {import("../components/table.js").Column<Api.SubscriptionInfo>[]} */
@@ -69,7 +67,12 @@ export function subscriptionTable(rows, statistics, ofAllTopics, isPage = false)
     figureColumn("Delayed", figures, (it) => it.delayed_records),
     figureColumn("Oldest", figures, (it) => it.oldest_unsettled_ms || undefined, duration),
   ];
-  const columns = all.filter((column) => ofAllTopics || column.label !== "Topic");
+  const columns = ofAllTopics
+    ? [
+        ...all,
+        ...topicColumns(statistics?.topics, (/** @type {Api.SubscriptionInfo} */ it) => it.topic),
+      ]
+    : all.filter((column) => column.label !== "Topic");
   return table({
     label: "Subscriptions",
     rows,

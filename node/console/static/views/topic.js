@@ -145,7 +145,7 @@ function Summary({ name, query }) {
     card(
       "Subscriptions",
       loaded(subscriptions, (rows) =>
-        subscriptionTable(rows, query.data && latest(query.data).subscriptions, false),
+        subscriptionTable(rows, query.data && latest(query.data), false),
       ),
       button("Create subscription", () => createSubscription(name), {
         kind: "small",

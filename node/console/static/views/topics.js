@@ -1,5 +1,5 @@
 import { createTopic } from "../actions/topics.js";
-import { figureColumn } from "../components/figures.js";
+import { figureColumn, topicColumns } from "../components/figures.js";
 import { useListing } from "../components/listing.js";
 import { badge, button, card, link, Page } from "../components/page.js";
 import { empty } from "../components/states.js";
@@ -47,6 +47,11 @@ export function Topics() {
   const byName = new Map(statistics.data?.topics.map((it) => [it.name, it]));
   /** @param {Api.TopicInfo} topic */
   const sums = (topic) => byName.get(topic.name);
+  /** @type {Map<string, number>} */
+  const backlogs = new Map();
+  for (const { topic, backlog_records } of statistics.data?.subscriptions ?? []) {
+    backlogs.set(topic, Math.max(backlogs.get(topic) ?? 0, backlog_records));
+  }
   /** @type {import("../components/table.js").Column<Api.TopicInfo>[]} */
   const columns = [
     {
@@ -69,7 +74,8 @@ export function Topics() {
     numeric("Partitions", (it) => it.config.partitions),
     numeric("Replicas", (it) => it.config.replication_factor),
     figureColumn("Records", sums, (it) => it.record_count),
-    figureColumn("Size", sums, (it) => it.stored_bytes, size),
+    ...topicColumns(statistics.data?.topics, (/** @type {Api.TopicInfo} */ it) => it.name),
+    figureColumn("Backlog", sums, (it) => backlogs.get(it.name)),
     ...(statistics.data?.topics.some((it) => it.remote_bytes)
       ? [figureColumn("Remote", sums, (it) => it.remote_bytes, size)]
       : []),
