@@ -26,6 +26,7 @@ from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.subscription_use import IN_USE, SubscriptionUseProbe
 from node.delivery.unused import expires_in_ms, reap
 from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.drained_queues import drain_positions
 from node.store.metadata.objects.group_records import active_group
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.matching import MATCHED_PER_TURN, policies_of
@@ -111,7 +112,7 @@ class IdleSubscriptions:
         tasks.start(self._watch(), name="idle subscriptions")
 
     async def _watch(self) -> None:
-        catalog, seen_changes = self._catalog, tuple[int, ...]()
+        catalog, seen_changes = self._catalog, tuple[object, ...]()
         expiring: dict[int, list[Subscription]] = {}  # by topic number
         led: dict[int, _TopicClocks] = {}
         async for elapsed_ms in every(_TICK_S):
@@ -175,7 +176,7 @@ class IdleSubscriptions:
                 self._tasks.start(self._poll_due(topic, clocks), name=f"poll {topic.name}")
                 clocks.is_polling = True
 
-    def _changes(self) -> tuple[int, ...]:
+    def _changes(self) -> tuple[object, ...]:
         """A policy's expiry also depends on a queue's name and on its number of partitions."""
         catalog = self._catalog
         by_policy = catalog.edits if policies_of(catalog).sets("idle_expiry_ms") else 0
@@ -184,12 +185,15 @@ class IdleSubscriptions:
             catalog.policy_changes,
             by_policy,
             *read_only_state(catalog),
+            *drain_positions(catalog),
         )
 
     def _period_ms(self, row: Subscription) -> int:
-        if row.kind is SubscriptionKind.QUEUE and policies_of(self._catalog).sets("idle_expiry_ms"):
+        own_ms = idle_expiry_ms(row.settings)
+        may_expire = own_ms or policies_of(self._catalog).sets("idle_expiry_ms")
+        if row.kind is SubscriptionKind.QUEUE and may_expire:
             return settings_with_policies(self._catalog, row).idle_expiry_ms
-        return idle_expiry_ms(row.settings)
+        return own_ms
 
     async def _poll_due(self, topic: Topic, clocks: _TopicClocks) -> None:
         due = [clock for clock in clocks.clocks if clock.poll_at_ms <= self._now_ms]

@@ -105,6 +105,7 @@ from node.messaging.mirrors.context import MirrorContext
 from node.messaging.mirrors.service import MirrorService
 from node.messaging.mirrors.standby.link import Connect, connect_grpc
 from node.messaging.mqtt.mappings.service import MappingService
+from node.messaging.policies.arrivals import ArrivalEstimator
 from node.messaging.policies.impact import ImpactEstimator
 from node.messaging.policies.service import PolicyService
 from node.messaging.policies.sweeper import PolicySweeper
@@ -191,8 +192,17 @@ class Services:
         self._build_admin()
         self._build_messaging(spill_files)
         self._build_mqtt()
+        find_queue = self._consuming.dispatchers.queue_leader
+        self._estimator = ImpactEstimator(router, self._queues, find_queue)
+        self._arrivals = ArrivalEstimator(router.catalog, self._estimator)
         self._mirror_context = MirrorContext(
-            cluster, router, self._access, disk, self._tasks, self._routing.barrier.spread
+            cluster,
+            router,
+            self._access,
+            disk,
+            self._tasks,
+            self._routing.barrier.spread,
+            self._arrivals,
         )
         self.mirrors = MirrorService(
             self._mirror_context,
@@ -413,7 +423,7 @@ class Services:
             delivery=self._consuming,
             admin=admin,
             security=SecurityApi(security, admission),
-            backup=BackupApi(exporter, importer, admission),
+            backup=BackupApi(exporter, importer, self._arrivals, admission),
             publisher=self._new_publish_api(),
             log_writing=LogWritingApi(
                 service=self._producing,
@@ -506,9 +516,8 @@ class Services:
 
     def _new_policy_api(self) -> PolicyApi:
         router, queues = self._router, self._queues
-        estimator = ImpactEstimator(router, queues, self._consuming.dispatchers.queue_leader)
         spread, tiering = self._routing.barrier.spread, self._admin.topics.tiering
-        service = PolicyService(router, self._objects, estimator, spread, tiering)
+        service = PolicyService(router, self._objects, self._estimator, spread, tiering)
         PolicySweeper(self._cluster, self._access, self._tasks)
         return PolicyApi(service, queues, self._admission)
 

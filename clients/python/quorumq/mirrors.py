@@ -8,6 +8,7 @@ from quorumq import methods
 from quorumq.admin import ServiceCalls
 from quorumq.arguments import Duration, check_not_text, methods_name_arguments, milliseconds
 from quorumq.v1 import mirrors_pb2 as pb
+from quorumq.v1.policies_pb2 import PolicyImpact
 
 
 @methods_name_arguments
@@ -36,6 +37,7 @@ class Mirrors(ServiceCalls):
         certificate_pem: str = "",
         key_pem: str = "",
         dry_run: bool = False,
+        allow_data_loss: bool = False,
     ) -> pb.CreateMirrorResponse:
         """Creates a mirror of `source`, such as "quorumq://host:9400", after connecting to it.
 
@@ -49,6 +51,7 @@ class Mirrors(ServiceCalls):
             pattern=pattern,
             include_security=include_security,
             drain=drain,
+            allow_data_loss=allow_data_loss or None,
             bytes_per_s=bytes_per_s,
             replication_factor=replication_factor,
             keep_deleted_ms=milliseconds("keep_deleted_ms", keep_deleted_ms),
@@ -96,9 +99,12 @@ class Mirrors(ServiceCalls):
         password: str | None = None,
         token: str | None = None,
         key_pem: str | None = None,
+        allow_data_loss: bool | None = None,
     ) -> pb.Mirror:
-        """Changes the rate limit or the secrets. Giving any secret replaces all of them."""
-        request = pb.AlterMirrorRequest(name=name, bytes_per_s=bytes_per_s)
+        """Changes settings or the secrets. Giving any secret replaces all of them."""
+        request = pb.AlterMirrorRequest(
+            name=name, bytes_per_s=bytes_per_s, allow_data_loss=allow_data_loss
+        )
         if (password, token, key_pem) != (None, None, None):
             request.secrets.SetInParent()
             request.secrets.MergeFrom(
@@ -106,12 +112,22 @@ class Mirrors(ServiceCalls):
             )
         return await self._alter(request)
 
-    async def promote_mirror(self, name: str, *, force: bool = False) -> pb.Mirror:
+    async def estimate_promotion(self, name: str) -> PolicyImpact | None:
+        """Returns what policies, limits and deadlines would remove after a promotion, or None if
+        the mirror has ended or a node runs an older release."""
+        request = pb.GetMirrorRequest(name=name, estimate_promotion=True)
+        response = await self._call(methods.GET_MIRROR, request)
+        return response.impact if response.HasField("impact") else None
+
+    async def promote_mirror(
+        self, name: str, *, force: bool = False, allow_data_loss: bool = False
+    ) -> pb.Mirror:
         """Begins to make the copied topics writable. `get_mirror` shows when it is PROMOTED.
 
         With `force`, the mirror gives up what has not arrived, instead of waiting for the source.
+        It needs `allow_data_loss` if this cluster would then delete the only copy of messages.
         """
-        request = pb.PromoteMirrorRequest(name=name, force=force)
+        request = pb.PromoteMirrorRequest(name=name, force=force, allow_data_loss=allow_data_loss)
         return (await self._call(methods.PROMOTE_MIRROR, request)).mirror
 
     async def delete_mirror(self, name: str, *, delete_topics: bool = False) -> None:

@@ -6,6 +6,9 @@ from node.api.access.admission import Admission
 from node.api.access.rules import ADMIN_CLUSTER, EXPORT_ALL, EXPORT_CATALOG, IMPORT_ALL
 from node.api.backup.exporter import BackupExporter
 from node.api.backup.importer import BackupImporter
+from node.base.rpc.call import HOLD_S, Call, Deadline
+from node.messaging.policies.arrivals import ArrivalEstimator
+from node.v1 import backup_pb2 as pb
 
 
 class BackupApi:
@@ -16,8 +19,13 @@ class BackupApi:
     """
 
     def __init__(
-        self, exporter: BackupExporter, importer: BackupImporter, admission: Admission
+        self,
+        exporter: BackupExporter,
+        importer: BackupImporter,
+        arrivals: ArrivalEstimator,
+        admission: Admission,
     ) -> None:
+        self._arrivals = arrivals
         reading, writing = exporter.shared, importer.shared
         query, audited, rule = admission.query, admission.change, ADMIN_CLUSTER
         self.export_catalog = audited("ExportCatalog", exporter.export_catalog, EXPORT_CATALOG)
@@ -39,3 +47,11 @@ class BackupApi:
         )
         self.import_instances = query("ImportInstances", writing.import_instances, IMPORT_ALL)
         self.end_shared_restore = audited("EndSharedRestore", writing.end_shared_restore, rule)
+        self.estimate_restore = query("EstimateRestore", self._estimate, IMPORT_ALL)
+
+    async def _estimate(
+        self, request: pb.EstimateRestoreRequest, call: Call
+    ) -> pb.EstimateRestoreResponse:
+        deadline = Deadline(min(HOLD_S, Deadline.of(call).left_s()) / 2)
+        impact = await self._arrivals.of_copies(request.numbers, request.count, deadline)
+        return pb.EstimateRestoreResponse(impact=impact)

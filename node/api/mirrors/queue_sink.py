@@ -6,6 +6,7 @@ import secrets
 from collections.abc import Sequence
 from itertools import count
 
+from cluster.controller.model import number_of
 from node.api.auth.permissions import Principal
 from node.api.broker import BrokerApi
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
@@ -15,13 +16,14 @@ from node.base.rpc.errors import RequestRefused
 from node.base.rpc.produce_request import ReceivedProduce
 from node.log.produce.overflow import overflow_of
 from node.messaging.mirrors.run import MirrorRun, SourceError
+from node.messaging.policies.arrivals import Backlog
 from node.store.metadata.catalog_access import shown
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.topics.subscription_settings import QueueRules
 from node.store.metadata.topics.topic_settings import settings_of
 from node.v1 import wire_pb2 as wire
 from quorumq.v1.admin_pb2 import DescribeSubscriptionRequest
-from quorumq.v1.queues_pb2 import QUEUE_OVERFLOW_REJECT_PUBLISH
+from quorumq.v1.queues_pb2 import QUEUE_OVERFLOW_REJECT_PUBLISH, GetQueueRequest
 from quorumq.v1.records_pb2 import Record
 
 _BATCH_BYTES_MAX = 1 << 20  # unless one record is larger
@@ -61,9 +63,25 @@ class QueueSink:
         # No leader reports the bytes of a backlog. This bounds them while nobody else has appended.
         self._backlog_bytes: int | None = None
         self._next_offset = 0
+        self._kept_id = ""  # the subscription that cannot expire
 
     async def has_limit(self) -> bool:
         return self._rules(await self._queue()).has_length_limit
+
+    async def require_no_loss(self, backlog: Backlog) -> None:
+        """Refuses a queue that would delete what the source keeps, unless the mirror allows it."""
+        run = self._run
+        if run.config.allow_data_loss or not run.config.HasField("allow_data_loss"):
+            return
+        backlogs = [backlog._replace(name=self._name)]
+        impact = await run.context.arrivals.of_backlogs(own_context(run).namespace, backlogs)
+        if impact.may_delete_data:
+            settings = " and ".join(impact.resources[0].settings)
+            reason = f"the {settings} here would delete messages, so they wait at the source"
+            remedy = f"change that, or run `quorumq mirror alter {run.row.name} --allow-data-loss`"
+            raise RequestRefused(
+                "OPERATION_CONFLICT", "; ".join([reason, *impact.warnings, remedy])
+            )
 
     async def require_room(self) -> None:
         await self._room(await self._queue())
@@ -132,6 +150,12 @@ class QueueSink:
     async def _queue(self) -> Queue:
         if (queue := await self._api.queues.find(self._name, own_context(self._run))) is None:
             raise SourceError("the queue does not exist here, and could not be created")
+        if queue.subscription_id != self._kept_id:
+            await self._run.keep_drained(number_of(queue.subscription_id))
+            # This fails if its leader has already decided to let the queue expire.
+            renewal = GetQueueRequest(name=self._name, renew=True)
+            await self._api.routing.get_queue(renewal, own_context(self._run))
+            self._kept_id = queue.subscription_id
         return queue
 
     def _rules(self, queue: Queue) -> QueueRules:

@@ -2,5 +2,6 @@
 
 from node.messaging.mirrors.progress import Progress
 from node.messaging.mirrors.run import NOTHING_MATCHES, MirrorRun, SourceDriver, SourceError
+from node.messaging.policies.arrivals import Backlog
 
-__all__ = ["NOTHING_MATCHES", "MirrorRun", "Progress", "SourceDriver", "SourceError"]
+__all__ = ["NOTHING_MATCHES", "Backlog", "MirrorRun", "Progress", "SourceDriver", "SourceError"]

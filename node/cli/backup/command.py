@@ -32,6 +32,7 @@ from node.cli.backup.transfer import Pace, TransferProgress
 from node.cli.backup.verify import verify
 from node.cli.framework import failures
 from node.cli.framework.groups import CommandGroup
+from node.cli.framework.impacts import warn_of_losses
 from node.cli.framework.numbers import ByteSize
 from node.cli.framework.output import shown_bytes, shown_time
 from node.cli.framework.session import confirm, current_output, options, run, yes_option
@@ -277,6 +278,7 @@ def restore_backup(
         raise
     for warning in restore.warnings:
         failures.warn(warning)
+    warn_of_losses(restore.impact, "keep the backup: of what was restored, this cluster")
     _show_restored(restored)
     if backup.packs and not names:
         print(

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 from google.protobuf.message import Message
 
 from cluster import features
+from cluster.controller.model import number_of
 from node.base.background.coalescer import batch_length
 from node.base.rpc import backup_methods as methods
 from node.base.rpc.fan_out import for_each
@@ -46,11 +47,13 @@ from node.v1 import backup_pb2 as pb
 from node.v1.catalog_pb2 import Topic
 from node.v1.objects_pb2 import QueueDefinition
 from quorumq.v1.admin_pb2 import TopicConfig
+from quorumq.v1.policies_pb2 import PolicyImpact
 
 Row = TypeVar("Row", bound=Message)
 
 _AT_ONCE = 4
 _PAGE_BYTES, _PAGE_BATCHES, _PAGE_ROWS = 1 << 20, 1_000, 200
+_ESTIMATED_MAX = 10_000  # small topics
 _STALLS_MAX = 100
 _PACK_WARNINGS_MAX = 10
 _NEEDS_EMPTY_CLUSTER = "A whole backup needs a cluster without topics; --topic restores single ones"
@@ -87,6 +90,7 @@ class BackupRestore:
     _promotions_ms: dict[int, set[int]] = field(default_factory=dict)  # by mirror
     _omitted_warnings: int = 0
     restored_packed: int = 0  # how many topics of the packs this run has restored
+    impact: PolicyImpact | None = None  # what the topics of this run lose once they are visible
 
     @property
     def _restore_id(self) -> str:
@@ -129,6 +133,8 @@ class BackupRestore:
         await self._import_topology(pending, includes_exchanges=is_whole)
         packed = self._pack_restore(target, producer_ids)
         await packed.fill(stored)
+        if target.machine_version >= features.ARRIVALS:
+            await self._estimate(pending, packed.hidden)
         await packed.publish()
         await for_each(pending, self._publish, _AT_ONCE)
         self.restored_packed = len(packed.hidden)
@@ -139,6 +145,13 @@ class BackupRestore:
     def _promote_topics(self, rows: pb.BackupCatalog) -> None:
         for row in rows.topics:
             row.promotions_ms.extend(sorted(self._promotions_ms.get(row.mirror, ())))
+
+    async def _estimate(self, topics: list[RestoredTopic], packed: Sequence[int]) -> None:
+        """A loss needs no confirmation, because the backup remains."""
+        request = pb.EstimateRestoreRequest(count=len(topics) + len(packed))
+        request.numbers.extend(number_of(topic.topic_id) for topic in topics)
+        request.numbers.extend(packed[:_ESTIMATED_MAX])
+        self.impact = (await self.calls.call(methods.ESTIMATE_RESTORE, request)).impact
 
     def _unpack_named(self) -> None:
         """Treats the packed topics that a restore of single ones needs like all others: those with

@@ -17,6 +17,7 @@ from node.partition.dead_letters import DeadLetterOrigins
 from node.partition.imports import RESTORED_QUEUE_NUMBER_MIN, pack_segments
 from node.partition.machine import PartitionMachine
 from node.partition.mirrors.table import Role
+from node.partition.queues.idle_marks import IdleMarks
 from node.partition.succession import abort_open_transactions, take_ids
 from node.partition.transaction_steps import end_transaction
 from node.store.metadata.topics.model import NUMBER_MAX
@@ -76,6 +77,7 @@ class Translation:
         take_ids(machine, self.subscription_ids, self.producer_ids)
         # Senders may have been captured earlier, and would reuse numbers that count as repeats.
         machine.origins = DeadLetterOrigins()
+        machine.idle_marks = IdleMarks()  # A restored queue gets its whole idle period.
         segments = machine.whole_state()
         return pack_segments(one for one in segments if not one[0].startswith(_DROPPED_SEGMENTS))
 

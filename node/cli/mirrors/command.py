@@ -12,6 +12,7 @@ import click
 from node.cli.completion import complete_mirror
 from node.cli.framework import failures
 from node.cli.framework.groups import CommandGroup
+from node.cli.framework.impacts import warn_of_losses
 from node.cli.framework.namespaces import given_namespace
 from node.cli.framework.numbers import ByteSize, Milliseconds, Seconds
 from node.cli.framework.session import (
@@ -23,7 +24,7 @@ from node.cli.framework.session import (
     run,
     yes_option,
 )
-from node.cli.mirrors.display import progress_line, show_list, show_mirror, show_plan
+from node.cli.mirrors.display import progress_line, show_estimate, show_list, show_mirror, show_plan
 from node.cli.mirrors.source import (
     given_secrets,
     naming_flags,
@@ -43,6 +44,7 @@ from quorumq.errors import (
 from quorumq.v1 import mirrors_pb2 as pb
 
 _POLL_S = 0.25
+_UNCONSUMED = "unless consumers are quick enough, this drain"
 
 _name_argument = click.argument("name", shell_complete=complete_mirror)
 _rate_option = click.option(
@@ -133,16 +135,33 @@ def command() -> None:
 @pairs_option("--option", "pairs", help="A setting of this kind of source. Can be repeated.")
 @source_options
 @click.option("--dry-run", is_flag=True, help="List what would be copied, but change nothing.")
-def create(name: str, url: str, pairs: tuple[str, ...], **given: Any) -> None:
-    """Create a mirror, after checking that its source can be used."""
+@yes_option
+def create(name: str, url: str, pairs: tuple[str, ...], yes: bool, **given: Any) -> None:
+    """Create a mirror, after checking that its source can be used.
+
+    A drain asks first if a TTL or retention here would delete messages that the source would keep.
+    """
     source = source_arguments(url, given)
     arguments = {key: value for key, value in given.items() if value is not None} | source
     arguments["options"] = dict(parse_pairs(pairs, option="--option"))
-    with naming_flags():
-        response = run(
-            lambda client: client.mirrors.create_mirror(name, **arguments),
-            changes=not given["dry_run"],
-        )
+
+    def call(**changed: bool) -> pb.CreateMirrorResponse:
+        values = arguments | changed
+        with naming_flags():
+            return run(
+                lambda client: client.mirrors.create_mirror(name, **values),
+                changes=not values["dry_run"],
+            )
+
+    try:
+        response = call(allow_data_loss=yes and given["drain"])
+        warn_of_losses(response.impact, _UNCONSUMED)
+    except failures.CommandFailed as failure:
+        if "allow_data_loss is needed" not in failure.message:
+            raise
+        warn_of_losses(call(dry_run=True).impact, _UNCONSUMED)
+        confirm(yes, "a drain that may delete messages", "The source keeps no copy. Continue?")
+        response = call(allow_data_loss=True)
     if given["dry_run"]:
         show_plan(response, current_output())
     else:
@@ -194,22 +213,31 @@ def resume(name: str, replace: bool, yes: bool) -> None:
 @_name_argument
 @_rate_option
 @click.option(
+    "--allow-data-loss/--no-allow-data-loss",
+    default=None,
+    help="Whether a drain fills queues whose limits delete messages that the source would keep.",
+)
+@click.option(
     "--secrets",
     "replaces",
     is_flag=True,
     help="Replace all secrets with those in the environment. Any of the next options implies it.",
 )
 @secret_options
-def alter(name: str, bytes_per_s: int | None, replaces: bool, **files: Any) -> None:
-    """Change a mirror's rate limit, or replace its secrets."""
+def alter(
+    name: str, bytes_per_s: int | None, allow_data_loss: bool | None, replaces: bool, **files: Any
+) -> None:
+    """Change a mirror's settings, or replace its secrets."""
     secrets = given_secrets(files) if replaces or any(files.values()) else {}
     if secrets and not any(secrets.values()):
         raise click.UsageError("neither QUORUMQ_SOURCE_PASSWORD nor QUORUMQ_SOURCE_TOKEN is set")
-    if bytes_per_s is None and not secrets:
+    if bytes_per_s is None and allow_data_loss is None and not secrets:
         raise click.UsageError("nothing to change")
     with naming_flags():
         mirror = run(
-            lambda client: client.mirrors.alter_mirror(name, bytes_per_s=bytes_per_s, **secrets),
+            lambda client: client.mirrors.alter_mirror(
+                name, bytes_per_s=bytes_per_s, allow_data_loss=allow_data_loss, **secrets
+            ),
             changes=True,
         )
     show_mirror(mirror, current_output())
@@ -220,19 +248,26 @@ def alter(name: str, bytes_per_s: int | None, replaces: bool, **files: Any) -> N
 @click.option(
     "--force", is_flag=True, help="Do not wait for the source, and give up what has not arrived."
 )
+@click.option("--dry-run", is_flag=True, help="Show what would be deleted, but change nothing.")
 @_wait_options
 @yes_option
-def promote(name: str, force: bool, wait: bool, wait_s: float, yes: bool) -> None:
+def promote(name: str, force: bool, dry_run: bool, wait: bool, wait_s: float, yes: bool) -> None:
     """End a mirror, and make its topics writable.
 
     A planned promotion first copies the rest, and makes a quorumq source read-only. Stop the
     clients of any other source yourself.
     """
+    impact = run(lambda client: client.mirrors.estimate_promotion(name))
+    if dry_run:
+        show_estimate(impact, current_output())
+        return
+    warn_of_losses(impact, "this promotion")
+    allows_loss = yes or (impact is not None and impact.may_delete_data)
     effect = "lose what has not arrived" if force else "take over from its source"
     confirm(yes, "promoting a mirror", f"Promote mirror {name} and {effect}?")
 
     async def work(client: Client) -> pb.Mirror | None:
-        mirror = await client.mirrors.promote_mirror(name, force=force)
+        mirror = await client.mirrors.promote_mirror(name, force=force, allow_data_loss=allows_loss)
         passing = pb.MIRROR_STATE_DRAINING, pb.MIRROR_STATE_PROMOTING
         return await _watch(client, mirror, passing, wait_s) if wait else mirror
 
@@ -278,6 +313,8 @@ def delete(name: str, delete_topics: bool, wait: bool, wait_s: float, yes: bool)
     has_logins = is_standby and mirror.config.include_security
     if has_logins:
         question = f"The users and rights that it has copied are deleted too. {question}"
+    if mirror.config.drain:  # Its queues can expire again.
+        warn_of_losses(run(lambda client: client.mirrors.estimate_promotion(name)), "this deletion")
     confirm(yes, "deleting a mirror", question)
 
     async def work(client: Client) -> pb.Mirror | None:

@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from node.base.impact_text import described_loss
 from node.cli.framework import failures
+from node.cli.framework.impacts import print_losses
 from node.cli.framework.output import Output, as_dict, enum_name, shown, shown_name, shown_time
 from node.cli.framework.quantities import shown_duration
 from quorumq.v1 import mirrors_pb2 as pb
+from quorumq.v1.policies_pb2 import PolicyImpact
 
 _COLUMNS = (
     ("mirror", "name"),
@@ -78,6 +81,19 @@ def show_plan(response: pb.CreateMirrorResponse, output: Output) -> None:
     print("This was a dry run. Nothing was changed.")
     if response.is_plan_partial:
         failures.warn(f"the source has more than these {len(response.plan):,} items")
+
+
+def show_estimate(impact: PolicyImpact | None, output: Output) -> None:
+    if impact is None:
+        text = "there is no estimate, because the mirror has ended or a node runs an older release"
+        raise failures.CommandFailed("OPERATION_CONFLICT", text)
+    if output.form != "table":
+        output.one({"dry_run": True, "impact": as_dict(impact)})
+        return
+    print_losses(impact)
+    loss = described_loss(impact) if impact.may_delete_data else "deletes nothing that has arrived"
+    print(f"This promotion {loss}.")
+    print("This was a dry run. Nothing was changed.")
 
 
 def progress_line(mirror: pb.Mirror) -> str:

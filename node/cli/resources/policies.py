@@ -9,10 +9,12 @@ from typing import Any, TypeVar
 
 import click
 
+from node.base.impact_text import described_loss
 from node.cli.completion import complete_exchange, complete_policy, complete_queue
 from node.cli.framework import failures
 from node.cli.framework.configs import settings_given
 from node.cli.framework.groups import CommandGroup
+from node.cli.framework.impacts import print_losses
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
 from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import Output, as_dict, shown
@@ -20,7 +22,6 @@ from node.cli.framework.session import confirm, current_output, options, run, ye
 from node.cli.resources.effective_settings import readable_settings
 from node.cli.resources.queues import limit_options
 from node.cli.resources.topics import retention_options
-from node.protocols.rabbitmq_import.report import described_loss
 from quorumq import Client
 from quorumq.policies import POLICY_TARGETS
 from quorumq.v1 import policies_pb2 as pb
@@ -35,17 +36,6 @@ _COLUMNS = (
     ("applies to", "target"),
     ("priority", "priority"),
     ("settings", "settings"),
-)
-_IMPACT_COLUMNS = (
-    ("queue", "queue"),
-    ("topic", "topic"),
-    ("subscription", "subscription"),
-    ("deleted", "deleted_messages"),
-    ("size", "deleted_bytes"),
-    ("dead-lettered", "dead_lettered_messages"),
-    ("expires", "expires"),
-    ("incomplete", "is_incomplete"),
-    ("because of", "settings"),
 )
 
 _identity = options(
@@ -192,7 +182,7 @@ def _change(call: Callable[..., Awaitable[R]], *, dry_run: bool, yes: bool) -> R
     if impact.may_delete_data:
         if not yes:
             with redirect_stdout(sys.stderr):
-                _print_losses(impact)
+                print_losses(impact)
         loss = described_loss(impact)
         confirm(yes, f"this change {loss}. Making it", f"This change {loss}. Continue?")
     # A change that was harmless a moment ago is checked again.
@@ -205,23 +195,17 @@ def _conclude(response: R, output: Output, *, dry_run: bool) -> None:
         output.one({"dry_run": dry_run, **as_dict(response)})
         return
     impact = response.impact
-    counts = impact.changed_queues, impact.changed_topics, impact.changed_exchanges
-    print("Affected queues: {:,}, topics: {:,}, exchanges: {:,}.".format(*counts))
-    _print_losses(impact)
+    queues, topics = impact.changed_queues, impact.changed_topics
+    bound = "at least " if impact.unexamined_resources else ""
+    print(
+        f"Affected queues: {bound}{queues:,}, topics: {bound}{topics:,},"
+        f" exchanges: {impact.changed_exchanges:,}."
+    )
+    print_losses(impact)
     if impact.may_delete_data:
         print(f"This change {described_loss(impact)}.")
     if dry_run:
         print("This was a dry run. Nothing was changed.")
-
-
-def _print_losses(impact: pb.PolicyImpact) -> None:
-    rows = [
-        as_dict(one) | ({"topic": None, "subscription": None} if one.queue else {})
-        for one in impact.resources
-    ]
-    if rows:
-        used = [column for column in _IMPACT_COLUMNS if any(row[column[1]] for row in rows)]
-        Output("table").items(rows, used)
 
 
 def _show(policy: pb.Policy, output: Output) -> None:

@@ -12,12 +12,15 @@ from cluster.tasks import TaskGroup
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.messaging.mirrors.waiting import until
+from node.messaging.policies.arrivals import ArrivalEstimator
 from node.partition.commands import UNSTAMPED, RequireCatalog
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.drained_queues import drained_subscriptions
 from node.store.metadata.mirrors.commands import PutMirror
 from node.store.metadata.mirrors.model import StoredMirror
 from node.store.metadata.partition_router import PartitionRouter, propose
+from node.store.metadata.sweeps.model import WakeAll
 from node.store.replica.local import LocalReplica
 from node.store.storage.disk_watch import DiskRoom
 
@@ -34,6 +37,7 @@ class MirrorContext:
     disk: DiskRoom
     tasks: TaskGroup
     spread: Callable[[], Awaitable[None]]  # It returns when all nodes route by this catalog.
+    arrivals: ArrivalEstimator
     catalog_listeners: list[Callable[[], None]] = field(default_factory=list)
     handed_over: list[Callable[[Deadline], Awaitable[None]]] = field(default_factory=list)
 
@@ -65,6 +69,11 @@ class MirrorContext:
             raise RequestRefused("OPERATION_CONFLICT", text, retriable=True)
 
         await self.access.submit(make, Done, Deadline(HOLD_S))
+
+    async def resume_expiry(self, row: StoredMirror) -> None:
+        """Follows the end of a drain, whose shared queues were parked without a due time."""
+        if drained_subscriptions(row.position):
+            await self.access.submit(WakeAll, Done, Deadline(HOLD_S))
 
     async def require_catalog(self, host: LocalReplica, version: int) -> None:
         """Returns once a Raft group that is led here has applied all that it ever accepts under an

@@ -11,6 +11,7 @@ from cluster.tasks import TaskGroup
 from node.base.background.leading import while_leading
 from node.base.background.timing import RETRY_S, backoff_s, wait_at_most
 from node.base.rpc.errors import RequestRefused
+from node.messaging.mirrors.estimates import review_ended_drain
 from node.messaging.mirrors.promotion import Promoter
 from node.messaging.mirrors.run import (
     NOTHING_MATCHES,
@@ -100,13 +101,14 @@ class MirrorCoordinator:
     async def _advance(self, run: MirrorRun) -> None:
         row = run.row
         if row.phase in COPYING_PHASES:
+            report = MirrorPromotion.FromString(row.promotion)
             try:
                 await self._driver_of(run.config).copy(run)
+                await review_ended_drain(run, report)
             except PromotionStuck as stuck:
                 await self._cancel_promotion(row, str(stuck))
                 return
             assert run.is_draining, f"mirror {row.name} has stopped copying"
-            report = MirrorPromotion.FromString(row.promotion)
             report.complete_until_ms = self._context.now_ms()
             if run.has_no_copies:
                 report.notes.add(message=NOTHING_MATCHES)

@@ -89,6 +89,7 @@ class Promoter:
                 await self._release(row, [pool.group_ids[slot]], numbers)
 
         await ask_each(range(pool.partitions if pool else 0), release_shared)
+        await context.resume_expiry(row)
         report = MirrorPromotion.FromString(row.promotion)
         report.ended_at_ms = context.now_ms()
         await context.change(row, phase=MirrorPhase.PROMOTED, promotion=report.SerializeToString())

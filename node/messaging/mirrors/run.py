@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 from google.protobuf.message import DecodeError
 
@@ -22,6 +22,7 @@ from node.messaging.mirrors.writer import MirrorWriter
 from node.partition.commands import Command
 from node.store.metadata.assignment import assign_replicas
 from node.store.metadata.catalog_codec import CATALOG_CODEC
+from node.store.metadata.drained_queues import drain_position, drained_subscriptions
 from node.store.metadata.mirrors import keys
 from node.store.metadata.mirrors.commands import CopyRows, MirroredRow
 from node.store.metadata.mirrors.model import COPYING_PHASES, MirrorPhase, StoredMirror
@@ -32,8 +33,10 @@ from node.store.replica import codec
 from node.store.replica.local import LocalReplica
 from node.v1 import mirror_feed_pb2 as own
 from quorumq.v1 import mirrors_pb2 as pb
+from quorumq.v1.policies_pb2 import PolicyImpact
 
 KEEP_DELETED_MS = 86_400_000
+DRAINED_QUEUES_MAX = 10_000  # over the life of a mirror
 NOTHING_MATCHES = "nothing at the source matches, so the mirror has no topic or queue to copy"
 _ROWS_PER_COMMAND, _BYTES_PER_COMMAND, _PARTITIONS_PER_COMMAND = 64, 512 << 10, 256
 
@@ -67,6 +70,14 @@ class SourceDriver(Protocol):
 
     async def forget(self, run: MirrorRun) -> None:
         """Removes what a deleted mirror has left at the source. It is tried only once."""
+
+
+@runtime_checkable
+class DrainingDriver(Protocol):
+    """Extends a SourceDriver that removes the messages from its source."""
+
+    async def estimate(self, run: MirrorRun) -> PolicyImpact:
+        """Returns what the limits here would remove of the source's backlog."""
 
 
 @dataclass(eq=False)
@@ -135,6 +146,7 @@ class MirrorRun:
         self.tools = tools
         self.context = tools.context
         self._changing = asyncio.Lock()
+        self._drained: set[int] = set()  # One command stores the subscriptions of many callers.
 
     @property
     def current(self) -> StoredMirror:
@@ -186,6 +198,18 @@ class MirrorRun:
                     page = _Page()
                 page.add(row, self._new_partitions(_checked_row(row)))
             await self._copy(page, position, next_producer_id)
+
+    async def keep_drained(self, subscription: int) -> None:
+        """Keeps a queue from expiring until the mirror ends. Raises RequestRefused."""
+        self._drained.add(subscription)
+        async with self._changing:
+            known = drained_subscriptions(self.current.position)
+            if subscription not in known:
+                numbers = known | self._drained
+                if len(numbers) > DRAINED_QUEUES_MAX:
+                    text = f"a mirror fills at most {DRAINED_QUEUES_MAX} queues; create it anew"
+                    raise RequestRefused("QUOTA", text)
+                await self._copy(_Page(), drain_position(numbers), 0)
 
     async def _copy(self, page: _Page, position: bytes | None, next_producer_id: int) -> None:
         cluster, catalog, row = self.context.cluster, self.context.catalog, self.current

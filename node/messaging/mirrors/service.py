@@ -18,6 +18,7 @@ from node.base.rpc.peer_channel import NodeChannels
 from node.base.tls.mirror_login import SourceSecurity, tls_context
 from node.messaging.mirrors.context import MirrorContext
 from node.messaging.mirrors.coordinator import RETRY_S_MAX, MirrorCoordinator
+from node.messaging.mirrors.estimates import promotion_impact, refuse_loss_of_last_copy
 from node.messaging.mirrors.failback.extents import Extents
 from node.messaging.mirrors.failback.replacement import is_conflict, is_replacing
 from node.messaging.mirrors.feed.catalog import CatalogFeed, checked_selection
@@ -27,11 +28,18 @@ from node.messaging.mirrors.places import CopiedPlaces
 from node.messaging.mirrors.progress import ProgressBoard
 from node.messaging.mirrors.promotion import Promoter
 from node.messaging.mirrors.rate import RateLimits
-from node.messaging.mirrors.run import MirrorRun, MirrorTools, SourceDriver, SourceError
+from node.messaging.mirrors.run import (
+    DrainingDriver,
+    MirrorRun,
+    MirrorTools,
+    SourceDriver,
+    SourceError,
+)
 from node.messaging.mirrors.standby.driver import REPLACE_FLAG, StandbyDriver
 from node.messaging.mirrors.standby.followers import Followers
 from node.messaging.mirrors.standby.link import Connect
 from node.messaging.mirrors.status import add_own_records, describe
+from node.messaging.policies.impact import refuse_data_loss
 from node.messaging.transactions.inspection import TransactionInspector
 from node.store.metadata.mirrors.commands import PutMirror, SetAside
 from node.store.metadata.mirrors.model import (
@@ -85,6 +93,8 @@ class MirrorService:
         _check(request)
         await self._context.access.current(deadline)
         await self._context.router.ensure_cluster_version(features.MIRRORS)
+        if isinstance(driver, DrainingDriver) and not request.config.allow_data_loss:
+            request.config.allow_data_loss = False  # It is absent in the drains of older releases.
         row = StoredMirror(
             name=request.name,
             phase=MirrorPhase.RUNNING,
@@ -97,6 +107,8 @@ class MirrorService:
             try:
                 async with asyncio.timeout(deadline.left_s() * 0.9):
                     row = replace(row, peer_cluster_id=await driver.check(run))
+                    if isinstance(driver, DrainingDriver):
+                        response.impact.CopyFrom(await driver.estimate(run))
                     if request.dry_run:
                         await _plan(driver, MirrorRun(self.tools, row), response)
                         return response
@@ -104,6 +116,8 @@ class MirrorService:
                 raise _unusable(run, "it did not answer in time") from None
             except SourceError as error:
                 raise _unusable(run, str(error)) from error
+            if not request.config.allow_data_loss:
+                refuse_data_loss(response.impact, "this drain", "config.allow_data_loss")
 
             def make() -> PutMirror:
                 return PutMirror(mirror=self._find(row.name) if self._exists(row) else row)
@@ -114,7 +128,7 @@ class MirrorService:
 
     def _exists(self, row: StoredMirror) -> bool:
         known = self._catalog.mirror_by_name.get(row.name)
-        is_same = known and (known.config, known.secrets) == (row.config, row.secrets)
+        is_same = known and _definition(known) == _definition(row)
         if known and not (is_same and known.phase in FOLLOWING_PHASES):
             text = f"there is another mirror {row.name}; delete it first, or choose another name"
             raise RequestRefused("ALREADY_EXISTS", text)
@@ -133,7 +147,8 @@ class MirrorService:
         await self._context.access.fresh(Deadline.of(call))
         mirror = await describe(self.tools, row := self._find(request.name))
         await add_own_records(mirror, MirrorRun(self.tools, row), self.extents, self._connect)
-        return pb.GetMirrorResponse(mirror=mirror)
+        impact = await promotion_impact(self._context, row) if request.estimate_promotion else None
+        return pb.GetMirrorResponse(mirror=mirror, impact=impact)
 
     async def list(self, _request: pb.ListMirrorsRequest, call: Call) -> pb.ListMirrorsResponse:
         await self._context.access.fresh(Deadline.of(call))
@@ -153,6 +168,12 @@ class MirrorService:
         if request.HasField("bytes_per_s"):
             config = pb.MirrorConfig.FromString(row.config)
             config.bytes_per_s = request.bytes_per_s
+            new = replace(new, config=config.SerializeToString(deterministic=True))
+        if request.HasField("allow_data_loss"):
+            config = pb.MirrorConfig.FromString(new.config)
+            if not config.drain:
+                raise bad_request("allow_data_loss", "applies only to a mirror that drains queues")
+            config.allow_data_loss = request.allow_data_loss
             new = replace(new, config=config.SerializeToString(deterministic=True))
         if request.HasField("secrets"):
             _check_size(request)
@@ -188,7 +209,10 @@ class MirrorService:
             _unpromoted(row)
         is_begun = row.phase is MirrorPhase.DRAINING and not request.force
         if row.phase in FOLLOWING_PHASES and not is_begun:
+            if not request.allow_data_loss:
+                await refuse_loss_of_last_copy(self._context, row, is_forced=request.force)
             report = pb.MirrorPromotion(is_forced=request.force, began_at_ms=self._context.now_ms())
+            report.allow_data_loss = request.allow_data_loss
             report.machine_version = self._catalog.counters.machine_version
             if request.force:
                 await describe(self.tools, row, report)
@@ -232,6 +256,13 @@ class MirrorService:
                 raise _conflict(row, text)
             await self._context.change(row, phase=MirrorPhase.DELETING)
         return pb.DeleteMirrorResponse()
+
+
+def _definition(row: StoredMirror) -> tuple[pb.MirrorConfig, bytes]:
+    """Returns what the repeat of a creation must have in common with it."""
+    config = pb.MirrorConfig.FromString(row.config)
+    config.ClearField("allow_data_loss")
+    return config, row.secrets
 
 
 async def _plan(driver: SourceDriver, run: MirrorRun, response: pb.CreateMirrorResponse) -> None:

@@ -18,6 +18,7 @@ from node.store.metadata.topics.names import escape
 from node.store.metadata.topics.topic_settings import TIERING_FIELDS, asks_for_tiering
 from quorumq.v1 import policies_pb2 as pb
 
+_NAMES_MAX = 20
 _REMOVING_FIELDS = ("message_ttl_ms", "length_max", "length_bytes_max", "idle_expiry_ms")
 _STORAGE_FIELDS = ("replication_factor", "placement", *TIERING_FIELDS)
 _USABLE_FIELDS = {
@@ -43,6 +44,12 @@ def policy_warnings(policy: pb.Policy, active_nodes: int) -> Iterator[str]:
         yield "local retention does not apply to compacted topics, nor with shared placement"
     if settings.replication_factor > active_nodes:
         yield f"replication_factor is limited to {active_nodes}, the number of active nodes"
+
+
+def untiered_warning(names: list[str]) -> str:
+    listed = ", ".join(map(repr, names[:_NAMES_MAX]))
+    more = f" and {len(names) - _NAMES_MAX:,} more" if len(names) > _NAMES_MAX else ""
+    return f"local retention skips these shared or compacted queues and topics: {listed}{more}"
 
 
 class Destination(NamedTuple):

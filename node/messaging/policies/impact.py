@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from math import inf
 from typing import Any
 
+from node.base.impact_text import described_loss
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
 from node.base.work.runners import PacedItems
 from node.delivery.dead_letters.targets import QueueAddress, address_of
 from node.delivery.queue.leader.leader_link import FindQueue
-from node.messaging.policies.advice import DeadLetterDestinations
-from node.messaging.policies.losses import exclusive_losses, queue_losses, topic_losses
+from node.messaging.policies.advice import DeadLetterDestinations, untiered_warning
+from node.messaging.policies.losses import (
+    exclusive_losses,
+    passive_queue_losses,
+    queue_losses,
+    stream_deadline_losses,
+    topic_losses,
+)
 from node.messaging.policies.sweeper import REMOVING_FIELDS
 from node.messaging.queues.service import NamedQueues
 from node.store.metadata.listing import Scan
@@ -32,11 +39,12 @@ from node.store.metadata.policies.queues import (
     exclusive_values,
     subscription_values,
 )
-from node.store.metadata.policies.subjects import queue_subject, topic_subject
+from node.store.metadata.policies.subjects import owning_queue, queue_subject, topic_subject
 from node.store.metadata.policies.topics import exchange_subject, exchange_values, topic_values
 from node.store.metadata.routing.model import PREDECLARED
-from node.store.metadata.topics.model import Subscription, Topic
+from node.store.metadata.topics.model import Subscription, Topic, namespace_of
 from node.store.metadata.topics.subscription_settings import QueueRules, queue_settings
+from node.store.metadata.topics.topic_settings import TIERING_FIELDS, asks_for_tiering
 from node.store.replica.local import LocalReplica
 from node.v1.policies_pb2 import PartitionImpactRequest
 from quorumq.v1 import policies_pb2 as pb
@@ -50,13 +58,13 @@ _SUMS = ("deleted_messages", "deleted_bytes", "dead_lettered_messages")
 
 
 @dataclass(slots=True)
-class _Estimate:
+class Estimate:
     """Collects the results for one change, and the questions for the leaders of partitions."""
 
-    namespace: str
-    before: PolicySet
+    before: PolicySet | None  # None if nothing has applied so far, not even own settings
     after: PolicySet
-    destinations: DeadLetterDestinations
+    destinations: Callable[[str], DeadLetterDestinations]  # by namespace
+    is_passive: bool  # The topics are hidden or read-only.
     impact: pb.PolicyImpact = field(default_factory=pb.PolicyImpact)
     resources: list[pb.ResourceImpact] = field(default_factory=list)
     questions: list[tuple[pb.ResourceImpact, int, PartitionImpactRequest]] = field(
@@ -67,9 +75,11 @@ class _Estimate:
     # The dead letters of these resources go to a queue with limits.
     endangered: list[pb.ResourceImpact] = field(default_factory=list)
     unexamined: int = 0  # shared topics that may lose data
+    untiered: list[str] = field(default_factory=list)  # Local retention skips these.
 
     def ask(self, resource: pb.ResourceImpact, topic: Topic, asked: PartitionImpactRequest) -> None:
-        if asked.limits.ByteSize() or asked.drops_dead_letters:
+        asked.is_passive = self.is_passive
+        if asked.limits.ByteSize() or asked.drops_dead_letters or asked.counts_deadlines:
             self.resources.append(resource)
             self.questions += ((resource, group_id, asked) for group_id in topic.group_ids)
 
@@ -83,7 +93,12 @@ class _Estimate:
         self.skipped.update(dict.fromkeys(warnings))
 
     def queue_change(
-        self, resource: pb.ResourceImpact, source: QueueAddress, old: Settings, new: Settings
+        self,
+        resource: pb.ResourceImpact,
+        namespace: str,
+        source: QueueAddress,
+        old: Settings,
+        new: Settings,
     ) -> PartitionImpactRequest | None:
         """Counts a queue, and returns what is stricter afterwards, unless nothing changes."""
         if (before := _values(old)) == (after := _values(new)):
@@ -95,7 +110,7 @@ class _Estimate:
         exchange, key = target = tuple(map(after.get, DEAD_LETTER_FIELDS))
         is_rerouted, is_kept = target != tuple(map(before.get, DEAD_LETTER_FIELDS)), False
         if exchange is not None and (limits or is_rerouted):
-            queues, warning = self.destinations.of(exchange, key)
+            queues, warning = self.destinations(namespace).of(exchange, key)
             is_kept = any(one != source for one in queues)  # A cycle discards the letter.
             self.endanger(resource, warning)
         return PartitionImpactRequest(
@@ -104,6 +119,34 @@ class _Estimate:
             keeps_excess=is_kept,
             drops_dead_letters=is_rerouted and not is_kept and "dead_letter_exchange" in before,
         )
+
+    def leave_out(self, count: int, *, may_lose: bool) -> None:
+        self.impact.unexamined_resources = count
+        self.unexamined = count if may_lose else 0
+        self.warnings = {_UNEXAMINED.format(count): None, **self.warnings}
+
+    def concluded(self) -> pb.PolicyImpact:
+        impact, affected = self.impact, []
+        for resource in self.resources:
+            may_lose = resource.expires or resource.deleted_messages
+            if not may_lose and "idle_expiry_ms" in resource.settings:
+                resource.settings.remove("idle_expiry_ms")
+            if resource.settings or resource.is_incomplete or resource.is_partial:
+                affected.append(resource)
+        for name in _SUMS:
+            setattr(impact, name, sum(getattr(one, name) for one in affected))
+        impact.expiring_queues = sum(one.expires for one in affected)
+        impact.incomplete_resources = self.unexamined + sum(r.is_incomplete for r in affected)
+        impact.may_delete_data |= bool(
+            impact.deleted_messages or impact.expiring_queues or impact.incomplete_resources
+        ) or any(one.dead_lettered_messages for one in self.endangered)
+        affected.sort(key=lambda one: (-one.deleted_messages, -one.dead_lettered_messages))
+        impact.resources.extend(affected[:RESOURCES_MAX])
+        impact.warnings.extend(list(self.warnings)[:_WARNINGS_MAX])
+        impact.warnings.extend(self.skipped)
+        if self.untiered:
+            impact.warnings.append(untiered_warning(self.untiered))
+        return impact
 
 
 class ImpactEstimator:
@@ -116,113 +159,156 @@ class ImpactEstimator:
         self._find_queue = find_queue
         self._losses = router.offer("policy.impact", self._losses_here)
 
+    def begin(
+        self, before: PolicySet | None, after: PolicySet, *, is_passive: bool = False
+    ) -> Estimate:
+        @cache
+        def destinations(namespace: str) -> DeadLetterDestinations:
+            return DeadLetterDestinations(self._catalog, namespace, after, self._is_queue)
+
+        return Estimate(before, after, destinations, is_passive)
+
+    def _is_queue(self, key: str) -> object:
+        """A restore reveals a queue before it moves dead letters there."""
+        return self._queues.known(key) or self._catalog.hidden_topic(key)
+
+    def subscription_of(self, key: str) -> Subscription | None:
+        queue = self._queues.declarations.directory.get(key)
+        return None if queue is None else self._catalog.subscription_by_id(queue.subscription_id)
+
+    def resource_of(self, topic: Topic, row: Subscription) -> pb.ResourceImpact:
+        name = self._queues.declarations.directory.name_of(topic.name, row.name)
+        return pb.ResourceImpact(queue=name, topic=topic.name, subscription=row.name)
+
     async def estimate(
         self, namespace: str, before: PolicySet, after: PolicySet, deadline: Deadline
     ) -> pb.PolicyImpact:
-        destinations = DeadLetterDestinations(self._catalog, namespace, after, self._queues.known)
-        estimate = _Estimate(namespace, before, after, destinations)
+        estimate = self.begin(before, after)
         topics = sorted(self._catalog.topics_in(namespace), key=lambda topic: topic.name)
         async for topic in PacedItems(topics, MATCHED_PER_TURN):
-            await self._add_with_queues(estimate, topic)
-        await self._add_shared_topics(estimate, Deadline(deadline.left_s() / 2))
-        await self._add_exchanges(estimate)
-        await self._add_exclusive_queues(estimate)
-        await self._ask_leaders(estimate, deadline)
-        return self._concluded(estimate)
+            await self.add_with_queues(estimate, topic)
+        await self._add_shared_topics(estimate, namespace, before, Deadline(deadline.left_s() / 2))
+        await self._add_exchanges(estimate, namespace, before)
+        await self._add_exclusive_queues(estimate, namespace, before)
+        await self.ask_leaders(estimate, deadline)
+        return estimate.concluded()
 
-    async def _add_shared_topics(self, estimate: _Estimate, deadline: Deadline) -> None:
+    async def _add_shared_topics(
+        self, estimate: Estimate, namespace: str, former: PolicySet, deadline: Deadline
+    ) -> None:
         """Stops at the deadline or after many questions, each of which loads an instance. The
         other topics then count as incomplete, unless no policy there can remove anything."""
-        catalog, namespace = self._catalog, estimate.namespace
+        catalog = self._catalog
         left, questions_max = catalog.shared.count_in(namespace), len(estimate.questions)
         questions_max += SHARED_QUESTIONS_MAX
         names = partial(catalog.shared.names, f"{namespace}/")
         async for name in Scan(names, str, "", MATCHED_PER_TURN, 0):
             if len(estimate.questions) >= questions_max or not deadline.left_s():
-                policies = (*estimate.before.policies, *estimate.after.policies)
+                policies = (*former.policies, *estimate.after.policies)
                 local = PolicySet(one for one in policies if one.namespace == namespace)
-                if local.sets(*REMOVING_FIELDS, *DEAD_LETTER_FIELDS):
-                    estimate.unexamined = max(1, left)
-                estimate.warnings = {_UNEXAMINED.format(max(1, left)): None, **estimate.warnings}
+                may_lose = local.sets(*REMOVING_FIELDS, *DEAD_LETTER_FIELDS)
+                estimate.leave_out(max(1, left), may_lose=may_lose)
                 return
             left -= 1
             if (topic := catalog.topic_by_name(name)) is not None:
-                await self._add_with_queues(estimate, topic)
+                await self.add_with_queues(estimate, topic)
 
-    async def _add_with_queues(self, estimate: _Estimate, topic: Topic) -> None:
-        if not topic.is_hidden:
+    async def add_with_queues(self, estimate: Estimate, topic: Topic) -> None:
+        if estimate.is_passive or not topic.is_hidden:
             self._add_topic(estimate, topic)
             async for row in PacedItems(self._catalog.queues_of(topic.number), MATCHED_PER_TURN):
                 self._add_queue(estimate, topic, row)
 
-    def _add_topic(self, estimate: _Estimate, topic: Topic) -> None:
+    def _add_topic(self, estimate: Estimate, topic: Topic) -> None:
         subject = topic_subject(self._catalog, topic)
-        before, after = (
-            _values(topic_values(topic, subject, policies.matching(subject)))
-            for policies in (estimate.before, estimate.after)
-        )
         matched = estimate.after.matching(subject)
-        if matched != estimate.before.matching(subject):
+        before, after = dict[str, Any](), _values(topic_values(topic, subject, matched))
+        if estimate.before is not None:
+            if (former := estimate.before.matching(subject)) == matched:
+                return
+            before = _values(topic_values(topic, subject, former))
             estimate.warn_of_skipped(topic_warnings(self._catalog, topic, subject, matched))
+            wants_tiering = any(asks_for_tiering(one.settings) for one in matched if one)
+            if subject and wants_tiering and after.keys().isdisjoint(TIERING_FIELDS):
+                estimate.untiered.append(subject.name)
         estimate.impact.changed_topics += before != after
         limited = ({name: value for name, value in one.items() if value} for one in (before, after))
         limits = pb.PolicySettings(**_lowered(next(limited), next(limited), RETENTION_FIELDS))
-        resource = pb.ResourceImpact(topic=topic.name)
-        estimate.ask(resource, topic, PartitionImpactRequest(limits=limits))
+        asked = PartitionImpactRequest(limits=limits)
+        asked.counts_deadlines = estimate.before is None and not owning_queue(self._catalog, topic)
+        estimate.ask(pb.ResourceImpact(topic=topic.name), topic, asked)
 
-    def _add_queue(self, estimate: _Estimate, topic: Topic, row: Subscription) -> None:
-        subject = queue_subject(self._catalog, row)
-        old, new = estimate.before.matching(subject), estimate.after.matching(subject)
-        if subject is None or old == new:
+    def _add_queue(self, estimate: Estimate, topic: Topic, row: Subscription) -> None:
+        if (subject := queue_subject(self._catalog, row)) is None:
             return
-        name = self._queues.declarations.directory.name_of(topic.name, row.name)
-        resource = pb.ResourceImpact(queue=name, topic=topic.name, subscription=row.name)
-        estimate.warn_of_skipped(queue_warnings(self._catalog, row, new))
-        before, after = (subscription_values(self._catalog, row, one) for one in (old, new))
-        source = QueueAddress(topic.name, row.name)
-        if asked := estimate.queue_change(resource, source, before, after):
+        matched = estimate.after.matching(subject)
+        before: Settings = {}
+        if estimate.before is not None:
+            if (former := estimate.before.matching(subject)) == matched:
+                return
+            before = subscription_values(self._catalog, row, former)
+            estimate.warn_of_skipped(queue_warnings(self._catalog, row, matched))
+        after = subscription_values(self._catalog, row, matched)
+        resource = self.resource_of(topic, row)
+        if asked := self.subscription_change(estimate, resource, topic, row, (before, after)):
+            asked.counts_deadlines = estimate.before is None
+            resource.expires = asked.limits.HasField("idle_expiry_ms")
+            estimate.ask(resource, topic, asked)
+
+    def subscription_change(
+        self,
+        estimate: Estimate,
+        resource: pb.ResourceImpact,
+        topic: Topic,
+        row: Subscription,
+        change: tuple[Settings, Settings],
+    ) -> PartitionImpactRequest | None:
+        """Works like `Estimate.queue_change`, and allows for the queue's dead-letter topic."""
+        before, after = change
+        namespace, source = namespace_of(topic.name), QueueAddress(topic.name, row.name)
+        if asked := estimate.queue_change(resource, namespace, source, before, after):
             own = queue_settings(row.settings)
             asked.subscription_id = row.subscription_id
             asked.keeps_expired |= dead_letters_expired(own, after)
             asked.keeps_excess |= bool(own.dead_letter_topic)
             if own.dead_letter_topic and asked.limits.ByteSize():
-                estimate.endanger(
-                    resource, estimate.destinations.topic_warning(own.dead_letter_topic)
-                )
-            resource.expires = asked.limits.HasField("idle_expiry_ms")
-            estimate.ask(resource, topic, asked)
+                warning = estimate.destinations(namespace).topic_warning(own.dead_letter_topic)
+                estimate.endanger(resource, warning)
+        return asked
 
-    async def _add_exchanges(self, estimate: _Estimate) -> None:
-        catalog, namespace = self._catalog, estimate.namespace
+    async def _add_exchanges(self, estimate: Estimate, namespace: str, former: PolicySet) -> None:
+        catalog = self._catalog
         names = [row.name for row in catalog.exchanges.values() if row.namespace == namespace]
         async for name in PacedItems((*PREDECLARED, *names), MATCHED_PER_TURN):
             if (exchange := catalog.exchange(namespace, name)) is not None:
                 subject = exchange_subject(self._catalog, exchange)
                 before, after = (
                     _values(exchange_values(exchange, policies.matching(subject)))
-                    for policies in (estimate.before, estimate.after)
+                    for policies in (former, estimate.after)
                 )
                 estimate.impact.changed_exchanges += before != after
 
-    async def _add_exclusive_queues(self, estimate: _Estimate) -> None:
-        described = await self._queues.describe_exclusive(estimate.namespace)
+    async def _add_exclusive_queues(
+        self, estimate: Estimate, namespace: str, former: PolicySet
+    ) -> None:
+        described = await self._queues.describe_exclusive(namespace)
         async for target, info in PacedItems(described, MATCHED_PER_TURN):
             subject = target.subject(info.config)
             old, new = (
                 exclusive_values(info.config, policies.matching(subject))
-                for policies in (estimate.before, estimate.after)
+                for policies in (former, estimate.after)
             )
             matched = estimate.after.matching(subject)
-            if matched != estimate.before.matching(subject):
+            if matched != former.matching(subject):
                 estimate.warn_of_skipped(exclusive_warnings(matched))
-            source = address_of(self._catalog, estimate.namespace, target.name)
+            source = address_of(self._catalog, namespace, target.name)
             resource = pb.ResourceImpact(queue=info.name)
-            asked = estimate.queue_change(resource, source, old, new)
+            asked = estimate.queue_change(resource, namespace, source, old, new)
             if asked and asked.limits.ByteSize():
                 resource.MergeFrom(exclusive_losses(info, asked))
                 estimate.resources.append(resource)
 
-    async def _ask_leaders(self, estimate: _Estimate, deadline: Deadline) -> None:
+    async def ask_leaders(self, estimate: Estimate, deadline: Deadline) -> None:
         questions, router = estimate.questions, self._router
         answers = await ask_all(
             questions,
@@ -238,6 +324,7 @@ class ImpactEstimator:
                 resource.expires = False
                 continue
             resource.expires &= answer.expires
+            resource.is_partial |= answer.is_partial
             resource.settings[:] = sorted({*resource.settings, *answer.settings})
             for name in _SUMS:
                 setattr(resource, name, getattr(resource, name) + getattr(answer, name))
@@ -247,45 +334,18 @@ class ImpactEstimator:
     ) -> pb.ResourceImpact:
         await local.group.read_index()
         if not request.subscription_id:
-            return topic_losses(self._catalog, local, request.limits)
+            expired = stream_deadline_losses(local) if request.counts_deadlines else None
+            return expired or topic_losses(self._catalog, local, request.limits)
+        if request.is_passive or self._catalog.is_passive(local.topic):
+            return await passive_queue_losses(self._catalog, local, request)
         return queue_losses(*self._find_queue(local.group_id, request.subscription_id), request)
 
-    def _concluded(self, estimate: _Estimate) -> pb.PolicyImpact:
-        impact, affected = estimate.impact, []
-        for resource in estimate.resources:
-            may_lose = resource.expires or resource.deleted_messages
-            if not may_lose and "idle_expiry_ms" in resource.settings:
-                resource.settings.remove("idle_expiry_ms")
-            if resource.settings or resource.is_incomplete:
-                affected.append(resource)
-        for name in _SUMS:
-            setattr(impact, name, sum(getattr(one, name) for one in affected))
-        impact.expiring_queues = sum(one.expires for one in affected)
-        impact.incomplete_resources = estimate.unexamined + sum(r.is_incomplete for r in affected)
-        impact.may_delete_data = bool(
-            impact.deleted_messages or impact.expiring_queues or impact.incomplete_resources
-        ) or any(one.dead_lettered_messages for one in estimate.endangered)
-        affected.sort(key=lambda one: (-one.deleted_messages, -one.dead_lettered_messages))
-        impact.resources.extend(affected[:RESOURCES_MAX])
-        impact.warnings.extend(list(estimate.warnings)[:_WARNINGS_MAX])
-        impact.warnings.extend(estimate.skipped)
-        return impact
 
-
-def summary_of(impact: pb.PolicyImpact) -> str:
-    """Completes the sentence "this change ..." for an impact that may delete data."""
-    parts = []
-    if impact.deleted_messages:
-        size = f"about {impact.deleted_bytes} bytes"
-        parts.append(f"would delete {impact.deleted_messages} messages ({size})")
-    if impact.expiring_queues:
-        parts.append(f"would let {impact.expiring_queues} unused queues expire")
-    if impact.warnings and (count := impact.dead_lettered_messages):
-        parts.append(f"would dead-letter {count} messages that their target may not keep")
-    if impact.incomplete_resources:
-        count = impact.incomplete_resources
-        parts.append(f"affects {count} queues or topics that do not answer or were not examined")
-    return ", and ".join(parts)
+def refuse_data_loss(impact: pb.PolicyImpact, action: str, flag: str = "allow_data_loss") -> None:
+    """Raises RequestRefused if the action needs that field of its request."""
+    if impact.may_delete_data:
+        text = f"is needed, because {action} {described_loss(impact, is_conditional=True)}"
+        raise RequestRefused("OPERATION_CONFLICT", f"{flag} {text}", violations=[(flag, text)])
 
 
 def _values(settings: Settings) -> dict[str, Any]:

@@ -2,16 +2,31 @@
 
 from __future__ import annotations
 
+import asyncio
+from itertools import islice
+
+from node.base.records.ingest import FEATURES
+from node.base.work.steps import slices
 from node.delivery.queue.leader.queue_leader import QueueLeader
+from node.delivery.queue.scheduling.delay import wall_times_ms
+from node.partition.mqtt_session import OFFLINE
 from node.partition.offset_bits import run_bits
 from node.partition.queues.queue import Queue
+from node.partition.queues.rows import Row, Waiting, below
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.read_only import stored_id
 from node.store.metadata.topics.topic_settings import settings_of_number
 from node.store.replica.local import LocalReplica
+from node.store.replica.rows import row_columns, row_features
 from node.store.replica.store import PartitionStore
+from node.v1.command_pb2 import Columns
 from node.v1.policies_pb2 import PartitionImpactRequest
 from quorumq.v1 import policies_pb2 as pb
 from quorumq.v1.queues_pb2 import QueueInfo
+
+DEADLINE = "deadline"  # stands for the expiry of a message, stream or session among the settings
+_ROWS_PER_STEP = 2_000
+_BATCHES_PER_STEP, _RECORDS_PER_STEP, _STEPS_MAX = 256, 10_000, 40
 
 
 def topic_losses(
@@ -42,8 +57,7 @@ def queue_losses(
 ) -> pb.ResourceImpact:
     """Sizes assume that all stored records are equally large. Raises NotLeader or CorruptRow."""
     store, queue, limits = local.store, leader.queue, asked.limits
-    first = max(queue.done_below, store.machine.first_offset)
-    size = store.stored_bytes(first) / max(1, _live(store, first, store.machine.next_offset))
+    size = _mean_size(store, queue)
     ready, expired = leader.scheduler.ready_records, 0
     if limits.HasField("message_ttl_ms"):
         end = store.offset_appended_at(store.stamp().wall_time_ms - limits.message_ttl_ms + 1)
@@ -58,6 +72,96 @@ def queue_losses(
     return losses
 
 
+def stream_deadline_losses(local: LocalReplica) -> pb.ResourceImpact | None:
+    """Returns None unless the partition is a Redis stream whose deadline has passed."""
+    store, machine = local.store, local.store.machine
+    if not 0 < machine.entries.expiry.committed_ms <= store.stamp().wall_time_ms:
+        return None
+    return pb.ResourceImpact(
+        settings=[DEADLINE],
+        deleted_messages=_live(store, machine.first_offset, machine.next_offset),
+        deleted_bytes=store.stored_bytes(),
+    )
+
+
+async def passive_queue_losses(
+    catalog: TopicCatalog, local: LocalReplica, asked: PartitionImpactRequest
+) -> pb.ResourceImpact:
+    """Works like `queue_losses` for a hidden or read-only queue, whose leases will all end."""
+    store, machine, limits = local.store, local.store.machine, asked.limits
+    if (queue := machine.queues.get(stored_id(catalog, local, asked.subscription_id))) is None:
+        return pb.ResourceImpact()
+    now_ms, end = store.stamp().wall_time_ms, 0
+    if limits.HasField("message_ttl_ms"):
+        end = store.offset_appended_at(now_ms - limits.message_ttl_ms + 1)
+    size, pending = _mean_size(store, queue), queue.pending_records(machine.stable_offset)
+    aged = _live(store, queue.cursor, end)
+    overdue = delayed = 0
+    rows: list[Row] = [*queue.waiting.values(), *queue.leases.values()]
+    for some in slices(rows, _ROWS_PER_STEP):
+        for row in some:
+            if isinstance(row, Waiting) and row.due_at_ms and not row.history.delivery_count:
+                delayed += row.bits.bit_count()
+                continue
+            old = below(row, end)
+            aged += old.bit_count()
+            if asked.counts_deadlines and 0 < row.history.expires_at_ms <= now_ms:
+                overdue += (row.bits ^ old).bit_count()
+        await asyncio.sleep(0)
+    is_partial = False
+    if asked.counts_deadlines:
+        unread, is_partial = await _overdue_from(store, max(end, queue.cursor), now_ms)
+        overdue += unread
+    ready = max(0, pending - delayed)
+    losses = _losses(asked, ready, min(ready, aged + overdue), size)
+    losses.is_partial = is_partial
+    if overdue and ready:
+        losses.settings.append(DEADLINE)
+        if not aged:
+            losses.settings.remove("message_ttl_ms")
+    if limits.HasField("idle_expiry_ms"):
+        _add_expiry(losses, pending, size)
+    elif asked.counts_deadlines and pending and _is_expired_session(store, queue):
+        _add_expiry(losses, pending, size, DEADLINE)
+    return losses
+
+
+async def _overdue_from(store: PartitionStore, offset: int, now_ms: int) -> tuple[int, bool]:
+    """Counts the local records whose own expiry has passed, in a bounded number of batches. Also
+    returns whether more are likely to follow."""
+    count, offset = 0, max(offset, store.machine.local_offset)
+    for _ in range(_STEPS_MAX):
+        if not (rows := list(islice(store.index.local_rows(offset), _BATCHES_PER_STEP))):
+            return count, False
+        decoded = 0
+        for row in rows:
+            if row_features(row) & FEATURES["ttl"]:
+                columns = Columns.FromString(row_columns(row))
+                places = range(max(0, offset - row.base_offset), row.record_count)
+                times = wall_times_ms(
+                    row.append_time_ms, columns.expires_at_ms, columns.ttl_ms, places
+                )
+                count += sum(0 < at_ms <= now_ms for at_ms in times)
+                decoded += len(places)
+            offset = row.next_offset
+            if decoded >= _RECORDS_PER_STEP:
+                break
+        await asyncio.sleep(0)
+    return count, count > 0
+
+
+def _is_expired_session(store: PartitionStore, queue: Queue) -> bool:
+    table = store.machine.mqtt
+    if table.state.subscription_id != queue.subscription_id or table.state.phase != OFFLINE:
+        return False
+    return store.stamp().log_time_ms - table.state.offline_since_ms >= table.offline_ms_max(0)
+
+
+def _mean_size(store: PartitionStore, queue: Queue) -> float:
+    first = max(queue.done_below, store.machine.first_offset)
+    return store.stored_bytes(first) / max(1, _live(store, first, store.machine.next_offset))
+
+
 def exclusive_losses(info: QueueInfo, asked: PartitionImpactRequest) -> pb.ResourceImpact:
     """Knows neither ages nor sizes, so it assumes that such a limit removes every message."""
     limits, ready = asked.limits, info.ready_messages
@@ -68,9 +172,11 @@ def exclusive_losses(info: QueueInfo, asked: PartitionImpactRequest) -> pb.Resou
     return losses
 
 
-def _add_expiry(losses: pb.ResourceImpact, messages: int, size: float) -> None:
+def _add_expiry(
+    losses: pb.ResourceImpact, messages: int, size: float, setting: str = "idle_expiry_ms"
+) -> None:
     """An expiring queue takes along all messages that have not left it as dead letters."""
-    losses.settings.append("idle_expiry_ms")
+    losses.settings.append(setting)
     losses.expires = True
     losses.deleted_messages = max(losses.deleted_messages, messages - losses.dead_lettered_messages)
     losses.deleted_bytes = round(losses.deleted_messages * size)

@@ -10,7 +10,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.log.placement.tiering import TieringChecks
 from node.messaging.policies.advice import policy_warnings
-from node.messaging.policies.impact import ImpactEstimator, summary_of
+from node.messaging.policies.impact import ImpactEstimator, refuse_data_loss
 from node.store.metadata.objects.access import ObjectStore
 from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.model import OPERATOR_POLICY_KIND, POLICY_KIND, StoredObject
@@ -96,31 +96,27 @@ class PolicyService:
         if request.allow_data_loss and not request.validate_only:
             return None
         before = policies_of(self._catalog)
-        kept = (one for one in before.policies if _identity(one) != _identity(replaced))
+        kept = (one for one in before.policies if identity_of(one) != identity_of(replaced))
         after = PolicySet([*kept, *added], before)
         # Half of the time is left for the change itself.
         impact = await self._estimator.estimate(
             replaced.namespace, before, after, Deadline(deadline.left_s() / 2)
         )
-        if impact.may_delete_data and not request.validate_only:
-            text = f"is needed, because this change {summary_of(impact)}"
-            violations = [("allow_data_loss", text)]
-            raise RequestRefused(
-                "OPERATION_CONFLICT", f"allow_data_loss {text}", violations=violations
-            )
+        if not request.validate_only:
+            refuse_data_loss(impact, "this change")
         for policy in added:
             impact.warnings.extend(policy_warnings(policy, self._catalog.active_machine_count()))
         return impact
 
     def _row_of(self, policy: pb.Policy) -> StoredObject | None:
-        return self._catalog.object_by_name(*_identity(policy))
+        return self._catalog.object_by_name(*identity_of(policy))
 
     def _put(self, policy: pb.Policy, request_id: int) -> PutObject | None:
         row, value = self._row_of(policy), policy.SerializeToString(deterministic=True)
         if row is not None and row.value == value and not self._catalog.mirrors_of(row):
             return None
         self._refuse_if_full(policy)
-        kind, name = _identity(policy)
+        kind, name = identity_of(policy)
         revision = 0 if row is None else row.revision
         return PutObject(
             kind=kind, name=name, value=value, revision=revision, request_id=request_id
@@ -138,7 +134,7 @@ class PolicyService:
                 raise RequestRefused("QUOTA", text, limit=limit)
 
 
-def _identity(policy: pb.Policy) -> tuple[str, str]:
+def identity_of(policy: pb.Policy) -> tuple[str, str]:
     """Returns the kind and the name of the policy's catalog object."""
     kind = OPERATOR_POLICY_KIND if policy.is_operator else POLICY_KIND
     return kind, f"{policy.namespace}/{escape(policy.name)}"

@@ -6,8 +6,6 @@ from collections import Counter
 from dataclasses import asdict, dataclass
 from typing import Any, Literal, NamedTuple
 
-from quorumq.v1.policies_pb2 import PolicyImpact
-
 EDIT_ADVICE = "Correct it in the file and import again."
 
 ItemOutcome = Literal["created", "updated", "unchanged", "not_imported"]
@@ -16,7 +14,6 @@ _KINDS = {
     **{kind: f"{kind}s" for kind in ("exchange", "queue", "binding", "user", "permission")},
     "policy": "policies",
 }
-_RESOURCES_NAMED = 3
 _OUTCOMES: tuple[ItemOutcome, ...] = ("created", "updated", "unchanged", "not_imported")
 
 
@@ -85,18 +82,3 @@ class ImportReport:
     def as_json(self) -> dict[str, Any]:
         findings = [asdict(finding) for finding in self.findings]
         return {"namespaces": self.namespaces, **self.counts(), "findings": findings}
-
-
-def described_loss(impact: PolicyImpact) -> str:
-    """Completes the sentence "this change ..." for an impact that may delete data."""
-    strays = impact.dead_lettered_messages if impact.warnings else 0
-    parts = (
-        (impact.deleted_messages, "deletes {:,} message{}"),
-        (impact.expiring_queues, "lets {:,} unused queue{} expire"),
-        (strays, "dead-letters {:,} message{} that the target may not keep"),
-        (impact.incomplete_resources, "may delete data of {:,} unreachable resource{}"),
-    )
-    said = " and ".join(text.format(count, "s" * (count > 1)) for count, text in parts if count)
-    names = [one.queue or one.topic for one in impact.resources]
-    more = " and others" * (len(names) > _RESOURCES_NAMED)
-    return f"{said} (in {', '.join(map(repr, names[:_RESOURCES_NAMED]))}{more})"

@@ -8,11 +8,12 @@ from copy import deepcopy
 from functools import partial
 from typing import Any
 
+from node.base.impact_text import described_loss
 from node.base.work.runners import WorkPace
 from node.protocols.rabbitmq_import.definitions import PREDECLARED
 from node.protocols.rabbitmq_import.plan import ImportPlan, PlannedExchange, PlannedQueue
 from node.protocols.rabbitmq_import.policies import PlannedPolicy, folded_settings
-from node.protocols.rabbitmq_import.report import ImportItem, ImportReport, described_loss
+from node.protocols.rabbitmq_import.report import ImportItem, ImportReport
 from node.store.metadata.policies.matching import ResourceKind
 from node.store.metadata.policies.subjects import queue_kind
 from quorumq import errors

@@ -62,7 +62,7 @@ class BackupScene:
     async def restore(
         self, client: Client, names: dict[str, str] | None = None, before: Hook | None = None
     ) -> list[str]:
-        """Returns the warnings."""
+        """Returns the warnings, and keeps the estimate in `impact`."""
         restore = BackupRestore(
             HookedCalls(client, before),
             self.store,
@@ -74,6 +74,7 @@ class BackupScene:
             progress=TransferProgress(),
         )
         await restore.run()
+        self.impact = restore.impact
         return restore.warnings
 
     @asynccontextmanager

@@ -27,3 +27,26 @@ def test_a_whole_restore_has_the_policies_and_their_exchange():
         ]
 
     play(scenario)
+
+
+def test_a_restore_estimates_what_the_cluster_deletes_of_it():
+    async def scenario(scene):
+        client, names = scene.client, ("capped", "delay", "work")
+        await client.routing.declare_queue("capped")
+        await client.routing.declare_queue("work")
+        route = {"dead_letter_exchange": "", "dead_letter_routing_key": "work"}
+        await client.routing.declare_queue("delay", message_ttl_ms=20_000, **route)
+        for name in names * 5:
+            await client.send(name, b"job")
+        await scene.create()
+        for name in names:
+            await client.admin.delete_topic(name)
+        await client.policies.set_policy("cap", "capped", length_max=2)
+        await asyncio.sleep(30)
+        await scene.restore(client, {name: name for name in names})
+        assert (scene.impact.deleted_messages, scene.impact.dead_lettered_messages) == (3, 5)
+        await asyncio.sleep(5)
+        left = [(await client.routing.get_queue(name)).ready_messages for name in names]
+        assert left == [2, 0, 10]
+
+    play(scenario)

@@ -201,7 +201,7 @@ async def test_a_queue_without_a_leader_needs_the_confirmation(cluster):
     events = Declared(cluster, "events")
     await events.avoid_leader().crash()
     await asyncio.sleep(5)
-    with refused("OPERATION_CONFLICT", "1 queues or topics that do not answer"):
+    with refused("OPERATION_CONFLICT", "1 unreachable resource"):
         await set_policy(cluster, via=events.via, retention_ms=1_000, allow_data_loss=False)
 
 

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from cluster import cluster_time
+from node.base.impact_text import described_loss
 from node.delivery.subscription_use import SubscriptionUseProbe
 from node.messaging.policies import impact, sweeper
 from node.store.metadata import instances
@@ -161,6 +162,10 @@ def test_the_estimate_asks_a_bounded_number_of_shared_queues(monkeypatch):
         found = await impact_of(cluster, length_max=1)
         assert (found.deleted_messages, found.incomplete_resources) == (2, 3)
         assert "leaves out 3" in found.warnings[0]
+        assert described_loss(found) == (
+            "deletes at least 2 messages (in 'q0', 'q1') and may delete data of 3 unexamined"
+            " resources"
+        )
         found = await impact_of(cluster, retry_delay_ms=5)
         assert (found.changed_queues, found.may_delete_data) == (5, False)
 

@@ -4,6 +4,7 @@ import { openForm } from "../components/form.js";
 import { button } from "../components/page.js";
 import { mirrors } from "../lib/api.js";
 import { can } from "../lib/session.js";
+import { applyOrAsk } from "./policies.js";
 
 /** @param {string} name */
 function pause(name) {
@@ -44,8 +45,28 @@ function promote(name) {
     confirmName: name,
     submit: "Promote",
     danger: true,
-    run: ({ force }) =>
-      mirrors("PromoteMirror", { name, force }).then(() => "The promotion has started."),
+    async run({ force }) {
+      const { impact } = await mirrors("GetMirror", { name, estimate_promotion: true });
+      return applyOrAsk(
+        (how) => mirrors("PromoteMirror", { name, force, ...how }),
+        impact,
+        name,
+        "The promotion has started.",
+      );
+    },
+  });
+}
+
+/** @param {string} name */
+function allowLoss(name) {
+  openForm({
+    title: `Let mirror ${name} fill every queue`,
+    explanation:
+      "Limits here then delete the messages that are not consumed in time. The source keeps no copy.",
+    confirmName: name,
+    submit: "Allow",
+    danger: true,
+    run: () => mirrors("AlterMirror", { name, allow_data_loss: true }).then(() => "It continues."),
   });
 }
 
@@ -62,6 +83,8 @@ export function mirrorActions({ name, state, problems }) {
     case "MIRROR_STATE_RUNNING":
       return [
         problems.length > 0 && resuming("Retry", "It tries again whatever has a problem."),
+        problems.some((it) => it.message.includes("--allow-data-loss")) &&
+          button("Allow data loss", () => allowLoss(name), { kind: "destructive", allowed }),
         button("Pause", () => pause(name), { allowed }),
         promoting,
       ];

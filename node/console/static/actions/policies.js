@@ -183,11 +183,11 @@ async function save(policy, isNew) {
 /** @typedef {(how: {validate_only?: boolean, allow_data_loss?: boolean}) =>
  *   Promise<{existed: boolean, impact?: Api.PolicyImpact}>} Change */
 
-/** @param {Change} change
+/** @param {(how: {allow_data_loss?: boolean}) => Promise<unknown>} change
  * @param {Api.PolicyImpact | undefined} impact
  * @param {string} name
  * @param {string} success */
-async function applyOrAsk(change, impact, name, success) {
+export async function applyOrAsk(change, impact, name, success) {
   const deletes = impact?.may_delete_data;
   async function run() {
     await change({ allow_data_loss: deletes });
@@ -208,8 +208,12 @@ async function applyOrAsk(change, impact, name, success) {
 /** @param {Api.PolicyImpact} impact */
 function impactLines(impact) {
   const { deleted_messages, deleted_bytes, expiring_queues, resources, warnings } = impact;
-  const total = `In all, it deletes ${plural(deleted_messages, "message")} (about ${size(deleted_bytes)})`;
-  const expiring = expiring_queues ? ` and lets ${plural(expiring_queues, "queue")} expire` : "";
+  const isPartial = impact.incomplete_resources > 0 || resources.some((it) => it.is_partial);
+  const bound = isPartial ? "at least " : "";
+  const amount = `${plural(deleted_messages, "message")} (${bound || "about "}${size(deleted_bytes)})`;
+  const total = isPartial ? `It deletes at least ${amount}` : `In all, it deletes ${amount}`;
+  const queues = plural(expiring_queues, "queue");
+  const expiring = expiring_queues ? ` and lets ${bound}${queues} expire` : "";
   return [
     ...(deleted_messages || expiring_queues ? [html`<strong>${total}${expiring}.</strong>`] : []),
     ...resources.slice(0, RESOURCES_SHOWN).map(lossText),

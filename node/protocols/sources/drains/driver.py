@@ -9,11 +9,14 @@ from typing import ClassVar
 
 from cluster.tasks import TaskGroup
 from node.api.broker import BrokerApi
+from node.api.mirrors.queue_sink import own_context
 from node.api.mirrors.sources import NOTHING_MATCHES, MirrorRun, SourceError
 from node.base.rpc.errors import bad_request
+from node.base.rpc.fan_out import ask_each
 from node.protocols.sources.drains.model import FAILURES, SourceBroker, SourceQueue
 from node.protocols.sources.drains.queue_drain import QueueDrain
 from quorumq.v1.mirrors_pb2 import MirrorPlanItem
+from quorumq.v1.policies_pb2 import PolicyImpact
 
 QUEUES_MAX = 1_000  # Each has a connection to the source.
 _OPENING_MAX = 8
@@ -21,7 +24,7 @@ _LISTING_S, _PROMOTING_LISTING_S = 5.0, 1.0
 
 
 class DrainDriver:
-    """Implements SourceDriver for the broker that a subclass names."""
+    """Implements SourceDriver and DrainingDriver for the broker that a subclass names."""
 
     BROKER: ClassVar[type[SourceBroker]]
 
@@ -49,6 +52,15 @@ class DrainDriver:
         except SourceError as error:
             raise SourceError(broker.problem_of(error)) from None
 
+    async def estimate(self, run: MirrorRun) -> PolicyImpact:
+        broker = self.BROKER(self._api, run)
+        try:
+            queues = [queue for queue in await broker.queues() if not queue.obstacle]
+            backlogs = await ask_each(queues[:QUEUES_MAX], broker.backlog)
+        except SourceError as error:
+            raise SourceError(broker.problem_of(error)) from None
+        return await run.context.arrivals.of_backlogs(own_context(run).namespace, backlogs)
+
     async def copy(self, run: MirrorRun) -> None:
         if not run.config.drain:
             raise SourceError("the mirror was created without the permission to drain its source")
@@ -57,7 +69,8 @@ class DrainDriver:
             tasks.cancel()
 
     async def forget(self, run: MirrorRun) -> None:
-        """Does nothing, because a drain creates nothing at its source."""
+        """A drain creates nothing at its source."""
+        await run.context.resume_expiry(run.row)
 
 
 class _Drains:

@@ -10,10 +10,11 @@ from typing import ClassVar, NamedTuple
 from urllib.parse import unquote, urlsplit
 
 from node.api.broker import BrokerApi
-from node.api.mirrors.sources import MirrorRun, SourceError
+from node.api.mirrors.sources import Backlog, MirrorRun, SourceError
 from node.api.mirrors.tls import ssl_context
 from node.base.rpc.errors import RequestRefused, bad_request
 from quorumq.v1.mirrors_pb2 import MirrorPlanItem
+from quorumq.v1.queues_pb2 import QueueConfig
 from quorumq.v1.records_pb2 import Record
 
 
@@ -24,6 +25,8 @@ class SourceQueue(NamedTuple):
     messages: int = 0  # if the listing tells
     detail: str = ""
     obstacle: str = ""
+    size: int = 0  # of the messages, if the listing tells
+    config: QueueConfig | None = None  # See Backlog.
 
 
 @dataclass(slots=True)
@@ -113,6 +116,10 @@ class SourceBroker(ABC):
     @abstractmethod
     def plan(self) -> AsyncGenerator[MirrorPlanItem, None]:
         """See SourceDriver."""
+
+    async def backlog(self, queue: SourceQueue) -> Backlog:
+        """Is called before each batch. A subclass adds what its listing does not tell."""
+        return Backlog(queue.name, queue.messages, queue.size, queue.config or QueueConfig())
 
     async def copy_topology(self, _queues: Sequence[SourceQueue]) -> list[str]:
         """Follows each listing. Returns what the operator should know about the topology."""

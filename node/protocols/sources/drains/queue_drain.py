@@ -91,6 +91,7 @@ class QueueDrain:
                 if self._was_refused:
                     await sink.require_room()
                 is_limited = await sink.has_limit() or self._run.config.bytes_per_s
+                await sink.require_no_loss(await broker.backlog(self._queue))
                 window = LIMITED_WINDOW if is_limited else WINDOW
                 reader = await stack.enter_async_context(broker.reader(name, window))
             self._is_reading, self._part.problem = True, ""
@@ -139,6 +140,7 @@ class QueueDrain:
         failures = 0
         while True:
             try:
+                await sink.require_no_loss(await self._broker.backlog(self._queue))
                 fitting = await sink.fitting([one.record for one in messages])
                 moved = await _commit(reader, sink, messages[:fitting])
             except RequestRefused as refused:

@@ -22,9 +22,13 @@ from node.protocols.rabbitmq_import.report import ImportReport
 from node.protocols.sources.drains.model import SourceBroker, SourceQueue
 from node.protocols.sources.drains.transport import HttpAnswer, http_request, http_session
 from quorumq.errors import QuorumqError
+from quorumq.v1.queues_pb2 import QueueConfig
 
 _PORTS = (15672, 15671)
-_COLUMNS = "name,type,exclusive,auto_delete,messages,message_bytes,consumers"
+_COLUMNS = (
+    "name,type,exclusive,auto_delete,messages,message_bytes,consumers,arguments,"
+    "effective_policy_definition"
+)
 _SECTIONS = ("queues", "exchanges", "bindings", "policies", "parameters")
 
 
@@ -93,9 +97,27 @@ def _queue(item: dict[str, Any]) -> SourceQueue:
     detail = f"{messages:,} messages"
     if consumers := item.get("consumers"):
         detail += f"; it is drained when its {consumers} consumers have left"
-    if int(item.get("message_bytes") or 0) > max(1, messages) * MESSAGE_BYTES_MAX:
+    size = int(item.get("message_bytes") or 0)
+    if size > max(1, messages) * MESSAGE_BYTES_MAX:
         detail += f"; it will stop at a message of more than {MESSAGE_BYTES_MAX} bytes"
-    return SourceQueue(item["name"], messages, detail, obstacle)
+    return SourceQueue(item["name"], messages, detail, obstacle, size, _config(item))
+
+
+def _config(item: dict[str, Any]) -> QueueConfig:
+    """Returns what happens to the old messages of a queue at the source."""
+    exchanges = _given(item, "dead-letter-exchange", str)
+    return QueueConfig(
+        shows_delivery_count=item.get("type") == "quorum",
+        message_ttl_ms=min(_given(item, "message-ttl", int), default=None),
+        dead_letter_exchange=exchanges[0] if exchanges else None,
+    )
+
+
+def _given(item: dict[str, Any], key: str, kind: type) -> list[Any]:
+    """Returns the values of a queue's argument and of its policy, as far as they are set."""
+    arguments = item.get("arguments") or {}
+    policy = item.get("effective_policy_definition") or {}
+    return [one for one in (arguments.get(f"x-{key}"), policy.get(key)) if isinstance(one, kind)]
 
 
 def _plan(data: bytes, queues: Collection[str], namespace: str, report: ImportReport) -> ImportPlan:

@@ -24,7 +24,7 @@ from botocore.credentials import Credentials
 
 from node.api.broker import BrokerApi
 from node.api.mirrors.queue_sink import own_context, refuse_own_cluster
-from node.api.mirrors.sources import MirrorRun, SourceError
+from node.api.mirrors.sources import Backlog, MirrorRun, SourceError
 from node.base.background.timing import wait_at_most
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import ask_all
@@ -56,6 +56,7 @@ from node.protocols.sqs.sending import parse_message
 from node.protocols.sqs.sqs_queue import FIFO_SUFFIX
 from quorumq.channel import CLUSTER_ID_HEADER
 from quorumq.v1.mirrors_pb2 import MirrorPlanItem
+from quorumq.v1.queues_pb2 import QueueConfig
 
 # At the level DEBUG, the signer logs the session token.
 logging.getLogger("botocore.auth").setLevel(logging.INFO)
@@ -81,6 +82,7 @@ class _Sqs(SourceBroker):
             raise bad_request("config.tls", "is required for Amazon SQS")
         self._region = self.option("region") or (named[1] if named else "us-east-1")
         self._urls: dict[str, str] = {}  # of all queues, by name
+        self._backlogs: dict[str, Backlog] = {}  # as first seen
 
     async def call(self, session: ClientSession, operation: str, **parameters: object) -> Any:
         """Sends every request to the mirror's address, whatever host the queue's URL has."""
@@ -145,6 +147,14 @@ class _Sqs(SourceBroker):
                 yield MirrorPlanItem(
                     kind="attribute", name=f"{queue.name} {name}", obstacle=obstacle
                 )
+
+    async def backlog(self, queue: SourceQueue) -> Backlog:
+        if queue.name not in self._backlogs:
+            async with http_session(self.tls) as session:
+                attributes = {**DEFAULTS, **await self.attributes(session, queue.name)}
+            config = QueueConfig(message_ttl_ms=1000 * int(attributes["MessageRetentionPeriod"]))
+            self._backlogs[queue.name] = Backlog(queue.name, _count(attributes), 0, config)
+        return self._backlogs[queue.name]
 
     async def create(self, name: str, dependents: tuple[str, ...] = ()) -> str:
         """Also creates its dead-letter queue, even if the mirror does not select that."""

@@ -6,6 +6,8 @@ from collections.abc import Collection
 from dataclasses import fields, replace
 from typing import Any, NamedTuple
 
+from node.store.metadata.drained_queues import is_drained
+from node.store.metadata.mirrors.tables import MirrorTables
 from node.store.metadata.policies.exemptions import (
     exemptions_version,
     queue_exemptions,
@@ -50,13 +52,21 @@ class _Derived(NamedTuple):
     exemptions_version: int
 
 
-def settings_with_policies(catalog: TopicTables, row: Subscription) -> QueueSettings:
+def settings_with_policies(catalog: MirrorTables, row: Subscription) -> QueueSettings:
     """Returns the settings of a queue subscription. Leaders call this several times per turn."""
     settings = _settings_with_policies(catalog, row)
     if row.name == SHARE_SUBSCRIPTION and settings.rules and catalog.has_persistent_members(row):
         rules = replace(settings.rules, auto_delete=False, idle_expiry_ms=None)
         return replace(settings, rules=rules)
+    if catalog.mirrors and _may_expire(settings) and is_drained(catalog, row):
+        kept = settings.rules and replace(settings.rules, auto_delete=False, idle_expiry_ms=None)
+        return replace(settings, rules=kept, idle_expiry_ms=0)
     return settings
+
+
+def _may_expire(settings: QueueSettings) -> bool:
+    rules = settings.rules
+    return bool(settings.idle_expiry_ms or (rules and (rules.auto_delete or rules.idle_expiry_ms)))
 
 
 def _settings_with_policies(catalog: TopicTables, row: Subscription) -> QueueSettings:

@@ -1,0 +1,37 @@
+"""Puts the estimate of a loss into words, for errors, reports and the command line."""
+
+from __future__ import annotations
+
+from quorumq.v1.policies_pb2 import PolicyImpact
+
+_RESOURCES_NAMED = 3
+
+
+def described_loss(impact: PolicyImpact, *, is_conditional: bool = False) -> str:
+    """Completes the sentence "this change ..." for an impact that may delete data."""
+    is_partial = impact.incomplete_resources or any(one.is_partial for one in impact.resources)
+    bound = "at least " if is_partial else ""
+    strays = impact.dead_lettered_messages if impact.warnings else 0
+    parts = []
+    for verb, count, noun, rest in (
+        ("delete", impact.deleted_messages, "message", ""),
+        ("let", impact.expiring_queues, "unused queue", " expire"),
+        ("dead-letter", strays, "message", " that the target may not keep"),
+    ):
+        if count:
+            action = f"would {verb}" if is_conditional else f"{verb}s"
+            parts.append(f"{action} {bound}{_counted(count, noun)}{rest}")
+    if (unreachable := impact.incomplete_resources - impact.unexamined_resources) > 0:
+        parts.append(f"may delete data of {_counted(unreachable, 'unreachable resource')}")
+    if impact.resources:
+        names = [repr(one.queue or one.topic) for one in impact.resources]
+        more = " and others" if len(names) > _RESOURCES_NAMED else ""
+        said = " and ".join(parts) or "may delete messages"
+        parts = [f"{said} (in {', '.join(names[:_RESOURCES_NAMED])}{more})"]
+    if count := impact.unexamined_resources:
+        parts.append(f"may delete data of {_counted(count, 'unexamined resource')}")
+    return " and ".join(parts)
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"

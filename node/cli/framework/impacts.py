@@ -1,0 +1,45 @@
+"""Prints the estimate of what a change would delete."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import redirect_stdout
+
+from node.base.impact_text import described_loss
+from node.cli.framework import failures
+from node.cli.framework.output import Output, as_dict, shown
+from quorumq.v1 import policies_pb2 as pb
+
+_IMPACT_COLUMNS = (
+    ("queue", "queue"),
+    ("topic", "topic"),
+    ("subscription", "subscription"),
+    ("deleted", "deleted_messages"),
+    ("size", "deleted_bytes"),
+    ("dead-lettered", "dead_lettered_messages"),
+    ("expires", "expires"),
+    ("incomplete", "is_incomplete"),
+    ("at least", "is_partial"),
+    ("because of", "settings"),
+)
+
+
+def print_losses(impact: pb.PolicyImpact) -> None:
+    rows = [
+        as_dict(one) | ({"topic": None, "subscription": None} if one.queue else {})
+        for one in impact.resources
+    ]
+    if rows:
+        used = [column for column in _IMPACT_COLUMNS if any(row[column[1]] for row in rows)]
+        Output("table").items(rows, used)
+
+
+def warn_of_losses(impact: pb.PolicyImpact | None, action: str) -> None:
+    """Writes to standard error, so that the command's result keeps its form."""
+    if impact is None:
+        return
+    with redirect_stdout(sys.stderr):
+        print_losses(impact)
+    if impact.may_delete_data:
+        for text in (*impact.warnings, f"{action} {described_loss(impact)}"):
+            failures.warn(shown(text))

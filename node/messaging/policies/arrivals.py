@@ -1,0 +1,174 @@
+"""Estimates what policies, limits and deadlines do to the data of a restore, promotion or drain."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from node.base.rpc.call import Deadline
+from node.base.work.runners import PacedItems
+from node.messaging.policies.impact import SHARED_QUESTIONS_MAX, Estimate, ImpactEstimator
+from node.messaging.policies.sweeper import REMOVING_FIELDS
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.policies.matching import (
+    MATCHED_PER_TURN,
+    PolicySet,
+    Subject,
+    policies_of,
+)
+from node.store.metadata.policies.precedence import (
+    DEAD_LETTER_FIELDS,
+    OWN,
+    Settings,
+    values_of,
+    with_source,
+)
+from node.store.metadata.policies.queues import exclusive_values, subscription_values
+from node.store.metadata.policies.subjects import queue_kind, queue_subject
+from node.store.metadata.policies.topics import effective_settings
+from node.store.metadata.topics.model import Subscription, Topic
+from node.store.metadata.topics.names import escape
+from node.store.metadata.topics.subscription_settings import queue_settings
+from node.v1.policies_pb2 import PartitionImpactRequest
+from quorumq.v1 import policies_pb2 as pb
+from quorumq.v1.queues_pb2 import QueueConfig
+
+_TTL = "message_ttl_ms"
+
+
+class Backlog(NamedTuple):
+    """Describes a queue of another broker. `config` has its TTL and dead-letter target there."""
+
+    name: str
+    messages: int
+    size: int
+    config: QueueConfig
+
+
+class ArrivalEstimator:
+    """Gives the results the form that they have for a change of policies."""
+
+    def __init__(self, catalog: TopicCatalog, estimator: ImpactEstimator) -> None:
+        self._catalog = catalog
+        self._estimator = estimator
+
+    async def of_copies(
+        self,
+        numbers: Iterable[int],
+        count: int,
+        deadline: Deadline,
+        expected: Sequence[pb.Policy] | None = None,
+    ) -> pb.PolicyImpact:
+        """Takes `count` hidden or read-only topics, and returns what they lose once active.
+        With `expected`, only what other policies remove is counted."""
+        policies = policies_of(self._catalog)
+        before = None if expected is None else PolicySet(expected)
+        estimate = self._estimator.begin(before, policies, is_passive=True)
+        if expected is not None:
+            others = PolicySet(one for one in policies.policies if one not in expected)
+            if not others.sets(*REMOVING_FIELDS, *DEAD_LETTER_FIELDS):
+                return estimate.impact
+        listing, shared_questions = Deadline(deadline.left_s() / 2), 0
+        async for number in PacedItems(numbers, MATCHED_PER_TURN):
+            if shared_questions >= SHARED_QUESTIONS_MAX or not listing.left_s():
+                break
+            count -= 1
+            if (topic := self._catalog.topic(number)) is not None:
+                asked = len(estimate.questions)
+                await self._estimator.add_with_queues(estimate, topic)
+                shared_questions += len(estimate.questions) - asked if topic.is_shared else 0
+        if count > 0:
+            estimate.leave_out(count, may_lose=True)
+        await self._estimator.ask_leaders(estimate, deadline)
+        return _concluded(estimate)
+
+    async def of_ended_drain(self, numbers: Iterable[int], deadline: Deadline) -> pb.PolicyImpact:
+        """Takes the subscriptions that a drain has kept from expiring."""
+        catalog = self._catalog
+        estimate = self._estimator.begin(None, policies_of(catalog))
+        async for row in PacedItems(map(catalog.subscription, numbers), MATCHED_PER_TURN):
+            if row is None or (topic := catalog.topic(row.topic)) is None:
+                continue
+            expiry = self._values(row).get("idle_expiry_ms")
+            rules = queue_settings(row.settings).rules
+            if expiry or (rules and rules.auto_delete):
+                asked = PartitionImpactRequest(subscription_id=row.subscription_id)
+                asked.limits.idle_expiry_ms = expiry.value if expiry else 0
+                resource = self._estimator.resource_of(topic, row)
+                resource.expires = True
+                estimate.ask(resource, topic, asked)
+        await self._estimator.ask_leaders(estimate, deadline)
+        return _concluded(estimate)
+
+    async def of_backlogs(self, namespace: str, backlogs: Iterable[Backlog]) -> pb.PolicyImpact:
+        """Returns what would be removed here, although the source would keep it, if nobody consumed
+        the messages. Length limits remove nothing, because a drain waits for room."""
+        estimate = self._estimator.begin(None, policies_of(self._catalog))
+        async for backlog in PacedItems(backlogs, MATCHED_PER_TURN):
+            resource = pb.ResourceImpact(queue=backlog.name, is_partial=not backlog.messages)
+            is_kept = self._add_limits(estimate, resource, namespace, backlog)
+            if not resource.settings:
+                continue
+            estimate.resources.append(resource)
+            if is_kept:
+                resource.dead_lettered_messages = backlog.messages
+            else:
+                resource.deleted_messages = backlog.messages
+                resource.deleted_bytes = backlog.size
+            # Even an empty queue may receive messages at the source.
+            estimate.impact.may_delete_data |= not is_kept or resource in estimate.endangered
+        return estimate.concluded()
+
+    def _add_limits(
+        self, estimate: Estimate, resource: pb.ResourceImpact, namespace: str, backlog: Backlog
+    ) -> bool:
+        """Adds the settings that remove messages, and returns whether those become dead letters."""
+        catalog, config = self._catalog, backlog.config
+        there = with_source(values_of(config, (_TTL, *DEAD_LETTER_FIELDS)), OWN)
+        key = f"{namespace}/{escape(backlog.name)}"
+        row = self._estimator.subscription_of(key)
+        if row is None or (topic := catalog.topic(row.topic)) is None:
+            subject = Subject(namespace, backlog.name, queue_kind(config))
+            here = exclusive_values(config, estimate.after.matching(subject))
+            if _is_sooner(here, there):
+                resource.settings.append(_TTL)
+            return "dead_letter_exchange" in here  # Its target is checked once the queue exists.
+        resource.settings.extend(self._retention(topic, config))
+        here = self._values(row)
+        is_sooner = _is_sooner(here, there)
+        if resource.settings or _TTL not in here:
+            return False
+        asked = self._estimator.subscription_change(estimate, resource, topic, row, ({}, here))
+        is_kept = asked is not None and asked.keeps_expired
+        if is_sooner or ("dead_letter_exchange" in there and not is_kept):
+            resource.settings.append(_TTL)
+        return is_kept
+
+    def _retention(self, topic: Topic, source: QueueConfig) -> list[str]:
+        """Returns the limits of a topic that can delete a backlog before the source would."""
+        settings = effective_settings(self._catalog, topic)
+        names = ["retention_bytes"] if settings.retention_bytes else []
+        is_sooner = (
+            not source.HasField("message_ttl_ms") or settings.retention_ms < source.message_ttl_ms
+        )
+        if settings.retention_ms and is_sooner and not settings.retention_keeps_backlog:
+            names.append("retention_ms")
+        return names
+
+    def _values(self, row: Subscription) -> Settings:
+        matched = policies_of(self._catalog).matching(queue_subject(self._catalog, row))
+        return subscription_values(self._catalog, row, matched)
+
+
+def _is_sooner(here: Settings, there: Settings) -> bool:
+    return _TTL in here and (_TTL not in there or here[_TTL].value < there[_TTL].value)
+
+
+def _concluded(estimate: Estimate) -> pb.PolicyImpact:
+    """An empty queue that expires loses nothing that has arrived, and warnings need a loss."""
+    for resource in estimate.resources:
+        resource.expires &= resource.deleted_messages > 0
+    impact = estimate.concluded()
+    if not impact.may_delete_data:
+        del impact.warnings[:]
+    return impact

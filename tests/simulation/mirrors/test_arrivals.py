@@ -1,0 +1,163 @@
+"""Checks what a promotion or a drain says and does about limits that would delete its data."""
+
+import asyncio
+
+import pytest
+
+from quorumq import RecordOptions
+from quorumq.errors import QuorumqError
+from quorumq.v1 import mirrors_pb2 as pb
+from tests.simulation.mirrors.harness import NAME, two_sites
+from tests.simulation.mirrors.sockets import SocketLink
+from tests.simulation.mirrors.test_standby import PLACEMENTS, create_queue, send, values
+from tests.simulation.whole.environment import WholeCluster
+
+
+def losses(impact):
+    return {
+        one.topic.removeprefix("default/"): (one.deleted_messages, *one.settings)
+        for one in impact.resources
+    }
+
+
+async def promote_anyway(site, **how):
+    await site.client.mirrors.promote_mirror(NAME, allow_data_loss=True, **how)
+    return await site.until(lambda one: one.state == pb.MIRROR_STATE_PROMOTED)
+
+
+@PLACEMENTS
+def test_a_forced_promotion_under_the_standbys_own_policy_needs_a_confirmation(placement):
+    async def scenario(source, standby):
+        mirrors = standby.client.mirrors
+        await standby.client.policies.set_policy("own", "jobs", length_max=2)
+        await create_queue(source, "jobs", placement)
+        await send(source, "jobs", range(5))
+        await standby.mirror()
+        await standby.caught_up()
+        assert losses(await mirrors.estimate_promotion(NAME)) == {"jobs": (3, "length_max")}
+        with pytest.raises(QuorumqError, match="promotion would delete 3 messages"):
+            await mirrors.promote_mirror(NAME, force=True)
+        await promote_anyway(standby, force=True)
+        await asyncio.sleep(5)
+        assert await standby.drain("jobs") == values([3, 4])
+
+    two_sites(scenario, nodes=(1, 1))
+
+
+@pytest.mark.longer
+def test_what_the_source_would_have_deleted_is_estimated_but_stops_no_failover():
+    async def scenario(source, standby):
+        client, redis = source.client, source.cluster.connect()
+        await client.policies.set_policy("theirs", "aged", message_ttl_ms=20_000)
+        await client.admin.create_topic("log", retention_ms=20_000)
+        for name in "aged", "timed":
+            await create_queue(source, name, "shared")
+        for name in "aged", "timed", "log":
+            await send(source, name, range(2))
+        await client.send("timed", b"brief", options=RecordOptions(ttl_ms=20_000))
+        await redis.call("XADD", "stream", "*", "a", "b")
+        await redis.call("EXPIRE", "stream", "20")
+        await standby.mirror()
+        await standby.caught_up()
+        assert not (await standby.client.mirrors.estimate_promotion(NAME)).may_delete_data
+        standby.link.cut()
+        await asyncio.sleep(30)
+        assert losses(await standby.client.mirrors.estimate_promotion(NAME)) == {
+            "aged": (2, "message_ttl_ms"),
+            "log": (2, "retention_ms"),
+            "stream": (1, "deadline"),
+            "timed": (1, "deadline"),
+        }
+        await standby.promote(force=True)
+        assert await standby.drain("timed") == values(range(2))
+
+    two_sites(scenario, nodes=(1, 1))
+
+
+def with_backlog(scenario, monkeypatch):
+    """The source plays ActiveMQ, and has three messages in the queue `jobs`."""
+
+    async def run(source, site):
+        SocketLink(source.cluster.nodes[1], monkeypatch)
+        await source.client.routing.declare_queue("jobs")
+        await send(source, "jobs", range(3))
+        await scenario(source, site)
+
+    two_sites(run, nodes=(1, 1), cluster=WholeCluster)
+
+
+def start_drain(site, **settings):
+    return site.client.mirrors.create_mirror(
+        NAME, "openwire://source:61616", drain=True, options={"queues": "jobs"}, **settings
+    )
+
+
+async def lengths(site):
+    await asyncio.sleep(40)
+    names = [one.name for one in await site.client.routing.list_queues(names=["jobs", "other"])]
+    return {name: (await site.client.routing.get_queue(name)).ready_messages for name in names}
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize(
+    ("layout", "is_deleted"),
+    [
+        ({"placement": "shared"}, False),
+        ({"placement": "shared"}, True),
+        ({}, False),
+        ({"partitions": 2}, False),
+    ],
+)
+def test_a_queue_expires_only_after_its_drain_has_ended(monkeypatch, layout, is_deleted):
+    async def scenario(_source, site):
+        await site.client.policies.set_policy("idle", "", idle_expiry_ms=6_000)
+        for name in "jobs", "other":
+            await site.client.routing.declare_queue(name, **layout)
+        await start_drain(site)
+        assert await lengths(site) == {"jobs": 3}
+        await site.alter(paused=True)
+        assert await lengths(site) == {"jobs": 3}
+        with pytest.raises(QuorumqError, match="3 messages and would let 1 unused queue expire"):
+            await site.promote()
+        await asyncio.sleep(90)  # A shared queue is parked meanwhile.
+        await (site.client.mirrors.delete_mirror(NAME) if is_deleted else promote_anyway(site))
+        await asyncio.sleep(3)
+        assert site.catalog.topic_by_name("default/jobs")
+        assert await lengths(site) == {}
+
+    with_backlog(scenario, monkeypatch)
+
+
+def test_messages_that_arrive_during_a_promotion_need_the_confirmation_too(monkeypatch):
+    async def scenario(_source, site):
+        await site.client.policies.set_policy("idle", "", idle_expiry_ms=6_000)
+        await start_drain(site)
+        await site.client.mirrors.promote_mirror(NAME)
+        status = await site.until(lambda one: one.state == pb.MIRROR_STATE_RUNNING)
+        assert "deletes 3 messages" in str(status.notices)
+        assert "deletes 3 messages" in str((await promote_anyway(site)).promotion.notes)
+
+    with_backlog(scenario, monkeypatch)
+
+
+@pytest.mark.longer
+def test_a_drain_into_a_ttl_needs_a_confirmation_whenever_that_appears(monkeypatch):
+    async def scenario(source, site):
+        policies = site.client.policies
+        await site.client.routing.declare_queue("jobs")
+        await policies.set_policy("brief", "", message_ttl_ms=1_000)
+        assert (await start_drain(site, dry_run=True)).impact.may_delete_data
+        with pytest.raises(QuorumqError, match=r"allow_data_loss is needed.*'jobs'"):
+            await start_drain(site)
+        await policies.delete_policy("brief")
+        await start_drain(site)
+        assert await site.drain("jobs") == values(range(3))
+
+        await policies.set_policy("brief", "", message_ttl_ms=1_000)
+        await send(source, "jobs", [3])
+        await site.until(lambda one: "message_ttl_ms here would delete" in str(one.problems))
+        await asyncio.sleep(10)
+        await site.client.mirrors.alter_mirror(NAME, allow_data_loss=True)
+        assert await site.drain("jobs") == values([3])
+
+    with_backlog(scenario, monkeypatch)
