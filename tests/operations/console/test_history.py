@@ -38,10 +38,12 @@ async def test_a_past_backlog_is_shown_after_a_restart(console, client, cluster)
             "Backlog 77"
         )
     await console.press("Now")
-    await expect(console.main.locator(".legend").first).to_contain_text("Backlog 0")
+    backlog = console.main.locator(".legend").filter(has_text="Backlog")
+    await expect(console.main.get_by_label("Message rates")).to_contain_text("Received 0/s")
+    await expect(backlog).to_contain_text("Backlog 0")
     await expect(console.main).not_to_contain_text("Collecting samples")
     async with console.page.expect_response("**/GetStatisticsHistory") as answered:
         await console.press("24 h")
     assert (await answered.value).ok
-    await expect(console.main.locator(".legend").first).to_contain_text("Backlog 0")
+    await expect(backlog).to_contain_text("Backlog 0")
     await console.photograph("day")

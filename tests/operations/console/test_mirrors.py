@@ -18,6 +18,7 @@ async def cluster():
 async def test_a_mirror_is_paused_resumed_and_promoted_after_its_source_is_lost(console, client):
     async with LocalCluster(1) as source, quorumq.connect(source.servers) as there:
         await there.admin.create_topic("orders")
+        await there.admin.create_subscription("orders", "packers", kind="queue")
         await there.send("orders", b"1")
         await client.mirrors.create_mirror("dr", f"quorumq://{source.servers}", pattern=PATTERN)
         await console.open("mirrors")
@@ -33,9 +34,12 @@ async def test_a_mirror_is_paused_resumed_and_promoted_after_its_source_is_lost(
         await expect(console.row("Topics", "orders")).to_contain_text("Read-only")
         await console.follow("orders")
         await console.shows("read-only until the mirror dr is promoted")
+        await console.open("subscriptions")
+        await expect(console.row("Subscriptions", "packers")).to_contain_text("Copy")
 
     await console.open("")
     await console.shows("Mirror dr has stopped")
+    await expect(console.main).not_to_contain_text("has no consumers")
     await console.open("mirrors")
     await expect(console.row("Mirrors", "dr")).to_contain_text("Stopped")
     await console.photograph("mirrors")
