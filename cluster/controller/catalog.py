@@ -70,9 +70,9 @@ class Catalog(Tables):
         """Whether the catalog holds nothing that clients have created."""
         return not self.partition_count
 
-    def heavy_groups(self) -> tuple[int, ...]:
-        """Returns the groups whose leaderships are balanced only among themselves."""
-        return ()
+    def heavy_groups(self) -> list[tuple[int, ...]]:
+        """Returns sets of groups that are balanced over leaders and workers only within each."""
+        return []
 
     def skip_forgotten_ids(self) -> None:
         """Skips the ids that lost entries may have issued, which clients and partitions know."""

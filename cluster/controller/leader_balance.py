@@ -130,10 +130,15 @@ class LeaderBalance:
             groups = known[first : first + _SLICE_GROUPS]
             led += led_groups(groups, leader_of=self._host.peers.leader_node, usable=usable)
             await asyncio.sleep(0)
-        heavy, moves_max = self._catalog.heavy_groups(), self._options.moves_max
-        moves = leader_moves([one for one in led if one.group_id in heavy], moves_max=moves_max)
-        others = [one for one in led if one.group_id not in heavy]
-        return moves + leader_moves(others, moves_max=moves_max - len(moves))
+        others = {one.group_id: one for one in led}
+        heavy = [
+            [others.pop(group_id) for group_id in group_ids if group_id in others]
+            for group_ids in self._catalog.heavy_groups()
+        ]
+        moves: list[tuple[int, int]] = []
+        for some in (*heavy, list(others.values())):
+            moves += leader_moves(some, moves_max=self._options.moves_max - len(moves))
+        return moves
 
     def _usable(self) -> list[int]:
         """Returns the nodes that may lead."""

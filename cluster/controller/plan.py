@@ -229,7 +229,9 @@ class Moves:
             if self._free_slots <= 0 or max(counts) - min(counts) < 2:
                 continue
             held = {load.node_id: self._desired_on(load.node_id) for load in loads}
-            for move in sibling_moves(held, may_move=may_move, moves_max=self._free_slots):
+            heavy = {group_id for some in catalog.heavy_groups() for group_id in some}
+            moves = sibling_moves(held, may_move=may_move, moves_max=self._free_slots, heavy=heavy)
+            for move in moves:
                 group = catalog.group(move.group_id)
                 assert group is not None, f"group {move.group_id} to be moved is not there"
                 self._move(group, move.from_node, move.to_node)

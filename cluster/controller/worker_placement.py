@@ -7,7 +7,7 @@ possible, since the partitions of one topic have similar traffic.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 
 from cluster.controller.model import CatalogGroup
 from cluster.controller.placement import Move, NodeLoad
@@ -56,11 +56,13 @@ def sibling_moves(
     *,
     may_move: Callable[[CatalogGroup], bool],
     moves_max: int,
+    heavy: Container[int] = (),
 ) -> list[Move]:
     """Returns up to `moves_max` moves that even out the replicas of one machine.
 
     `held` maps each worker to the groups that desire a replica on it. Each move reduces a
-    difference of at least two, so repeated calls converge.
+    difference of at least two, so repeated calls converge. The `heavy` groups move only to even
+    out their own topic.
     """
     shares = {worker: Counter(group.owner for group in groups) for worker, groups in held.items()}
     load = {worker: len(groups) for worker, groups in held.items()}
@@ -71,6 +73,14 @@ def sibling_moves(
         high = max((w for w in load if movable[w]), key=load.__getitem__, default=low)
         if load[high] - load[low] < 2:
             break
+        surplus = shares[high] - shares[low]
+        movable[high] = [
+            group
+            for group in movable[high]
+            if group.group_id not in heavy or surplus[group.owner] > 1
+        ]
+        if not movable[high]:
+            continue
         excess = [shares[high][group.owner] - shares[low][group.owner] for group in movable[high]]
         group = movable[high].pop(excess.index(max(excess)))
         for worker, change in ((high, -1), (low, 1)):

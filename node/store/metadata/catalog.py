@@ -35,7 +35,12 @@ from node.store.metadata.sweeps.tables import advance_sweep, wake_all
 from node.store.metadata.topics import apply as apply_topics
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import growth as apply_growth
-from node.store.metadata.topics.model import PRODUCER_ID_MARGIN, Topic, TopicCounters
+from node.store.metadata.topics.model import (
+    INTERNAL_TOPICS,
+    PRODUCER_ID_MARGIN,
+    Topic,
+    TopicCounters,
+)
 
 _FORGOTTEN_SUBSCRIPTIONS_MAX = 1 << 20
 _CREATIONS = t.CreateTopic, o.DeclareQueue
@@ -114,9 +119,11 @@ class TopicCatalog(MirrorTables, Catalog):
         rows = self.users, self.acls, self.quotas, self.exchanges, self.bindings, self.mirrors
         return super().is_unused and not any(rows)
 
-    def heavy_groups(self) -> tuple[int, ...]:
-        """A shared group's transfer disturbs many queues, and cannot offset one partition."""
-        return () if (pool := self.shared_groups()) is None else pool.group_ids
+    def heavy_groups(self) -> list[tuple[int, ...]]:
+        """The transfer of a shared group or a coordinator disturbs many clients, so it must not
+        offset a partition that has come or gone."""
+        topics = map(self.internal_topic, INTERNAL_TOPICS)
+        return [topic.group_ids for topic in topics if topic is not None]
 
     def skip_forgotten_ids(self) -> None:
         """A new producer or subscription would otherwise inherit the state of a forgotten one."""

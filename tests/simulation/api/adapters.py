@@ -9,11 +9,11 @@ from tests.simulation.loop import run_simulation
 ANYONE = RequestContext()
 
 
-def simulate(scenario, *, seed=1, nodes=3, prepare=lambda cluster: None):
+def simulate(scenario, *, seed=1, nodes=3, workers=1, prepare=lambda cluster: None):
     """Runs `scenario(cluster)` on a cluster, which `prepare(cluster)` may configure first."""
 
     async def main(random):
-        cluster = SimCluster(random, nodes=nodes)
+        cluster = SimCluster(random, nodes=nodes, workers=workers)
         prepare(cluster)
         await cluster.start()
         await scenario(cluster)

@@ -1,6 +1,7 @@
 """Checks groups while nodes lack a Kafka port, come, go, or are lost for good."""
 
 import asyncio
+from random import Random
 
 import pytest
 
@@ -182,3 +183,29 @@ def test_a_coordinator_without_a_replica_stops_when_it_is_cut_off(monkeypatch, p
             await member.stay(SESSION_S)
 
     simulate(scenario, nodes=4)
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize("workers", [1, 2])
+def test_topics_that_come_and_go_move_no_coordinator(workers):
+    def leaderships(cluster):
+        broker = cluster.brokers()[0]
+        group_ids = broker.catalog.internal_topic(GROUPS_TOPIC).group_ids
+        return list(map(broker.cluster.host.peers.leader_of, group_ids))
+
+    async def scenario(cluster):
+        api, random, names = api_of(cluster), Random(1), []
+        await api.groups.find_coordinators(["g"], ANYONE)
+        await asyncio.sleep(15)
+        before = leaderships(cluster)
+        for turn in range(4):
+            for number in range(12):
+                names.append(f"t{turn}-{number}")
+                await api.admin.create_topic(admin.CreateTopicRequest(name=names[-1]), ANYONE)
+            random.shuffle(names)
+            while len(names) > 6:
+                await api.admin.delete_topic(admin.DeleteTopicRequest(name=names.pop()), ANYONE)
+            await asyncio.sleep(11)
+        assert leaderships(cluster) == before
+
+    simulate(scenario, workers=workers)

@@ -52,7 +52,9 @@ def test_concurrent_streams_share_entries_and_leave_the_caches_alone():
 def test_groups_that_are_created_at_once_are_spread_and_keep_their_leaders(monkeypatch, nodes):
     def leaderships(cluster):
         broker = cluster.brokers()[0]
-        return list(map(broker.cluster.host.peers.leader_of, broker.catalog.heavy_groups()))
+        return list(
+            map(broker.cluster.host.peers.leader_of, broker.catalog.shared_groups().group_ids)
+        )
 
     async def scenario(cluster):
         catalog = cluster.brokers()[0].catalog
