@@ -1,4 +1,4 @@
-"""Sends heartbeats on an idle connection, and detects a client that has fallen silent."""
+"""Sends heartbeats, and detects a client that has fallen silent."""
 
 from __future__ import annotations
 
@@ -52,10 +52,10 @@ class HeartbeatTimer:
             return
         self._timer = asyncio.get_running_loop().call_later(self._interval_s / 2, self._tick)
         if self._sends:
-            if not output.has_written:
-                output.send(self._frame)
-                output.flush()
-            output.has_written = False
+            # Skipping a heartbeat after other output could leave a whole interval of silence, at
+            # which some clients close the connection.
+            output.send(self._frame)
+            output.flush()
         if not self._watches:
             return
         is_silent = intake.is_reading and intake.received_bytes == self._received_bytes

@@ -41,7 +41,6 @@ class Output:
         self, transport: asyncio.Transport, connection: BudgetedConnection, budget: MemoryBudget
     ) -> None:
         self.has_room = True
-        self.has_written = False  # The heartbeat timer resets this.
         self.sent_bytes = 0
         self._transport = transport
         self._connection = connection
@@ -124,7 +123,6 @@ class Output:
             parts, self._frames, self._size = [*self._frames, *parts], [], 0
         if self._phase is _ENDED or self._transport.is_closing():
             return
-        self.has_written = True
         self._transport.writelines(parts)
         size = sum(map(len, parts))
         self.sent_bytes += size
@@ -137,7 +135,6 @@ class Output:
         if self._phase is _ENDED or self._transport.is_closing():
             return
         if frames:
-            self.has_written = True
             self.sent_bytes += size
             self._transport.write(b"".join(frames))
         if self.is_paused or self._held_bytes:

@@ -146,6 +146,17 @@ def test_received_publishes_are_stored_however_the_connection_ends(ending):
     simulate(scenario, nodes=1)
 
 
+def test_the_node_is_never_silent_for_more_than_half_an_interval():
+    async def scenario(cluster):
+        client = await cluster.connect(heartbeat=8)
+        for expected in (1, 2, 3):
+            await client.channel()
+            await asyncio.sleep(4.01)
+            assert client.heartbeats == expected
+
+    simulate(scenario, nodes=1)
+
+
 def test_heartbeats_go_both_ways_but_not_while_the_node_does_not_read():
     async def scenario(cluster):
         silent, lively, paused = [await cluster.connect(heartbeat=2) for _ in range(3)]
