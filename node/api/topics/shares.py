@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from typing import NamedTuple
 
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.rules import CONSUME
@@ -32,6 +33,7 @@ __all__ = [
     "FetchSource",
     "Leased",
     "OffsetSettlement",
+    "SentRecords",
     "ShareApi",
     "ShareConsumer",
     "Sources",
@@ -41,6 +43,14 @@ _CATCH_UP_S = 1.0
 _TOPICS_PER_TURN = 100
 
 Sources = dict[int, FetchSource | RequestRefused]  # by partition
+
+
+class SentRecords(NamedTuple):
+    """Describes a response, which has the leased records of each source below its end offset."""
+
+    ends: Mapping[FetchSource, int]
+    records: int
+    size_bytes: int
 
 
 class ShareApi:
@@ -79,6 +89,7 @@ class ShareConsumer:
         self._fetcher = fetcher
         self._key = escape(group)
         self._member = group, member_id
+        self._record_bytes = 1  # the average of the last response
         self._sources: dict[tuple[str, int], FetchSource] = {}  # by subscription id and partition
         self.settle = fetcher.settle
         self.leader_of = fetcher.leader_of
@@ -134,12 +145,15 @@ class ShareConsumer:
         sources: Sequence[FetchSource],
         limits: FetchLimits,
         wait_s: float,
-        send: Callable[[Leased], Awaitable[int]],
+        send: Callable[[Leased], Awaitable[SentRecords]],
         context: RequestContext,
     ) -> None:
-        """Passes the leased records to `send`, which returns their size for the caller's quota.
+        """Passes the leased records to `send`, and releases those that it leaves out.
         Raises RequestRefused if the caller loses all access."""
         self._keep(sources)
+        # Every partition with a claim leases at least one record, which may have to be released.
+        fitting = max(1, limits.bytes_max // self._record_bytes)
+        limits = limits._replace(records_max=min(limits.records_max, fitting))
 
         def may_lease(source: FetchSource) -> bool:  # The right may have ended during the wait.
             if renaming_of(self._catalog, source.topic):
@@ -148,13 +162,16 @@ class ShareConsumer:
 
         async def serve() -> None:
             async with self._fetcher.fetch(sources, limits, wait_s, may_lease) as leased:
-                size = await send(leased)
+                sent = await send(leased)
+                await self._fetcher.return_unsent(leased, sent.ends)
+            if sent.records:
+                self._record_bytes = -(-sent.size_bytes // sent.records)
             for source, deliveries in leased.items():
                 polled = context.client.poll(source.topic.name, self._key)
                 for delivery in deliveries:
                     context.client.pulled(polled, delivery, source.subscription_id)
             if context.authorizer is not None:
-                self._admission.quotas.charge(context.principal, Traffic.CONSUME, size)
+                self._admission.quotas.charge(context.principal, Traffic.CONSUME, sent.size_bytes)
 
         with AS_REFUSALS, await self._admission.admit("ShareFetch", context) as ticket:
             for name in {source.topic.name: None for source in sources}:

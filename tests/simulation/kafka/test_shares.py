@@ -392,3 +392,22 @@ def test_an_older_cluster_refuses_sessions():
         await cluster.close()
 
     run_simulation(scenario, seed=1)
+
+
+@played()
+async def test_only_a_single_record_exceeds_the_bytes_of_a_fetch(scene):
+    await create_queue(scene.client, partitions=4)
+    batches = [[4_000], [4_000], [6_000, 6_000, *[1] * 50], [30_000], *[[1]] * 40]
+    producer = scene.cluster.connect(1)
+    for partition in range(4):
+        for sizes in batches:
+            await produce(producer, batch_of(*map(bytes, sizes)), partition=partition)
+    member, received = scene.member(), []
+    while found := await member.fetch(max_bytes=10_000):
+        rows = [row for topic in member.response.responses for row in topic.partitions]
+        assert sum(len(row.records) for row in rows) <= 10_000 or len(found) == 1
+        received += found
+    assert {one.delivery_count for one in received} == {1}
+    for partition in range(4):
+        offsets = [one.offset for one in received if one.partition == partition]
+        assert offsets == list(range(sum(map(len, batches))))

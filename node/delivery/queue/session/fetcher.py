@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeVar
@@ -86,6 +86,7 @@ class FetchSource:
     is_settling: bool = False
     excess: int = 0  # The last pull has received this many records more than it asked for.
     renewals_left: int = 0  # This is 0 unless the last pull has met a backlog.
+    was_left_out: bool = False  # None of its last leased records fitted into the response.
 
     @property
     def is_in_use(self) -> bool:
@@ -287,7 +288,20 @@ class QueueFetcher:
                     demand.pool.release_claim(source.partition, unused)
 
         await ask_all(list(claims), pull)
-        return leased
+        # Only the first partition of a response is sure to get a large record into it.
+        return dict(sorted(leased.items(), key=lambda item: not item[0].was_left_out))
+
+    async def return_unsent(self, leased: Leased, ends: Mapping[FetchSource, int]) -> None:
+        """Releases the records from each end offset on, and removes them from the deliveries."""
+        unsent = {}
+        for source, deliveries in leased.items():
+            cut = [run for delivery in deliveries for run in _cut(delivery, ends[source])]
+            deliveries[:] = [delivery for delivery in deliveries if delivery.ranges]
+            source.was_left_out = not deliveries
+            if cut:
+                unsent[source] = await in_turns(source.held.take(sorted(cut))) or []
+        if unsent:
+            await ask_all(list(unsent), lambda source: self._forward(source, unsent[source]))
 
     def _pull_request(
         self, source: FetchSource, records: int, ways: int, limits: FetchLimits
@@ -426,11 +440,27 @@ def _is_wanted(source: FetchSource, demands: dict[str, _QueueDemand]) -> bool:
     return demand is not None and demand.sources.get(source.partition) is source
 
 
+def _cut(delivery: wire.Delivery, end: int) -> list[OffsetSettlement]:
+    """Removes the leased offsets from `end` on, and returns them."""
+    cut = []
+    for place in reversed(range(len(delivery.ranges))):
+        leased = delivery.ranges[place]
+        if leased.last >= end:
+            cut.append(OffsetSettlement(max(leased.first, end), leased.last, Disposal.UNSENT))
+            if leased.first < end:
+                leased.last = end - 1
+            else:
+                del delivery.ranges[place]
+    return cut
+
+
 def _settle_request(source: FetchSource, taken: Taken) -> Steps[own.SettleRequest]:
     request = own.SettleRequest(subscription_id=source.subscription_id)
     for number, ((first, last, lease_id, _), disposal) in enumerate(taken, 1):
         count = last - first + 1
-        if disposal is Disposal.RELEASE:
+        if disposal is Disposal.UNSENT:
+            request.undelivered.append(len(request.returned) // 5)
+        if disposal in (Disposal.RELEASE, Disposal.UNSENT):
             request.returned.extend((lease_id, first, count, 0, 0))
         elif disposal is Disposal.REJECT:
             request.given_up.add(lease_id=lease_id, first=first, count=count, reason=_REJECTED)

@@ -23,6 +23,7 @@ class Disposal(Enum):
     RELEASE = auto()
     REJECT = auto()
     RENEW = auto()
+    UNSENT = auto()  # They did not fit into its response, so their delivery does not count.
 
 
 class OffsetSettlement(NamedTuple):

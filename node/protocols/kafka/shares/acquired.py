@@ -14,8 +14,12 @@ from node.base.work.steps import Steps
 from node.protocols.kafka.batches.batch_encoder import encode_steps
 from node.v1 import wire_pb2 as wire
 
+ROW_BYTES = 50  # of a partition and its topic in a response, without records
+_RUN_BYTES = 19
 _DELIVERY_COUNT_MAX = 2**15 - 1
 _BATCH_US, _BYTES_PER_US = 40, 100
+
+_Range = tuple[int, int, int, int]  # a run, and the number of its delivery
 
 
 class AcquiredRecords(NamedTuple):
@@ -24,14 +28,51 @@ class AcquiredRecords(NamedTuple):
     batches: bytes
     runs: list[tuple[int, int, int]]
 
+    @property
+    def size_bytes(self) -> int:
+        """Returns at least what they add to a response."""
+        return ROW_BYTES + len(self.batches) + _RUN_BYTES * len(self.runs) if self.runs else 0
 
-def acquired_records(deliveries: Sequence[wire.Delivery]) -> Steps[AcquiredRecords]:
-    """Clients need ascending offsets, but leases come in any order and may interleave."""
+    @property
+    def records(self) -> int:
+        return sum(last - first + 1 for first, last, _ in self.runs)
+
+    @property
+    def end(self) -> int:
+        return self.runs[-1][1] + 1 if self.runs else 0
+
+
+def acquired_records(
+    deliveries: Sequence[wire.Delivery], bytes_max: int, *, records_min: int
+) -> Steps[AcquiredRecords]:
+    """Returns the lowest records that fit. Only encoding shows their size, so leases may be larger.
+
+    Clients need ascending offsets, but leases come in any order and may interleave.
+    """
     ranges = sorted(
         (leased.first, leased.last, min(leased.delivery_count, _DELIVERY_COUNT_MAX), number)
         for number, delivery in enumerate(deliveries)
         for leased in delivery.ranges
     )
+    acquired = yield from _encoded(deliveries, ranges)
+    records = acquired.records * bytes_max // max(1, acquired.size_bytes)
+    while acquired.size_bytes > bytes_max and acquired.records > records_min:
+        acquired = yield from _encoded(deliveries, _lowest(ranges, max(records, records_min)))
+        records //= 2
+    return acquired
+
+
+def _lowest(ranges: list[_Range], records: int) -> list[_Range]:
+    kept = []
+    for first, last, delivery_count, number in ranges:
+        if records <= 0:
+            break
+        kept.append((first, min(last, first + records - 1), delivery_count, number))
+        records -= last - first + 1
+    return kept
+
+
+def _encoded(deliveries: Sequence[wire.Delivery], ranges: list[_Range]) -> Steps[AcquiredRecords]:
     batches = []
     for piece in _pieces(deliveries, ranges):
         for batch in encode_steps(piece):
@@ -40,9 +81,7 @@ def acquired_records(deliveries: Sequence[wire.Delivery]) -> Steps[AcquiredRecor
     return AcquiredRecords(b"".join(batches), [one[:3] for one in ranges])
 
 
-def _pieces(
-    deliveries: Sequence[wire.Delivery], ranges: list[tuple[int, int, int, int]]
-) -> Iterator[wire.Delivery]:
+def _pieces(deliveries: Sequence[wire.Delivery], ranges: list[_Range]) -> Iterator[wire.Delivery]:
     """Yields deliveries that have only leased records. A stored batch may have others too."""
     cutters: dict[int, BatchCutter] = {}
     for number, group in groupby(ranges, key=itemgetter(3)):

@@ -14,7 +14,7 @@ from typing import Any
 from uuid import UUID
 
 from node.api.auth.quotas import Traffic
-from node.api.topics.shares import FetchLimits, FetchSource, Leased
+from node.api.topics.shares import FetchLimits, FetchSource, Leased, SentRecords
 from node.base.rpc.errors import RequestRefused
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.kafka.call import KafkaCall
@@ -28,7 +28,7 @@ from node.protocols.kafka.messages.shares import (
 from node.protocols.kafka.names import topic_name, topic_uuid
 from node.protocols.kafka.routes import KafkaModule, KafkaRoute
 from node.protocols.kafka.shares.acknowledgements import settlements_of
-from node.protocols.kafka.shares.acquired import AcquiredRecords, acquired_records
+from node.protocols.kafka.shares.acquired import ROW_BYTES, AcquiredRecords, acquired_records
 from node.protocols.kafka.shares.sessions import (
     CLOSING_EPOCH,
     OPENING_EPOCH,
@@ -112,6 +112,9 @@ class KafkaShares(KafkaModule):
                 await asyncio.sleep(min(wait_s, 1))
             return ShareFetchResponse(error_code=code, error_message=message)
         if wants_records:
+            # librdkafka accepts a response that exceeds the limit by only 512 bytes.
+            listed = sum(bool(one.batches) or epoch == OPENING_EPOCH for one in partitions.values())
+            limits = limits._replace(bytes_max=limits.bytes_max - ROW_BYTES * listed)
             await self._lease(call, session, [partitions[one] for one in wanted], limits, wait_s)
         await self._finish(call, request, partitions)
         rows = await call.rows(
@@ -223,10 +226,17 @@ class KafkaShares(KafkaModule):
                 served[one.source] = one
             await call.pace()
 
-        async def send(leased: Leased) -> int:
+        async def send(leased: Leased) -> SentRecords:
+            records = size = 0
             for source, deliveries in leased.items():
-                served[source].acquired = await self._api.work.run(acquired_records(deliveries))
-            return sum(len(served[source].acquired.batches) for source in leased)
+                # The first record is sent whatever its size, so that the member advances.
+                steps = acquired_records(
+                    deliveries, limits.bytes_max - size, records_min=0 if records else 1
+                )
+                served[source].acquired = acquired = await self._api.work.run(steps)
+                records += acquired.records
+                size += acquired.size_bytes
+            return SentRecords({one: served[one].acquired.end for one in leased}, records, size)
 
         refusal = None
         try:
