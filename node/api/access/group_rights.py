@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
+from node.delivery.kafka_groups.epoch_member import EpochMember
 from node.delivery.kafka_groups.hosted import HostedGroup
 from node.delivery.kafka_groups.model import GroupJoin, MemberClaim
 
@@ -20,9 +21,37 @@ def topic_rights(action: Action, group: HostedGroup, topics: Iterable[str]) -> I
 
 
 def is_granted(action: Action, group: HostedGroup, context: RequestContext) -> bool:
-    """Returns whether the caller is unrestricted, or has an ACL entry on the group itself."""
+    """Returns whether the caller is unrestricted, or has an ACL entry on the group itself. An
+    administrator of the cluster may be a member of any group, but not read its denied topics."""
     authorizer = context.authorizer
-    return authorizer is None or authorizer.allows_group(context.principal, action, group.key)
+    if authorizer is None or authorizer.allows_group(context.principal, action, group.key):
+        return True
+    is_administrator = action is Action.CONSUME and context.has(Permission(Action.ADMIN))
+    return is_administrator and not context.is_denied_group(action, group.key)
+
+
+def is_denied_by_topic(group: HostedGroup, named: Iterable[str], context: RequestContext) -> bool:
+    """Returns whether a deny entry on one of these topics or of the group's explains a refusal."""
+    if context.is_denied_group(Action.CONSUME, group.key):
+        return False
+    rights = topic_rights(Action.CONSUME, group, (*named, *group.guarded_topics()))
+    return any(map(context.is_denied, rights))
+
+
+def member_principal(context: RequestContext) -> str:
+    """Returns what a member of a consumer group or a share group records of its caller."""
+    return " ".join((context.principal.name, *context.principal.groups))
+
+
+def may_stay(group: HostedGroup, member_id: str, context: RequestContext) -> bool:
+    """Returns whether the caller's own member has lost only its topics, and not the group. It then
+    gives up their partitions, and gets them again with the right."""
+    member = group.machine.members.get(member_id)
+    if not isinstance(member, EpochMember) or member.profile.principal != member_principal(context):
+        return False
+    if context.is_denied_group(Action.CONSUME, group.key):
+        return False
+    return not any(context.has(Permission(Action.CONSUME, name)) for name in member.topics)
 
 
 def may_use(

@@ -15,6 +15,8 @@ from typing import TypeVar
 
 from node.api.access.admission import Admission
 from node.api.access.group_rights import (
+    is_denied_by_topic,
+    may_stay,
     may_use,
     topic_rights,
 )
@@ -76,8 +78,13 @@ class GroupCalls:
                 await self._coordinator.catch_up()
             await term.load(key)
             with term.open(key, name) as group:
-                if action is not None:
-                    self._require(operation, context, may_use(action, group, context, claims))
+                if action is not None and not may_use(action, group, context, claims):
+                    is_beat = operation.endswith("GroupHeartbeat")
+                    if is_beat or commits:
+                        stays = may_stay(group, claims[0].member_id, context)
+                        self._require_member(operation, context, group, (), stays)
+                    else:
+                        self._require(operation, context, False)
                 yield term, group
 
     def _may_commit(
@@ -118,6 +125,23 @@ class GroupCalls:
             text = f"{context.principal.name} lacks a right on the consumer group or on its topics"
             self._admission.record_denial(operation, context, refused := denied(text))
             raise refused
+
+    def _require_member(
+        self,
+        operation: str,
+        context: RequestContext,
+        group: HostedGroup,
+        named: Iterable[str],
+        is_allowed: bool,
+    ) -> None:
+        """Blames a topic if that is the cause, because librdkafka gives up at a denied group."""
+        try:
+            self._require(operation, context, is_allowed)
+        except RequestRefused:
+            if not is_denied_by_topic(group, named, context):
+                raise
+            text = "a deny entry applies to a topic of the member or of its group"
+            raise GroupRefused(GroupError.TOPIC_AUTHORIZATION_FAILED, text) from None
 
     def _denied_partitions(
         self,

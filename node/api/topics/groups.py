@@ -19,7 +19,9 @@ from node.api.access.group_rights import (
     is_granted,
     may_delete,
     may_join,
+    may_stay,
     may_use,
+    member_principal,
     topic_rights,
 )
 from node.api.auth.permissions import Action
@@ -171,11 +173,11 @@ class GroupApi(GroupCalls):
         async with self._open(operation, name, context, action, claims) as (term, group):
 
             def require_join(topics: tuple[str, ...]) -> None:
-                self._require(
-                    operation, context, may_join(group, _join_of(request, topics), context)
-                )
+                is_allowed = may_join(group, _join_of(request, topics), context)
+                self._require_member(operation, context, group, topics, is_allowed)
 
-            if is_join:
+            # A member may repeat its topics. Other ones are checked when they are resolved.
+            if is_join and not (request.epoch and may_stay(group, request.member_id, context)):
                 require_join(request.names or ())
             rules = HeartbeatRules(
                 machine=machine,
@@ -191,7 +193,7 @@ class GroupApi(GroupCalls):
                 if is_share
                 else (given.consumer_session_timeout_ms, given.consumer_heartbeat_interval_ms)
             )
-            rights = " ".join((principal.name, *principal.groups))
+            rights = member_principal(context)
             request = replace(request, principal=rights, session_timeout_ms=timeout_ms)
             answer = await self._heartbeats.beat(term, group, request, rules)
             return answer, min(

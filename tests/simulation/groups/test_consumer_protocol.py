@@ -226,6 +226,10 @@ async def test_a_member_gets_only_the_topics_that_it_may_consume(setup):
     assert await topics() == [TOPIC, "shop/other"]
     await setup.revoke("alice", f"consume {TOPIC}")
     assert await topics() == ["shop/other"]
+    await setup.revoke("alice", "consume shop/other")
+    assert await topics() == []
+    await setup.grant("alice", f"consume {TOPIC}")
+    assert await topics() == [TOPIC]
 
 
 @pytest.mark.longer

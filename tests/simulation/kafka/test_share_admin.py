@@ -312,3 +312,25 @@ def test_each_request_needs_its_right(run):
             assert operation in audit
 
     run(scenario)
+
+
+@pytest.mark.parametrize("right", ["admin cluster", "consume default/*"])
+def test_a_denied_topic_is_no_error_of_the_group(run, right):
+    async def scenario(cluster, setup):
+        await setup.topic(TOPIC)
+        await setup.user("ada", right, f"deny read {TOPIC}")
+        client, _ = await plain(cluster, "ada", setup.tokens["ada"].secret)
+        ada = ShareAdmin(cluster, client=client)
+        assert await ada.beat() == "TOPIC_AUTHORIZATION_FAILED"
+        await setup.revoke("ada", f"deny read {TOPIC}")
+        assert await ada.beat() == [0]
+        await setup.grant("ada", f"deny read {TOPIC}")
+        assert await ada.beat() == []
+        await setup.revoke("ada", f"deny read {TOPIC}", right)
+        assert await ada.beat() == []
+        await setup.grant("ada", right)
+        assert await ada.beat() == [0]
+        await setup.grant("ada", f"deny read {TOPIC}", f"deny consume consumer-group:{GROUP}")
+        assert await ada.beat() == "GROUP_AUTHORIZATION_FAILED"
+
+    run(scenario)
