@@ -9,8 +9,6 @@ from node.partition.accounts.balance import Balance
 from quorumq.v1.admin_pb2 import SubscriptionPartition
 from quorumq.v1.queues_pb2 import MessageAccount, QueueInfo, RemovalCause
 
-# A newer record of the same key, or a copy in another queue, takes the place of such a record.
-HARMLESS_CAUSES = (Cause.COMPACTION, Cause.REDRIVE)
 _SUMS = ("received", "acknowledged", "waiting", "in_flight", "replayed", "filtered", "unaccounted")
 
 

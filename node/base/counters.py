@@ -149,6 +149,12 @@ class NodeCounters:
         "Records that were to be tried again, whose lease expired or whose consumer was lost."
     )
     dead_letters: int = _counter("Records that subscriptions gave up, where their leader is here.")
+    dead_lettered_records: int = _counter(
+        "Records of queues led or held here that a destination has stored as dead letters."
+    )
+    removed_records: int = _counter(
+        "Records that left subscriptions led or held here unacknowledged, and were not kept."
+    )
     plain_dead_letters: int = _counter(
         "Dead letters that queues led here stored in a topic or discarded, without an exchange."
     )

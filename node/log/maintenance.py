@@ -148,7 +148,7 @@ class LeaderMaintenance:
             return
         machine = local.store.machine
         is_served = local.group.is_leader and not self._catalog.is_passive(local.topic)
-        if is_served and (len(machine.queues) or machine.positions.count):
+        if is_served and (len(machine.queues) or machine.positions.count or machine.first_offset):
             self._propose(local, local.store.due_machine_version(features.ACCOUNTS))
 
     def time_to_work_ms(self, local: LocalReplica) -> float:

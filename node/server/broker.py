@@ -112,6 +112,7 @@ class Broker:
             self.replicas, catalog, damaged=self._repair, interval_ms=options.retention_interval_ms
         )
         self.router.instances.rests.append(self.maintenance.time_to_work_ms)
+        self.router.instances.led_watchers.append(self.maintenance.upgrade_instance)
         self.router.instances.led_watchers.append(self._corrector.check)
         SharedKeepers(cluster, catalog, self.replicas, self.router.instances, self._tasks)
         Moves(cluster, catalog, self.replicas, self._tasks)

@@ -11,11 +11,11 @@ from itertools import islice
 from cluster.api import Cluster
 from cluster.interfaces import CorruptRow
 from node.api.admin.group_sample import add_group_members
-from node.base.accounts import HARMLESS_CAUSES
 from node.base.background.timing import wait_at_most
 from node.base.rpc.call import Deadline
 from node.base.work.runners import WorkPace
 from node.delivery.dead_letters.pending import PendingLetters
+from node.partition.accounts.account import HARMLESS_CAUSES
 from node.partition.accounts.balance import Balance, balance_of
 from node.partition.machine import PartitionMachine
 from node.partition.queues.queue import Queue

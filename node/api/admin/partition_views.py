@@ -13,6 +13,7 @@ from cluster.api import Cluster, Group
 from node.base.records.batches import cut
 from node.base.records.ingest import BYTES_LIMIT
 from node.base.rpc.errors import RequestRefused
+from node.log.queue_opening import accounts_version
 from node.log.read.held_back import await_transactions, removal_blocked
 from node.log.read.offsets import out_of_range
 from node.log.redis_streams.index import shown_id
@@ -145,6 +146,7 @@ class PartitionViews:
         """`before` holds only the offset for this partition."""
         store, end = local.store, request.before[0].offset
         await local.group.read_index()  # A new leader may not have applied all records yet.
+        await self._router.ensure_machine_version(local, accounts_version(self._router.catalog))
         if not await await_transactions(store, lambda: store.machine.stable_offset < end):
             raise removal_blocked(store.machine)
         trim = Trim(store.stamp(), end, is_purge=True)

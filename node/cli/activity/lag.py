@@ -6,8 +6,10 @@ from typing import Any
 
 import click
 
+from node.cli.activity.accounts import show_accounts
 from node.cli.activity.transactions import show_blocking
 from node.cli.completion import complete_subscription, complete_topic
+from node.cli.framework.output import as_dict
 from node.cli.framework.session import current_output, run
 from node.cli.resources.subscriptions import PARTITION_COLUMNS, partition_dict
 from quorumq import Client
@@ -34,9 +36,10 @@ def command(topic: str, subscription: str) -> None:
     records and excludes leased ones. `oldest` is the age of the oldest unsettled record.
 
     `trimmed`, `expired` and `exhausted` count the unsettled records that retention, a TTL and the
-    attempt limit have removed from a queue, including those that became dead letters.
+    attempt limit have removed from a queue, including those that became dead letters. Further
+    tables show what became of all received records, and each cause that has removed some.
 
-    Records in or behind an open transaction are not in the backlog. A second table shows them, from
+    Records in or behind an open transaction are not in the backlog. The last table shows them, from
     the last stable offset of their partition on.
     """
 
@@ -52,6 +55,7 @@ def command(topic: str, subscription: str) -> None:
         output.items([partition_dict(row) for row in described[0].partitions], PARTITION_COLUMNS)
     else:
         output.items([summed(one) for one in described], _TOPIC_COLUMNS)
+    show_accounts(output, {one.subscription.name: one.account for one in described})
     # All subscriptions of a topic wait for the same transactions.
     show_blocking(output, described[0].partitions if described else ())
 
@@ -70,4 +74,5 @@ def summed(described: pb.DescribeSubscriptionResponse) -> dict[str, Any]:
         if known
         else None,
         "partitions_unknown": len(described.partitions) - len(known),
+        "account": as_dict(described.account) if described.HasField("account") else None,
     }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from node.cli.activity.accounts import cause_name
 from node.cli.framework.output import enum_name, shown, shown_bytes, shown_name, shown_time
 from node.cli.framework.quantities import shown_duration
 from quorumq.v1 import admin_pb2 as pb
@@ -89,7 +90,10 @@ def _origin(origin: pb.RecordOrigin) -> str:
 
 def _subscription(trace: pb.RecordTrace, subscription: pb.SubscriptionTrace) -> Iterator[str]:
     kind = enum_name(pb.SubscriptionKind.DESCRIPTOR, subscription.kind).lower()
-    state = _STATES.get(subscription.deliveries[-1].state, "not known")
+    last = subscription.deliveries[-1]
+    state = _STATES.get(last.state, "not known")
+    if last.HasField("removal_cause") and last.state != pb.TRACE_STATE_DEAD_LETTERED:
+        state = f"removed ({cause_name(last.removal_cause)})"
     redrives = len(subscription.deliveries) - 1
     after = f", after {redrives} redrive{'s' * (redrives > 1)}" if redrives else ""
     yield f"  {shown_name(subscription.name)} ({kind}): {state}{after}"

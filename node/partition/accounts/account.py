@@ -39,6 +39,9 @@ class Cause(IntEnum):
     REDRIVE = 11
 
 
+# A newer record of the same key, or a copy in another queue, takes the place of such a record.
+HARMLESS_CAUSES = (Cause.COMPACTION, Cause.REDRIVE)
+
 # Maps a cause, and whether the records became dead letters, to their number and the latest time.
 Totals = Mapping[tuple[Cause, bool], tuple[int, int]]
 

@@ -46,7 +46,7 @@ class QueueRemoval:
             return
         kept = self._records - skipped_records
         account.replayed += max(0, remaining_records(self._machine, self.queue) - kept)
-        account.history = account.history.without(self.queue.cursor, _NO_END)
+        _forget_from(self._machine, account, self.queue.cursor, len(self.queue.cancelled))
         self._count(cause, skipped_records, None)
 
     def count_consumed(self) -> None:
@@ -154,11 +154,19 @@ def count_stream_move(
     account.counted_below = position
     if position < before:
         account.replayed += machine.count_records(position, before)
-        account.history = account.history.without(machine.live_offset(position), _NO_END)
+        _forget_from(machine, account, max(position, machine.first_offset))
     elif records := machine.count_records(before, position):
         machine.queues.context.count_removed(subscription_id, account, cause, records, now_ms)
         skipped = [(before, position)]
         account.history = account.history.added(skipped, position, cause, False, now_ms)
+
+
+def _forget_from(machine: Partition, account: Account, position: int, cancelled: int = 0) -> None:
+    """Forgets the removals from a new position on. If some of those records do not return, the
+    history is no longer complete."""
+    account.history = account.history.without(position, _NO_END)
+    if machine.count_records(position) - cancelled < machine.stable_offset - position:
+        account.history = account.history._replace(complete_from=machine.stable_offset)
 
 
 def _count_commits(machine: Partition, subscription_id: str, position: int) -> Account:

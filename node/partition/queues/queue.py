@@ -22,7 +22,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from cluster import features
-from node.partition.accounts.account import Account, Cause, with_total
+from node.partition.accounts.account import HARMLESS_CAUSES, Account, Cause, with_total
 from node.partition.cleanup.compacted import CompactedOffsets, skip_gaps
 from node.partition.cleanup.holes import Hole, Holes
 from node.partition.commands import (
@@ -108,6 +108,10 @@ class QueueContext:
     ) -> None:
         """Counts records that leave a queue or a stream of the partition unacknowledged."""
         account.totals = with_total(account.totals, cause, is_dead_letter, records, at_ms)
+        if is_dead_letter:
+            self.counts.dead_lettered_records += records
+        elif cause not in HARMLESS_CAUSES:
+            self.counts.removed_records += records
 
 
 class Queue:

@@ -9,7 +9,7 @@ from node.partition.queues.queue import Queue
 from node.partition.queues.retry_rows import RetryRows
 from node.partition.queues.rows import DeadLetters, History, Lease, Waiting
 from node.partition.queues.suspects import after_loss
-from node.partition.queues.turn import QueueTurn
+from node.partition.queues.turn import CLIENT_EXPIRED, FINAL_REASONS, QueueTurn
 
 
 class Requeuer:
@@ -100,14 +100,21 @@ class Requeuer:
     ) -> None:
         """Turns records into dead letters. `Queue.is_backpressured` bounds their number."""
         letters, now_ms = self._queue.dead_letters, self._now_ms
+        if self._machine_version < features.ACCOUNTS:
+            cause = Cause.UNSPECIFIED
+        elif cause is Cause.REJECTION and reason == CLIENT_EXPIRED:
+            cause = Cause.TTL
+        elif cause is Cause.REJECTION and reason in FINAL_REASONS:
+            cause, is_kept = FINAL_REASONS[reason]
+            self._queue.settled.add(row.base_offset, bits)
+            self._queue.count_removed(cause, row.base_offset, bits, now_ms, is_dead_letter=is_kept)
+            return
         if retries_dead_letters(letters.records, self._machine_version):
             self.requeue(row, bits, now_ms + DEAD_LETTER_RETRY_MS, reason if has_failed else None)
             return
         self._queue.context.counts.dead_letters += bits.bit_count()
         history = self._with_failure(row.history, reason) if has_failed else row.history
         number = letters.next_number
-        if self._machine_version < features.ACCOUNTS:
-            cause = Cause.UNSPECIFIED
         letters.add(
             DeadLetters(row.base_offset, bits, history, number, now_ms, reason, headers, cause)
         )

@@ -242,6 +242,8 @@ class QueueCounts:
     released_records: int = 0
     failed_records: int = 0
     dead_letters: int = 0
+    dead_lettered_records: int = 0
+    removed_records: int = 0
     expired_leases: int = 0
     lost_sessions: int = 0
     retention_dropped_records: int = 0

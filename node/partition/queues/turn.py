@@ -5,11 +5,24 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import IntEnum
 
+from node.partition.accounts.account import Cause
+
 # As a `lease_ms` in QueueTurn.extended, from machine version 7 on: the records expire in that turn.
 # An older machine lets them expire a millisecond later.
 EXPIRE_NOW = 1
 LEASE_EXPIRED = "the lease expired"  # the reason of such a failed attempt
 DUE = "due"  # the `evicted_reason` of a holding queue, which passes its records on
+CLIENT_EXPIRED = (
+    "Message Expired"  # the reason with which a JMS client's expired record is given up
+)
+# Protocol adapters reject records with these reasons if they need no dead letter from the queue.
+DISCARDED_EXPIRED = "%expired"
+STORED_BY_ADAPTER = "%dead-lettered"
+# The cause of each, and whether the record counts as dead-lettered.
+FINAL_REASONS = {
+    DISCARDED_EXPIRED: (Cause.TTL, False),
+    STORED_BY_ADAPTER: (Cause.REJECTION, True),
+}
 RECLAIM_PREFIX = "%reclaimed-"
 
 

@@ -7,6 +7,7 @@ Above PLACES_MAX a node reports none, because reading them would take too much C
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -15,6 +16,7 @@ from prometheus_client.core import Metric
 from cluster.interfaces import CorruptRow
 from node.base.work.runners import PacedItems
 from node.delivery.kafka_groups.records import local_readers
+from node.partition.accounts.account import Cause
 from node.server.observability.families import gauge
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.objects.group_records import group_members
@@ -24,6 +26,7 @@ from node.store.metadata.read_only import id_in
 from node.store.metadata.topics.model import GROUPS_TOPIC, SubscriptionKind, Topic
 from node.store.replica.local import LocalReplica
 from node.store.replica.progress import consumers_of, progress_of
+from quorumq.v1.queues_pb2 import MessageAccount
 
 SUBSCRIPTIONS_SHOWN_MAX = 200
 PLACES_MAX = 10_000  # pairs of a subscription and a partition
@@ -46,6 +49,16 @@ _SUMS = {
         "Records that have reached the attempt limit, in partitions led by this node."
     ),
 }
+# Named as in MessageAccount of queues.proto.
+_ACCOUNT_SUMS = {
+    "received": "Records that the subscription has received, in partitions led by this node.",
+    "acknowledged": "Records that were acknowledged or committed, in partitions led by this node.",
+    "unaccounted": "Records by which the subscription's counts do not balance. It should be 0.",
+}
+_FIGURES = _SUMS | {f"{name}_records": meaning for name, meaning in _ACCOUNT_SUMS.items()}
+_REMOVED = "Records that left unacknowledged and were not kept, in partitions led by this node."
+_DEAD_LETTERED = "Records that were stored as dead letters, from partitions led by this node."
+_LAST_REMOVAL = "When a partition led by this node last removed a record for this cause."
 _CONSUMERS = (
     "Consumers of the subscription, in the partition led by this node that has most of them; those"
     " of a stream have a partition each. The node that stores a Kafka group reports its members."
@@ -58,6 +71,13 @@ _GROUPS_PER_TURN = 50
 Names = tuple[str, str]  # of the topic and the subscription
 
 
+class _CauseReading(NamedTuple):
+    cause: str
+    is_dead_letter: bool
+    records: int
+    last_at_ms: int
+
+
 class SubscriptionReading(NamedTuple):
     """Describes a subscription in one partition. `oldest_ms` is None if all is settled."""
 
@@ -67,6 +87,7 @@ class SubscriptionReading(NamedTuple):
     oldest_ms: int | None
     is_polled: bool
     consumers: int | None
+    causes: tuple[_CauseReading, ...]
 
 
 def read_subscriptions(
@@ -83,17 +104,28 @@ def read_subscriptions(
         if not count and local.partition == 0:
             count = len(group_members(catalog, topic, row)) or count
         has_unsettled = progress.backlog_records or progress.oldest_unsettled_ms
+        figures = [getattr(progress, name) for name in _SUMS]
+        figures += [getattr(progress.account, name) for name in _ACCOUNT_SUMS]
         readings.append(
             SubscriptionReading(
                 row.number,
                 row.name,
-                tuple(getattr(progress, name) for name in _SUMS),
+                tuple(figures),
                 progress.oldest_unsettled_ms if has_unsettled else None,
                 local.is_polled(row.subscription_id),
                 count,
+                _read_causes(progress.account),
             )
         )
     return readings
+
+
+def _read_causes(account: MessageAccount) -> tuple[_CauseReading, ...]:
+    return tuple(
+        _CauseReading(Cause(one.cause).name.lower(), is_dead_letter, one.messages, one.last_at_ms)
+        for is_dead_letter, counts in ((False, account.removals), (True, account.dead_letters))
+        for one in counts
+    )
 
 
 class SubscriptionSums:
@@ -106,6 +138,9 @@ class SubscriptionSums:
         self._oldest_s: dict[Names, float] = {}
         self._delay_s: dict[Names, float] = {}
         self._polled: dict[Names, int] = {}
+        self._removed = Counter[tuple[str, str, str]]()  # by the names and the cause
+        self._dead_lettered = Counter[tuple[str, str, str]]()
+        self._last_removal_s: dict[tuple[str, str, str], float] = {}
         self._places = 0
 
     def add(self, local: LocalReplica) -> int:
@@ -144,7 +179,7 @@ class SubscriptionSums:
                 delay_ms = settings_with_policies(self._catalog, row).delay_ms if is_queue else None
                 if delay_ms is not None:
                     self._delay_s[names] = delay_ms / 1000
-            known = self._sums.setdefault(names, [0] * len(_SUMS))
+            known = self._sums.setdefault(names, [0] * len(_FIGURES))
             for i, figure in enumerate(one.figures):
                 known[i] += figure
             oldest_ms = 0 if one.oldest_ms is None else one.oldest_ms + age_ms
@@ -153,6 +188,17 @@ class SubscriptionSums:
                 self._polled[names] = 1
             if one.consumers is not None:
                 self._consumers[names] = max(self._consumers.get(names, 0), one.consumers)
+            for reading in one.causes:
+                self._add_cause(names, reading)
+
+    def _add_cause(self, names: Names, reading: _CauseReading) -> None:
+        key = (*names, reading.cause)
+        if reading.is_dead_letter:
+            self._dead_lettered[key] += reading.records
+        else:
+            self._removed[key] += reading.records
+            at_s = reading.last_at_ms / 1000
+            self._last_removal_s[key] = max(self._last_removal_s.get(key, 0), at_s)
 
     def families(self) -> Iterator[Metric]:
         if self._places > PLACES_MAX:
@@ -160,13 +206,24 @@ class SubscriptionSums:
             yield from SubscriptionSums(self._catalog).families()
             return
         labels = ["topic", "subscription"]
-        for i, (name, meaning) in enumerate(_SUMS.items()):
+        for i, (name, meaning) in enumerate(_FIGURES.items()):
             sums = {names: known[i] for names, known in self._sums.items()}
             yield gauge(f"subscription_{name}", meaning, sums, *labels)
         yield gauge("subscription_oldest_unsettled_seconds", _OLDEST, self._oldest_s, *labels)
         yield gauge("subscription_delay_seconds", _DELAY, self._delay_s, *labels)
         yield gauge("subscription_polled", _POLLED, self._polled, *labels)
         yield gauge("subscription_consumers", _CONSUMERS, self._consumers, *labels)
+        labels.append("cause")
+        yield gauge("subscription_removed_records", _REMOVED, self._removed, *labels)
+        yield gauge(
+            "subscription_dead_lettered_records", _DEAD_LETTERED, self._dead_lettered, *labels
+        )
+        yield gauge(
+            "subscription_last_removal_timestamp_seconds",
+            _LAST_REMOVAL,
+            self._last_removal_s,
+            *labels,
+        )
 
 
 def _consumers(local: LocalReplica, subscription_id: str) -> int | None:

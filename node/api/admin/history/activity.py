@@ -14,6 +14,7 @@ from quorumq.v1 import admin_pb2 as pb
 _COUNTERS = (
     *("produce_records", "produce_bytes", "delivered_records", "acknowledged_records"),
     *("read_records", "failed_records", "dead_letters"),
+    *("dead_lettered_records", "removed_records"),
 )
 _HISTOGRAMS = ("produce_latency", "delivery_latency", "loop_delay")
 _QUANTILES = {"p50_ms": 0.5, "p99_ms": 0.99}

@@ -6,6 +6,13 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from node.api.admin.trace.causes import (
+    alternatives,
+    deleter_of,
+    explain_removal,
+    is_covered,
+    outcome,
+)
 from node.api.admin.trace.transactions import prepared_waits, transaction_waits
 from node.api.admin.trace.waits import Subject, queue_waits
 from node.base.records.batches import records_of
@@ -23,6 +30,7 @@ from node.delivery.queue.coverage import is_excluded, precedes_start
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.redis_groups import views as named
 from node.log.redis_streams.index import shown_id
+from node.partition.accounts.account import Account
 from node.partition.queues.lease_deadlines import deadline_of
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import DeadLetters, History, Lease, Prepared, Row, Waiting, within
@@ -113,20 +121,14 @@ class Inspection:
         row = store.find(offset) if store.machine.live_offset(offset) == offset else None
         if row is None:
             response.presence = pb.RECORD_PRESENCE_DELETED
-            causes = "retention or an operator"
-            if store.machine.redrives.is_used:
-                causes = "retention, an operator or a redrive"
-            if store.machine.compacted.bits(offset, 1):
-                has_aborts = store.machine.transactions.removals
-                causes = (
-                    "compaction or the abort of its transaction" if has_aborts else "compaction"
-                )
+            causes = deleter_of(store.machine, offset)
             response.notes.append(
                 f"The record was deleted by {causes}. The partition now begins at offset"
                 f" {store.machine.first_offset}."
             )
             topic = self._catalog.topic(self._local.topic)
-            if topic is not None and settings_of(topic).retention_consumed:
+            is_consumed = topic is not None and settings_of(topic).retention_consumed
+            if is_consumed and store.machine.accounts.deletions.find(offset) is None:
                 response.notes.append(_CONSUMED)
             return None
         place = offset - row.base_offset
@@ -139,7 +141,9 @@ class Inspection:
             _add_content(response, record)
         else:
             response.presence = pb.RECORD_PRESENCE_DELETED
-            response.notes.append("The dead letter was redriven or purged.")
+            is_known = store.machine.accounts.deletions.find(offset) is not None
+            causes = deleter_of(store.machine, offset) if is_known else "a redrive or a purge"
+            response.notes.append(f"The dead letter was deleted by {causes}.")
         if append is not None and append.producer is not None:
             producer = response.producer
             producer.producer_id = append.producer.producer_id
@@ -193,9 +197,8 @@ class Inspection:
         # A trim while the event loop ran makes the record look settled.
         if stored is None or self._local.store.machine.live_offset(self._offset) != self._offset:
             delivery.state = pb.TRACE_STATE_DELETED
-            inspected.may_be_given_up = (
-                queue is not None and queue.dead_letters.given_up_records > 0
-            )
+            account = self._local.store.machine.account_of(known_id)
+            self._explain_end(inspected, account, queue, may_be_filtered=True)
         elif stored.addressee not in ("", known_id):
             delivery.state = pb.TRACE_STATE_NOT_ADDRESSED
         elif row.kind is SubscriptionKind.STREAM:
@@ -204,7 +207,8 @@ class Inspection:
             delivery.notes.append("The subscription has not started in this partition yet.")
         elif self._offset in queue.cancelled:
             delivery.state = pb.TRACE_STATE_SETTLED
-            delivery.notes.append("It was cancelled before it was ever delivered.")
+            if explain_removal(delivery, queue.account) is None:
+                delivery.notes.append("It was cancelled before it was ever delivered.")
         elif queue.settled.holds_all(self._offset, 1):
             self._inspect_settled(inspected, row, queue, stored)
         elif self._local.store.machine.mqtt.holds(queue, self._offset):
@@ -238,6 +242,7 @@ class Inspection:
             delivery.holder.session_id = member_id
         if delivery.position > self._offset:
             delivery.state = pb.TRACE_STATE_PASSED
+            explain_removal(delivery, machine.account_of(subscription_id))
             return
         delivery.state = pb.TRACE_STATE_WAITING
         if self._offset >= machine.stable_offset:
@@ -275,28 +280,41 @@ class Inspection:
             delivery.state = pb.TRACE_STATE_FILTERED_OUT
             return
         delivery.state = pb.TRACE_STATE_SETTLED
-        inspected.may_be_given_up, inspected.was_moved = (
-            queue.dead_letters.given_up_records > 0,
-            queue.seeks > 0,
-        )
-        causes = ["acknowledged", "cancelled", *_removals(settings.rules, stored.record)]
-        if queue.seeks:
-            causes.append("skipped by a seek or purge")
+        inspected.was_moved = queue.seeks > 0
+        if self._explain_end(inspected, queue.account, queue, may_be_filtered=was_altered):
+            return
+        causes = ["acknowledged", *_possible_removals(queue, settings.rules, stored.record)]
         may_precede = is_restored or stored.row.entry_index < queue.number
         if may_precede and not _starts_earliest(row):
             causes.append("stored before the subscription's start")
         if was_altered:
             causes.append("excluded by the filter" if excluded else "excluded by an earlier filter")
-        has_exchange = settings.rules and settings.rules.dead_letter_exchange is not None
-        if inspected.may_be_given_up and has_exchange:
-            causes.append("given up and passed to the dead-letter exchange")
-        elif inspected.may_be_given_up and (was_altered or not settings.dead_letter_topic):
-            how = "under earlier settings" if settings.dead_letter_topic else "and dropped"
-            causes.append(f"given up {how}")
-        delivery.notes.append(
-            f"It was {', '.join(causes[:-1])} or {causes[-1]}. The broker does not keep which, nor"
-            " when, nor the attempts of a settled record."
-        )
+        doubt = " The broker no longer knows which." if len(causes) > 1 else ""
+        delivery.notes.append(f"It was {alternatives(causes)}.{doubt}")
+
+    def _explain_end(
+        self,
+        inspected: own.Inspected,
+        account: Account | None,
+        queue: Queue | None,
+        *,
+        may_be_filtered: bool,
+    ) -> bool:
+        """Adds how the subscription has finished with the record. Returns False if that is unknown."""
+        delivery, machine = inspected.delivery, self._local.store.machine
+        run = explain_removal(delivery, account)
+        is_known = run is not None or is_covered(account, self._offset)
+        if queue is not None and queue.dead_letters.given_up_records:
+            is_letter = run is not None and run.is_dead_letter
+            inspected.may_be_given_up = is_letter or not is_known or queue.seeks > 0
+        if account is not None and is_known and run is None:
+            ends = ["acknowledged"]
+            if may_be_filtered and account.filtered:
+                ends.append("excluded by a filter")
+            if delivery.state == pb.TRACE_STATE_DELETED and machine.transactions.removals:
+                ends.append("aborted with its transaction")
+            delivery.notes.append(f"It was {alternatives(ends)}.")
+        return is_known
 
     async def _inspect_unsettled(
         self, delivery: pb.DeliveryTrace, subscription: Subscription, queue: Queue, stored: _Stored
@@ -372,9 +390,17 @@ async def _find_row(queue: Queue, offset: int) -> tuple[int, Row]:
     return 0, Waiting(offset, 1, History(), 0)
 
 
-def _removals(rules: QueueRules | None, record: records_pb2.Record) -> list[str]:
-    """Returns the ways in which a TTL or a length limit may have removed a record."""
-    removals = []
+def _possible_removals(
+    queue: Queue, rules: QueueRules | None, record: records_pb2.Record
+) -> list[str]:
+    """Returns the ways in which the queue may have lost a record that its account has forgotten."""
+    if queue.account is not None and not queue.account.began_late:
+        return [outcome(*key) for key in sorted(queue.account.totals or ())]
+    removals = ["cancelled", "purged"]
+    if queue.seeks:
+        removals.append("skipped by a seek")
+    if queue.dead_letters.given_up_records:
+        removals.append("given up")
     verb = "dropped" if rules is None or rules.dead_letter_exchange is None else "dead-lettered"
     if record.expires_at_ms or record.ttl_ms or (rules and rules.message_ttl_ms is not None):
         removals.append(f"{verb} on expiry")

@@ -187,6 +187,9 @@ class Tracer:
             delivery.notes.append("The dead letter was purged or redriven; no copy was found.")
         elif letter.HasField("details"):
             return None
+        elif delivery.HasField("removal_cause") and not inspected.was_moved:
+            delivery.state = pb.TRACE_STATE_DEAD_LETTERED
+            delivery.notes.append("The dead letter was not found, and may have been deleted since.")
         elif doubts and delivery.state == pb.TRACE_STATE_SETTLED:
             delivery.state = pb.TRACE_STATE_UNSPECIFIED
             delivery.notes[:] = ["It is settled or dead-lettered."]

@@ -45,7 +45,8 @@ export function clusterCharts(plot, nodeId = 0) {
       "Failures",
       {
         "Failed attempts": per("failed_records"),
-        "Dead letters": per("dead_letters"),
+        "Dead letters": per("dead_lettered_records"),
+        "Removed records": per("removed_records"),
         "Failed requests": per("errors"),
       },
       rate,

@@ -4,6 +4,8 @@ import { count, enumLabel, NONE, size } from "../lib/format.js";
 import { DISK_FREE_SHARE_MIN, isMqttSession, isWorkerDown, MQTT_MAPPING } from "../lib/problems.js";
 import { badge, bar } from "./page.js";
 
+const RECENT_REMOVAL_MS = 24 * 3_600_000;
+
 /** @param {Api.NodeInfo} node
  * @param {import("../lib/statistics.js").Sample} [sample] */
 export function nodeStatus(node, sample) {
@@ -52,6 +54,13 @@ export function topicStatus(topic) {
 /** @param {Api.SubscriptionStatistics | undefined} it */
 export function subscriptionStatus(it) {
   if (!it) return NONE;
+  if (!it.removed_records) return activityStatus(it);
+  const tone = Date.now() - it.last_removed_at_ms < RECENT_REMOVAL_MS ? "warning" : "neutral";
+  return [activityStatus(it), " ", badge(tone, `${count(it.removed_records)} removed`)];
+}
+
+/** @param {Api.SubscriptionStatistics} it */
+function activityStatus(it) {
   if (it.is_unknown) return badge("neutral", "Not reported");
   if (it.is_partial) return badge("neutral", "Partly reported");
   if (it.is_read_only) return badge("neutral", "Copy");

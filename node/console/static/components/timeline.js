@@ -12,6 +12,7 @@ import { readable } from "../lib/names.js";
 import { positionText } from "../lib/records.js";
 import { href, subscriptionHref, traceHref, transactionHref } from "../lib/router.js";
 import { html } from "../lib/ui.js";
+import { causeLabel } from "./account.js";
 import { icon } from "./icon.js";
 import { badge, card, code, link } from "./page.js";
 
@@ -50,10 +51,19 @@ const STATES = {
   TRACE_STATE_PREPARED: ["info", "Settled in an open transaction", ""],
 };
 
+/** @param {Api.DeliveryTrace | undefined} delivery
+ * @returns {[Tone, string, string]} */
+function stateOf(delivery) {
+  const { state = "TRACE_STATE_UNSPECIFIED", removal_cause: cause } = delivery ?? {};
+  if (cause && state !== "TRACE_STATE_DEAD_LETTERED") {
+    return ["warning", `Removed: ${causeLabel(cause)}`, ""];
+  }
+  return STATES[state] ?? STATES.TRACE_STATE_UNSPECIFIED;
+}
+
 /** @param {Api.SubscriptionTrace} subscription */
 export function stateBadge({ deliveries }) {
-  const [tone, label] =
-    STATES[deliveries.at(-1)?.state ?? "TRACE_STATE_UNSPECIFIED"] ?? STATES.TRACE_STATE_UNSPECIFIED;
+  const [tone, label] = stateOf(deliveries.at(-1));
   return badge(tone, label);
 }
 
@@ -150,7 +160,7 @@ function* stepsOf(trace, name, delivery, isCopy) {
     };
   }
   if (endsAsLetter) return;
-  const [tone, title, meaning] = STATES[state] ?? STATES.TRACE_STATE_UNSPECIFIED;
+  const [tone, title, meaning] = stateOf(delivery);
   const waits = delivery.waits.map(
     ({ message, behind_offset: behind, transaction_id: id }) =>
       html`<p>${readable(message)} ${behind !== undefined && link(traceHref(topic, { partition, offset: behind }), "Trace that record")}${id && link(transactionHref(id), "View transaction")}</p>`,

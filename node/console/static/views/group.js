@@ -115,6 +115,7 @@ function partitions({ group, members, topics }) {
         numeric("Partition", (it) => it.partition),
         known(isShared ? "Waiting" : "Lag", (it) => it.backlog_records),
         known(isShared ? "Start" : "Position", (it) => it.ack_floor),
+        known("Removed", (it) => it.account?.removed ?? 0),
         known("End", (it) => it.next_offset),
         numeric(oldest, (it) => it.oldest_unsettled_ms || undefined, duration),
         holder,

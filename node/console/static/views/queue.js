@@ -5,6 +5,7 @@ import { publishRecord } from "../actions/publish.js";
 import { deleteQueue, purgeQueue, QUEUE_FIELDS } from "../actions/queues.js";
 import { seekSubscription } from "../actions/seek.js";
 import { editSubscription, SUBSCRIPTION_FIELDS } from "../actions/subscriptions.js";
+import { accountCard } from "../components/account.js";
 import { effectiveSettings } from "../components/effective-settings.js";
 import { countOrUnknown, figure } from "../components/figures.js";
 import {
@@ -200,6 +201,7 @@ function counts(queue, more) {
       { label: "Consumers", value: countOrUnknown(queue.consumers) },
       ...more,
     ]),
+    accountCard(queue.account),
   ];
 }
 

@@ -76,6 +76,8 @@ function withMember(sum, member) {
     leased_records: sum.leased_records + member.leased_records,
     delayed_records: sum.delayed_records + member.delayed_records,
     failing_records: sum.failing_records + member.failing_records,
+    removed_records: sum.removed_records + member.removed_records,
+    last_removed_at_ms: Math.max(sum.last_removed_at_ms, member.last_removed_at_ms),
     polled_partitions: sum.polled_partitions + member.polled_partitions,
     consumers: Math.max(sum.consumers, member.consumers),
     oldest_unsettled_ms: Math.max(sum.oldest_unsettled_ms, member.oldest_unsettled_ms),

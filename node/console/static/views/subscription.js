@@ -6,6 +6,7 @@ import {
   QUEUE,
   SUBSCRIPTION_FIELDS,
 } from "../actions/subscriptions.js";
+import { accountCard } from "../components/account.js";
 import { chart } from "../components/chart.js";
 import { effectiveSettings } from "../components/effective-settings.js";
 import { countOrUnknown, figure } from "../components/figures.js";
@@ -106,11 +107,19 @@ export function Subscription({ topic, name, tab: wanted }) {
           loaded(samples, (all) => [
             subscriptionProblemList(all, subscription),
             counts(figures, subscription),
+            html`<${Account} topic=${topic} name=${name} />`,
             subscriptionCharts(all, subscription),
           ]),
       ];
     })}
   <//>`;
+}
+
+/** @param {{topic: string, name: string}} props */
+function Account({ topic, name }) {
+  /** @param {AbortSignal} signal */
+  const load = (signal) => admin("DescribeSubscription", { topic, name }, signal);
+  return accountCard(useQuery([topic, name], load, SLOW_MS).data?.account);
 }
 
 /** Returns the content of any tab but the summary.

@@ -35,6 +35,7 @@ from node.messaging.queues.transient.spill import SpillAccount, SpillPage, Spill
 from node.messaging.queues.transient.targeted import TargetedConsumers
 from node.partition.accounts.account import Cause, Totals, with_total
 from node.partition.accounts.balance import Balance
+from node.partition.queues.turn import FINAL_REASONS
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.records_pb2 import Record
 
@@ -186,6 +187,10 @@ class InMemoryQueue:
         if count:
             now_ms = self._host.wall_ms()
             self._totals = with_total(self._totals, cause, is_dead_letter, count, now_ms)
+            if is_dead_letter:
+                self._host.counters.dead_lettered_records += count
+            else:
+                self._host.counters.removed_records += count
 
     def reserve(self, data: bytes, *, is_alone: bool) -> Reservation | RequestRefused:
         """Makes room for a message of an open transaction, or returns why there is none.
@@ -416,6 +421,10 @@ class InMemoryQueue:
                 self._targeted.settled(message)
             if disposition is Disposition.ACKNOWLEDGE:
                 self._acknowledged += 1
+                self._forget(message)
+            elif disposition is Disposition.REJECT and reason in FINAL_REASONS:
+                cause, is_kept = FINAL_REASONS[reason]
+                self._count_removed(cause, 1, is_dead_letter=is_kept)
                 self._forget(message)
             elif disposition is Disposition.REJECT:
                 self._drop(message, pb.DEATH_REASON_REJECTED)

@@ -1,0 +1,81 @@
+"""Explains why a record has left its partition or a subscription, as far as the accounts know."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+from cluster import features
+from node.partition.accounts.account import Account, Cause, RemovedRun
+from node.partition.partition import Partition
+from quorumq.v1 import admin_pb2 as pb
+
+_DELETERS = {
+    Cause.LENGTH_LIMIT: "the MAXLEN of a Redis command",
+    Cause.PURGE: "a purge",
+    Cause.CANCELLATION: "a Redis client",
+    Cause.DAMAGE: "a salvage, which could not read it,",
+    Cause.REDRIVE: "a redrive",
+}
+_CIRCUMSTANCES = {
+    Cause.UNSPECIFIED: "after it was given up",
+    Cause.TTL: "on expiry of its TTL",
+    Cause.LENGTH_LIMIT: "at the length limit",
+    Cause.DELIVERY_LIMIT: "at the delivery limit",
+    Cause.REJECTION: "after a consumer rejected it",
+    Cause.RETENTION: "by retention",
+    Cause.PURGE: "by a purge",
+    Cause.SEEK: "by a seek",
+    Cause.CANCELLATION: "by a cancellation",
+    Cause.DAMAGE: "because of damage to a disk",
+    Cause.COMPACTION: "by compaction",
+    Cause.REDRIVE: "by a redrive",
+}
+
+
+def deleter_of(machine: Partition, offset: int) -> str:
+    """Returns the words that follow "The record was deleted by"."""
+    deletions = machine.accounts.deletions
+    if (run := deletions.find(offset)) is not None:
+        return f"{_DELETERS[run.cause]} {_when(run)}"
+    is_known = machine.machine_version >= features.ACCOUNTS and offset >= deletions.complete_from
+    causes = ["retention"]
+    if machine.compacted.bits(offset, 1):
+        causes = ["compaction"]
+        if machine.transactions.removals:
+            causes.append("the abort of its transaction")
+    elif not is_known:
+        causes += ["a purge", "a redrive"] if machine.redrives.is_used else ["a purge"]
+    if not is_known and machine.entries.writers:
+        causes.append("a Redis client")
+    return alternatives(causes)
+
+
+def explain_removal(delivery: pb.DeliveryTrace, account: Account | None) -> RemovedRun | None:
+    """Adds the cause for which the subscription has lost the record, if that is remembered."""
+    run = None if account is None else account.history.find(delivery.offset)
+    if run is not None:
+        delivery.MergeFrom(pb.DeliveryTrace(removal_cause=f"REMOVAL_CAUSE_{run.cause.name}"))
+        delivery.notes.append(f"It was {outcome(run.cause, run.is_dead_letter)}, {_when(run)}.")
+    return run
+
+
+def is_covered(account: Account | None, offset: int) -> bool:
+    """Returns whether the account would remember a removal of the record."""
+    return account is not None and offset >= account.history.complete_from
+
+
+def outcome(cause: Cause, is_dead_letter: bool) -> str:
+    verb = "dead-lettered" if is_dead_letter else "dropped"
+    return f"{'taken' if cause is Cause.REDRIVE else verb} {_CIRCUMSTANCES[cause]}"
+
+
+def alternatives(words: list[str]) -> str:
+    return words[0] if len(words) == 1 else f"{', '.join(words[:-1])} or {words[-1]}"
+
+
+def _when(run: RemovedRun) -> str:
+    first, last = (
+        f"{datetime.fromtimestamp(at_ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+        for at_ms in (run.first_at_ms, run.last_at_ms)
+    )
+    return f"at {last}" if first == last else f"between {first} and {last}"

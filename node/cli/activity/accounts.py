@@ -1,0 +1,63 @@
+"""Prints what has become of the messages of queues and subscriptions."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from node.cli.framework.output import Output, enum_name, shown, shown_name, shown_time
+from quorumq.v1.queues_pb2 import MessageAccount, RemovalCause
+
+_TERMS = (
+    ("received", "received"),
+    ("= acknowledged", "acknowledged"),
+    ("+ waiting", "waiting"),
+    ("+ in flight", "in_flight"),
+    ("+ dead-lettered", "dead_lettered"),
+    ("+ removed", "removed"),
+)
+_RARE_TERMS = (
+    ("+ UNACCOUNTED", "unaccounted"),
+    ("(replayed)", "replayed"),
+    ("(filtered out)", "filtered"),
+)
+_CAUSE_COLUMNS = tuple((name, name) for name in ("cause", "outcome", "messages", "last"))
+
+
+def cause_name(cause: int) -> str:
+    name = enum_name(RemovalCause.DESCRIPTOR, cause)
+    return name if name == "TTL" else name.lower().replace("_", " ")
+
+
+def show_accounts(output: Output, accounts: Mapping[str, MessageAccount]) -> None:
+    """Prints tables for the accounts of the named subscriptions. JSON has them in its items."""
+    counted = {name: account for name, account in accounts.items() if account.since_ms}
+    if output.form != "table" or not counted:
+        return
+    names = (("subscription", "subscription"),) if len(accounts) > 1 else ()
+    rare = [term for term in _RARE_TERMS if any(getattr(one, term[1]) for one in counted.values())]
+    terms = [*_TERMS, *rare]
+    balances = [
+        {"subscription": name, "since": shown_time(account.since_ms)}
+        | {key: getattr(account, key) for _, key in terms}
+        for name, account in counted.items()
+    ]
+    output.items(balances, (*names, *terms, ("since", "since")))
+    causes = [
+        {
+            "subscription": name,
+            "cause": cause_name(count.cause),
+            "outcome": outcome,
+            "messages": count.messages,
+            "last": shown_time(count.last_at_ms),
+        }
+        for name, one in counted.items()
+        for outcome, counts in (("removed", one.removals), ("dead-lettered", one.dead_letters))
+        for count in counts
+    ]
+    if causes:
+        output.items(causes, (*names, *_CAUSE_COLUMNS))
+    if late := [name for name, account in counted.items() if account.began_late]:
+        print(
+            f"The counts of {shown_name(shown(late))} began at an upgrade or a salvage, and omit"
+            " the messages that had left by then."
+        )

@@ -1,0 +1,81 @@
+// Shows what has become of the messages of a queue or a subscription.
+
+import { count, enumLabel, plural, relative, timestamp } from "../lib/format.js";
+import { html } from "../lib/ui.js";
+import { badge, card } from "./page.js";
+import { notice } from "./states.js";
+import { numeric, table } from "./table.js";
+
+/** The label and meaning of each cause.
+ * @type {Record<Api.RemovalCause, [string, string]>} */
+const CAUSES = {
+  REMOVAL_CAUSE_UNSPECIFIED: ["Given up", "They were given up before the counting began."],
+  REMOVAL_CAUSE_TTL: ["TTL", "Their time to live passed."],
+  REMOVAL_CAUSE_LENGTH_LIMIT: ["Length limit", "Newer messages displaced them."],
+  REMOVAL_CAUSE_DELIVERY_LIMIT: ["Delivery limit", "They used up their attempts."],
+  REMOVAL_CAUSE_REJECTION: ["Rejection", "A consumer rejected them."],
+  REMOVAL_CAUSE_RETENTION: ["Retention", "The topic deleted them before they were processed."],
+  REMOVAL_CAUSE_PURGE: ["Purge", "The queue or its topic was purged."],
+  REMOVAL_CAUSE_SEEK: ["Seek", "The subscription was moved past them."],
+  REMOVAL_CAUSE_CANCELLATION: ["Cancellation", "A client cancelled or deleted them."],
+  REMOVAL_CAUSE_DAMAGE: ["Damage", "They could not be read from a damaged disk."],
+  REMOVAL_CAUSE_COMPACTION: ["Compaction", "Newer records of their keys replaced them."],
+  REMOVAL_CAUSE_REDRIVE: ["Redrive", "They were dead letters, and went back to their queue."],
+};
+
+/** @param {Api.RemovalCause} cause */
+export const causeLabel = (cause) => CAUSES[cause]?.[0] ?? enumLabel(String(cause));
+
+/** @param {Api.MessageAccount | undefined} account */
+export function accountCard(account) {
+  if (!account) return undefined;
+  const terms = [
+    `${count(account.acknowledged)} acknowledged`,
+    `${count(account.waiting)} waiting`,
+    `${count(account.in_flight)} in flight`,
+    `${count(account.dead_lettered)} dead-lettered`,
+    `${count(account.removed)} removed`,
+  ];
+  const notes = [
+    `Counted since ${timestamp(account.since_ms)}.`,
+    account.began_late &&
+      "That was an upgrade or a salvage, so messages that left earlier are not included.",
+    account.replayed && `Seeks have replayed ${plural(account.replayed, "message")}.`,
+    account.filtered && `It has filtered out ${plural(account.filtered, "other record")}.`,
+  ];
+  return card("Where the messages went", [
+    account.unaccounted !== 0 &&
+      notice("critical", `The counts are off by ${account.unaccounted}. Please report this defect.`),
+    html`<div class="body">
+      <p><strong>${count(account.received)} received</strong> = ${terms.join(" + ")}</p>
+      <p class="muted">${notes.filter(Boolean).join(" ")}</p>
+    </div>`,
+    account.removed + account.dead_lettered > 0 && causeTable(account),
+  ]);
+}
+
+/** @param {Api.MessageAccount} account */
+function causeTable({ removals, dead_letters }) {
+  return table({
+    label: "Causes",
+    prefix: "cause-",
+    rows: [
+      ...removals.map((it) => ({ ...it, isKept: false })),
+      ...dead_letters.map((it) => ({ ...it, isKept: true })),
+    ],
+    id: (it) => `${it.cause} ${it.isKept}`,
+    columns: [
+      { label: "Cause", cell: (it) => causeLabel(it.cause) },
+      numeric("Messages", (it) => it.messages),
+      {
+        label: "Outcome",
+        cell: (it) => (it.isKept ? badge("info", "Dead-lettered") : badge("warning", "Removed")),
+      },
+      {
+        label: "Last",
+        cell: ({ last_at_ms: at }) => html`<time title=${timestamp(at)}>${relative(at)}</time>`,
+      },
+      { label: "Meaning", kind: "wide", cell: (it) => CAUSES[it.cause]?.[1] },
+    ],
+  });
+}
