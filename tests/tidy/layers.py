@@ -68,7 +68,7 @@ RESTRICTED = {
         *_each(
             "node",
             "store.storage store.tiering base.background base.counters base.records base.work "
-            "partition v1",
+            "base.accounts partition v1",
         ),
         *("quorumq.v1", *_CLUSTER_API),
     ),

@@ -27,8 +27,11 @@ from node.delivery.push.source import (
 from node.delivery.selectors import check_selector
 from node.messaging.queues.handle import QueueHandle
 from node.messaging.queues.replicated.queue import ReplicatedQueue
+from node.partition.queues.turn import DISCARDED_EXPIRED, STORED_BY_ADAPTER
 
 __all__ = [
+    "DISCARDED_EXPIRED",
+    "STORED_BY_ADAPTER",
     "UNREADABLE_REASONS",
     "ConsumerConflict",
     "ConsumingApi",

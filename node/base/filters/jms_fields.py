@@ -47,13 +47,14 @@ from node.base.records.ingest import (
     RESERVED_PREFIX,
 )
 from node.base.records.wire_fields import fields_of
+from node.partition.queues.turn import CLIENT_EXPIRED
 from node.v1.jms_record_pb2 import JmsRecordDetails
 from quorumq.v1 import records_pb2 as pb
 from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED, DeathHistory
 
 DEFAULT_PRIORITY = 4
 FAILURE_CAUSE = "dlqDeliveryFailureCause"
-EXPIRED_CAUSE = "Message Expired"
+EXPIRED_CAUSE = CLIENT_EXPIRED
 # The broker appends headers of its own. Further properties are stored in the protocol data.
 _PROPERTY_HEADERS_MAX = HEADERS_MAX - 100
 _CACHED_DETAILS_BYTES_MAX = 512

@@ -8,6 +8,7 @@ from typing import Any, Literal
 
 import click
 
+from node.cli.activity.accounts import show_accounts
 from node.cli.activity.connections import show_consumers_of
 from node.cli.completion import complete_exchange, complete_queue
 from node.cli.framework import failures
@@ -238,7 +239,7 @@ def list_queues(
 @click.argument("name", shell_complete=complete_queue)
 @namespace_option
 def describe(name: str, namespace: str) -> None:
-    """Show a queue's settings, its counts, its consumers, and the topic that stores it.
+    """Show a queue's settings, its counts, its consumers, and where its messages went.
 
     Without --namespace, NAME may be NAMESPACE/NAME unless the default namespace has such a queue.
     """
@@ -249,6 +250,7 @@ def describe(name: str, namespace: str) -> None:
         namespace=namespace,
     )
     _show(queue, effective)
+    show_accounts(current_output(), {name: queue.account})
     show_consumers_of(namespace=namespace, queue=name)
 
 
@@ -301,6 +303,7 @@ def _suggesting_force() -> Iterator[None]:
 def _show(queue: pb.QueueInfo, effective: EffectiveSettings) -> None:
     output, shown = current_output(), as_dict(queue)
     if output.form == "table":
+        shown.pop("account", None)
         shown |= _notable(shown.pop("config", None) or {})
         for name in ("member_queues", "policy_name", "operator_policy_name"):
             if not shown[name]:

@@ -8,6 +8,7 @@ from typing import Any, Literal
 
 import click
 
+from node.cli.activity.accounts import show_accounts
 from node.cli.activity.transactions import show_blocking
 from node.cli.completion import complete_subscription, complete_topic
 from node.cli.framework import failures
@@ -177,6 +178,7 @@ def describe(topic: str, subscription: str) -> None:
     output.one(_subscription_dict(described.subscription))
     effective.print_table()
     output.items([partition_dict(row) for row in described.partitions], PARTITION_COLUMNS)
+    show_accounts(output, {subscription: described.account})
     show_blocking(output, described.partitions)
 
 

@@ -300,7 +300,7 @@ class Inspection:
         *,
         may_be_filtered: bool,
     ) -> bool:
-        """Adds how the subscription has finished with the record. Returns False if that is unknown."""
+        """Adds how the record has left the subscription. Returns False if that is unknown."""
         delivery, machine = inspected.delivery, self._local.store.machine
         run = explain_removal(delivery, account)
         is_known = run is not None or is_covered(account, self._offset)

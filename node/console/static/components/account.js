@@ -2,7 +2,7 @@
 
 import { count, enumLabel, plural, relative, timestamp } from "../lib/format.js";
 import { html } from "../lib/ui.js";
-import { badge, card } from "./page.js";
+import { badge, card, facts } from "./page.js";
 import { notice } from "./states.js";
 import { numeric, table } from "./table.js";
 
@@ -37,7 +37,7 @@ export function accountCard(account) {
     `${count(account.removed)} removed`,
   ];
   const notes = [
-    `Counted since ${timestamp(account.since_ms)}.`,
+    `${timestamp(account.since_ms)}.`,
     account.began_late &&
       "That was an upgrade or a salvage, so messages that left earlier are not included.",
     account.replayed && `Seeks have replayed ${plural(account.replayed, "message")}.`,
@@ -46,10 +46,10 @@ export function accountCard(account) {
   return card("Where the messages went", [
     account.unaccounted !== 0 &&
       notice("critical", `The counts are off by ${account.unaccounted}. Please report this defect.`),
-    html`<div class="body">
-      <p><strong>${count(account.received)} received</strong> = ${terms.join(" + ")}</p>
-      <p class="muted">${notes.filter(Boolean).join(" ")}</p>
-    </div>`,
+    facts({
+      Received: html`<strong>${count(account.received)}</strong> = ${terms.join(" + ")}`,
+      "Counted since": notes.filter(Boolean).join(" "),
+    }),
     account.removed + account.dead_lettered > 0 && causeTable(account),
   ]);
 }

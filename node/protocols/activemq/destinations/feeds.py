@@ -6,7 +6,12 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple, Protocol
 
-from node.api.queues.consuming import Disposition, SettlingSource, SourcedMessage
+from node.api.queues.consuming import (
+    DISCARDED_EXPIRED,
+    Disposition,
+    SettlingSource,
+    SourcedMessage,
+)
 from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.destination import Destination
 from node.protocols.activemq.destinations.message import Message
@@ -87,7 +92,7 @@ class Feed:
         # Messages whose ids begin with this are left out.
         self._own_prefix = f"{parts.connection_id}:" if is_no_local else ""
         self._consumption: Attachment | None = None
-        self._skipped: list[Any] = []
+        self._skipped: list[tuple[Any, bool]] = []  # receipts, and whether they have expired
 
     @property
     def drops_rejected(self) -> bool:
@@ -114,7 +119,7 @@ class Feed:
             )
         is_own = self._own_prefix and message.message_id.startswith(self._own_prefix)
         if is_own or (self.checks_expiry and 0 < message.expires_at_ms <= self._wall_ms()):
-            self._skip(receipt)
+            self._skip(receipt, has_expired=not is_own)
             return
         self.held += not self.is_auto_ack
         kept = record if not self.origin.topic and self.drops_rejected else None
@@ -125,12 +130,15 @@ class Feed:
         self._consumption = None
         self._sink.feed_ended(self, why)
 
-    def _skip(self, receipt: Any) -> None:
+    def _skip(self, receipt: Any, *, has_expired: bool) -> None:
         if not self.is_auto_ack:
             if not self._skipped:  # The source must not be called back before this returns.
-                asyncio.get_running_loop().call_soon(self._acknowledge_skipped)
-            self._skipped.append(receipt)
+                asyncio.get_running_loop().call_soon(self._settle_skipped)
+            self._skipped.append((receipt, has_expired))
 
-    def _acknowledge_skipped(self) -> None:
+    def _settle_skipped(self) -> None:
         skipped, self._skipped = self._skipped, []
-        self.source.settle(skipped, Disposition.ACKNOWLEDGE)
+        if own := [receipt for receipt, has_expired in skipped if not has_expired]:
+            self.source.settle(own, Disposition.ACKNOWLEDGE)
+        if expired := [receipt for receipt, has_expired in skipped if has_expired]:
+            self.source.settle(expired, Disposition.REJECT, reason=DISCARDED_EXPIRED)

@@ -7,7 +7,12 @@ from collections.abc import Awaitable
 from functools import partial
 
 from node.api.exchanges.publishing import PATIENCE_S
-from node.api.queues.consuming import Disposition, SettlingSource
+from node.api.queues.consuming import (
+    DISCARDED_EXPIRED,
+    STORED_BY_ADAPTER,
+    Disposition,
+    SettlingSource,
+)
 from node.api.queues.ledger import (
     Tagged,
     by_consumer,
@@ -64,8 +69,12 @@ class Settlements:
         for feed, deliveries in by_feed.items():
             feed.held -= len(deliveries)
             current = self.touch(feed.source)
-            if disposition is Disposition.REJECT and feed.drops_rejected:
-                work = self._copy_and_acknowledge(feed, deliveries, cause, current)
+            if (
+                disposition is Disposition.REJECT
+                and cause != DISCARDED_EXPIRED
+                and feed.drops_rejected
+            ):
+                work = self._copy_and_settle(feed, deliveries, cause, current)
                 current.add(self._parts.start(work, "dead letters"))
                 continue
             # A lost lease has the effect of a release, which therefore cannot fail.
@@ -115,7 +124,7 @@ class Settlements:
         except RequestRefused as refused:
             current.note_refusal(refused)
 
-    async def _copy_and_acknowledge(
+    async def _copy_and_settle(
         self, feed: Feed, deliveries: list[Delivered], cause: str, current: _Unflushed
     ) -> None:
         """A failure between the two steps leaves the messages in both queues."""
@@ -129,7 +138,9 @@ class Settlements:
             current.failure = DestinationError(Problem.ACKNOWLEDGEMENT_LOST, text)
             feed.source.settle(receipts, Disposition.REQUEUE)
         else:
-            feed.source.settle(receipts, Disposition.ACKNOWLEDGE, on_lost=current.note_loss)
+            feed.source.settle(
+                receipts, Disposition.REJECT, reason=STORED_BY_ADAPTER, on_lost=current.note_loss
+            )
             await self._flush_sources({feed.source: None}, current)
 
     async def _store_dead_letter(self, delivered: Delivered, cause: str) -> None:

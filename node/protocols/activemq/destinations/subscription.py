@@ -11,7 +11,7 @@ from itertools import takewhile
 
 from node.api.admin.connections.calls import ConsumerState
 from node.api.queues.ack_timeouts import AckWatch
-from node.api.queues.consuming import Disposition
+from node.api.queues.consuming import DISCARDED_EXPIRED, Disposition
 from node.api.queues.ledger import (
     DeliveryLedger,
     Settlement,
@@ -137,10 +137,8 @@ class Subscription:
         """Treats messages that have expired in the client like those that expire in their queue."""
         taken = self._ledger.take(tag, cumulative, first)
         for one in taken:
-            disposition = (
-                Disposition.ACKNOWLEDGE if one[1].feed.drops_rejected else Disposition.REJECT
-            )
-            self._settlements.settle([one], disposition, EXPIRED_CAUSE)
+            cause = DISCARDED_EXPIRED if one[1].feed.drops_rejected else EXPIRED_CAUSE
+            self._settlements.settle([one], Disposition.REJECT, cause)
         self.resume()
         return len(taken)
 
