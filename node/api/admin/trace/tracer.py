@@ -189,7 +189,10 @@ class Tracer:
             return None
         elif delivery.HasField("removal_cause") and not inspected.was_moved:
             delivery.state = pb.TRACE_STATE_DEAD_LETTERED
-            delivery.notes.append("The dead letter was not found, and may have been deleted since.")
+            if not doubts:
+                delivery.notes.append(
+                    "The dead letter was not found, and may have been deleted since."
+                )
         elif doubts and delivery.state == pb.TRACE_STATE_SETTLED:
             delivery.state = pb.TRACE_STATE_UNSPECIFIED
             delivery.notes[:] = ["It is settled or dead-lettered."]
