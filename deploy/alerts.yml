@@ -276,4 +276,4 @@ groups:
         for: 15m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} cannot reload its encryption keys, or cannot finish encrypting its data. See `quorumq cluster encryption`."
+          summary: "{{ $labels.instance }} has an unusable or exposed encryption key, or cannot finish encrypting its data. See `quorumq cluster encryption`."

@@ -10,6 +10,7 @@ from jepsen.hosts import CannotRun
 
 # Records leave the disks so soon that lagging clients and the final reads need the store.
 _LOCAL_RETENTION_MS = 500
+_LOCAL_BYTES = 16 << 10  # By age alone, small objects would be rare.
 
 
 def encrypt(cluster: TestedCluster, folder: Path) -> None:
@@ -30,7 +31,12 @@ def use_remote_store(cluster: TestedCluster, folder: Path) -> None:
 async def tier_all_topics(cluster: TestedCluster) -> None:
     """Sets a policy, which skips compacted and shared topics."""
     async with await cluster.connect_as_root() as client:
-        await client.policies.set_policy("tiered", ".", local_retention_ms=_LOCAL_RETENTION_MS)
+        await client.policies.set_policy(
+            "tiered",
+            ".",
+            local_retention_ms=_LOCAL_RETENTION_MS,
+            local_retention_bytes=_LOCAL_BYTES,
+        )
 
 
 async def require_remote_records(cluster: TestedCluster) -> None:

@@ -22,6 +22,7 @@ import grpc.aio
 from grpc_health.v1 import health_pb2
 
 from node.base import config
+from node.base.system_calls import exit_code, on_exit
 from node.server.workers.parent import PARENT_VARIABLE, WORKER_MODULE
 
 SERVICE = "quorumq.v1.MessagingService"  # its health = sees a controller's leader, holds no drain
@@ -312,19 +313,7 @@ class LocalNode:
 
     async def _ended(self) -> int:
         assert self._process is not None, f"node {self.node_id} was never started"
-        code = self._process.poll()
-        if code is None:
-            descriptor = os.pidfd_open(self._process.pid)  # readable once the process has ended
-            loop = asyncio.get_running_loop()
-            ended = asyncio.Event()
-            loop.add_reader(descriptor, ended.set)
-            try:
-                await ended.wait()
-            finally:
-                loop.remove_reader(descriptor)
-                os.close(descriptor)
-            code = self._process.wait()
-        return code
+        return await exit_code(self._process)
 
     async def wait_ready(self) -> None:
         """Until its health says that it serves. Raises NodeEnded if the process ends instead."""
@@ -336,15 +325,9 @@ class LocalNode:
             ("grpc.max_reconnect_backoff_ms", 50),
             ("grpc.enable_http_proxy", 0),
         )
-        descriptor = os.pidfd_open(self._process.pid)
-        loop = asyncio.get_running_loop()
-        try:
-            async with self._channel(options) as channel:
-                while not await self._watch_health(channel, descriptor):
-                    pass
-        finally:
-            loop.remove_reader(descriptor)
-            os.close(descriptor)
+        async with self._channel(options) as channel:
+            while not await self._watch_health(channel, self._process):
+                pass
 
     def _channel(self, options: Sequence[tuple[str, int]]) -> grpc.aio.Channel:
         if not (ca_file := self.settings.get("tls_ca_file")):
@@ -352,7 +335,9 @@ class LocalNode:
         credentials = grpc.ssl_channel_credentials(Path(str(ca_file)).read_bytes())
         return grpc.aio.secure_channel(self.client_endpoint, credentials, options=options)
 
-    async def _watch_health(self, channel: grpc.aio.Channel, descriptor: int) -> bool:
+    async def _watch_health(
+        self, channel: grpc.aio.Channel, process: subprocess.Popen[bytes]
+    ) -> bool:
         """True once it serves; False when the connection broke first."""
         request = health_pb2.HealthCheckRequest(service=SERVICE)
         watch = channel.unary_stream(
@@ -361,11 +346,11 @@ class LocalNode:
             response_deserializer=health_pb2.HealthCheckResponse.FromString,
         )
         call = watch(request, wait_for_ready=True)
-        asyncio.get_running_loop().add_reader(descriptor, call.cancel)
         try:
-            async for answer in call:
-                if answer.status == health_pb2.HealthCheckResponse.SERVING:
-                    return True
+            with on_exit(process, call.cancel):
+                async for answer in call:
+                    if answer.status == health_pb2.HealthCheckResponse.SERVING:
+                        return True
         except grpc.aio.AioRpcError as error:
             # A server that stops cancels what it serves; it may start anew in the same process.
             if error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED):

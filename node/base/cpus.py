@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
+
+from node.base.system_calls import allowed_cpus
 
 
 def usable_cpus(proc: Path = Path("/proc/self")) -> int:
     """Returns the smaller of the CPU affinity and the cgroup quota, rounded down, at least 1."""
-    if not hasattr(os, "sched_getaffinity"):
-        return 1  # Workers need Linux.
-    return max(1, int(min([len(os.sched_getaffinity(0)), *cpu_quotas(proc)])))
+    return max(1, int(min([allowed_cpus(), *cpu_quotas(proc)])))
 
 
 def cpu_quotas(proc: Path) -> Iterator[float]:

@@ -55,7 +55,7 @@ class BrokerOptions(ClusterOptions):
     reclaim: ReclaimOptions = field(default_factory=ReclaimOptions)
     tail_budget_bytes: int = default_of("tail_budget_bytes")
     remote_cache_bytes: int = default_of("remote_cache_bytes")
-    remote_grace_ms: int = default_of("remote_grace_ms")
+    remote_grace_ms: int | None = default_of("remote_grace_ms")
     clock_skew_ms_max: int = default_of("clock_skew_ms_max")
     retention_interval_ms: int = default_of("retention_interval_ms")
 

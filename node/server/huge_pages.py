@@ -8,7 +8,6 @@ especially slow in a virtual machine.
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import logging
 import re
 import time
@@ -16,6 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from node.base.background.timing import poll_until
+from node.base.system_calls import collapse_to_huge_pages
 
 logger = logging.getLogger(__name__)
 
@@ -23,7 +23,6 @@ HUGE_PAGE_BYTES = 2 << 20
 _SETTING = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 _BUSY_CPU_S = 1.0  # Moving takes about a tenth of this, which a short-lived node is spared.
 _POLL_S = 0.5
-_MADV_COLLAPSE = 25  # Linux 6.1
 # The kernel fills the gaps of a huge page, so a sparse mapping such as a stack would waste memory.
 _RESIDENT_SHARE_MIN = 0.9
 _ANONYMOUS_MAPPING = re.compile(
@@ -56,7 +55,5 @@ def collapse() -> None:
     """Does what the kernel allows, which may be nothing. Raises OSError."""
     if "[never]" in _SETTING.read_text():  # The system call would ignore the operator's choice.
         return
-    madvise = ctypes.CDLL(None).madvise
-    madvise.argtypes = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int
     for address, size in dense_ranges(Path("/proc/self/smaps").read_text(errors="replace")):
-        madvise(address, size, _MADV_COLLAPSE)
+        collapse_to_huge_pages(address, size)

@@ -5,13 +5,13 @@ Caches stay full after a burst, and the C library keeps what has been freed.
 
 from __future__ import annotations
 
-import ctypes
 import logging
 import time
 from collections.abc import Callable
 
 from cluster.interfaces import StorageError
 from node.base.background.timing import every
+from node.base.system_calls import trim_heap
 
 logger = logging.getLogger(__name__)
 
@@ -33,12 +33,7 @@ async def release_when_idle(empty_caches: Callable[[], None]) -> None:
                 empty_caches()
             except StorageError as error:  # The next write of a replica stops the node.
                 logger.warning("cannot empty the caches: %s", error)
-            _trim_heap()
+            trim_heap()
         elif is_trim_due:  # The memtable has been flushed meanwhile.
             is_trim_due = False
-            _trim_heap()
-
-
-def _trim_heap() -> None:
-    if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:  # only in glibc
-        trim(0)
+            trim_heap()

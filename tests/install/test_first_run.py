@@ -14,7 +14,9 @@ import pytest
 from node.cli.nodes.dev_directory import DevLayout
 from node.local_node import free_ports, is_free
 from tests.install.checks import running, wait_until
-from tests.install.environments import Environment
+from tests.install.environments import Environment, download, find_python, run
+from tests.install.projects import SERVER
+from tests.tidy.source import ROOT
 
 # Records from offset 20 on wait for the file `resume`, so that both workers hold a record when
 # the leader is killed.
@@ -24,6 +26,13 @@ if [ "$QUORUMQ_OFFSET" -ge 20 ]; then
   until [ -e resume ]; do sleep 0.1; done
 fi
 cat > {worker}.partial && mv {worker}.partial "{worker}-$QUORUMQ_OFFSET.done"
+"""
+_FIXTURE_TEST = """
+pytest_plugins = ["node.testing"]
+
+def test_a_record_is_stored(quorumq_client):
+    quorumq_client.admin.create_topic("orders")
+    assert quorumq_client.send("orders", b"2 teapots").offset == 0
 """
 _WORKERS = ("first", "second")
 
@@ -40,6 +49,28 @@ def free_base_port() -> int:
 def processed(folder: Path) -> set[tuple[int, str]]:
     """Returns the offset and value of every record that a worker has finished."""
     return {(int(path.stem.split("-")[1]), path.read_text()) for path in folder.glob("*.done")}
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("version", [SERVER.oldest_python, SERVER.newest_python])
+def test_the_readme_and_the_fixtures(tmp_path: Path, dist: Path, version: str) -> None:
+    python = find_python(version, tmp_path / "python")
+    wheelhouse = download([*SERVER.dependencies, "pytest"], tmp_path / "wheelhouse", python)
+    environment = Environment(tmp_path, wheelhouse, python)
+    assert environment.run("python", "-V").startswith(f"Python {version}.")
+    environment.install(*dist.glob("quorumq_server-*.whl"), "pytest")
+    introduction = (ROOT / "README.md").read_text().partition("\n## ")[0]
+    start, *commands = re.findall(r"^    ([^#\n]*quorumq [^#\n]*)", introduction, re.MULTILINE)
+    program, *arguments = start.split()
+    port, banner = free_base_port(), tmp_path / "dev.out"
+    with running(environment.bin / program, *arguments, f"--port={port}", output=banner) as dev:
+        wait_until(lambda: "Ctrl-C" in banner.read_text(), dev)
+        shell = ("env", f"PATH={environment.bin}", f"QUORUMQ_SERVERS=127.0.0.1:{port}", "/bin/sh")
+        printed = [run(*shell, "-c", command, cwd=tmp_path) for command in commands]
+    assert "hello" in printed[-1]
+    assert dev.returncode == 0
+    (tmp_path / "test_orders.py").write_text(_FIXTURE_TEST)
+    assert "1 passed" in environment.run("pytest", "test_orders.py")
 
 
 @pytest.mark.exhaustive

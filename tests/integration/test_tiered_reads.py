@@ -21,9 +21,9 @@ PORTS = dict.fromkeys(("kafka", "amqp", "activemq", "sqs", "redis", "http"), Tru
 
 
 async def offloaded(client, topic, **fields):
-    await client.admin.alter_topic(topic, local_retention_ms=100)
     for body in BODIES:
         await client.send(topic, body.encode(), **fields)
+    await client.admin.alter_topic(topic, local_retention_bytes=1)
 
     async def is_remote():
         (partition,) = (await client.admin.describe_topic(topic)).partitions

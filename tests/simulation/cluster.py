@@ -277,7 +277,7 @@ class SimCluster:
         checkpoint_entries_max: int = 50,
         sync_delay_s: Callable[[], float] | None = None,
         remote_store: bool | SimRemoteStore = False,
-        remote_grace_ms: int = 0,
+        remote_grace_ms: int | None = 0,
     ) -> None:
         self.random = random
         if remote_store is True:

@@ -536,11 +536,12 @@ class Settings:
         "PEM file with the CAs that sign the certificate of that server.",
         shown="`AWS_CA_BUNDLE`, or the usual CAs",
     )
-    remote_grace_ms: int = _duration(
-        86_400_000,
+    remote_grace_ms: int | None = _setting(
+        None,
+        parse_duration_ms(0),
         "Time for which objects stay in `remote_store` after their records or their topic are"
         " deleted. A copy of the data directories restores whole for this long.",
-        least=0,
+        shown="24 hours, but for a deleted topic at most the age of its oldest object",
     )
     remote_cache_bytes: int = _bytes(
         64 << 20,

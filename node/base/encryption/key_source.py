@@ -11,8 +11,8 @@ import codecs
 import contextlib
 import os
 import signal
+import stat
 import subprocess
-import tempfile
 import threading
 import time
 from dataclasses import dataclass
@@ -21,6 +21,7 @@ from typing import IO
 
 from node.base.encryption.keys import Key, Keyring
 from node.base.startup import KeyCommandFailed, WrongKey
+from node.base.system_calls import private_file
 
 KEY_COMMAND_TIMEOUT_S = 30.0
 _TEXT_BYTES_MAX = 64 << 10
@@ -40,6 +41,15 @@ class KeySource:
     def of(cls, file: Path | None, command: str | None) -> KeySource | None:
         """Returns None if neither is given."""
         return cls(file, command or "") if file or command else None
+
+    def exposure(self) -> str:
+        """Returns a warning if every user may read the file. Its group may, because that is how
+        Kubernetes and systemd grant access to a secret."""
+        with contextlib.suppress(OSError):
+            mode = self.file.stat().st_mode if self.file else 0
+            if stat.S_ISREG(mode) and mode & stat.S_IROTH:
+                return f"all users can read the key file {self.file}; restrict it with `chmod o-r`"
+        return ""
 
     async def fetch(self) -> Keyring:
         """Works like `read`, in a thread. Cancelling it ends the command."""
@@ -68,7 +78,7 @@ class KeySource:
 
     def _run(self, cancelled: threading.Event) -> bytes:
         # Unlike pipes, files need no reader, and a daemon that inherits them delays nothing.
-        with _memory_file() as output, _memory_file() as errors:
+        with private_file() as (output, _), private_file() as (errors, _):
             process = subprocess.Popen(
                 self.command,
                 shell=True,
@@ -94,13 +104,6 @@ class KeySource:
                     f"the key command failed with status {status}{said and f': {said}'}"
                 )
             return _content(output)
-
-
-def _memory_file() -> IO[bytes]:
-    """Returns a file that is on no disk, where the system has such files."""
-    if hasattr(os, "memfd_create"):
-        return open(os.memfd_create("key"), "w+b")
-    return tempfile.TemporaryFile()
 
 
 def _content(file: IO[bytes]) -> bytes:

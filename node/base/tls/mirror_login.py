@@ -5,17 +5,14 @@ No error quotes a secret. On Linux, the private key never reaches a file system.
 
 from __future__ import annotations
 
-import os
 import re
 import ssl
-import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import NoReturn
 
 from node.base.rpc.errors import bad_request
+from node.base.system_calls import private_file
 from quorumq.channel import CallFailed
 from quorumq.channel_security import ChannelSecurity, Presented
 from quorumq.security_options import ConnectOptions
@@ -42,7 +39,8 @@ def tls_context(config: MirrorConfig, secrets: MirrorSecrets) -> ssl.SSLContext 
     if config.certificate_pem:
         _trusting("config.certificate_pem", config.certificate_pem)
         try:
-            with _private_file(f"{config.certificate_pem}\n{secrets.key_pem}") as path:
+            with private_file() as (file, path):  # The ssl module reads a key only from a path.
+                file.write(f"{config.certificate_pem}\n{secrets.key_pem}".encode())
                 context.load_cert_chain(path, password=_refuse_passphrase)
         except ssl.SSLError:
             text = "is not the private key of config.certificate_pem in PEM format"
@@ -67,19 +65,6 @@ def _trusting(field: str, pem: str) -> ssl.SSLContext:
 
 def _refuse_passphrase() -> NoReturn:
     raise bad_request("secrets.key_pem", "is encrypted; decrypt it with `openssl pkey`")
-
-
-@contextmanager
-def _private_file(text: str) -> Iterator[str]:
-    """Yields a path, since the ssl module reads a key only from one."""
-    if hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
-        with open(os.memfd_create("key"), "wb", buffering=0) as memory:
-            memory.write(text.encode())
-            yield f"/proc/self/fd/{memory.fileno()}"
-    else:
-        with tempfile.NamedTemporaryFile(buffering=0) as file:  # Only its owner can read it.
-            file.write(text.encode())
-            yield file.name
 
 
 class SourceSecurity(ChannelSecurity):

@@ -36,6 +36,7 @@ from node.cli.framework.impacts import warn_of_losses
 from node.cli.framework.numbers import ByteSize
 from node.cli.framework.output import shown_bytes, shown_time
 from node.cli.framework.session import confirm, current_output, options, run, yes_option
+from node.cli.security.keys import read_keys
 from node.store.metadata.topics.model import is_topic_name
 from node.store.objects.locations import open_store
 from node.store.objects.store import StoreFailed
@@ -92,7 +93,7 @@ def _open(
             raise click.UsageError("--encryption-key-command is empty")
     source = KeySource.of(encryption_key_file, encryption_key_command)
     store = open_store(location, s3_endpoint, s3_ca_file, may_be_new=creates)
-    return unlock(store, source.read() if source else None, creates=creates)
+    return unlock(store, read_keys(source) if source else None, creates=creates)
 
 
 def _checked_rate(ctx: click.Context, param: click.Parameter, rate: int | None) -> int | None:

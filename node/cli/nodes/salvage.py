@@ -9,6 +9,7 @@ import click
 from node.base.encryption.key_source import KeySource
 from node.cli.framework.global_options import GlobalOptions
 from node.cli.framework.output import Output
+from node.cli.security.keys import read_keys
 from node.store.salvage.directory import Salvage, salvage_in_place, salvage_into
 
 
@@ -64,7 +65,7 @@ def command(
     if key_file and key_command:
         raise click.UsageError("give --encryption-key-file or --encryption-key-command, not both")
     source = KeySource.of(key_file, key_command)
-    keyring = source.read() if source else None
+    keyring = read_keys(source) if source else None
     if into is None:
         results = salvage_in_place(
             directory, node_id=node_id or 0, dry_run=dry_run, keyring=keyring

@@ -10,10 +10,11 @@ import click
 
 from node.base.encryption.key_file import create_key_file, rotate_key_file
 from node.base.encryption.key_source import KeySource
-from node.base.encryption.keys import Key
+from node.base.encryption.keys import Key, Keyring
 from node.base.encryption.lines import open_line
 from node.base.startup import WrongKey
 from node.cli.framework import failures
+from node.cli.framework.failures import warn
 from node.cli.framework.groups import CommandGroup
 
 _FILE = click.Path(dir_okay=False, path_type=Path)
@@ -39,7 +40,7 @@ def generate(file: Path | None) -> None:
 @click.argument("file", type=_FILE)
 def rotate(file: Path) -> None:
     """Add a new key at the top of FILE, where it is the current one. The others remain."""
-    former = KeySource(file).read().current
+    former = read_keys(KeySource(file)).current
     key = _written(rotate_key_file, file)
     click.echo(f"Added key {key.id} to {file}. Keep key {former.id} until nothing uses it.")
 
@@ -48,7 +49,7 @@ def rotate(file: Path) -> None:
 @click.argument("file", type=_FILE)
 def list_keys(file: Path) -> None:
     """Show the ids of the keys in FILE, with the current one first."""
-    for key in KeySource(file).read().keys:
+    for key in read_keys(KeySource(file)).keys:
         click.echo(key.id)
 
 
@@ -63,7 +64,7 @@ def decrypt_audit(audit_file: TextIO, file: Path | None, shell: str | None) -> N
     """
     if (source := KeySource.of(file, shell)) is None or (file and shell):
         raise click.UsageError("give either a key file or a key command")
-    keyring, skipped = source.read(), 0
+    keyring, skipped = read_keys(source), 0
     for number, line in enumerate(audit_file, start=1):
         try:
             click.echo(open_line(line, keyring) or line.rstrip("\n"))
@@ -79,3 +80,10 @@ def _written(write: Callable[[Path], Key], file: Path) -> Key:
         return write(file)
     except OSError as error:
         raise failures.CommandFailed("CONFIG", f"cannot write {file}: {error.strerror}") from None
+
+
+def read_keys(source: KeySource) -> Keyring:
+    keyring = source.read()
+    if exposure := source.exposure():
+        warn(exposure)
+    return keyring

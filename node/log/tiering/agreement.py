@@ -17,12 +17,11 @@ from node.base.rpc.fan_out import ask_each
 from node.log.tiering.names import marker_name, probe_name
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.objects.model import NODE_KIND, REMOTE_STORE_NOTE
-from node.store.objects.store import StoreFailed
+from node.store.objects.store import WRITE_PAUSE_S, StoreFailed
 from node.store.tiering.remote import READ_TIMEOUT_S, RemoteStore
 
 NO_STORE = "the setting remote_store is missing"
 _FIND = peer_method("tiering.find", StringValue, StringValue)  # It answers with a problem, or "".
-WRITE_PAUSE_S = 1.0  # Google Cloud Storage and R2 accept one write per second to a name.
 _MARKER = b"A quorumq cluster keeps records in this folder. It offloads none without this file.\n"
 
 

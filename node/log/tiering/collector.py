@@ -36,7 +36,7 @@ from node.log.tiering.led import LedPartition
 from node.log.tiering.ownership import NotOwner, StoreOwnership
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.shared.model import FIRST_INSTANCE_ID
-from node.store.objects.store import StoreFailed
+from node.store.objects.store import StoredFile, StoreFailed
 from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.tiering.remote import RemoteStore
 
@@ -44,6 +44,7 @@ SWEEP_DELAY_S = 2.0  # It lets one listing of the folders serve many events.
 SWEEP_PAUSE_S = 15.0  # between two sweeps of a partition
 GRACE_S = 20.0  # Replicas that have yet to apply a trim may read its objects for so long.
 LATE_S = 900.0
+DEFAULT_GRACE_MS = 86_400_000
 _PAUSE_PER_OBJECT_S = 0.01  # Listing a large folder is expensive.
 _DOOMED_MAX = 10_000  # More are left to a later sweep.
 _DELETES_AT_ONCE, _DELETES_PER_ROUND = 3, 48
@@ -87,7 +88,7 @@ class ObjectCollector:
         ownership: StoreOwnership,
         problems: StoreProblems,
         *,
-        grace_ms: int,
+        grace_ms: int | None,
         led: Callable[[int], LedPartition | None],
         damaged: Callable[[LocalReplica, StorageError], None],
     ) -> None:
@@ -98,7 +99,8 @@ class ObjectCollector:
         self._store = store
         self._agreement = agreement
         self._ownership = ownership
-        self._grace_ms = grace_ms
+        self._grace_ms = DEFAULT_GRACE_MS if grace_ms is None else grace_ms
+        self._has_default_grace = grace_ms is None
         self._problems = problems
         self._led = led
         self._damaged = damaged
@@ -192,7 +194,7 @@ class ObjectCollector:
                     await led.local.group.read_index()
                 led.require_current()  # So no later term had begun at the time of the listing.
                 await self._ownership.require_no_later({name: files[name] for name in foreign})
-            expires_at = await self._dispose(group_id, files, unused + foreign)
+            expires_at = await self._dispose(group_id, files, unused + foreign, self._grace_ms)
             if expires_at < inf:
                 self._expires[group_id] = max(expires_at, _now() + pause_s)
         except NotLeader:
@@ -216,7 +218,7 @@ class ObjectCollector:
             unused = {name: file for name, file in files.items() if names.upload_of(name)}
             if not catalog.is_group_deleted(group_id):
                 await self._ownership.require_no_later(unused)
-            expires_at = await self._dispose(CONTROLLER_GROUP_ID, files, unused)
+            expires_at = await self._dispose_deleted(files, unused)
             if expires_at < inf:
                 self._kept_until[group_id] = expires_at
         if self._kept_until:
@@ -229,11 +231,38 @@ class ObjectCollector:
         newest = max((topic.group_ids[0] for topic in topics), default=0)
         return newest > 0 and not newest < group_id < FIRST_INSTANCE_ID
 
-    async def _dispose(self, group_id: int, files: Iterable[str], unused: Iterable[str]) -> float:
+    async def _dispose_deleted(
+        self, files: dict[str, StoredFile], unused: dict[str, StoredFile]
+    ) -> float:
+        """By default, a deleted partition stays no longer than its oldest object had existed. Its
+        objects then go together, since deleting the oldest would shorten the time of the rest."""
+        dispose = partial(self._dispose, CONTROLLER_GROUP_ID, files, unused)
+        if not (self._has_default_grace and unused):
+            return await dispose(self._grace_ms)
+        end_ms = await in_turns(_default_grace_end_ms(files, unused, self._ownership.epoch))
+        time = self._cluster.time
+        if end_ms is None or end_ms > time.now_ms() + self._grace_ms + _CLOCK_ERROR_MS:
+            await dispose(self._grace_ms)
+            return _now() + SWEEP_DELAY_S
+        if end_ms <= time.confirmed_ms():
+            return await dispose(0)
+        return _now() + time.real_wait_ms(end_ms - time.confirmed_ms()) / 1000
+
+    async def _dispose(
+        self, group_id: int, files: Iterable[str], unused: Iterable[str], grace_ms: int
+    ) -> float:
         """Starts and ends grace periods. Returns when the folder needs its next sweep."""
         epoch = self._ownership.epoch
         time = self._cluster.time
-        plan = await in_turns(_plan(files, unused, epoch, time.confirmed_ms(), self._grace_ms))
+        cutoff_ms = time.confirmed_ms() - grace_ms
+        plan = await in_turns(
+            _plan(files, unused, epoch, now_ms=time.now_ms(), cutoff_ms=cutoff_ms)
+        )
+        if not grace_ms:
+            plan.expired += plan.unmarked
+            plan.unmarked = []
+        elif plan.unmarked:
+            plan.wait_ms = min(plan.wait_ms, grace_ms)
         is_complete = self._doom_found(group_id, plan.expired, epoch)
 
         async def mark(name: str) -> None:
@@ -318,7 +347,7 @@ class ObjectCollector:
 
 
 def _plan(
-    files: Iterable[str], unused: Iterable[str], epoch: int, now_ms: int, grace_ms: int
+    files: Iterable[str], unused: Iterable[str], epoch: int, *, now_ms: int, cutoff_ms: int
 ) -> Steps[_Disposal]:
     """A former owner's tombstone does not count, since this one may have needed the object."""
     plan = _Disposal()
@@ -328,8 +357,8 @@ def _plan(
             yield STEP_US
         if (tombstone := names.tombstone_of(name)) is None:
             continue
-        left_ms = tombstone.since_ms + grace_ms - now_ms
-        is_from_wrong_clock = left_ms > 2 * grace_ms + _CLOCK_ERROR_MS
+        left_ms = tombstone.since_ms - cutoff_ms
+        is_from_wrong_clock = tombstone.since_ms > now_ms + _CLOCK_ERROR_MS
         if tombstone.epoch != epoch or tombstone.target not in unmarked or is_from_wrong_clock:
             plan.expired.append(name)
             continue
@@ -338,12 +367,24 @@ def _plan(
             plan.wait_ms = min(plan.wait_ms, left_ms)
         else:
             plan.expired += [tombstone.target, name]
-    if not grace_ms:
-        plan.expired += unmarked
-    elif unmarked:
-        plan.unmarked = list(unmarked)
-        plan.wait_ms = min(plan.wait_ms, grace_ms)
+    plan.unmarked = list(unmarked)
     return plan
+
+
+def _default_grace_end_ms(
+    files: dict[str, StoredFile], unused: dict[str, StoredFile], epoch: int
+) -> Steps[float | None]:
+    """Returns None while an object lacks its tombstone. Ages follow the store's clock alone."""
+    oldest_at_s = min(file.modified_at_s for file in unused.values())
+    ends_ms: dict[str, float] = {}
+    for count, (name, file) in enumerate(files.items(), 1):
+        tombstone = names.tombstone_of(name)
+        if tombstone and tombstone.epoch == epoch and tombstone.target in unused:
+            age_ms = 1000 * max(0.0, file.modified_at_s - oldest_at_s)
+            ends_ms[tombstone.target] = tombstone.since_ms + min(age_ms, DEFAULT_GRACE_MS)
+        if count % _NAMES_PER_STEP == 0:
+            yield STEP_US
+    return max(ends_ms.values()) if len(ends_ms) == len(unused) else None
 
 
 def unused_objects(led: LedPartition, files: Collection[str]) -> Steps[tuple[list[str], list[str]]]:

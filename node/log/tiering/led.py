@@ -2,11 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
+from math import inf
 from typing import NamedTuple
 
 from cluster.api import NotLeader
 from node.store.metadata.topics.topic_settings import TopicSettings
+from node.store.replica import offloads
 from node.store.replica.local import LocalReplica, LocalReplicas
+
+# Objects are never merged, and each costs the same requests. Small ones are therefore rationed.
+SMALL_OBJECT_INTERVAL_S = 600.0
+_SMALL_OBJECTS_AT_ONCE = 3
+_SMALL_PER_SEGMENT = 16  # An object is small below this fraction of a full one.
+_TINY_PER_SEGMENT = 1024  # A limit in bytes is enforced from this fraction on.
 
 
 class LocalLimits(NamedTuple):
@@ -36,6 +45,7 @@ class LedPartition:
         self.limits = LocalLimits()
         self.offloaded_bytes = 0
         self._replicas = replicas
+        self._next_small_at = -inf  # loop time
 
     @property
     def is_current(self) -> bool:
@@ -47,6 +57,27 @@ class LedPartition:
     def require_current(self) -> None:
         if not self.is_current:
             raise NotLeader("leadership was lost meanwhile")
+
+    def note_offload(self, size: int) -> None:
+        self.offloaded_bytes += size
+        if size < offloads.SEGMENT_BYTES // _SMALL_PER_SEGMENT:
+            now = asyncio.get_running_loop().time()
+            earliest = now - (_SMALL_OBJECTS_AT_ONCE - 1) * SMALL_OBJECT_INTERVAL_S
+            self._next_small_at = min(now, max(self._next_small_at, earliest))
+            self._next_small_at += SMALL_OBJECT_INTERVAL_S
+
+    def awaits_more(self, offset: int) -> bool:
+        """Returns whether too little is due from the offset on to upload it yet. Raises NotLeader
+        or CorruptRow."""
+        if asyncio.get_running_loop().time() >= self._next_small_at:
+            return False
+        store, size_bytes = self.local.store, self.limits.size_bytes
+        local_bytes = store.stored_bytes(max(offset, store.machine.local_offset))
+        if size_bytes and local_bytes > max(
+            size_bytes, offloads.SEGMENT_BYTES // _TINY_PER_SEGMENT
+        ):
+            return False
+        return self.excess_bytes(offset) < offloads.SEGMENT_BYTES // _SMALL_PER_SEGMENT
 
     def excess_bytes(self, offset: int = 0) -> int:
         """Returns how much exceeds the local retention from the offset on. Raises NotLeader or

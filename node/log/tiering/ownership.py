@@ -72,7 +72,7 @@ class StoreOwnership:
         agreement: StoreAgreement,
         *,
         fingerprint: str,
-        grace_ms: int,
+        grace_ms: int | None,
     ) -> None:
         self.refusal = ""
         self.resumptions = 0
@@ -82,7 +82,7 @@ class StoreOwnership:
         self._agreement = agreement
         self._fingerprint = fingerprint
         # An idle owner must notice a running snapshot before that can delete anything.
-        self._idle_s = min(RENEW_IDLE_S, grace_ms / 3000 or inf)
+        self._idle_s = min(RENEW_IDLE_S, grace_ms / 3000) if grace_ms else RENEW_IDLE_S
         self._checking = asyncio.Lock()
         self._checked_at = -inf
         self._checked_facts: tuple[object, ...] = ()

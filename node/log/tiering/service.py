@@ -76,7 +76,7 @@ class TieringService:
         damaged: Callable[[LocalReplica, StorageError], None],
         repair: Callable[[LocalReplica, StorageError], Awaitable[bool]],
         interval_ms: int,
-        grace_ms: int,
+        grace_ms: int | None,
         fingerprint: str,
     ) -> None:
         self._cluster = cluster
@@ -108,7 +108,7 @@ class TieringService:
         store: RemoteStore,
         damaged: Callable[[LocalReplica, StorageError], None],
         repair: Callable[[LocalReplica, StorageError], Awaitable[bool]],
-        grace_ms: int,
+        grace_ms: int | None,
     ) -> None:
         cluster, agreement, problems = self._cluster, self._agreement, self._problems
         self._collector = collector = ObjectCollector(
@@ -335,6 +335,8 @@ def _removal_state(local: LocalReplica) -> tuple[str, int]:
 
 def _aged_at_ms(led: LedPartition) -> float:
     """Returns when the next batch to offload exceeds the local retention. Raises CorruptRow."""
+    if led.awaits_more(0) and led.excess_bytes():
+        return 0  # It is due already, and waits for its turn.
     age_ms = led.limits.age_ms
     first = first_movable(led.local.store) if age_ms else None
     return inf if first is None else first.append_time_ms + age_ms

@@ -27,7 +27,7 @@ from cluster.tasks import TaskGroup
 from node.base.background.timing import RETRY_S, SLOW_RETRY_S, poll_until, retry
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
-from node.log.tiering.agreement import WRITE_PAUSE_S, StoreAgreement
+from node.log.tiering.agreement import StoreAgreement
 from node.log.tiering.collector import ObjectCollector
 from node.log.tiering.health import StoreProblems, retry_pause_s
 from node.log.tiering.led import LedPartition
@@ -36,7 +36,7 @@ from node.log.tiering.ownership import NotOwner, StoreOwnership
 from node.partition.commands import UNSTAMPED, Offload, RemoteSegment
 from node.partition.mirrors.table import Role
 from node.store.metadata.partition_router import propose
-from node.store.objects.store import StoreFailed
+from node.store.objects.store import WRITE_PAUSE_S, StoreFailed
 from node.store.replica import offloads
 from node.store.replica.local import LocalReplica
 from node.store.replica.offloads import SegmentDraft, due_segment
@@ -197,7 +197,8 @@ class Uploader:
         versioned = self._cluster.catalog.counters if is_copy else store.machine
         if versioned.machine_version < features.TIERING:
             return None
-        return due_segment(store, local_bytes=local_bytes, local_ms=local_ms, after=after)
+        draft = due_segment(store, local_bytes=local_bytes, local_ms=local_ms, after=after)
+        return None if draft is None or led.awaits_more(after) else draft
 
     async def _build(self, led: LedPartition, after: int, transfer: Transfer) -> _Outgoing | None:
         if (draft := self._draft(led, after)) is None:
@@ -248,7 +249,7 @@ class Uploader:
         self._ownership.note_change()
         self.offloaded_objects += 1
         self.offloaded_bytes += segment.object_bytes
-        led.offloaded_bytes += segment.object_bytes
+        led.note_offload(segment.object_bytes)
 
     async def _put(self, outgoing: _Outgoing) -> None:
         assert outgoing.data is not None

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
-import signal
 import sys
 
 from node.base.startup import EXIT_FAILED
+from node.base.system_calls import kill_at_parent_exit
 
 # A supervisor, or node/local_cluster.py, sets this to its own process id.
 PARENT_VARIABLE = "QUORUMQ_LAUNCHER_PID"
 CHANNEL_VARIABLE = "QUORUMQ_SUPERVISOR_DESCRIPTOR"
 WORKER_MODULE = "node.workers"
-_PR_SET_PDEATHSIG = 1
 
 
 def die_with_parent() -> None:
@@ -22,6 +20,6 @@ def die_with_parent() -> None:
     parent = os.environ.get(PARENT_VARIABLE)
     if parent is None:
         return
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    kill_at_parent_exit()
     if os.getppid() != int(parent):
         sys.exit(EXIT_FAILED)

@@ -13,9 +13,10 @@ from collections.abc import Callable, Collection, Sequence
 
 from prometheus_client.core import Metric
 
-from node.base.background.timing import poll_until, wait_at_most
+from node.base.background.timing import wait_at_most
 from node.base.config import NodeConfig
 from node.base.startup import StartupError
+from node.base.system_calls import exit_code
 from node.server.workers.channel import (
     Assignment,
     Channel,
@@ -87,8 +88,7 @@ class WorkerProcess:
                 self._take(message, on_status)
             self.status = Status()
             on_status()
-            # Container sandboxes and old kernels lack pidfd_open, and uvloop reserves SIGCHLD.
-            await poll_until(lambda: self._process.poll() is not None, 0.01)
+            await exit_code(self._process)
         finally:
             self.signal(signal.SIGKILL)
             self._process.wait()

@@ -13,6 +13,8 @@ import contextlib
 import os
 import time
 
+from node.base.system_calls import has_default_scheduling
+
 _INTERVAL_S = 0.5
 _BUSY_FROM_CORES, _BUSY_UNTIL_CORES = 0.6, 0.4
 
@@ -20,7 +22,7 @@ _BUSY_FROM_CORES, _BUSY_UNTIL_CORES = 0.6, 0.4
 async def follow_load() -> None:
     """Runs until it is cancelled, unless the operator has chosen a policy."""
     with contextlib.suppress(OSError):  # Some sandboxes refuse these calls.
-        if os.sched_getscheduler(0) != os.SCHED_OTHER:
+        if not has_default_scheduling():
             return
         policy = Policy()
         while True:

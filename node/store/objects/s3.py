@@ -4,25 +4,34 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from http import HTTPStatus
 from pathlib import Path
+from typing import Any, TypeVar
 
 import boto3
 from botocore.config import Config
-from botocore.exceptions import BotoCoreError, ClientError
+from botocore.exceptions import BotoCoreError, ClientError, HTTPClientError
+from botocore.exceptions import ConnectionError as ConnectionFailed
 from urllib3.exceptions import HTTPError
 
-from node.store.objects.store import StoredFile, StoreFailed
+from node.store.objects.store import WRITE_PAUSE_S, StoredFile, StoreFailed
 from quorumq import __version__
 
+T = TypeVar("T")
+
+_RELOAD_PAUSE_S = 5.0  # Creating a client is expensive.
+_REFUSED_LOGIN = HTTPStatus.BAD_REQUEST, HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN
 _ATTEMPTS = 5
 _FIRST_PAUSE_S = 0.1
 
 
 class S3Store:
-    """Implements ObjectStore. Credentials and region come from boto3's usual sources."""
+    """Implements ObjectStore. Credentials and region come from boto3's usual sources, which are
+    read again when the credentials are missing or refused."""
 
     def __init__(
         self,
@@ -49,17 +58,18 @@ class S3Store:
             response_checksum_validation="when_required",
             s3={"payload_signing_enabled": False},  # The signed Content-MD5 covers the body.
         )
+        verify = str(ca_file) if ca_file else None
+        self._options = {"endpoint_url": endpoint, "verify": verify, "config": config}
+        self._reloading = threading.Lock()
+        self._reload_at = 0.0
         with self._reporting():
-            self._client = boto3.client(
-                "s3", endpoint_url=endpoint, verify=str(ca_file) if ca_file else None, config=config
-            )
+            self._client = self._new_client()
 
     def put(self, name: str, data: bytes) -> None:
         digest = base64.b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()
+        request = {"Bucket": self._bucket, "Key": self._prefix + name, "ContentMD5": digest}
         with self._reporting():
-            self._client.put_object(
-                Bucket=self._bucket, Key=self._prefix + name, Body=data, ContentMD5=digest
-            )
+            self._send(lambda client: client.put_object(Body=data, **request))
 
     def get(self, name: str, start: int = 0, length: int | None = None) -> bytes | None:
         """Repeats a download that breaks off, because boto3 retries only until the body begins."""
@@ -70,11 +80,11 @@ class S3Store:
         with self._reporting():
             while True:
                 try:
-                    response = self._client.get_object(**request)
-                except self._client.exceptions.NoSuchKey:
-                    return None
+                    response = self._send(lambda client: client.get_object(**request))
                 except ClientError as error:
-                    if error.response.get("Error", {}).get("Code") == "InvalidRange":
+                    if _code(error) == "NoSuchKey":
+                        return None
+                    if _code(error) == "InvalidRange":
                         return b""
                     raise
                 try:
@@ -86,29 +96,71 @@ class S3Store:
                 time.sleep(_FIRST_PAUSE_S * 2 ** (attempts - 1))
 
     def files(self, folder: str) -> dict[str, StoredFile]:
-        paginator = self._client.get_paginator("list_objects_v2")
-        with self._reporting():
+        def read(client: Any) -> dict[str, StoredFile]:
             return {
                 item["Key"].removeprefix(self._prefix): StoredFile(
                     item["Size"], item["LastModified"].timestamp()
                 )
-                for page in paginator.paginate(Bucket=self._bucket, Prefix=self._prefix + folder)
+                for page in self._pages(client, folder)
                 for item in page.get("Contents", ())
             }
 
-    def folders(self, folder: str) -> list[str]:
-        paginator = self._client.get_paginator("list_objects_v2")
-        request = {"Bucket": self._bucket, "Prefix": self._prefix + folder, "Delimiter": "/"}
         with self._reporting():
+            return self._send(read)
+
+    def folders(self, folder: str) -> list[str]:
+        def read(client: Any) -> list[str]:
             return [
                 item["Prefix"].removeprefix(self._prefix)
-                for page in paginator.paginate(**request)
+                for page in self._pages(client, folder, Delimiter="/")
                 for item in page.get("CommonPrefixes", ())
             ]
 
-    def delete(self, name: str) -> None:
         with self._reporting():
-            self._client.delete_object(Bucket=self._bucket, Key=self._prefix + name)
+            return self._send(read)
+
+    def _pages(self, client: Any, folder: str, **request: str) -> Any:
+        paginator = client.get_paginator("list_objects_v2")
+        return paginator.paginate(Bucket=self._bucket, Prefix=self._prefix + folder, **request)
+
+    def delete(self, name: str) -> None:
+        request = {"Bucket": self._bucket, "Key": self._prefix + name}
+        with self._reporting():
+            try:
+                self._send(lambda client: client.delete_object(**request))
+            except ClientError as error:  # Google Cloud Storage reports a missing object.
+                if _status(error) != HTTPStatus.NOT_FOUND or _code(error) == "NoSuchBucket":
+                    raise
+
+    def _send(self, request: Callable[[Any], T]) -> T:
+        """Repeats a request after the failures that boto3 takes for final."""
+        for _ in range(self._attempts - 1):
+            client = self._client
+            try:
+                return request(client)
+            except (ConnectionFailed, HTTPClientError):
+                raise
+            except BotoCoreError:  # Each source of credentials has errors of its own.
+                if not self._reload(client):
+                    raise
+            except ClientError as error:
+                if _status(error) == HTTPStatus.TOO_MANY_REQUESTS:
+                    time.sleep(WRITE_PAUSE_S)
+                elif _status(error) not in _REFUSED_LOGIN or not self._reload(client):
+                    raise
+        return request(self._client)
+
+    def _reload(self, failed: Any) -> bool:
+        """Returns whether there is a newer client than the one that has failed."""
+        with self._reloading:
+            if self._client is failed and time.monotonic() >= self._reload_at:
+                self._reload_at = time.monotonic() + _RELOAD_PAUSE_S
+                self._client = self._new_client()
+            return self._client is not failed
+
+    def _new_client(self) -> Any:
+        """A session looks for credentials only once."""
+        return boto3.Session().client("s3", **self._options)
 
     @contextmanager
     def _reporting(self) -> Iterator[None]:
@@ -116,3 +168,11 @@ class S3Store:
             yield
         except (BotoCoreError, ClientError, HTTPError, ValueError) as error:
             raise StoreFailed(f"{self.location}: {error}") from error
+
+
+def _code(error: ClientError) -> str:
+    return str(error.response.get("Error", {}).get("Code"))
+
+
+def _status(error: ClientError) -> int:
+    return int(error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))

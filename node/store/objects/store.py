@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple, Protocol
 
+WRITE_PAUSE_S = 1.0  # Google Cloud Storage and R2 accept one write per second to a name.
+
 
 class StoreFailed(Exception):
     """Reports that a store cannot be opened, or that a request failed. A put or delete that failed

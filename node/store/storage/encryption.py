@@ -130,6 +130,9 @@ class Encryption:
 
     def _use(self, keyring: Keyring) -> None:
         used = self.keyring.current
+        if used not in keyring.keys and keyring.current in self.keyring.keys:
+            logger.warning("key %s has left %s, so its rotation is undone", used.id, keyring.origin)
+            keyring = replace(keyring, keys=(*keyring.keys, used))  # Set-aside data still needs it.
         if used not in keyring.keys:
             # These may be the wrong keys, which nobody would keep.
             self._report(
@@ -152,6 +155,10 @@ class Encryption:
             if self._is_closed:
                 return
             keyring, problems, clear = self.keyring, list[str](), list[str]()
+            if exposure := self._source.exposure():
+                problems.append(exposure)
+                if exposure not in self._survey.problems:
+                    logger.warning("%s", exposure)
             try:
                 self._data_key.save(self._path, keyring)
             except OSError as error:

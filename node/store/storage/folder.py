@@ -43,7 +43,7 @@ from node.base.startup import (
     NoDiskRoom,
     WrongDataFolder,
 )
-from node.base.system_calls import birth_time_ns
+from node.base.system_calls import allocate, birth_time_ns
 from node.store.storage import data_key
 from node.store.storage.data_key import DataKey
 from node.store.storage.durability import has_legacy_layout, sync_directory
@@ -247,7 +247,7 @@ class DataFolder:
         temporary = ballast.with_name(_BALLAST + _TEMPORARY)
         file = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
         try:
-            os.posix_fallocate(file, 0, size)
+            allocate(file, size)
         except OSError as error:
             _log.warning("no ballast in %s: %s", self.path, error)
             temporary.unlink()

@@ -7,7 +7,6 @@ would wait behind it. Nothing here affects durability.
 
 from __future__ import annotations
 
-import ctypes
 import os
 import threading
 import time
@@ -15,20 +14,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from node.base.system_calls import start_writeback
+
 _STEP_S = 0.003  # RocksDB writes about 1 MiB in this time.
 _IDLE_STEPS_MAX = 20
 _SEARCHES_MAX = 3
 _NUMBERS_AHEAD = 16  # Tables and logs take their numbers from the same counter.
-_SYNC_FILE_RANGE_WRITE = 2  # It neither waits for the disk nor consumes an error.
-
-_sync_file_range = getattr(ctypes.CDLL(None), "sync_file_range", None)  # only on Linux
-if _sync_file_range is not None:
-    _sync_file_range.argtypes = ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint
-
-
-def start_writeback(file: int, offset: int, size: int) -> None:
-    if _sync_file_range is not None:
-        _sync_file_range(file, offset, size, _SYNC_FILE_RANGE_WRITE)
 
 
 class WriteBehind:

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from node.log.tiering import names, ownership
+from node.log.tiering import collector, names, ownership
 from quorumq import QuorumqError
 from tests.simulation.disk_copies import copy_of, started
 from tests.simulation.tiering.duty_harness import Scene, play
@@ -165,3 +165,20 @@ def test_replacing_or_moving_every_directory_in_turn_needs_no_operator(wipes):
         assert not await scene.client.admin.own_remote_store()
 
     play(scenario)
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize(("age_s", "kept_s"), [(0, 0), (30, 30), (100, 50)])
+def test_by_default_a_deleted_topic_stays_as_long_as_it_had_existed(age_s, kept_s, monkeypatch):
+    async def scenario(scene):
+        await fill(scene)
+        await asyncio.sleep(age_s)
+        await grow(scene)
+        used = set(scene.used())
+        await scene.client.admin.delete_topic("t")
+        await asyncio.sleep(kept_s)
+        assert used <= set(scene.stored())
+        await scene.until(lambda: not scene.stored(), "deletes", within_s=20)
+
+    monkeypatch.setattr(collector, "DEFAULT_GRACE_MS", 50_000)
+    play(scenario, nodes=1, remote_grace_ms=None)

@@ -6,8 +6,9 @@ from unittest.mock import patch
 
 import pytest
 
-from node.log.tiering import names, service, uploader
+from node.log.tiering import led, names, service, uploader
 from node.log.tiering.status import KEEPS_ALL_RECORDS
+from node.store.replica import offloads
 from quorumq import QuorumqError
 from tests.simulation.cluster import SimCluster
 from tests.simulation.mirrors.harness import two_sites
@@ -77,6 +78,37 @@ def test_records_are_offloaded_by_age_until_tiering_is_turned_off():
         await asyncio.sleep(40)
         assert scene.newest()[0].machine.local_offset == 9
         assert await scene.read() == scene.sent
+
+    play(scenario, nodes=1)
+
+
+@pytest.mark.parametrize("limit", ["local_retention_ms", "local_retention_bytes"])
+def test_a_slow_partition_writes_few_objects_and_offloads_all_in_the_end(limit, monkeypatch):
+    async def scenario(scene):
+        with patch.multiple(offloads, SEGMENT_BYTES=16 << 20):
+            await scene.create(**{"local_retention_bytes": 0, limit: 1})
+            for _ in range(40):
+                await scene.client.send("t", b"x")
+                await asyncio.sleep(1)
+            assert len(scene.stored()) == 3
+            await scene.until(lambda: scene.newest()[0].machine.local_offset == 39, "the rest")
+            assert len(scene.stored()) == 4
+
+    monkeypatch.setattr(led, "SMALL_OBJECT_INTERVAL_S", 60.0)
+    play(scenario, nodes=1)
+
+
+def test_many_partitions_write_no_name_twice_in_a_second():
+    async def scenario(scene):
+        await scene.create(partitions=6)
+        for is_down in (False, True):
+            scene.store.is_down = is_down
+            for partition in range(6):
+                await scene.send(10, partition=partition)
+            await asyncio.sleep(6)
+            scene.store.heal()
+            await scene.offloaded()
+        assert not scene.store.throttled
 
     play(scenario, nodes=1)
 

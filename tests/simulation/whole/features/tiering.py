@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from cluster import features
 from cluster.tasks import TaskGroup
-from node.log.tiering import collector
+from node.log.tiering import collector, led
 from node.store.replica import offloads
 from quorumq.errors import FeatureNotEnabled, QuorumqError
 from tests.simulation.remote_store import SimRemoteStore, StoreFaults
@@ -22,6 +22,7 @@ LIMITS = (
     (offloads, "SEGMENT_BYTES", (300, 4_000, 16 << 20)),
     (offloads, "BLOCK_BYTES", (1, 500, 1 << 20)),
     (offloads, "_STEP_ROWS", (1, 200)),
+    (led, "SMALL_OBJECT_INTERVAL_S", (0.0, 1.0)),
     (collector, "SWEEP_DELAY_S", (0.1, 1.0)),
     (collector, "SWEEP_PAUSE_S", (0.2, 2.0)),
     (collector, "GRACE_S", (0.5, 3.0)),

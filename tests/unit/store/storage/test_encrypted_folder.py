@@ -357,6 +357,31 @@ async def test_unusable_keys_are_reported_and_not_adopted(path, source, content)
         assert encryption.status() == before
 
 
+async def test_putting_back_the_previous_key_file_undoes_the_rotation(path, source):
+    with opened(path, source) as folder:
+        folder.set_aside("damaged")
+        put(folder.engine, [(b"a", b"1")])
+        encryption, previous = encryption_of(folder, source), source.file.read_text()
+        before, new = encryption.status(), rotate_key_file(source.file)
+        await encryption.reload()
+        assert encryption.status().key_ids == [new.id]
+        source.file.write_text(previous)
+        await encryption.reload()
+        assert encryption.status() == before
+    with opened(path, source) as folder:
+        assert folder.engine.get(b"a") == b"1"
+
+
+async def test_a_key_file_that_all_can_read_is_reported(path, source):
+    source.file.chmod(0o644)
+    with opened(path, source) as folder:
+        encryption = encryption_of(folder, source)
+        assert "all users can read" in encryption.status().problems[0]
+        source.file.chmod(0o440)
+        await encryption.reload()
+        assert not encryption.status().problems
+
+
 def test_either_key_opens_a_folder_whose_rotation_was_interrupted(path, source):
     with opened(path, source) as folder:
         put(folder.engine, [(b"a", b"1")])

@@ -1,0 +1,49 @@
+"""Each optional system call may be absent from Python, or refused by a sandbox."""
+
+import errno
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from node.base import system_calls
+
+CALLS = "pidfd_open", "memfd_create", "posix_fallocate", "sched_getaffinity", "sched_getscheduler"
+
+
+@pytest.fixture(autouse=True, params=["present", "absent", "refused"])
+def system(request, monkeypatch):
+    def refuse(*_arguments):
+        raise OSError(errno.EPERM, "refused")
+
+    for name in CALLS:
+        if request.param == "absent":
+            monkeypatch.delattr(os, name, raising=False)
+            monkeypatch.setattr(system_calls, "_LIBC", object())
+        elif request.param == "refused":
+            monkeypatch.setattr(os, name, refuse, raising=False)
+
+
+async def test_the_end_of_a_process_is_noticed():
+    with subprocess.Popen(["sh", "-c", "sleep 0.05; exit 3"]) as process:
+        assert await system_calls.exit_code(process) == 3
+        assert await system_calls.exit_code(process) == 3
+
+
+def test_a_private_file_can_be_read_by_its_path():
+    with system_calls.private_file() as (file, path):
+        file.write(b"key")
+        assert Path(path).read_bytes() == b"key"
+    assert not Path(path).exists()
+
+
+def test_space_is_allocated(tmp_path):
+    with (tmp_path / "ballast").open("wb") as file:
+        system_calls.allocate(file.fileno(), 100_000)
+        system_calls.start_writeback(file.fileno(), 0, 100_000)
+        assert os.fstat(file.fileno()).st_size == 100_000
+
+
+def test_there_is_a_processor():
+    assert system_calls.allowed_cpus() >= 1
