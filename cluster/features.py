@@ -105,6 +105,8 @@ DENY_ENTRIES: Final = 21  # An ACL entry can deny, and can name all users.
 APPEND_TIMESTAMPS: Final = 21  # A topic can give its records their append time as timestamp.
 
 MQTT: Final = 22  # The sessions, subscriptions, wills and mappings of MQTT.
+
+EVENT_LOG: Final = 23  # The catalog records what removed data or changed its limits.
 ACCOUNTS: Final = 23  # Subscriptions count what becomes of their records.
 ARRIVALS: Final = 23  # Promotions and drains check what they would lose, repeat or leave stuck.
 CLASSIFIED_GROUPS: Final = 23  # A Redis group keeps its counters while entries wait in rows.

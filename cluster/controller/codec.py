@@ -38,7 +38,8 @@ class Codec:
             cls: getattr(stored, name)
             for ours, stored in ((c, pb), (m, pb), *modules)
             for name, cls in vars(ours).items()
-            if is_dataclass(cls) and cls.__module__ == ours.__name__ and cls not in _BASES
+            if isinstance(cls, type) and is_dataclass(cls)
+            if cls.__module__ == ours.__name__ and cls not in _BASES
         }
         self._classes = {cls.__name__: cls for cls in self._messages}
         assert len(self._classes) == len(self._messages), "two classes have one name"

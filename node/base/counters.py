@@ -14,6 +14,7 @@ import logging
 import os
 import time
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -22,6 +23,7 @@ from typing import Any
 logger = logging.getLogger(__name__)
 
 REFUSING_QUEUES_MAX = 200
+COUNTED_EXCHANGES_MAX = 200
 # Seconds.
 PRODUCE_BOUNDS = (
     *(0.0005, 0.001, 0.002, 0.003, 0.005, 0.008, 0.012, 0.02, 0.035, 0.06),
@@ -221,6 +223,9 @@ class NodeCounters:
     unroutable_messages: int = _counter(
         "Messages that were published to an exchange on this node and matched no queue."
     )
+    mqtt_unroutable_messages: int = _counter(
+        "MQTT messages on this node that no subscriber or mapping took, and that were not retained."
+    )
     transient_enqueued_messages: int = _counter(
         "Messages that exclusive queues and reply mailboxes on this node accepted."
     )
@@ -271,6 +276,10 @@ class NodeCounters:
         default_factory=lambda: dict.fromkeys(_ABORT_REASONS, 0)
     )
     refused_copies: dict[tuple[str, str], int] = field(default_factory=dict)  # by queue and reason
+    unroutable_by_exchange: Counter[str] = field(default_factory=Counter)
+    # These two count what this node reports to the event log, by operation.
+    events: Counter[str] = field(default_factory=Counter)
+    event_messages: Counter[str] = field(default_factory=Counter)
     # From a request's arrival to its answer, counted where the leader is.
     produce_seconds: Histogram = field(default_factory=lambda: Histogram(PRODUCE_BOUNDS))
     # From the append of records to their first delivery, a message at a time; where the leader is.
@@ -298,6 +307,12 @@ class NodeCounters:
         is_named = (queue, reason) in counts or len(counts) < REFUSING_QUEUES_MAX
         key = queue if is_named else "", reason
         counts[key] = counts.get(key, 0) + 1
+
+    def count_unroutable(self, exchange: str, messages: int) -> None:
+        """Exchanges beyond the first COUNTED_EXCHANGES_MAX are counted without a name."""
+        counts = self.unroutable_by_exchange
+        is_named = exchange in counts or len(counts) < COUNTED_EXCHANGES_MAX
+        counts[exchange if is_named else ""] += messages
 
     def count_error(self, reason: str) -> None:
         self.errors[reason] = self.errors.get(reason, 0) + 1

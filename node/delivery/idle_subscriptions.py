@@ -25,8 +25,10 @@ from node.base.work.runners import PacedItems
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.subscription_use import IN_USE, SubscriptionUseProbe
 from node.delivery.unused import expires_in_ms, reap
+from node.log.events.service import EventLog
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.drained_queues import drain_positions
+from node.store.metadata.events.resources import Target
 from node.store.metadata.objects.group_records import active_group
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.matching import MATCHED_PER_TURN, policies_of
@@ -96,11 +98,13 @@ class IdleSubscriptions:
         router: PartitionRouter,
         access: CatalogAccess,
         dispatchers: DispatcherRegistry,
+        events: EventLog,
         tasks: TaskGroup,
     ) -> None:
         self._router = router
         self._access = access
         self._catalog = access.catalog
+        self._events = events
         self._tasks = tasks
         self._probe = SubscriptionUseProbe(router, dispatchers)
         self._now_ms = 0
@@ -289,5 +293,7 @@ class IdleSubscriptions:
                 return t.DeleteTopic(topic_id=topic.topic_id)
             return t.DeleteSubscription(subscription_id=row.subscription_id)
 
-        await self._access.command(command, c.Done, Deadline(_ASK_S))
+        target = Target(catalog, topic, row)
+        async with self._events.deleting(target, target.idle_expiry(self._period_ms(row))):
+            await self._access.command(command, c.Done, Deadline(_ASK_S))
         logger.info("subscription %s of %s was idle and is deleted", row.name, topic.name)

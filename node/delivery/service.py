@@ -42,6 +42,7 @@ from node.delivery.queue.settings import settings_in_force
 from node.delivery.selectors import check_selector
 from node.delivery.stream.owners import PartitionOwners
 from node.delivery.stream.session import StreamSession
+from node.log.events.service import EventLog
 from node.log.read.positions import PositionService
 from node.log.read.request import accepts_zstd, check_message_bytes
 from node.log.read.service import ReadService
@@ -84,6 +85,7 @@ class ConsumeService:
         reading: ReadService,
         disk: DiskRoom,
         dead_letters: DeadLetterMover,
+        events: EventLog,
         admit_redrive: AdmitRedrive,
     ) -> None:
         self._router = router
@@ -101,7 +103,7 @@ class ConsumeService:
             on_dead_letters=dead_letters.move,
         )
         redriver = Redriver(router, access, tasks, disk, counters)
-        RedriveCoordinator(router, access, redriver, admit_redrive, tasks)
+        RedriveCoordinator(router, access, redriver, events, admit_redrive, tasks)
         self._settling = SettlementForwarder(router, self.dispatchers)
         self._pools = DemandPools(router, self._open_link, tasks)
         self._heartbeats = HeartbeatRelay(router, self.dispatchers, tasks)
@@ -111,7 +113,7 @@ class ConsumeService:
             router, self._pools, self._pulling, self._settling, leasing, tasks
         )
         self.owners = PartitionOwners(router, tasks, self.dispatchers.growth_order)
-        IdleSubscriptions(router, access, self.dispatchers, tasks)
+        IdleSubscriptions(router, access, self.dispatchers, events, tasks)
         self._reading = reading
         self.positions = PositionService(router=router, access=access)
         self.sources = ReplicatedSources(

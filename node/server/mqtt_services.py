@@ -13,6 +13,7 @@ from cluster.tasks import TaskGroup
 from node.api.mqtt.parts import MqttParts
 from node.base.counters import NodeCounters
 from node.delivery.subscriptions.service import AdminSubscriptions
+from node.log.events.service import EventLog
 from node.log.partition_growth.order import GrowthOrder
 from node.log.produce.publisher import Publisher
 from node.messaging.live.service import LiveFanOut
@@ -45,6 +46,7 @@ def build_mqtt(
     steps: StepRunner,
     live: LiveFanOut,
     plan_topic: TopicPlanner,
+    events: EventLog,
     admit_will: AdmitWill,
     counters: NodeCounters,
     tasks: TaskGroup,
@@ -62,6 +64,7 @@ def build_mqtt(
         copies=routing.copies,
         steps=steps,
         delete_unbound=routing.topology.delete_queue,
+        events=events,
         tasks=tasks,
     )
     owners = SessionOwners(

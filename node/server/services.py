@@ -82,6 +82,7 @@ from node.delivery.kafka_groups.share_queues import ShareQueues
 from node.delivery.kafka_groups.share_topics import ShareTopics
 from node.delivery.redis_groups.service import RedisGroupService
 from node.delivery.service import ConsumeService
+from node.log.events.service import EventLog
 from node.log.placement.tiering import TieringChecks
 from node.log.produce.fan_out_window import FanOutWindow
 from node.log.produce.links import Links
@@ -184,6 +185,7 @@ class Services:
             cluster.controller, router.catalog, self._tasks, is_leased=self._barrier.is_current
         )
         self._objects = ObjectStore(router, self._access, self._random)
+        self._events = EventLog(cluster, router, counters, self._tasks)
         self._window = FanOutWindow(lambda group_id: router.leadership(group_id) is not None)
         self._build_access_control()
         self._build_dead_letters()
@@ -227,6 +229,7 @@ class Services:
             wall_ms=self._wall_ms,
             counters=self._counters,
             window=self._window,
+            unroutable=self._events.unroutable,
         )
         admit = partial(admit_share_letters, self._admission)
         self._mover = DeadLetterMover(
@@ -254,6 +257,7 @@ class Services:
             reading=self._reading,
             disk=self._disk,
             dead_letters=self._mover,
+            events=self._events,
             admit_redrive=partial(admit_redrive, self._admission),
         )
         dispatchers = self._consuming.dispatchers
@@ -288,7 +292,7 @@ class Services:
         )
         leader = RedisStreamLeader(self._producing.node, self._access)
         self._entries = RedisStreamService(
-            self._cluster, router, self._access, leader, self._random, self._tasks
+            self._cluster, router, self._access, leader, self._events, self._random, self._tasks
         )
 
     def _build_admin(self) -> None:
@@ -325,6 +329,7 @@ class Services:
             tasks,
             spread=barrier.spread,
             spill_files=spill_files,
+            events=self._events,
             dead_letters=self._dead_letters,
         )
         refused = RefusedCopies(cluster, counters)
@@ -335,13 +340,14 @@ class Services:
             transient=transient,
             barrier=barrier,
             refused=refused,
+            unroutable=self._events.unroutable,
             counters=counters,
             budget=dispatchers.budget,
             tasks=tasks,
         )
         self._live = LiveFanOut(cluster, self._routing.work, counters, tasks)
         declarations = QueueDeclarations(self._objects, admin.topics, admin.subscriptions)
-        views = QueueViews(router, dispatchers, declarations, tasks)
+        views = QueueViews(router, dispatchers, declarations, self._events, tasks)
         tasks.start(dispatchers.run(on_abandoned=views.delete_abandoned), name="dispatchers")
         sources, unbound = self._consuming.sources, self._routing.topology.delete_queue
         replicated = ReplicatedServices(
@@ -373,6 +379,7 @@ class Services:
             steps=self._transactions.steps,
             live=self._live,
             plan_topic=self._admin.topics.create_command,
+            events=self._events,
             admit_will=partial(admit_will, self._admission, self._usage),
             counters=self._counters,
             tasks=self._tasks,
@@ -389,7 +396,12 @@ class Services:
         self._audit = AuditLog(options.audit_file, node_id, keyring)
         authenticator = Authenticator(access, options, wall_ms=self._wall_ms, tasks=self._tasks)
         self._admission = admission = Admission(
-            access, options, authenticator=authenticator, audit=self._audit, counters=self._counters
+            access,
+            options,
+            authenticator=authenticator,
+            audit=self._audit,
+            events=self._events,
+            counters=self._counters,
         )
         self._logins = LoginStore(cluster, authenticator.why_invalid)
         self._router.watch_edits(admission.catalog_changed)
@@ -587,6 +599,8 @@ class Services:
             await self._entries.stop(within_s=deadline.left_s())
             await self._publisher.stop(within_s=deadline.left_s())
             await self._producing.stop(within_s=deadline.left_s())
+            if deadline.left_s():
+                await self._events.flush(within_s=deadline.left_s())
         finally:  # Refusing work reads the catalog, whose storage may have failed.
             self._producing.halt()
             await self._links.close()

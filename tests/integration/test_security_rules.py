@@ -103,6 +103,7 @@ RULES = {
     "GetOperation": (DESCRIBE_CLUSTER, {"operation_id": "unknown"}),
     "CancelOperation": (ADMIN_CLUSTER, {"operation_id": "unknown"}),
     "ListOperations": (EVERYONE, {}),
+    "ListEvents": (EVERYONE, {}),
     "DeclareExchange": (ADMIN_TOPIC, {**JOBS, "config": {"type": "EXCHANGE_TYPE_DIRECT"}}),
     "GetExchange": (DESCRIBE_TOPIC, JOBS),
     "ListExchanges": (EVERYONE, {}),

@@ -29,7 +29,14 @@ from quorumq.merged_pages import merged_summary, merged_trace
 from quorumq.offsets import Start, start_position
 from quorumq.records import Record, record_of
 from quorumq.v1 import admin_pb2 as pb
-from quorumq.v1 import connections_pb2, errors_pb2, messaging_pb2, queues_pb2, transactions_pb2
+from quorumq.v1 import (
+    connections_pb2,
+    errors_pb2,
+    events_pb2,
+    messaging_pb2,
+    queues_pb2,
+    transactions_pb2,
+)
 
 PAGE_SIZE = 1000
 _MATCHES_MAX = 20
@@ -851,6 +858,16 @@ class Admin(ServiceCalls):
         request = pb.ListOperationsRequest(running_only=running_only)
         pages = self._pages(methods.LIST_OPERATIONS, request)
         return [found async for page in pages for found in page.operations]
+
+    async def list_events(
+        self, *, limit: int | None = None, **filters: str | int
+    ) -> list[events_pb2.Event]:
+        """Returns what removed data or changed its limits, newest first. The filters are fields of
+        ListEventsRequest, such as `queue`, `topic`, `exchange`, `operation` and `since_ms`."""
+        if len([name for name in ("queue", "topic", "exchange") if filters.get(name)]) > 1:
+            raise ValueError("give at most one of queue, topic and exchange")
+        request = config_message(events_pb2.ListEventsRequest, filters)
+        return await self._listed(methods.LIST_EVENTS, request, lambda page: page.events, limit)
 
 
 def _transaction_target(transaction_id: str | None, transactional_id: str | None) -> dict[str, str]:

@@ -144,6 +144,7 @@ class BlockingAdmin(_BlockingService[Admin]):
     get_operation = waiting(Admin.get_operation)
     cancel_operation = waiting(Admin.cancel_operation)
     list_operations = waiting(Admin.list_operations)
+    list_events = waiting(Admin.list_events)
     watch_operation = iterating(Admin.watch_operation)
     browse_records = iterating(Admin.browse_records)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from quorumq.channel import Kind, M, Method, N, method
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import connections_pb2 as connections
+from quorumq.v1 import events_pb2 as events
 from quorumq.v1 import messaging_pb2 as messaging
 from quorumq.v1 import mirrors_pb2 as mirrors
 from quorumq.v1 import mqtt_pb2 as mqtt
@@ -162,6 +163,7 @@ SET_TRANSFER_LIMIT = _repeatable(admin.SetTransferLimitRequest, admin.SetTransfe
 GET_OPERATION = _repeatable(admin.GetOperationRequest, admin.GetOperationResponse)
 CANCEL_OPERATION = _repeatable(admin.CancelOperationRequest, admin.CancelOperationResponse)
 LIST_OPERATIONS = _repeatable(admin.ListOperationsRequest, admin.ListOperationsResponse)
+LIST_EVENTS = _repeatable(events.ListEventsRequest, events.ListEventsResponse)
 
 WHO_AM_I = _repeatable(security.WhoAmIRequest, security.WhoAmIResponse)
 CREATE_USER = _once(security.CreateUserRequest, security.CreateUserResponse)

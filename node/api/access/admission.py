@@ -20,11 +20,14 @@ from node.api.auth.options import AuthMode, SecurityOptions
 from node.api.auth.permissions import ANONYMOUS, AuthMethod, Permission, Principal
 from node.api.auth.quotas import PrincipalQuotas, Traffic
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
+from node.api.events.changes import ChangeEvents
+from node.api.events.reading import EventReader
 from node.base.background.timing import every
 from node.base.counters import NodeCounters
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.base.shares import Slots
+from node.log.events.service import EventLog
 from node.log.redis_streams.renaming import renaming_of
 from node.store.metadata.catalog_access import FRESH_S, CatalogAccess
 from node.v1.definitions_pb2 import StoredRedisKey
@@ -54,6 +57,7 @@ class Admission:
         *,
         authenticator: Authenticator,
         audit: AuditLog,
+        events: EventLog,
         counters: NodeCounters,
     ) -> None:
         self.mode = options.mode
@@ -64,6 +68,8 @@ class Admission:
         self.reply_rule = ReplyRule(access.catalog, hides_names=options.hides_names)
         self.quotas = PrincipalQuotas(access.catalog, counters)
         self.challenge = authenticator.challenge
+        self.changes = ChangeEvents(access, events)
+        self.events = EventReader(access, events)
         self._access = access
         self._authenticator = authenticator
         self._audit = audit
@@ -156,9 +162,16 @@ class Admission:
         return self._call(operation, (rule, *more), lambda t, request: serve(request, t.context))
 
     def change(self, operation: str, serve: Serve[Q, R], rule: Rule, *more: Rule) -> ApiCall[Q, R]:
-        """Works like `query` for an administrative change, which the audit log records."""
+        """Works like `query` for an administrative change, which the audit log records. If it
+        removes data or changes its limits, so does the event log."""
+
+        def observed(request: Q, context: RequestContext) -> Awaitable[R]:
+            return self.changes.observe(
+                operation, request, context, lambda: serve(request, context)
+            )
+
         if not self._audits_changes:
-            return self.query(operation, serve, rule, *more)
+            return self.query(operation, observed, rule, *more)
 
         async def audited(ticket: Ticket, request: Q) -> R:
             context, outcome = ticket.context, "OUTCOME_UNKNOWN"
@@ -168,7 +181,7 @@ class Admission:
             created = ""
             try:
                 with AS_REFUSALS:
-                    response = await serve(request, context)
+                    response = await observed(request, context)
                 outcome = "OK"
                 if isinstance(response, CreateTokenResponse):
                     created = response.token.token_id
@@ -280,7 +293,11 @@ class Admission:
         async def call(request: Q, context: RequestContext) -> R:
             with AS_REFUSALS, await self.admit(operation, context) as ticket:
                 await self.authorize(ticket, request, *rules)
-                return await run(ticket, request)
+                try:
+                    return await run(ticket, request)
+                except RequestRefused as refused:
+                    self.events.explain(refused, request, context)
+                    raise
 
         return call
 

@@ -163,6 +163,9 @@ class AdminApi:
         self.trace_record = admission.download(
             "TraceRecord", trace_record, AccessRule(None), trace_rule
         )
+        self.list_events = admission.query(
+            "ListEvents", admission.events.list_events, AUTHENTICATED
+        )
         groups = service.groups
         self.list_consumer_groups = admission.query(
             "ListConsumerGroups", groups.list_groups, AUTHENTICATED

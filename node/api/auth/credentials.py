@@ -27,6 +27,7 @@ class Origin:
     # This distinguishes the connection from all others that are open on this node.
     connection_id: str = ""
     certificate: ClientCertificate | None = None
+    protocol: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -428,7 +428,11 @@ class DestinationApi:
         async def delete(name: str) -> None:
             request = DeleteQueueRequest(name=name, if_unused=True)
             key = context.queue_key(name)
-            await self._queues.delete(key, request, context, owner=None, check=lambda _: None)
+            run = partial(
+                self._queues.delete, key, request, context, owner=None, check=lambda _: None
+            )
+            # The audit log has one entry for the subscriber, but each queue has its own messages.
+            await self._admission.changes.observe("DeleteQueue", request, context, run)
 
         async def delete_members() -> None:
             """Among many topics, one search finds only some. A sender may create them again."""

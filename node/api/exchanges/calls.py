@@ -149,7 +149,11 @@ class RoutingApi:
     ) -> pb.GetExchangeResponse:
         namespace = context.resolve_namespace(request.namespace)
         row = await self._topology.exchange(namespace, request.name, Deadline.of(context))
-        return pb.GetExchangeResponse(exchange=forms.exchange_info(self._core.catalog, row))
+        info = forms.exchange_info(self._core.catalog, row)
+        if context.is_call:  # A passive declaration of AMQP should not involve every node.
+            await self._admission.events.catch_up(context)
+            self._admission.events.add_unroutable(info, context)
+        return pb.GetExchangeResponse(exchange=info)
 
     async def _delete(
         self, request: pb.DeleteExchangeRequest, context: RequestContext
@@ -164,7 +168,10 @@ class RoutingApi:
         self, request: pb.ListExchangesRequest, context: RequestContext
     ) -> pb.ListExchangesResponse:
         await self._topology.refresh(Deadline.of(context))
-        return forms.exchange_page(self._core.catalog, request, context)
+        response = forms.exchange_page(self._core.catalog, request, context)
+        for info in response.exchanges:
+            self._admission.events.add_unroutable(info, context)
+        return response
 
     async def _list_bindings(
         self, request: pb.ListBindingsRequest, context: RequestContext

@@ -370,7 +370,7 @@ def _provisional(route: Route, keys: tuple[str, ...]) -> Route | None:
     meanwhile, and a transient one drops the messages for its predecessor without a refusal."""
     if route.targets or len(route.destinations) < len(set(keys)):
         return None
-    return Route(route.exchange, route.destinations, is_provisional=True)
+    return Route(route.exchange, route.destinations, is_provisional=True, keys=[route.key])
 
 
 def _sending_rights(route: Route) -> list[Permission]:

@@ -20,7 +20,7 @@ from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
 from node.api.redis_streams.arrivals import TopicArrivals
 from node.api.redis_streams.keys import key_of_stream
-from node.api.redis_streams.removal import authorize_removal, remove
+from node.api.redis_streams.removal import authorize_removal, remove, report_removal
 from node.api.transactions.calls import TransactionApi
 from node.base.records.batches import batch_of
 from node.base.rpc.call import Deadline
@@ -287,7 +287,9 @@ class StreamEntriesApi:
         with AS_REFUSALS, await self._admission.admit("DeleteRecords", context) as ticket:
             await authorize_removal(self._admission, ticket, topic)
             found, group_id = await self._find(ticket, topic, partition, (_QUALIFY,))
-            return await remove(self._admission, ticket, found, partial(send, found, group_id))
+            result = await remove(self._admission, ticket, found, partial(send, found, group_id))
+            report_removal(self._admission, context, found, change, result)
+            return result
 
     def deleted_at_once(self, topic: str) -> int:
         """Returns how many ids one change of the topic, given by its full name, should delete."""

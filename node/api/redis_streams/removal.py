@@ -8,9 +8,15 @@ from typing import TypeVar
 from node.api.access.admission import Admission
 from node.api.access.ticket import Ticket
 from node.api.auth.permissions import Action, Permission
+from node.api.context import RequestContext
+from node.api.events.changes import caller_of
 from node.api.redis_streams.keys import key_of_stream
+from node.partition.redis_streams.ids import DeleteOutcome
+from node.store.metadata.events.model import StoredEvent
+from node.store.metadata.events.resources import topic_resource
 from node.store.metadata.partition_router import full_name
 from node.store.metadata.topics.model import Topic
+from node.v1.entries_pb2 import EntryChange, EntryResult
 from quorumq.v1.admin_pb2 import DeleteRecordsRequest
 
 T = TypeVar("T")
@@ -47,6 +53,26 @@ async def remove(
         needs=lambda: _rights(topic.name, topic),
         run=run,
     )
+
+
+def report_removal(
+    admission: Admission,
+    context: RequestContext,
+    topic: Topic,
+    change: EntryChange,
+    result: EntryResult,
+) -> None:
+    """Adds a routine removal to the event log, without making the client wait for that."""
+    is_trim = change.HasField("trim")
+    if removed := result.removed if is_trim else result.outcomes.count(DeleteOutcome.DELETED):
+        event = StoredEvent(
+            "TrimEntries" if is_trim else "DeleteEntries",
+            topic_resource(topic.name),
+            caller=caller_of(context),
+            messages=removed,
+            is_continuous=True,
+        )
+        admission.changes.log.add(event)
 
 
 def _rights(name: str, topic: Topic | None) -> list[Permission]:

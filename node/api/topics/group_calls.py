@@ -104,14 +104,18 @@ class GroupCalls:
         group: HostedGroup,
         context: RequestContext,
         run: Callable[[], Awaitable[T]],
+        topics: Iterable[str] | None = None,
     ) -> T:
+        """`topics` are those that the change concerns, if not all of the group's."""
+
         async def translated() -> T:
             try:
                 return await run()
             except GroupRefused as refused:
                 raise RequestRefused("OPERATION_CONFLICT", str(refused)) from refused
 
-        audited = AuditedObject(kind=GROUP_KIND, name=group.key)
+        names = sorted(group.topics if topics is None else topics)
+        audited = AuditedObject(kind=GROUP_KIND, name=group.key, topics=names)
         try:
             return await self._admission.run_change(operation, context, audited, tuple, translated)
         except RequestRefused as refused:

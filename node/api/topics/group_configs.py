@@ -10,6 +10,8 @@ from node.api.access.authors import author_of
 from node.api.access.rules import denied, missing_right
 from node.api.auth.permissions import ALL_TOPICS, Action, Permission
 from node.api.context import RequestContext
+from node.api.events.changes import caller_of
+from node.api.events.settings import describe_difference
 from node.base.rpc.call import Deadline
 from node.base.work.runners import PacedItems
 from node.delivery.kafka_groups.config_changes import ConfigEdit, GroupConfigChanges
@@ -19,6 +21,7 @@ from node.delivery.kafka_groups.configs import (
     reset_age_ms,
     stored_configs,
 )
+from node.store.metadata.events.model import EventResource, Scope, StoredEvent
 from node.store.metadata.objects.group_records import stored_group
 from node.store.metadata.objects.model import GROUP_CONFIG_KIND
 from node.store.metadata.topics.names import escape
@@ -98,8 +101,15 @@ class GroupConfigApi:
             if not validate_only:
                 await self._changes.change(key, edit_as_author, names, deadline)
 
+        before = stored_configs(self._catalog, key).values
         audited = AuditedObject(kind=GROUP_CONFIG_KIND, name=key)
         await self._admission.run_change("AlterGroupConfigs", context, audited, needs, run)
+        if detail := describe_difference(before, stored_configs(self._catalog, key).values):
+            group = EventResource(Scope.GROUP, name=name, subscription=key)
+            event = StoredEvent(
+                "AlterGroupConfigs", group, caller=caller_of(context), detail=detail
+            )
+            await self._admission.changes.log.record(event)
 
     def allows(self, action: Action, name: str, context: RequestContext) -> bool:
         """`action` is DESCRIBE_CONFIGS or ALTER_CONFIGS."""

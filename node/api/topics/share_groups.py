@@ -63,6 +63,7 @@ class ShareGroupApi(GroupCalls):
                 group,
                 context,
                 lambda: self._offsets.alter(term, group, allowed, principal, context),
+                {topic for topic, _ in allowed},
             )
 
     async def delete_offsets(

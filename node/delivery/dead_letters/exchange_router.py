@@ -39,12 +39,13 @@ from node.delivery.dead_letters.routes import (
     split_by_partition,
 )
 from node.delivery.dead_letters.storing import LetterStore, TargetPartition
+from node.log.events.unroutable import UnroutableMessages
 from node.log.produce.fan_out_window import FanOutWindow, is_wide
 from node.partition.commands import DeadLetterOrigin
 from node.partition.offset_bits import offsets_of, run_bits
 from node.store.metadata.holding_queues import held_for
 from node.store.metadata.partition_router import PartitionRouter
-from node.store.metadata.routing.model import DEFAULT_EXCHANGE
+from node.store.metadata.routing.model import DEFAULT_EXCHANGE, ExchangeKind, StoredExchange
 from node.store.metadata.topics.model import Topic, namespace_of
 from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED, Death, DeathOrigin, DeathReason
 from quorumq.v1.records_pb2 import Record
@@ -117,8 +118,10 @@ class DeadLetterRouter:
         wall_ms: Callable[[], int],
         counters: NodeCounters,
         window: FanOutWindow,
+        unroutable: UnroutableMessages,
     ) -> None:
         self._window = window
+        self._unroutable = unroutable
         self.names_of = names_of
         self._router = router
         self._store = store
@@ -160,10 +163,19 @@ class DeadLetterRouter:
         lost += await self._copy_all(plan, records)
         unroutable = len(letters) - plan.routed.bit_count()
         self._counters.routed_messages += plan.routed.bit_count() - len(plan.copied)
-        self._counters.unroutable_messages += unroutable
+        if unroutable:
+            self._count_unroutable(plan)
         self._counters.lost_dead_letters += lost + unroutable
         parked = offsets_of(0, plan.routed & ~plan.retried)
         self._counters.routed_dead_letters += sum(not letters[n].has_expired for n in parked)
+
+    def _count_unroutable(self, plan: RoutePlan) -> None:
+        missing = StoredExchange(
+            namespace=plan.namespace, name=plan.exchange, kind=ExchangeKind.DIRECT
+        )
+        exchange = self._router.catalog.exchange(plan.namespace, plan.exchange) or missing
+        for place in offsets_of(0, run_bits(0, len(plan.letters)) & ~plan.routed):
+            self._unroutable.at_exchange(exchange, plan.letters[place].record.subject)
 
     async def forward(
         self, topic: Topic, letters: Sequence[RoutedLetter], origin: DeadLetterOrigin

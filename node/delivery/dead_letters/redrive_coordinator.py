@@ -23,7 +23,10 @@ from node.base.rpc.errors import RequestRefused, reason_of
 from node.delivery.dead_letters.letters import retry_after_s
 from node.delivery.dead_letters.redriver import Redriver
 from node.delivery.dead_letters.selection import decode_arguments, selected_offsets
+from node.log.events.service import EventLog
 from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.events.model import StoredEvent
+from node.store.metadata.events.resources import topic_resource
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Topic
 from node.v1 import consume_pb2 as pb
@@ -75,12 +78,14 @@ class RedriveCoordinator:
         router: PartitionRouter,
         access: CatalogAccess,
         redriver: Redriver,
+        events: EventLog,
         admit: AdmitRedrive,
         tasks: TaskGroup,
     ) -> None:
         self._router = router
         self._access = access
         self._redriver = redriver
+        self._events = events
         self._admit = admit
         self._redrives = KeyedTasks(tasks, "redrive")
         tasks.start(self._watch(), name="redrive operations")
@@ -176,6 +181,13 @@ class RedriveCoordinator:
                 message=f"the remaining dead letters stay where they are: {refused.error.message}",
             )
             await self._access.command(lambda: finish, c.Done, Deadline(_ASK_S))
+        if progress.count and not progress.wanted.dry_run:
+            verb = "discarded" if progress.wanted.discard else "moved"
+            detail = f"operation {row.operation_id} has {verb} them"
+            resource = topic_resource(row.owner_name)
+            self._events.add(
+                StoredEvent("Redrive", resource, messages=progress.count, detail=detail)
+            )
             return True
         return False
 

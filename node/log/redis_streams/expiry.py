@@ -28,13 +28,16 @@ from node.base.background.timing import RETRY_S, SLOW_RETRY_S, backoff_s, poll_u
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
+from node.log.events.service import EventLog
 from node.log.read.held_back import await_transactions
 from node.partition.commands import ChangeEntries, EntriesChanged
 from node.partition.redis_streams.expiry import EXPIRED, NEVER
 from node.store.metadata.catalog_access import FRESH_S, CatalogAccess
+from node.store.metadata.events.resources import Target
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter, propose
 from node.store.metadata.read_only import read_only_refusal
 from node.store.metadata.topics.commands import DeleteTopic
+from node.store.metadata.topics.model import Topic
 from node.store.replica.local import LocalReplica
 from node.v1 import entries_pb2 as pb
 
@@ -58,12 +61,14 @@ class StreamExpiry:
         router: PartitionRouter,
         access: CatalogAccess,
         change_entries: ChangeStream,
+        events: EventLog,
         tasks: TaskGroup,
     ) -> None:
         self._calls = cluster.calls
         self._router = router
         self._access = access
         self._change_entries = change_entries
+        self._events = events
         self._tasks = tasks
         self._timers: dict[int, asyncio.TimerHandle] = {}  # by group
         self._removing: set[int] = set()
@@ -176,7 +181,7 @@ class StreamExpiry:
                 if self._is_read_only(local):
                     break
                 try:
-                    await self._try_removal(local, DeleteTopic(topic_id=topic.topic_id))
+                    await self._try_removal(local, topic)
                 except (
                     RequestRefused,
                     RaftRefused,
@@ -191,11 +196,14 @@ class StreamExpiry:
         if topic is not None:
             self._review(local.group_id)
 
-    async def _try_removal(self, local: LocalReplica, deletion: DeleteTopic) -> None:
+    async def _try_removal(self, local: LocalReplica, topic: Topic) -> None:
         store = local.store
         expiry = store.machine.entries.expiry
         if expiry.deadline_ms == EXPIRED:
-            async with self._deletions:
+            deletion = DeleteTopic(topic_id=topic.topic_id)
+            target = Target(self._router.catalog, topic)
+            event = target.event("KeyExpiry", "the time that a Redis client had set was up")
+            async with self._deletions, self._events.deleting(target, event):
                 await self._access.submit(lambda: deletion, Done, Deadline(HOLD_S))
         elif expiry.undecided:
             await await_transactions(store, lambda: bool(expiry.undecided))

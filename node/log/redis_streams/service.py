@@ -25,6 +25,7 @@ from node.base.background.timing import wait_at_most
 from node.base.records.ingest import BatchLimits
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
+from node.log.events.service import EventLog
 from node.log.produce.batch import Budget
 from node.log.produce.service import draining, no_room
 from node.log.redis_streams.batch import EntryBatch, IdOrFailure, NewEntry, added_of, pause_if_large
@@ -97,12 +98,13 @@ class RedisStreamService:
         router: PartitionRouter,
         access: CatalogAccess,
         leader: RedisStreamLeader,
+        events: EventLog,
         random: RandomSource,
         tasks: TaskGroup,
     ) -> None:
         self._router = router
         self._random = random
-        expiry = StreamExpiry(cluster, router, access, leader.change, tasks)
+        expiry = StreamExpiry(cluster, router, access, leader.change, events, tasks)
         self.await_removals = expiry.await_removals
         self._deadline = router.offer("entries.deadline", expiry.deadline)
         self._change = router.offer(

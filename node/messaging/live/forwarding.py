@@ -89,6 +89,8 @@ class LiveLink(OrderedLink[_Forwarded, pb.LiveForwardRequest, pb.LiveForwardResp
         self._keep_quiet([batch[position] for position in response.in_empty_space])
         for parcel, count in zip(batch, response.counts, strict=True):
             self._end(parcel)
+            if not count and parcel.message.on_unmatched is not None:
+                parcel.message.rule_out_node()
             _report(parcel, count)
 
     def _unanswered(self, parcels: Sequence[_Forwarded], error: PeerError) -> None:

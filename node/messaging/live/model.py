@@ -33,13 +33,20 @@ class Space(NamedTuple):
 class LiveMessage:
     """All subscribers of a node get the same object. They may keep what they derive from `data`
     in `derived`, so that it is parsed or encoded once. One that does costly work adds that to
-    `spent_us`."""
+    `spent_us`. `on_unmatched` gets the namespace and the topic if no node has a subscriber."""
 
     space: Space
     topic: str
     data: bytes
     derived: Any = None
     spent_us: int = 0
+    on_unmatched: Callable[[str, str], None] | None = None
+    candidate_nodes: int = 1  # These may have a subscriber.
+
+    def rule_out_node(self) -> None:
+        self.candidate_nodes -= 1
+        if not self.candidate_nodes and self.on_unmatched is not None:
+            self.on_unmatched(self.space.namespace, self.topic)
 
 
 class Subscriber(Protocol):

@@ -129,6 +129,7 @@ class LiveFanOut:
         if links and done is not None:
             done = _Sum(len(links) + 1, done).add
         for link in links:
+            message.candidate_nodes += 1
             link.submit(message, done)
         self.deliver(message, done)
 
@@ -141,6 +142,8 @@ class LiveFanOut:
                     self._work.start(subscribers.delivering())
                 return
             self.counters.live_dropped_messages += 1
+        elif message.on_unmatched is not None:
+            message.rule_out_node()
         if done is not None:
             done(0)
 

@@ -100,6 +100,8 @@ class SpaceSubscribers:
 
     def _deliver(self, message: LiveMessage) -> Steps[int]:
         found = yield from self._matching(message.topic)
+        if not found and message.on_unmatched is not None:
+            message.rule_out_node()
         by_subscriber: dict[Subscriber, list[LiveSubscription]] = {}
         for number, subscription in enumerate(found, start=1):
             by_subscriber.setdefault(subscription.subscriber, []).append(subscription)

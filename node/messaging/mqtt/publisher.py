@@ -104,8 +104,11 @@ class MqttPublisher:
             if (failure := stored.exception()) is not None:
                 _fail(result, failure)
                 continue
+            copies = stored.result()
             if self._on_stored is not None:
-                self._on_stored(live.derived, stored.result())
+                self._on_stored(live.derived, copies)
+            if not copies:
+                live.on_unmatched = self._copies.unroutable.in_mqtt
             if live.space.kind is SpaceKind.MQTT_QOS_1_2:
                 self._live.publish(live, partial(_succeed, result))
             else:

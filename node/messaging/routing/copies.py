@@ -16,6 +16,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import BYTES_PER_US
 from node.base.work.runners import PacedWork
+from node.log.events.unroutable import UnroutableMessages
 from node.log.produce.fan_out_window import is_wide
 from node.log.produce.publications import Outcome
 from node.log.produce.publisher import Publisher
@@ -170,6 +171,7 @@ class CopySender:
         publisher: Publisher,
         transient: TransientQueues,
         refused: RefusedCopies,
+        unroutable: UnroutableMessages,
         counters: NodeCounters,
         work: PacedWork,
     ) -> None:
@@ -179,6 +181,7 @@ class CopySender:
         self.withdraw = publisher.withdraw  # This takes a sequence.
         self._transient = transient
         self._refused_copies = refused
+        self.unroutable = unroutable
         self._counters = counters
         self._work = work
 
@@ -235,7 +238,8 @@ class CopySender:
             route, data, _ = messages[place]
             encoded[place] = data = data + route.field
             self._counters.routed_messages += route.is_routed
-            self._counters.unroutable_messages += not route.is_routed
+            if not route.is_routed:
+                self.unroutable.at_exchange(route.exchange, route.key)
             if route.delayed:
                 delayed[place] = delayed_copy(data)
                 yield _DELAY_US + len(data) // BYTES_PER_US

@@ -95,6 +95,7 @@ class Route:
         "field",
         "is_provisional",
         "is_routed",
+        "key",
         "targets",
         "topic_ids",
     )
@@ -106,8 +107,10 @@ class Route:
         *,
         is_provisional: bool = False,
         exchanges: Iterable[str] = (),
+        keys: Sequence[str] = (),
     ) -> None:
         self.exchange = exchange
+        self.key = keys[0] if keys else ""
         self.exchanges = tuple(exchanges)  # The message passes these.
         self.is_provisional = is_provisional
         self.destinations = destinations
@@ -241,7 +244,7 @@ class ExchangeRouter:
         seen = {first.name}
         walk = self._walk_on_standby if self._catalog.is_standby else self._walk
         queues = yield from walk(first, message, seen)
-        route = Route(first, queues, exchanges=seen)
+        route = Route(first, queues, exchanges=seen, keys=keys)
         if version != self._catalog.version:
             return route
         # A reply address may never be used again.

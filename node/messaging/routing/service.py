@@ -12,6 +12,7 @@ from node.base.rpc.call import HOLD_S, Deadline
 from node.base.work.budget import WorkBudget
 from node.base.work.runners import PacedWork
 from node.delivery.dead_letters.routes import LetterCopy
+from node.log.events.unroutable import UnroutableMessages
 from node.log.produce.publisher import Publisher
 from node.messaging.queues.refused_copies import RefusedCopies
 from node.messaging.queues.replicated.directory import QueueDirectory
@@ -38,6 +39,7 @@ class RoutingCore:
         transient: TransientQueues,
         barrier: TopologyBarrier,
         refused: RefusedCopies,
+        unroutable: UnroutableMessages,
         counters: NodeCounters,
         budget: WorkBudget,
         tasks: TaskGroup,
@@ -54,7 +56,9 @@ class RoutingCore:
         self.mqtt_router = ExchangeRouter(
             catalog, queues, transient.directory, self.work, reaches_mqtt=False
         )
-        self.copies = CopySender(catalog, publisher, transient, refused, counters, self.work)
+        self.copies = CopySender(
+            catalog, publisher, transient, refused, unroutable, counters, self.work
+        )
 
     async def route_letter(
         self, namespace: str, exchange: str, record: Record

@@ -59,6 +59,7 @@ class TransactionService:
         self.holds = CommitHolds(coordinators, self.inspector)
         self.steps = StepRunner(
             router=router,
+            unroutable=copies.unroutable,
             coordinators=coordinators,
             participants=participants,
             attempts=attempts,

@@ -21,6 +21,7 @@ from node.base.counters import NodeCounters
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.base.rpc.fan_out import ask_all
+from node.log.events.unroutable import UnroutableMessages
 from node.log.produce.batch import Budget
 from node.log.produce.service import ProduceService, draining, no_room
 from node.messaging.routing.copies import RoutedMessage
@@ -69,6 +70,7 @@ class StepRunner:
         planner: StepPlanner,
         produce: ProduceService,
         transient: TransientCopies,
+        unroutable: UnroutableMessages,
         counters: NodeCounters,
         tasks: TaskGroup,
     ) -> None:
@@ -79,6 +81,7 @@ class StepRunner:
         self._planner = planner
         self._produce = produce
         self._transient = transient
+        self._unroutable = unroutable
         self._counters = counters
         self._tasks = tasks
         self._budget = Budget(bytes_max=RUNNING_BYTES_MAX, requests_max=RUNNING_STEPS_MAX)
@@ -151,7 +154,7 @@ class StepRunner:
     def _count(self, messages: Sequence[RoutedMessage]) -> None:
         for route, _, _ in messages:
             if not route.is_routed:
-                self._counters.unroutable_messages += 1
+                self._unroutable.at_exchange(route.exchange, route.key)
             elif not route.targets:  # A message for an exclusive queue counts when it is sent.
                 self._counters.routed_messages += 1
 

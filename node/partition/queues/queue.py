@@ -95,6 +95,8 @@ class QueueContext:
     machine_version: int  # The machine keeps it equal to its own.
     counts: QueueCounts = field(default_factory=QueueCounts)
     transaction_changes: TransactionChanges = field(default_factory=TransactionChanges)
+    # The store takes these for the event log, by subscription and cause. They are not replicated.
+    unreported: dict[tuple[str, Cause], int] = field(default_factory=dict, compare=False)
 
     def count_removed(
         self,
@@ -108,6 +110,9 @@ class QueueContext:
     ) -> None:
         """Counts records that leave a queue or a stream of the partition unacknowledged."""
         account.totals = with_total(account.totals, cause, is_dead_letter, records, at_ms)
+        if records > 0 and not is_dead_letter:
+            key = subscription_id, cause
+            self.unreported[key] = self.unreported.get(key, 0) + records
         if is_dead_letter:
             self.counts.dead_lettered_records += records
         elif cause not in HARMLESS_CAUSES:

@@ -192,4 +192,5 @@ class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
     def _origin(self) -> Origin:
         """The certificate is known only after the TLS handshake, which precedes any input."""
         host, port = self.peer
-        return Origin(host, f"{self.protocol}:{host}:{port}", client_certificate(self.transport))
+        certificate = client_certificate(self.transport)
+        return Origin(host, f"{self.protocol}:{host}:{port}", certificate, self.protocol)

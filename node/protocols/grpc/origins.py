@@ -18,7 +18,7 @@ OriginOf = Callable[[GrpcCall], Origin]
 def direct_origin(call: GrpcCall) -> Origin:
     """Describes a connection that gRPC accepted itself."""
     peer = call.peer()
-    return Origin(host=address_of(peer)[0], connection_id=peer)
+    return Origin(host=address_of(peer)[0], connection_id=peer, protocol="grpc")
 
 
 def behind(proxies: TrustedProxies, connection_of: OriginOf) -> OriginOf:

@@ -119,7 +119,7 @@ class ClientRelay:
                 socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNREAD_TIMEOUT_MS
             )
             host = (stream.get_extra_info("peername") or ("",))[0]
-            self._origins[peer] = Origin(host, name, client_certificate(stream))
+            self._origins[peer] = Origin(host, name, client_certificate(stream), "grpc")
             self._transports[peer] = stream
             await self._connect(server, name)
             if client.pair_with(server):

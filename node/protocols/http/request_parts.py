@@ -66,9 +66,9 @@ def _too_large(bytes_max: int) -> HttpRefused:
     return HttpRefused(413, text, limit=("body_bytes_max", bytes_max))
 
 
-def origin_of(transport: asyncio.Transport) -> Origin:
+def origin_of(transport: asyncio.Transport, protocol: str = "http") -> Origin:
     host, port, *_ = transport.get_extra_info("peername") or ("", 0)
-    return Origin(host, f"http:{host}:{port}", client_certificate(transport))
+    return Origin(host, f"http:{host}:{port}", client_certificate(transport), protocol)
 
 
 def request_origin(request: web.BaseRequest, connection: Origin) -> Origin:

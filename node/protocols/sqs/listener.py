@@ -56,7 +56,7 @@ class SqsPortConnection(ApiConnection):
 
     def origin(self, transport: asyncio.Transport) -> Origin:
         if self._origin is None:
-            self._origin = origin_of(transport)
+            self._origin = origin_of(transport, "sqs")
         return self._origin
 
     def malformed_response(self, text: str) -> web.Response:

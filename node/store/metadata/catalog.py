@@ -12,6 +12,8 @@ from cluster import features
 from cluster.controller.catalog import Catalog, Handlers
 from cluster.controller.commands import CatalogCommand, CatalogReply
 from node.store.metadata.copies import activate_topic
+from node.store.metadata.events.model import RecordEvents
+from node.store.metadata.events.tables import EventTables
 from node.store.metadata.mirrors import apply as apply_mirrors
 from node.store.metadata.mirrors.definitions import defining
 from node.store.metadata.mirrors.model import RECOVERY_CHANGES
@@ -46,7 +48,7 @@ _FORGOTTEN_SUBSCRIPTIONS_MAX = 1 << 20
 _CREATIONS = t.CreateTopic, o.DeclareQueue
 
 
-class TopicCatalog(MirrorTables, Catalog):
+class TopicCatalog(MirrorTables, EventTables, Catalog):
     handlers: ClassVar[Handlers] = {
         **Catalog.handlers,
         t.CreateTopic: apply_topics.create_topic,
@@ -57,6 +59,7 @@ class TopicCatalog(MirrorTables, Catalog):
         t.FinishGrowth: apply_growth.finish_growth,
         t.DeleteTopic: apply_topics.delete_topic,
         RenameTopic: rename_topic,
+        RecordEvents: EventTables.record_events,
         WakeAll: wake_all,
         AdvanceSweep: advance_sweep,
         t.CreateSubscription: apply_topics.create_subscription,

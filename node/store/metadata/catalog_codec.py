@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from cluster.api import Codec
+from node.store.metadata.events import model as event_model
 from node.store.metadata.mirrors import commands as mirror_commands
 from node.store.metadata.mirrors import model as mirror_model
 from node.store.metadata.objects import commands as object_commands
@@ -20,6 +21,7 @@ from node.store.metadata.topics import commands, model
 from node.v1 import catalog_pb2 as pb
 from node.v1 import (
     definitions_pb2,
+    event_log_pb2,
     mirror_catalog_pb2,
     objects_pb2,
     policies_pb2,
@@ -42,6 +44,7 @@ CATALOG_CODEC = Codec(
     (shared_commands, shared_pb2),
     (shared_model, shared_pb2),
     (renaming_commands, definitions_pb2),
+    (event_model, event_log_pb2),
     (sweep_model, policies_pb2),
     (mirror_commands, mirror_catalog_pb2),
     (mirror_model, mirror_catalog_pb2),

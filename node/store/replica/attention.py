@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
+from node.partition.accounts.account import Cause
 from node.partition.machine import PartitionMachine
 
 
@@ -11,12 +14,16 @@ class Attention:
     - `consumed` groups have a queue, a stream owner or a redrive.
     - `supervised` groups have a stream owner or a redrive, which the leader must check regularly.
     - `stirred` groups have queues that may need a tick. The task that ticks them empties the set.
+
+    A leader calls `on_removal(records, group_id, subscription_id, cause)` for the records that it
+    has removed from a subscription, or with an empty id from the partition.
     """
 
     def __init__(self) -> None:
         self.consumed: dict[int, None] = {}
         self.supervised: dict[int, None] = {}
         self.stirred: dict[int, None] = {}
+        self.on_removal: Callable[[int, int, str, Cause], None] = lambda *_: None
 
     def note(self, group_id: int, machine: PartitionMachine, *, is_leader: bool) -> None:
         """Must follow every change of a replica's state or leadership."""

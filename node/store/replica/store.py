@@ -31,6 +31,7 @@ from cluster.interfaces import (
     WriteBatch,
 )
 from node.base.counters import NodeCounters
+from node.partition.accounts.account import Cause
 from node.partition.buckets import SUBSCRIPTION_BUCKETS
 from node.partition.cleanup.delayed_batches import BatchDue
 from node.partition.cleanup.due_trims import DueTrims
@@ -230,11 +231,15 @@ class PartitionStore:
                     self.index.put(batch, index_row(effect))
                 elif type(effect) is Trimmed:
                     self._apply_trim(effect, batch)
+                    if self.leader_term and effect.records:
+                        self._report_trim(command, effect.records)
                 elif type(effect) is Offloaded:
                     (self.remote or self._open_remote(is_restored=False)).added(effect.segment)
                 elif type(effect) is RecordsCompacted and self.leader_term:
                     self._counters.compacted_records += effect.records
                     self._counters.compacted_bytes += effect.stored_bytes
+        if machine.queues.context.unreported:
+            self._report_removals()
         self._counters.partition_changes += 1
         self._note_change()
         if moved:
@@ -364,6 +369,20 @@ class PartitionStore:
 
     def _note_change(self) -> None:
         self._attention.note(self.group_id, self.machine, is_leader=self.leader_term > 0)
+
+    def _report_removals(self) -> None:
+        unreported = self.machine.queues.context.unreported
+        if self.leader_term:
+            for (subscription_id, cause), records in unreported.items():
+                self._attention.on_removal(records, self.group_id, subscription_id, cause)
+        unreported.clear()
+
+    def _report_trim(self, command: object, records: int) -> None:
+        """Leaves out explicit deletions, which the node of their caller reports."""
+        if type(command) is Append:
+            self._attention.on_removal(records, self.group_id, "", Cause.LENGTH_LIMIT)
+        elif type(command) is Trim and not command.is_purge:
+            self._attention.on_removal(records, self.group_id, "", Cause.RETENTION)
 
     def count_deliveries(self) -> None:
         """Adds the queues' counts to the node's counters if this replica leads, and resets them."""

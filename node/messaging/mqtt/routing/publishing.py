@@ -77,6 +77,7 @@ class MessagePublisher:
         self._user = user
         self._topics = topics
         self._copies = router.routing.copies
+        self.unroutable = self._copies.unroutable
         self._barrier = router.routing.barrier
         self._loop = asyncio.get_running_loop()
         self._sequence = CopySequence(router.routing.work, ignores_subscribers=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
@@ -17,6 +18,7 @@ from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.timing import QUICK_RETRY_S, RETRY_S
 from node.base.rpc.call import HOLD_S, Call, Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
+from node.log.events.service import EventLog
 from node.log.produce.publisher import Publisher
 from node.messaging.mqtt.sessions.calls import SessionCalls
 from node.messaging.mqtt.sessions.context import SessionContext, is_temporary
@@ -33,6 +35,8 @@ from node.messaging.transactions.steps import StepRunner
 from node.partition.mqtt_session import CONNECTED
 from node.partition.mqtt_session import NEVER_EXPIRES as NEVER_EXPIRES
 from node.partition.mqtt_session import ROOT_OWNER as ROOT_OWNER
+from node.store.metadata.events.model import BROKER, EventCaller, StoredEvent
+from node.store.metadata.events.resources import Target
 from node.store.metadata.partition_router import PartitionRouter, topic_deleted
 from node.v1 import mqtt_sessions_pb2 as pb
 
@@ -70,12 +74,14 @@ class PersistentSessions:
         copies: CopySender,
         steps: StepRunner,
         delete_unbound: DeleteUnbound,
+        events: EventLog,
         tasks: TaskGroup,
     ) -> None:
         self._router = router
         self._declarations = declarations
         self._publisher = publisher
         self._delete_unbound = delete_unbound
+        self._events = events
         self._keeper = SessionKeeper(cluster, router, self._delete_ended, tasks)
         self._calls = SessionCalls(router, self._keeper)
         self._context = SessionContext(router, self._calls, tasks, cluster.time.now_ms)
@@ -125,7 +131,8 @@ class PersistentSessions:
                 change = pb.MqttSessionChange(epoch=epoch, open=opening)
                 if (session := await self._open(queue, change, receiver, deadline)) is not None:
                     return session
-                await self._delete(queue)
+                client = EventCaller(user or "anonymous", protocol="mqtt")
+                await self._delete(queue, client if clean_start else BROKER)
                 if not expiry_s:
                     return None
             except RequestRefused as refused:
@@ -255,8 +262,22 @@ class PersistentSessions:
         with suppress(RequestRefused):  # The leader finds out later.
             await self._abandon(key, epoch)
 
-    async def _delete(self, queue: NamedQueue) -> None:
-        await self._delete_unbound(queue, partial(self._declarations.delete, queue), BrokerCall())
+    async def _delete(self, queue: NamedQueue, caller: EventCaller = BROKER) -> None:
+        if (target := Target.of_subscription(self._router.catalog, queue.subscription_id)) is None:
+            return
+        delete = partial(self._declarations.delete, queue)
+        async with self._events.deleting(target, self._ending(target, queue, caller)):
+            await self._delete_unbound(queue, delete, BrokerCall())
+
+    def _ending(self, target: Target, queue: NamedQueue, caller: EventCaller) -> StoredEvent:
+        if caller != BROKER:
+            event = target.event("CleanStart", "the client asked for a clean session")
+            return replace(event, caller=caller)
+        local = self._router.led_here(target.topic.group_ids[0], loads=False)
+        limit_ms = self._keeper.offline_ms_max(queue.subscription_id)
+        if local is not None and 0 < limit_ms < local.store.machine.mqtt.state.expiry_s * 1000:
+            return target.idle_expiry(limit_ms)
+        return target.event("SessionExpiry", "the client was offline when its session expired")
 
     async def _delete_ended(self, number: int, subscription_id: str) -> None:
         topic = self._router.catalog.topic(number)

@@ -19,12 +19,14 @@ from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.queue.leader.viewing import view_queue
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.unused import reap
+from node.log.events.service import EventLog
 from node.log.queue_opening import due_opening
 from node.log.read.held_back import await_purge_end, held_back_records
 from node.messaging.queues.replicated.declarations import QueueDeclarations
 from node.partition import commands
 from node.partition.accounts.balance import balance_of
 from node.partition.queues.queue import Queue
+from node.store.metadata.events.resources import LAST_CONSUMER_LEFT, Target
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter, propose
 from node.store.metadata.read_only import read_only_refusal, require_writable
 from node.store.replica.local import LocalReplica
@@ -63,11 +65,13 @@ class QueueViews:
         router: PartitionRouter,
         dispatchers: DispatcherRegistry,
         declarations: QueueDeclarations,
+        events: EventLog,
         tasks: TaskGroup,
     ) -> None:
         self._router = router
         self._dispatchers = dispatchers
         self._declarations = declarations
+        self._events = events
         self._deletions = KeyedTasks(tasks, "delete queue")
         self.count = router.offer("queue.count", self._count)
         self.claim = router.offer("queue.claim", self._claim)
@@ -160,7 +164,16 @@ class QueueViews:
         await _route_dead_letters(leader)
         await local.group.read_index()  # The queue may be in use under a newer leader.
         queue = self._declarations.directory.of_subscription(leader.queue.subscription_id)
-        if queue is not None and not leader.has_ended:
+        target = Target.of_subscription(self._router.catalog, leader.queue.subscription_id)
+        if queue is None or target is None or leader.has_ended:
+            return
+        expiry = target.limits().values.get("idle_expiry_ms")
+        is_auto_delete = queue.subscription_config.declared.auto_delete
+        if expiry is None or (is_auto_delete and leader.consumers.census.had_consumer):
+            event = target.event("AutoDelete", LAST_CONSUMER_LEFT)
+        else:
+            event = target.idle_expiry(expiry.value)
+        async with self._events.deleting(target, event):
             await self._declarations.delete(queue, BrokerCall())
 
 

@@ -6,6 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from enum import Enum
 from functools import partial
 from math import inf
 from typing import NamedTuple, Protocol
@@ -54,6 +55,16 @@ _CAUSES = {
 }
 
 
+class Ending(Enum):
+    """States why a queue ends, by the name of its event."""
+
+    IDLE_EXPIRY = "IdleExpiry"
+    AUTO_DELETE = "AutoDelete"
+    CONNECTION_CLOSED = "ConnectionClosed"
+    RELEASED = "Released"
+    NODE_LOST = "NodeLost"
+
+
 class InMemoryQueueHost(Protocol):
     """Describes what a queue needs from its node."""
 
@@ -77,6 +88,12 @@ class InMemoryQueueHost(Protocol):
 
     def wall_ms(self) -> int:
         """Returns the cluster's time."""
+
+    def report_drop(self, queue: InMemoryQueue, cause: Cause, messages: int) -> None:
+        """Takes messages that were removed without becoming dead letters."""
+
+    def report_end(self, queue: InMemoryQueue, ending: Ending, messages: int) -> None:
+        """Takes a queue that is about to close, with the number of messages that it loses."""
 
     def queue_closed(self, queue: InMemoryQueue) -> None:
         """Learns that a queue has ended."""
@@ -187,6 +204,8 @@ class InMemoryQueue:
         if count:
             now_ms = self._host.wall_ms()
             self._totals = with_total(self._totals, cause, is_dead_letter, count, now_ms)
+            if not is_dead_letter:
+                self._host.report_drop(self, cause, count)
             if is_dead_letter:
                 self._host.counters.dead_lettered_records += count
             else:
@@ -294,12 +313,16 @@ class InMemoryQueue:
     def _end_idle(self) -> None:
         """A delayed message keeps the queue, and restarts the idle time when it is due."""
         if not self.delayed_count:
-            self.close()
+            self.close(Ending.IDLE_EXPIRY)
 
-    def close(self) -> None:
-        """Ends the queue with all its messages, and cancels its consumers."""
+    def close(self, ending: Ending | None = None) -> None:
+        """Ends the queue with all its messages, and cancels its consumers. There is no `ending`
+        if the queue never existed for clients, or if the caller records the event itself."""
         if self.is_closed:
             return
+        if ending is not None:
+            lost = self.message_count + self.delayed_count + self.unsettled_count
+            self._host.report_end(self, ending, lost)
         self.is_closed = True
         for timer in (self._idle, self._expiry, *self._retrying.values()):
             if timer is not None:
@@ -354,7 +377,7 @@ class InMemoryQueue:
         if self._consumers:
             self._advance(self._loop.time())
         elif self.config.auto_delete:
-            self.close()
+            self.close(Ending.AUTO_DELETE)
         else:
             self.touch()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from node.base.rpc.errors import RequestRefused
-from node.messaging.queues.transient.memory_queue import InMemoryQueue
+from node.messaging.queues.transient.memory_queue import Ending, InMemoryQueue
 
 
 class QueueLocked(RequestRefused):
@@ -38,7 +38,7 @@ class QueueOwner:
         self.is_closed = True
         for queue in list(self.queues):
             self._had_names |= not queue.target.is_mailbox
-            queue.close()
+            queue.close(Ending.CONNECTION_CLOSED)
 
     async def released(self) -> None:
         """Waits briefly until no node routes to the queues that `close` deleted."""

@@ -11,7 +11,7 @@ from node.messaging.queues.replicated.directory import SUBSCRIPTION
 from node.messaging.queues.spec import QueueSpec
 from node.messaging.queues.transient.directory import TransientTarget
 from node.messaging.queues.transient.inspection import TransientInspector
-from node.messaging.queues.transient.memory_queue import InMemoryQueue
+from node.messaging.queues.transient.memory_queue import Ending, InMemoryQueue
 from node.messaging.queues.transient.owner import QueueLocked
 from node.messaging.queues.transient.service import TransientQueues
 from node.store.metadata.topics.queue_settings import refuse_other_config
@@ -58,7 +58,7 @@ class ExclusiveQueue:
 
     def close(self) -> None:
         """Deletes the queue at once. Its name leaves the catalog in the background."""
-        self._own().close()
+        self._own().close(Ending.RELEASED)
 
     def source(self, priority: int, options: ConsumerOptions | None = None) -> MessageSource:
         return self._own()

@@ -39,11 +39,13 @@ class TransientReaper:
         directory: TransientDirectory,
         held_tokens: Container[bytes],
         close_lost: Callable[[], None],
+        on_lost: Callable[[TransientTarget], None],
     ) -> None:
         self._cluster = cluster
         self._directory = directory
         self._held_tokens = held_tokens
         self._close_lost = close_lost
+        self._on_lost = on_lost
         self._closed: dict[str, asyncio.Future[None]] = {}  # by key
         self._has_closed = asyncio.Event()
 
@@ -100,6 +102,8 @@ class TransientReaper:
             if is_due(target) and self._directory.has(target):
                 command = DeleteObject(kind=QUEUE_KIND, name=target.key, revision=target.revision)
                 await self._cluster.controller.propose(command, timeout_ms=_PROPOSAL_MS)
+                if target.key not in self._closed:
+                    self._on_lost(target)
 
         if due := {target.key: target for target in targets if is_due(target)}:
             await reap("exclusive queue", due, delete, at_once=_DELETIONS_AT_ONCE)

@@ -17,16 +17,18 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import PacedItems
 from node.delivery.dead_letters.exchange_router import DeadLetterRouter
+from node.log.events.service import EventLog
 from node.messaging.queues.transient import directory
 from node.messaging.queues.transient.budget import TransientBudget
 from node.messaging.queues.transient.directory import TransientDirectory, TransientTarget
+from node.messaging.queues.transient.events import TransientEvents
 from node.messaging.queues.transient.forwarding import (
     FORWARD,
     Completion,
     ForwardingReceiver,
     TransientLink,
 )
-from node.messaging.queues.transient.memory_queue import InMemoryQueue
+from node.messaging.queues.transient.memory_queue import Ending, InMemoryQueue
 from node.messaging.queues.transient.owner import QueueLocked, QueueOwner
 from node.messaging.queues.transient.prepared import PreparedCopies
 from node.messaging.queues.transient.reaper import TransientReaper
@@ -71,6 +73,7 @@ class TransientQueues:
         *,
         spread: Callable[[], Awaitable[object]],
         spill_files: SpillFiles,
+        events: EventLog,
         dead_letters: DeadLetterRouter,
     ) -> None:
         """`spread` returns when the other nodes route by this node's version of the catalog."""
@@ -79,6 +82,9 @@ class TransientQueues:
         self.spill = SpillStore(spill_files, counters, tasks)
         self.prepared = PreparedCopies(cluster, self.spill, self._is_gone)
         self.counters = counters
+        reports = TransientEvents(objects.catalog, events)
+        self.report_drop = reports.dropped
+        self.report_end = reports.ended
         self._dead_letters = dead_letters
         self._cluster = cluster
         self._router = router
@@ -94,7 +100,9 @@ class TransientQueues:
         self._policy_updates = KeyedTasks(tasks, "transient policies")
         router.watch_catalog(self._catalog_changed)
         self._links: dict[int, TransientLink] = {}
-        self._reaper = TransientReaper(cluster, self.directory, self._held, self._close_lost)
+        self._reaper = TransientReaper(
+            cluster, self.directory, self._held, self._close_lost, reports.lost
+        )
         cluster.calls.serve(FORWARD, ForwardingReceiver(self._enqueue, self.spill).serve)
         cluster.calls.serve(PROBE, self._serve_probe)
         tasks.start(self._reaper.delete_orphans(), name="transient orphans")
@@ -186,7 +194,7 @@ class TransientQueues:
     async def stop(self, *, within_s: float) -> None:
         """Frees the names of this node's queues, so that clients can redeclare them at once."""
         for queue in self.queues:
-            queue.close()
+            queue.close(Ending.NODE_LOST)
         if within_s > 0:
             await self._reaper.await_discarded(min(within_s, _REMOVAL_WAIT_S))
 

@@ -49,6 +49,12 @@ class RecordingHost:
             on_end(True)
         self.dead.append((record.value, pb.DeathReason.Name(reason).removeprefix("DEATH_REASON_")))
 
+    def report_drop(self, queue, cause, messages):
+        assert messages > 0
+
+    def report_end(self, queue, ending, messages):
+        assert not queue.is_closed
+
     def queue_closed(self, queue):
         pass
 

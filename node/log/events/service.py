@@ -1,0 +1,153 @@
+"""Gives the services of a node one place to report what they have removed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Hashable
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from functools import partial
+
+from google.protobuf.empty_pb2 import Empty
+
+from cluster import features
+from cluster.api import Cluster, peer_method
+from cluster.tasks import TaskGroup
+from node.base.counters import NodeCounters
+from node.base.rpc.call import Deadline
+from node.base.rpc.fan_out import ask_all
+from node.base.work.runners import PacedItems
+from node.log.events.drops import partition_drop
+from node.log.events.unroutable import UnroutableMessages
+from node.log.events.writer import WAIT_S, EventLogWriter
+from node.partition.accounts.account import Cause
+from node.store.metadata.events.model import NOT_COUNTED, StoredEvent
+from node.store.metadata.events.resources import Target
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.topic_settings import settings_of
+from node.store.replica.local import LocalReplica
+from node.v1.event_log_pb2 import CountMessagesRequest, MessageCount
+
+_FLUSH = peer_method("events.flush", Empty, Empty)
+_COLLECT_S = 0.5
+_TALLIES_PER_TURN = 32
+
+Describe = Callable[..., StoredEvent | None]
+
+
+class EventLog:
+    """Offers `add` and `record` of the EventLogWriter, and counts messages for the events."""
+
+    def __init__(
+        self, cluster: Cluster, router: PartitionRouter, counters: NodeCounters, tasks: TaskGroup
+    ) -> None:
+        self._cluster = cluster
+        self._router = router
+        self._writer = EventLogWriter(cluster, counters)
+        self.add = self._writer.add
+        self.record = self._writer.record
+        self._has_tallies = asyncio.Event()
+        self.unroutable = UnroutableMessages(counters, self._has_tallies.set)
+        self._tallies = Counter[tuple[Describe, tuple[Hashable, ...]]]()
+        router.attention.on_removal = partial(self.tally, partial(partition_drop, router.catalog))
+        self._count = router.offer("events.count", self._count_here)
+        cluster.calls.serve(_FLUSH, self._serve_flush)
+        tasks.start(self._writer.run(), name="event log")
+        tasks.start(self._collect_when_due(), name="event tallies")
+
+    @property
+    def is_enabled(self) -> bool:
+        return self._router.catalog.counters.machine_version >= features.EVENT_LOG
+
+    def tally(self, describe: Describe, messages: int, *arguments: Hashable) -> None:
+        """Counts dropped messages cheaply. Soon after, `describe(*arguments)` is called once for
+        all of them, and returns their event if they deserve one."""
+        if not self._tallies:
+            self._has_tallies.set()
+        self._tallies[describe, arguments] += messages
+
+    @asynccontextmanager
+    async def deleting(self, target: Target, event: StoredEvent) -> AsyncIterator[None]:
+        """Records the event, with the messages that were left, if the block deletes the target."""
+        count = await self.count(target)
+        event = replace(event, messages=count.remaining if count else NOT_COUNTED, deleted=True)
+        try:
+            yield
+        except BaseException:  # The deletion itself may have cancelled the caller.
+            if target.current() is None:
+                self.add(event)
+            raise
+        if target.current() is None:
+            await self.record(event)
+
+    async def count(self, target: Target) -> MessageCount | None:
+        """Returns the sums of all partitions, or None unless all answer soon."""
+        group_ids, row = target.topic.group_ids, target.subscription
+        if not self.is_enabled or any(map(self._router.is_leaderless, group_ids)):
+            return None
+        request = CountMessagesRequest(subscription_id=row.subscription_id if row else "")
+        total = MessageCount()
+        for answer in await self._router.ask_all(group_ids, self._count, request, Deadline(WAIT_S)):
+            if not isinstance(answer, MessageCount):
+                return None
+            total.remaining += answer.remaining
+            total.passed += answer.passed
+        return total
+
+    async def flush(self, within_s: float = WAIT_S) -> None:
+        """Writes what this node has collected."""
+        await self._collect()
+        await self._writer.flush(within_s)
+
+    async def flush_cluster(self) -> None:
+        """Has every live node write what it has collected."""
+        cluster = self._cluster
+        nodes = [cluster.node_id, *filter(cluster.is_alive, cluster.peers)]
+        if self.is_enabled:
+            await ask_all(nodes, lambda n: cluster.calls.try_ask(n, _FLUSH, Empty(), 2 * WAIT_S))
+
+    async def _serve_flush(self, _request: Empty) -> Empty:
+        await self.flush()
+        return Empty()
+
+    async def _collect_when_due(self) -> None:
+        while True:
+            await self._has_tallies.wait()
+            await asyncio.sleep(_COLLECT_S)
+            await self._collect()
+
+    async def _collect(self) -> None:
+        self._has_tallies.clear()
+        tallies, self._tallies = self._tallies, Counter()
+        async for unroutable in PacedItems(list(self.unroutable.take()), _TALLIES_PER_TURN):
+            self.add(unroutable)
+        async for key, messages in PacedItems(list(tallies.items()), _TALLIES_PER_TURN):
+            describe, arguments = key
+            if (event := describe(*arguments)) is not None:
+                self.add(replace(event, messages=messages, is_continuous=True))
+
+    async def _count_here(self, local: LocalReplica, request: CountMessagesRequest) -> MessageCount:
+        machine, catalog = local.store.machine, self._router.catalog
+        topic = catalog.topic(local.topic)
+        if request.subscription_id:
+            remaining = _unsettled(local, request.subscription_id)
+        elif topic is not None and settings_of(topic).retention_consumed:
+            ids = [row.subscription_id for row in catalog.subscriptions_of(topic.number)]
+            slowest = min(ids, key=machine.done_below, default="")
+            remaining = _unsettled(local, slowest)
+        else:
+            remaining = machine.count_records()
+        account = machine.account_of(request.subscription_id)
+        totals = account.totals if account and account.totals else {}
+        passed, _ = totals.get((Cause.SEEK, False), (0, 0))
+        await self._collect()  # After a deletion, the last drops could no longer be named.
+        return MessageCount(remaining=remaining, passed=passed)
+
+
+def _unsettled(local: LocalReplica, subscription_id: str) -> int:
+    machine = local.store.machine
+    if (queue := machine.queues.get(subscription_id)) is None:
+        return machine.count_records(machine.done_below(subscription_id), machine.stable_offset)
+    waiting = queue.backlog_records(machine.stable_offset)
+    return waiting + queue.leased_records + queue.dead_letter_records

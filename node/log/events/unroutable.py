@@ -1,0 +1,68 @@
+"""Counts the messages that an exchange or MQTT had no receiver for."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+
+from node.base.counters import NodeCounters
+from node.store.metadata.events.model import (
+    RECENT_KEYS_MAX,
+    UNROUTABLE,
+    EventResource,
+    Scope,
+    StoredEvent,
+)
+from node.store.metadata.routing.model import StoredExchange
+
+_KEY_CHARACTERS_MAX = 255
+_SAMPLED_KEYS = 64
+
+
+@dataclass(slots=True)
+class _Tally:
+    messages: int = 0
+    keys: deque[str] = field(default_factory=lambda: deque(maxlen=_SAMPLED_KEYS))
+
+
+class UnroutableMessages:
+    """Does little per message. It calls `on_first` when `take` has something to return."""
+
+    def __init__(self, counters: NodeCounters, on_first: Callable[[], None]) -> None:
+        self._counters = counters
+        self._on_first = on_first
+        self._tallies: dict[tuple[Scope, str, str, int], _Tally] = {}
+
+    def at_exchange(self, exchange: StoredExchange, key: str) -> None:
+        self._counters.unroutable_messages += 1
+        self._add((Scope.EXCHANGE, exchange.namespace, exchange.name, exchange.number), key)
+
+    def in_mqtt(self, namespace: str, topic: str) -> None:
+        self._counters.mqtt_unroutable_messages += 1
+        self._add((Scope.MQTT, namespace, "", 0), topic)
+
+    def _add(self, place: tuple[Scope, str, str, int], key: str) -> None:
+        if place not in self._tallies:
+            self._tallies[place] = _Tally()
+            self._on_first()
+        tally = self._tallies[place]
+        tally.messages += 1
+        tally.keys.append(key)
+
+    def take(self) -> Iterator[StoredEvent]:
+        tallies, self._tallies = self._tallies, {}
+        for (scope, namespace, name, number), tally in tallies.items():
+            if scope is Scope.EXCHANGE:
+                self._counters.count_unroutable(f"{namespace}/{name}", tally.messages)
+            # A shortened MQTT topic could escape the deny entry that hides the whole one.
+            keys = [key for key in reversed(tally.keys) if len(key) <= _KEY_CHARACTERS_MAX]
+            yield StoredEvent(
+                UNROUTABLE,
+                EventResource(scope, namespace, name),
+                str(number),
+                messages=tally.messages,
+                detail="no queue matched" if scope is Scope.EXCHANGE else "nobody had subscribed",
+                is_continuous=True,
+                recent_keys=tuple(dict.fromkeys(keys))[:RECENT_KEYS_MAX],
+            )

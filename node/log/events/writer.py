@@ -1,0 +1,114 @@
+"""Writes a node's events to the catalog, in batches."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from typing import NoReturn
+
+from cluster import features
+from cluster.api import Cluster, ControllerUnavailable, TokenBucket
+from node.base.background.timing import SLOW_RETRY_S, retry, wait_at_most
+from node.base.counters import NodeCounters
+from node.log.events.pending import PendingEvents
+from node.store.metadata.events.model import BROKER, EventWriter, RecordEvents, StoredEvent
+
+logger = logging.getLogger(__name__)
+
+DELAY_S, CONTINUOUS_DELAY_S = 1.0, 10.0
+WAIT_S = 0.5  # Nobody waits longer for a write, so that a lost controller holds up no purge.
+_PROMPT_PER_S, _PROMPT_BURST = 1, 20  # of each operation
+_EVENTS_PER_COMMAND = 100
+_DETAIL_CHARACTERS_MAX = 500
+
+
+class EventLogWriter:
+    """Has one command in flight, which it repeats until the controller answers. Without events, it
+    has no timer."""
+
+    def __init__(self, cluster: Cluster, counters: NodeCounters) -> None:
+        self._cluster = cluster
+        self._counters = counters
+        self._loop = asyncio.get_running_loop()
+        self._writer = EventWriter(cluster.node_id, str(cluster.platform.clock.wall_ms()), 0)
+        self._pending = PendingEvents()
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = 0.0
+        self._due = asyncio.Event()
+        self._is_awaited = False
+        self._pending_written = asyncio.Event()
+        self._latest_written: asyncio.Event | None = None  # of the batch with the latest event
+        self._prompt = defaultdict[str, TokenBucket](
+            partial(TokenBucket, _PROMPT_PER_S, _PROMPT_BURST)
+        )
+
+    def add(self, event: StoredEvent) -> None:
+        """Takes an event that has just happened, and writes it with the next batch."""
+        now_ms = self._cluster.time.now_ms()
+        detail = event.detail[:_DETAIL_CHARACTERS_MAX]
+        self._pending.add(replace(event, first_at_ms=now_ms, at_ms=now_ms, detail=detail))
+        self._latest_written = self._pending_written
+        self._counters.events[event.operation] += not event.is_continuous
+        self._counters.event_messages[event.operation] += max(0, event.messages)
+        due_at = self._loop.time() + (CONTINUOUS_DELAY_S if event.is_continuous else DELAY_S)
+        if self._timer is None or due_at < self._timer_at:
+            self._timer_at = due_at
+            self._cancel_timer()
+            self._timer = self._loop.call_at(due_at, self._due.set)
+
+    async def record(self, event: StoredEvent) -> None:
+        """Works like `add`, but waits for the write unless the operation is part of a flood."""
+        self.add(event)
+        allowance = self._prompt[event.operation]
+        if not allowance.wait_s(1):
+            allowance.take(1)
+            await self.flush()
+
+    async def flush(self, within_s: float = WAIT_S) -> None:
+        if self._latest_written is self._pending_written:
+            self._is_awaited = True
+            self._due.set()
+        if self._latest_written is not None:
+            await wait_at_most(min(within_s, WAIT_S), self._latest_written.wait())
+
+    async def run(self) -> NoReturn:
+        try:
+            while True:
+                await self._due.wait()
+                await self._write_pending()
+        finally:
+            self._cancel_timer()
+
+    async def _write_pending(self) -> None:
+        events = self._pending.events()
+        written = self._pending_written
+        is_awaited = self._is_awaited
+        self._pending = PendingEvents()
+        self._pending_written = asyncio.Event()
+        self._is_awaited = False
+        self._due.clear()
+        self._cancel_timer()
+        for first in range(0, len(events), _EVENTS_PER_COMMAND):
+            await self._write(events[first : first + _EVENTS_PER_COMMAND], is_awaited)
+        written.set()
+
+    async def _write(self, events: Sequence[StoredEvent], is_awaited: bool) -> None:
+        for event in events:
+            if event.deleted and event.caller == BROKER and event.messages > 0:
+                name = f"{event.resource.namespace}/{event.resource.name}"
+                logger.info("deleted %r with %d messages: %s", name, event.messages, event.detail)
+        if self._cluster.catalog.counters.machine_version < features.EVENT_LOG:
+            return
+        self._writer = replace(self._writer, sequence=self._writer.sequence + 1)
+        command = RecordEvents(writer=self._writer, events=tuple(events), is_awaited=is_awaited)
+        propose = partial(self._cluster.controller.propose, command)
+        await retry(propose, on=ControllerUnavailable, pause_s=SLOW_RETRY_S)
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None

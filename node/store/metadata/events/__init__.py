@@ -1,0 +1,1 @@
+"""Stores the event log in the catalog, where it outlives the resources that it concerns."""

@@ -1,0 +1,123 @@
+"""Names the catalog's rows in events, and finds the policy behind a limit."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import NamedTuple
+
+from node.store.metadata.copies import former_names
+from node.store.metadata.events.model import EventResource, Scope, StoredEvent
+from node.store.metadata.policies.matching import Matched, policies_of
+from node.store.metadata.policies.precedence import OPERATOR, POLICY, Settings
+from node.store.metadata.policies.queues import subscription_values
+from node.store.metadata.policies.subjects import queue_subject, topic_subject
+from node.store.metadata.policies.topics import topic_values
+from node.store.metadata.subscription_names import subscription_name
+from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.store.metadata.topics.names import unescape
+from node.store.metadata.topics.tables import TopicTables
+
+LAST_CONSUMER_LEFT = "it had auto-delete, and its last consumer left"
+
+_QUEUE_SUBSCRIPTION = "queue"
+
+
+def topic_resource(name: str) -> EventResource:
+    namespace, _, escaped = name.partition("/")
+    return EventResource(Scope.TOPIC, namespace, unescape(escaped) or escaped, name)
+
+
+def queue_resource(
+    key: str, topic: str = "", subscription: str = _QUEUE_SUBSCRIPTION
+) -> EventResource:
+    """The key of an exclusive or a missing queue counts as its topic, as it does in ACL entries."""
+    named = topic_resource(key)
+    return EventResource(Scope.QUEUE, named.namespace, named.name, topic or key, subscription)
+
+
+def concerns(resource: EventResource, wanted: EventResource) -> bool:
+    """Returns whether the events of `resource` belong to the history of `wanted`."""
+    if (resource.scope, resource.name) == (wanted.scope, wanted.name):
+        return resource.namespace == wanted.namespace
+    if not wanted.topic or resource.topic != wanted.topic:
+        return False
+    return not wanted.subscription or resource.subscription in ("", wanted.subscription)
+
+
+class Limits(NamedTuple):
+    """Holds the settings that apply to a resource, and the policies that match it."""
+
+    values: Settings
+    matched: Matched
+
+    def describe(self, names: Iterable[str]) -> str:
+        found = [name for name in names if name in self.values]
+        return ", ".join(f"{name}={self.values[name].value}" for name in found)
+
+    def policy_of(self, names: Iterable[str]) -> str:
+        """Returns the policies that set any of these settings."""
+        sources = {self.values[name].source for name in names if name in self.values}
+        policies = (POLICY, self.matched.policy), (OPERATOR, self.matched.operator)
+        return ", ".join(one.name for source, one in policies if one and source in sources)
+
+
+class Target(NamedTuple):
+    """Refers to a subscription, or without one to a topic."""
+
+    catalog: TopicTables
+    topic: Topic
+    subscription: Subscription | None = None
+
+    @classmethod
+    def of_subscription(cls, catalog: TopicTables, subscription_id: str) -> Target | None:
+        row = catalog.subscription_by_id(subscription_id)
+        topic = None if row is None else catalog.topic(row.topic)
+        return None if topic is None else cls(catalog, topic, row)
+
+    def current(self) -> Target | None:
+        """Returns the present rows, or None if the target has been deleted."""
+        if self.subscription is not None:
+            return self.of_subscription(self.catalog, self.subscription.subscription_id)
+        topic = self.catalog.topic(self.topic.number)
+        return None if topic is None else Target(self.catalog, topic)
+
+    def resource(self) -> EventResource:
+        former = former_names(self.topic.name, self.topic.former_names)
+        return replace(self._named(), former_names=former)
+
+    def _named(self) -> EventResource:
+        topic, row = self.topic, self.subscription
+        if row is None:
+            return topic_resource(topic.name)
+        if (stored := self.catalog.queue_object_of(row.subscription_id)) is not None:
+            return queue_resource(stored.name, topic.name, row.name)
+        if row.name == _QUEUE_SUBSCRIPTION and row.kind is SubscriptionKind.QUEUE:
+            return queue_resource(topic.name)
+        namespace = topic.name.partition("/")[0]
+        name = subscription_name(topic, row)
+        return EventResource(Scope.SUBSCRIPTION, namespace, name, topic.name, row.name)
+
+    def limits(self) -> Limits:
+        policies, row = policies_of(self.catalog), self.subscription
+        if row is None:
+            subject = topic_subject(self.catalog, self.topic)
+            matched = policies.matching(subject)
+            return Limits(topic_values(self.topic, subject, matched), matched)
+        if row.kind is not SubscriptionKind.QUEUE:
+            return Limits({}, Matched())
+        matched = policies.matching(queue_subject(self.catalog, row))
+        return Limits(subscription_values(self.catalog, row, matched), matched)
+
+    def event(self, operation: str, detail: str = "", policy: str = "") -> StoredEvent:
+        row = self.subscription
+        resource_id = self.topic.topic_id if row is None else row.subscription_id
+        return StoredEvent(operation, self.resource(), resource_id, detail=detail, policy=policy)
+
+    def idle_expiry(self, period_ms: int) -> StoredEvent:
+        policy = self.limits().policy_of(["idle_expiry_ms"])
+        return self.event("IdleExpiry", unused_for(period_ms), policy)
+
+
+def unused_for(period_ms: int) -> str:
+    return f"it was unused for its idle expiry of {period_ms / 1000:,.10g} s"

@@ -1,0 +1,90 @@
+"""Holds the catalog's event log, and applies its command deterministically."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import replace
+
+from cluster.controller.commands import CatalogReply, Done
+from cluster.controller.table import Table
+from cluster.controller.tables import Tables
+from node.store.metadata.events.model import (
+    EVENTS_MAX,
+    EventResource,
+    EventWriter,
+    RecordEvents,
+    StoredEvent,
+)
+
+_EVICTED_AT_ONCE = 50  # Choosing them visits all events of a kind.
+
+
+class EventTables(Tables):
+    """Keeps `events` and its indexes in the order of the numbers: a new or repeated event gets the
+    highest, and a restore loads them in order. Events do not count among the `edits`."""
+
+    def _clear(self) -> None:
+        super()._clear()
+        table = Table("events", StoredEvent, lambda row: row.number, block_rows=64)
+        writers = Table("event_writers", EventWriter, lambda row: row.node_id, block_rows=64)
+        self._events = self._add(table)
+        self._event_writers = self._add(writers)
+        self.events = table.rows
+        self._events_by_kind = table.grouped(lambda row: row.kind)
+        self._event_series = table.grouped(lambda row: (row.operation, row.resource))
+        self._deletions_by_topic = table.grouped(lambda row: row.deleted and row.resource.topic)
+        self._deletions_by_name = table.grouped(lambda row: row.deleted and row.resource.name)
+
+    def latest_event(self, operation: str, resource: EventResource) -> StoredEvent | None:
+        series = self._event_series.get((operation, resource), {})
+        return next(reversed(series.values()), None)
+
+    def deletions_like(self, resource: EventResource) -> list[StoredEvent]:
+        """Returns the deletions that have the resource's name or topic, newest first."""
+        found = dict(self._deletions_by_name.get(resource.name, {}))
+        if resource.topic:
+            found |= self._deletions_by_topic.get(resource.topic, {})
+        return [found[number] for number in sorted(found, reverse=True)]
+
+    def record_events(self, command: RecordEvents) -> CatalogReply:
+        writer = command.writer
+        known = self._event_writers.rows.get(writer.node_id)
+        if known is not None and known.run == writer.run and known.sequence >= writer.sequence:
+            return Done()
+        if known is None:
+            self._forget_former_writers()
+        self._event_writers.put(writer)
+        for event in command.events:
+            self._add_event(event)
+        self.changed = command.is_awaited
+        return Done()
+
+    def _forget_former_writers(self) -> None:
+        for writer in self._event_writers.sorted_rows():
+            if self.member(writer.node_id) is None:
+                self._event_writers.drop(writer)
+
+    def _add_event(self, event: StoredEvent) -> None:
+        number = next(reversed(self.events), 0) + 1
+        latest = self.latest_event(event.operation, event.resource)
+        if latest is not None and (both := latest.continued_by(event)) is not None:
+            self._events.drop(latest)
+            event = both
+        elif len(self.events) >= EVENTS_MAX:
+            by_kind = self._events_by_kind
+            largest = max(by_kind, key=lambda kind: (len(by_kind[kind]), kind))
+            for evicted in _most_dispensable(by_kind[largest]):
+                self._events.drop(evicted)
+        self._events.put(replace(event, number=number))
+
+
+def _most_dispensable(events: Mapping[int, StoredEvent]) -> list[StoredEvent]:
+    """Returns the oldest events of the sources that have the most."""
+    newer = Counter[object]()
+    ranked = []
+    for number in sorted(events, reverse=True):
+        source = events[number].source
+        rank = newer[source] = newer[source] + 1
+        ranked.append((-rank, number))
+    return [events[number] for _, number in sorted(ranked)[:_EVICTED_AT_ONCE]]

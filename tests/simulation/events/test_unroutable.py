@@ -1,0 +1,70 @@
+"""Checks the counts and keys of the messages that nobody received."""
+
+import asyncio
+
+import pytest
+
+from quorumq.v1 import routing_pb2 as pb
+from tests.simulation.api.adapters import api_of, simulated
+from tests.simulation.api.declared import declared
+from tests.simulation.api.secured import refused
+from tests.simulation.events.harness import events, native
+from tests.simulation.mqtt.harness import simulate
+
+
+@simulated(nodes=1)
+async def test_an_exchange_counts_until_it_is_deleted(cluster):
+    routing = api_of(cluster).routing
+    declaration = pb.DeclareExchangeRequest(name="x", config={"type": "EXCHANGE_TYPE_DIRECT"})
+
+    async def publish(*keys):
+        request = pb.PublishRequest(exchange="x", records=[{"subject": key} for key in keys])
+        await routing.publish(request, native())
+
+    async def unroutable():
+        found = (await routing.get_exchange(pb.GetExchangeRequest(name="x"), native())).exchange
+        return found.unroutable.messages, "".join(found.unroutable.recent_keys)
+
+    await routing.declare_exchange(declaration, native())
+    await declared(cluster)
+    binding = {"source": "x", "queue": "q", "routing_key": "q"}
+    await routing.bind(pb.BindRequest(bindings=[binding]), native())
+    await publish(*"abqcd")
+    assert await unroutable() == (4, "dcba")
+    await publish(*"efff")
+    catalog = cluster.brokers()[0].catalog
+    version = catalog.version
+    await asyncio.sleep(12)
+    assert catalog.version == version, "a write in the background has invalidated caches"
+    listed = await routing.list_exchanges(pb.ListExchangesRequest(prefix="x"), native())
+    assert listed.exchanges[0].unroutable.messages == 8
+    assert await unroutable() == (8, "fedcb")
+
+    await routing.delete_exchange(pb.DeleteExchangeRequest(name="x"), native())
+    with refused("EXCHANGE_NOT_FOUND", "anonymous deleted it"):
+        await unroutable()
+    await routing.declare_exchange(declaration, native())
+    assert await unroutable() == (0, "")
+    await publish("z")
+    assert await unroutable() == (1, "z")
+
+
+@pytest.mark.longer
+def test_mqtt_counts_what_no_node_has_a_receiver_for():
+    async def scenario(cluster):
+        await (await cluster.connect("near", 1)).subscribe("near", 1)
+        await (await cluster.connect("far", 2)).subscribe("far", 1)
+        offline = await cluster.resume("offline", 3)
+        await offline.subscribe("stored", 1)
+        await offline.disconnect()
+        for node_id in (1, 3):
+            sender = await cluster.connect(f"sender{node_id}", node_id)
+            await sender.publish("stored")
+            await sender.publish("kept", b"1", retain=True)
+            for qos in (0, 1, 2):
+                for topic in ("near", "far", f"lost/{qos}"):
+                    await sender.publish(topic, qos=qos)
+        (event,) = await events(api_of(cluster, 2))
+        assert (event.messages, event.recent_keys) == (6, ["lost/2", "lost/1", "lost/0"])
+
+    simulate(scenario, nodes=3)
