@@ -16,6 +16,7 @@ from quorumq.errors import InvalidRequest
 from quorumq.v1.mirrors_pb2 import MIRROR_STATE_DRAINING
 from tests.activemq.stomp.peer import peers
 from tests.integration import drains
+from tests.integration.command import quorumq
 from tests.integration.sqs_calls import SqsCalls
 
 PORTS = {"amqp": True, "activemq": True, "sqs": True, "http": True}
@@ -211,6 +212,32 @@ async def test_a_full_queue_drops_and_reorders_nothing(old, new, name, limit):
     assert await asyncio.to_thread(bodies, new, name, 20) == numbered(20)
     assert [await drains.length(new.client, one) for one in (name, dead)] == [0, 0]
     await new.client.mirrors.resume_mirror(name)
+    await new.client.mirrors.delete_mirror(name)
+
+
+async def test_the_command_asks_before_a_ttl_or_an_expiry_gets_the_only_copy(old, new, name):
+    fill(old, name, numbered(5), **{"x-expires": 600_000, "x-message-ttl": 600_000})
+    await new.client.policies.set_policy(name, name, message_ttl_ms=300_000)
+    creation = "mirror", "create", name, "--from", f"amqp://{old.node.amqp_endpoint}", "--drain"
+    creation += "--pattern", name, "--option", f"management={old.node.http_url}"
+    refused = await quorumq(new, *creation)
+    assert "this drain deletes 5 messages" in refused.err
+    assert "needs --yes" in refused.err
+    assert (await quorumq(new, *creation, "--yes")).code == 0
+    await drains.reaches(new.client, name, 5)
+    estimate = await quorumq(new, "mirror", "promote", name, "--dry-run")
+    assert "deletes 5 messages and lets 1 unused queue expire" in estimate.out
+    await new.client.mirrors.delete_mirror(name)
+
+
+async def test_a_delay_queue_waits_until_its_target_exists_here(old, new, name):
+    route = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": f"work-{name[1:]}"}
+    fill(old, name, numbered(5), **route, **{"x-message-ttl": 600_000})
+    await create(new, old, "amqp", name)
+    await drains.problem(new.client, name, "dead letters would be discarded")
+    assert await drains.length(old.client, name) == 5
+    fill(new, route["x-dead-letter-routing-key"], [])
+    await drains.reaches(new.client, name, 5)
     await new.client.mirrors.delete_mirror(name)
 
 

@@ -124,7 +124,8 @@ def test_a_policy_skips_the_topics_that_its_own_setting_would_move_or_break():
         await create("small", placement="shared")
         assert await limit_of("log") == (5_000, "POLICY")
         assert (await limit_of("table"), await limit_of("small")) == (None, None)
-        await client.policies.set_policy("o", "", is_operator=True, local_retention_ms=2_000)
+        done = await client.policies.set_policy("o", "", is_operator=True, local_retention_ms=2_000)
+        assert "compacted queues and topics: 'table', 'small'" in " ".join(done.impact.warnings)
         assert await limit_of("log") == (2_000, "OPERATOR_POLICY")
 
         both = create("both", placement="shared", local_retention_ms=1_000)

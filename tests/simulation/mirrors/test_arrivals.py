@@ -103,7 +103,7 @@ async def lengths(site):
     ("layout", "is_deleted"),
     [
         ({"placement": "shared"}, False),
-        ({"placement": "shared"}, True),
+        pytest.param({"placement": "shared"}, True, marks=pytest.mark.exhaustive),
         ({}, False),
         ({"partitions": 2}, False),
     ],
