@@ -1,6 +1,7 @@
 """Runs seeds of the whole-broker simulation, and reports all failures and what the seeds reached.
 
 python -m tests.simulation.whole --seeds 0..1999 [--processes 2] [--focus FEATURE] [--verbose]
+python -m tests.simulation.whole --seeds 0..199 --mutant NAME
 """
 
 import argparse
@@ -12,7 +13,11 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
 from tests.simulation.__main__ import seeds_of
-from tests.simulation.whole.run import run_seed
+from tests.simulation.whole import admin_calls, pairs
+from tests.simulation.whole.mutants import MUTANTS
+from tests.simulation.whole.run import first_detection, run_seed
+
+_PAIRS_SHOWN_MAX = 40
 
 
 def main():
@@ -21,13 +26,24 @@ def main():
     parser.add_argument("--processes", type=int, default=os.cpu_count() or 1)
     parser.add_argument("--focus", default="", metavar="FEATURE", help="run it without the others")
     parser.add_argument("--verbose", action="store_true", help="show a failure's queues and faults")
+    parser.add_argument("--mutant", choices=sorted(MUTANTS), help="search for this planted bug")
     arguments = parser.parse_args()
-    totals, seed_counts, broken, failed = Counter(), Counter(), defaultdict(list), 0
+    if not arguments.mutant:
+        return _run_all(arguments)
+    report = first_detection(MUTANTS[arguments.mutant], arguments.seeds)
+    print("no seed detects it" if report is None else report.failure())
+    return 0 if report is None else 1
+
+
+def _run_all(arguments):
+    totals, seed_counts, pair_counts = Counter(), Counter(), Counter()
+    broken, failed = defaultdict(list), 0
     spawn = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(arguments.processes, mp_context=spawn) as pool:
         for report in pool.map(partial(run_seed, focus=arguments.focus), arguments.seeds):
             totals.update(report.facts)
             seed_counts.update(list(+report.facts))
+            pair_counts.update(pairs.reached(report.facts))
             for rule in dict(report.violations):
                 broken[rule].append(report.seed)
             if report.violations:
@@ -37,10 +53,24 @@ def main():
     print(f"\n{'seeds':>6} {'times':>8}  reached")
     for name in sorted(seed_counts):
         print(f"{seed_counts[name]:6} {totals[name]:8}  {name}")
+    if not arguments.focus:
+        _print_coverage(pair_counts, totals)
     print(f"\n{len(arguments.seeds)} seeds, {failed} failed")
     for rule, seeds in sorted(broken.items()):
         print(f"{len(seeds):6}  {rule}: {' '.join(map(str, seeds[:20]))}")
     return 1 if failed else 0
+
+
+def _print_coverage(pair_counts, totals):
+    possible = pairs.possible()
+    reached = possible & set(pair_counts)
+    print(f"\n{len(reached)} of {len(possible)} pairs of features reached; the rarest, in seeds:")
+    for pair in sorted(sorted(possible), key=pair_counts.__getitem__)[:_PAIRS_SHOWN_MAX]:
+        print(f"{pair_counts[pair]:6}  {' + '.join(pair)}")
+    for pair, reason in pairs.IMPOSSIBLE.items():
+        print(f"left out: {' + '.join(pair)}, because {reason}")
+    missed = sorted(admin_calls.PLAYED - admin_calls.called(totals))
+    print(f"admin RPCs that no seed has played: {', '.join(missed) or 'none'}")
 
 
 if __name__ == "__main__":

@@ -6,12 +6,21 @@ owes all records of a transaction of which any record has been seen.
 """
 
 from collections import Counter, defaultdict
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import combinations
 
+from tests.simulation.whole.account_rules import Expectation, by_cause
+from tests.simulation.whole.delivery_rules import has_one_copy
 from tests.simulation.whole.ledger import NEVER, now
 
 _CLOCK_ERROR_S = 0.005  # Brokers count whole milliseconds.
+_COUNTED_AS = {
+    "rejected": "rejection",
+    "expired": "ttl",
+    "exhausted": "delivery_limit",
+    "evicted": "length_limit",
+    "purged": "purge",
+}
 
 
 @dataclass
@@ -20,12 +29,13 @@ class FinalState:
 
     `waiting` has pairs of a message and a queue. `totals` has the counts of "expired" and
     "exhausted" records by queue. `node_totals` has those of "evicted" and "overflowed" records, or
-    is None if a crash may have lost counts.
+    is None if a crash may have lost counts. `accounts` has the MessageAccount of each queue.
     """
 
     waiting: set
     totals: dict
     node_totals: dict | None
+    accounts: dict = field(default_factory=dict)
 
 
 class Accounting:
@@ -51,6 +61,66 @@ class Accounting:
             if ledger.origin is None and message.met_full_queue:
                 self._check_refusal(message)
         self._check_totals()
+
+    def expectation(self, queue):
+        """Returns what the broker's account of the queue must show."""
+        ledger, waiting = self._ledger, self._state.waiting
+        possible = [one for one in ledger.messages.values() if self._may_have_reached(one, queue)]
+        causes = {one: self._causes(one, queue, now()) for one in possible}
+        has_copies = not all(self._arrives_once(one, queue) for one in possible)
+        stored = [one for one in possible if self._was_stored(one, queue)]
+        left = sum((one, queue) in waiting for one in possible)
+        acks = sum(len(ledger.acts("ack", one, queue)) for one in possible)
+        settled = [
+            one
+            for one in stored
+            if any(
+                ack.action == "ack" and ack.confirmed_at < NEVER for ack in ledger.of(one, queue)
+            )
+            or not (causes[one] or (one, queue) in waiting)
+        ]
+        counts = Counter(
+            _COUNTED_AS.get(cause, cause) for some in causes.values() for cause in some
+        )
+        expected = Expectation(causes=dict.fromkeys(counts, NEVER) if has_copies else dict(counts))
+        if ledger.was_redriven(queue):
+            expected.causes["redrive"] = NEVER
+            settled = []
+        expected.terms = {
+            "received": (len(stored), NEVER if has_copies else len(possible)),
+            "acknowledged": (len(settled), acks),
+            "waiting": (left, NEVER if has_copies else left),
+            "in_flight": (0, 0),
+        }
+        if (letters := self._dead_letters_for(queue)) is not None:
+            expected.terms["received"] = max(len(stored), letters), letters
+        return expected
+
+    def _may_have_reached(self, message, queue):
+        if queue not in message.route.reachable() or message.sent_at > self._ledger.known_until:
+            return False
+        return message.transaction is None or self._ledger.may_have_committed(message.transaction)
+
+    def _was_stored(self, message, queue):
+        """An exchange confirms a message that only some of its queues have accepted."""
+        is_accepted = queue.overflow == "drop-head" or self._ledger.of(message, queue)
+        return is_accepted and self._is_owed(message, queue)
+
+    def _arrives_once(self, message, queue):
+        ledger = self._ledger
+        return not (queue.is_in_cycle or ledger.redrives) and has_one_copy(ledger, message, queue)
+
+    def _dead_letters_for(self, queue):
+        """Returns what the accounts of its sources say that it has received, or None."""
+        sources = self._ledger.layout.sources_of(queue)
+        accounts = [self._state.accounts[one] for one in sources]
+        if queue.role != "dead" or self._ledger.origin is not None:
+            return None  # A backup captures the queues at different times.
+        if any(one.began_late for one in (*accounts, self._state.accounts[queue])):
+            return None
+        if any(_forwards(one, "overflowed") for one in sources):
+            return None
+        return sum(one.dead_lettered for one in accounts)
 
     def _is_owed(self, message, queue):
         ledger = self._ledger
@@ -147,6 +217,7 @@ class Accounting:
             "rejected": self._ledger.acts("reject", message, queue),
             "expired": self._expires_at(message, queue) <= until + _CLOCK_ERROR_S,
             "exhausted": self._may_be_exhausted(message, queue),
+            "purged": self._may_be_purged(message, queue),
         }
         if queue.length_max and queue.overflow == "drop-head":
             # After the last eviction, the queue is full of records that are never evicted.
@@ -170,6 +241,9 @@ class Accounting:
     def _expires_at(self, message, queue):
         own_ms = message.ttl_ms if queue in message.route.queues else 0
         return message.sent_at + min(own_ms or NEVER, queue.ttl_ms or NEVER) / 1000
+
+    def _may_be_purged(self, message, queue):
+        return message.sent_at <= self._ledger.purged_at.get(queue, -NEVER)
 
     def _may_be_exhausted(self, message, queue):
         if queue.deliveries_max is None:
@@ -199,6 +273,7 @@ class Accounting:
             may_leave_unseen = (
                 self._expires_at(message, queue) < NEVER
                 or self._may_be_exhausted(message, queue)
+                or self._may_be_purged(message, queue)
                 or (queue.overflow != "drop-head" and not seen)
             )
             if message.refused_at < NEVER:
@@ -245,6 +320,11 @@ class Accounting:
         """Checks that the counters suffice for the records that only their causes explain."""
         for queue, removed in self._removed.items():
             self._check_counts(queue.name, removed.values(), self._state.totals[queue])
+            account = self._state.accounts.get(queue)
+            if account is not None and not account.began_late:
+                counted = by_cause(*account.removals, *account.dead_letters)
+                totals = {cause: counted[name] for cause, name in _COUNTED_AS.items()}
+                self._check_counts(f"the account of {queue.name}", removed.values(), totals)
         if self._state.node_totals is not None:
             removed = [causes for some in self._removed.values() for causes in some.values()]
             self._check_counts("the cluster", removed, self._state.node_totals)
@@ -262,9 +342,12 @@ def _discards(queue, cause):
     """Returns whether a record that is given up for this cause may end without a dead letter."""
     if cause == "expired" and not queue.dead_letters_expired:
         return True
-    return not queue.targets or cause == "overflowed"
+    return not queue.targets or cause in ("overflowed", "purged")
 
 
 def _forwards(queue, cause):
-    """Refused messages are dead-lettered from memory, so they may or may not arrive."""
+    """Returns whether a record that may be discarded may also become a dead letter."""
+    if cause == "expired":
+        return queue.has_policy_ttl
+    # Refused messages are dead-lettered from memory.
     return cause == "overflowed" and queue.overflow == "reject-publish-dlx"

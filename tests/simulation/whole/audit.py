@@ -1,10 +1,11 @@
 """Drains a cluster whose faults have ended, and judges its ledger."""
 
 import asyncio
+from contextlib import suppress
 from math import inf
 
-from quorumq.errors import LeaseLost
-from tests.simulation.whole import delivery_rules, transaction_rules
+from quorumq.errors import LeaseLost, NotFound
+from tests.simulation.whole import account_rules, delivery_rules, transaction_rules
 from tests.simulation.whole.accounting import Accounting, FinalState
 from tests.simulation.whole.layout import SUBSCRIPTION
 from tests.simulation.whole.ledger import LONG_DELAY_MS, now
@@ -49,7 +50,11 @@ async def drain(world):
         clean_passes = 0 if due else clean_passes + 1
         assert now() < deadline, f"{len(due)} records are stuck, such as {due[:3]}"
         await asyncio.sleep(1.0 if due else 0.0)
-    totals = {queue: await _totals(world, queue) for queue in world.layout.queues}
+    describe = world.client.admin.describe_subscription
+    described = {queue: await describe(queue.name, SUBSCRIPTION) for queue in world.layout.queues}
+    totals = {queue: _totals(one.partitions) for queue, one in described.items()}
+    is_counting = not world.facts["no shared groups"]  # That machine version has no accounts.
+    accounts = {queue: one.account for queue, one in described.items() if is_counting}
     node_totals = None
     if not world.has_faults and world.ledger.origin is None:
         nodes = (await world.client.admin.get_statistics()).nodes
@@ -57,7 +62,7 @@ async def drain(world):
             cause: sum(node.counters[name] for node in nodes)
             for cause, name in _NODE_COUNTERS.items()
         }
-    return FinalState(waiting, totals, node_totals)
+    return FinalState(waiting, totals, node_totals, accounts)
 
 
 def _has_held_groups(world, queue):
@@ -84,14 +89,21 @@ async def _take(world, queue):
     return bool(pulled)
 
 
-async def _totals(world, queue):
-    partitions = (
-        await world.client.admin.describe_subscription(queue.name, SUBSCRIPTION)
-    ).partitions
+def _totals(partitions):
     return {
         "expired": sum(one.ttl_dropped_records for one in partitions),
         "exhausted": sum(one.attempt_limit_dropped_records for one in partitions),
     }
+
+
+async def check_balances(world):
+    """Checks the accounts of all subscriptions, also of those that the ledger does not know."""
+    admin = world.client.admin
+    for one in await admin.list_subscriptions():
+        with suppress(NotFound):
+            account = (await admin.describe_subscription(one.topic, one.name)).account
+            world.violations += account_rules.imbalance(f"{one.name} of {one.topic}", account)
+            world.facts["accounts: balances checked"] += account.received > 0
 
 
 def judge(world, state):
@@ -99,4 +111,7 @@ def judge(world, state):
     accounting.check()
     world.facts.update({f"outcome: {name}": count for name, count in accounting.facts.items()})
     world.violations += [*accounting.violations, *delivery_rules.violations(world.ledger)]
+    for queue, account in state.accounts.items():
+        expected = accounting.expectation(queue)
+        world.violations += account_rules.violations(queue.name, account, expected, world.facts)
     world.violations += transaction_rules.violations(world.ledger)

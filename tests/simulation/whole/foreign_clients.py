@@ -22,7 +22,7 @@ from tests.simulation.stomp.harness import StompCluster
 
 _GROUPS = "billing", "audit"
 _TOPICS = "kafka-a", "kafka-b"
-_STREAMS = "redis-a", "redis-b"
+_STREAMS = "stream-a", "stream-b"
 _QUEUE = "drained"
 _TRANSACTION_MS = 3_000
 
@@ -172,7 +172,7 @@ class RedisClients:
     """Add and delete entries, and read, claim and acknowledge them in groups that come and go."""
 
     def __init__(self, source, random):
-        self.config = MirrorConfig(source="redis://node-1:6379", pattern="^redis-")
+        self.config = MirrorConfig(source="redis://node-1:6379", pattern="^stream-[ab]")
         self._source, self._random = source, random
         self._ids = {key: [b"0-1"] for key in _STREAMS}
 

@@ -36,6 +36,7 @@ class QueuePlan:
     is_single_active: bool = False
     is_compacted: bool = False
     dead_letters_expired: bool = True
+    has_policy_ttl: bool = False  # While that applies, expired messages are dead-lettered.
     has_grown: bool = False
     growth_began_at: float = math.inf  # It has added the last partition.
 

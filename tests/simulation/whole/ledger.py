@@ -185,6 +185,7 @@ class WholeLedger:
         self.handlings = defaultdict(list)  # by message and queue
         self.transactions = []
         self.redrives = []
+        self.purged_at = {}  # The purge of each of these queues had ended by then.
         self.exclusive_uses = []
         # Lists by queue the times at which a delivery may have missed its consumer.
         self.interruptions = defaultdict(list)
@@ -198,6 +199,7 @@ class WholeLedger:
         ledger.origin, ledger.complete_until, ledger.known_until = self, began_at, ended_at
         ledger.messages, ledger.interruptions = self.messages, self.interruptions
         ledger.transactions = self.transactions
+        ledger.purged_at = self.purged_at
         ledger.redrives = [replace(one) for one in self.redrives if one.began_at <= ended_at]
         return ledger
 

@@ -9,17 +9,15 @@ from random import Random
 from cluster.tasks import TaskGroup
 from tests.node_exceptions import logged_exceptions
 from tests.simulation.loop import MillisecondLoop, VirtualTimeLoop, run_simulation
-from tests.simulation.whole import audit, features, shared_groups
+from tests.simulation.whole import audit, features, pairs, shared_groups
 from tests.simulation.whole.environment import WholeCluster, WholeFaults, repeatable_process
 from tests.simulation.whole.features import tiering
-from tests.simulation.whole.features.mirrors import Mirroring
 from tests.simulation.whole.layout import Layout
 from tests.simulation.whole.ledger import NEVER, WholeLedger, now
 from tests.simulation.whole.world import World
 
 _TRAFFIC_S, _FOCUSED_TRAFFIC_S = 3.0, 10.0
 _CALLS_END_WITHIN_S = 150.0
-_STANDBY_EVERY = 25  # seeds, because a second cluster doubles the cost
 
 
 @dataclass
@@ -38,11 +36,13 @@ class SeedReport:
         return "\n".join(f"seed {self.seed}: {rule}: {text}" for rule, text in first.items())
 
 
-def run_seed(seed, focus=""):
+def run_seed(seed, focus="", mutant=None):
     """With `focus`, that feature always operates, mostly with faults, and as a rule alone."""
     report = SeedReport(seed)
     loop_type = MillisecondLoop if seed % 2 else VirtualTimeLoop
     with repeatable_process(seed) as patch, logged_exceptions() as exceptions:
+        if mutant is not None:
+            mutant.plant(patch)
         report.context.append(shared_groups.draw_limits(patch, Random(f"limits {seed}")))
         random = Random(f"tiering limits {seed}")
         report.context.append(shared_groups.draw_limits(patch, random, tiering.LIMITS))
@@ -60,25 +60,49 @@ def run_seed(seed, focus=""):
     return report
 
 
-async def _run(random, report, focus, patch):
+def first_detection(mutant, seeds):
+    """Returns the report of the first seed that detects the bug and passes without it, or None."""
+    for seed in pairs.with_operator(seeds):
+        report = run_seed(seed, mutant=mutant)
+        if mutant.rule in dict(report.violations) and not run_seed(seed).violations:
+            return report
+    return None
+
+
+def _draw_world(random, report, focus, patch):
+    """Returns the World, and the feature that runs alone in it or ""."""
+    required = {focus} if focus else pairs.required_features(report.seed)
     layout = Layout(Random(random.random()))
     has_faults = random.random() < (0.9 if focus else 0.6)
+    if required & {"added_nodes", "group_shares", "upgrades"}:
+        has_faults = "upgrades" in required
     alone = "" if focus == "mirrors" else focus  # A standby needs the traffic of the others.
     if focus == "tiering" and report.seed % 4 >= 2:  # Half of its runs tier the others' topics.
         alone = ""
     weights = [1, 6, 3] if alone else [12, 7, 1]
+    if "operator" in required:  # It runs for longer, beside a second cluster.
+        weights = [15, 4, 1]
+    if "added_nodes" in required:
+        weights = [1, 0, 0]
     cluster = WholeCluster(random, nodes=random.choices([1, 3, 4], weights)[0])
     if alone:
         layout.queues, layout.routes = [], []
     world = World(cluster, WholeLedger(layout), Random(random.random()), has_faults=has_faults)
     world.facts, world.violations = report.facts, report.violations
     world.focus, world.patch = focus, patch
+    world.required = required
     report.context += [f"{len(cluster.nodes)} nodes"]
     report.context += [f"{q} -> {[target.name for target in q.targets]}" for q in layout.queues]
     for prepare in features.offering("prepare"):
         prepare(world, world.fork_random())
-    if focus == "mirrors" or (not focus and (report.seed + 1) % _STANDBY_EVERY == 0):
-        world.mirroring = Mirroring(world, world.fork_random())
+    for prepare in features.offering_among(required, "prepare_required"):
+        prepare(world, world.fork_random())
+    return world, alone
+
+
+async def _run(random, report, focus, patch):
+    world, alone = _draw_world(random, report, focus, patch)
+    cluster, layout = world.cluster, world.layout
     try:
         await cluster.start()
         async with world.connected(), world.resources:
@@ -90,6 +114,7 @@ async def _run(random, report, focus, patch):
             state = await audit.drain(world)
             await _run_steps(world.after_drain)
             audit.judge(world, state)
+            await audit.check_balances(world)
             await _run_steps(world.at_end)
             await shared_groups.check(world)
     finally:
@@ -122,9 +147,8 @@ async def _traffic(world, focus):
         for operate in features.offering("operate"):
             if not focus or operate.__module__.endswith(f".{focus}"):
                 tasks.start(operate(world, world.fork_random()), name=operate.__module__)
-        for operate in features.offering("operate_alone"):
-            if operate.__module__.endswith(f".{focus}"):
-                tasks.start(operate(world, world.fork_random()), name=operate.__module__)
+        for operate in features.offering_among(world.required, "operate_required"):
+            tasks.start(operate(world, world.fork_random()), name=operate.__module__)
         if world.mirroring is not None:
             tasks.start(world.mirroring.accompany(), name="standby")
         if world.disturb is not None:
@@ -148,6 +172,7 @@ def _summarize(world, cluster, report):
     facts, happened = world.facts, getattr(cluster.faults, "happened", [])
     report.steps = asyncio.get_running_loop().hops
     report.context += [*happened, f"ended at {now():.3f}"]
+    facts["several workers"] += any(one.count > 1 for one in cluster.machines.values())
     facts.update(f"fault: {line.split()[1]}" for line in happened)
     facts.update(f"layout: {name}" for queue in world.layout.queues for name in queue.features())
     facts.update(f"layout: {r.exchange_type} exchange" for r in world.layout.routes if r.exchange)

@@ -4,9 +4,11 @@ import asyncio
 import itertools
 from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from functools import partial
 from random import Random
 
 import quorumq
+from tests.simulation.whole.admin_calls import CountingChannel
 from tests.simulation.whole.layout import VALUE_BYTES
 from tests.simulation.whole.ledger import (
     LONG_DELAY_MS,
@@ -43,9 +45,15 @@ class World:
         self.after_restore = []  # These are awaited with the World of a restored cluster.
         self.client = None
         self.focus = ""  # This feature takes part in every seed, and should do more.
+        self.required = set()  # These features take part, whatever they draw. See pairs.py.
+        self.upgraded = asyncio.Event()  # It is clear while a rolling upgrade has yet to end.
+        self.upgraded.set()
         self.patch = None  # The changes of this MonkeyPatch last until the run has ended.
         self.mirroring = None  # See features/mirrors.py.
         self.mqtt_devices = None  # See features/mqtt.py.
+        self.mapped_traffic = None  # See features/mqtt_mappings.py.
+        self.operator = None  # See features/operator.py.
+        self.changes_site = False  # A standby replaces the cluster.
         self.becomes_read_only = False  # A standby takes over during the traffic.
         self.evicted_ports = set()  # An operator has begun to close the connections from these.
         self.disturb = None  # A feature may set a coroutine that replaces the random faults.
@@ -57,6 +65,10 @@ class World:
     @property
     def is_running(self):
         return now() < self.ends_at
+
+    def skips(self, feature, random, chance):
+        """Draws whether a feature stays out of this run."""
+        return random.random() < chance and feature not in self.required
 
     def fork_random(self):
         return Random(self._random.random())
@@ -70,11 +82,11 @@ class World:
         async with self.connect() as self.client:
             yield
 
-    def connect(self, cluster=None):
+    def connect(self, cluster=None, token=""):
         cluster = cluster or self.cluster
         servers = [node.client_endpoint for node in cluster.nodes.values()]
-        channels, rng = cluster.clients.channel, self.fork_random()
-        return quorumq.connect(servers, channels=channels, rng=rng)
+        channels = partial(CountingChannel, cluster.clients, facts=self.facts, token=token)
+        return quorumq.connect(servers, channels=channels, rng=self.fork_random())
 
     async def some_node(self, random):
         nodes = self.cluster.nodes.values()

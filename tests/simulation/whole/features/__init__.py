@@ -6,10 +6,11 @@ A module defines any of these functions, and uses only public interfaces of the 
     produce(world, random, route)   sends for a while, and enters the answers in the ledger
     consume(world, random, queue)   receives and settles for a while, and does the same
     operate(world, random)          runs once beside the traffic, and may register final checks
-    operate_alone(world, random)    does the same, but only in the runs that focus on its module
+    prepare_required, operate_required   do the same, but only if `world.required` has the module
     transform(world, random, pipeline)   copies a stream, as stream_transactions.py describes
 
-All but `prepare` are coroutines. Each returns at once if it does not apply to its arguments.
+Those that prepare are plain functions, and the others coroutines. Each returns at once if it does
+not apply to its arguments. pairs.py lists the facts which show that a module has taken part.
 """
 
 import importlib
@@ -23,3 +24,7 @@ def offering(name):
     found = sorted(one.name for one in pkgutil.iter_modules(__path__))
     modules = [importlib.import_module(f"{__name__}.{one}") for one in found]
     return [getattr(module, name) for module in modules if hasattr(module, name)]
+
+
+def offering_among(modules, name):
+    return [one for one in offering(name) if one.__module__.rpartition(".")[2] in modules]

@@ -5,8 +5,10 @@ from tests.simulation.whole.environment import WholeNode
 
 async def operate(world, random):
     cluster = world.cluster
-    if world.has_faults or len(cluster.nodes) > 1 or random.random() < 0.8:
+    is_drawn = not world.has_faults and len(cluster.nodes) == 1 and random.random() >= 0.8
+    if not (is_drawn or "added_nodes" in world.required):
         return
+    await world.upgraded.wait()
     await world.some_time(random)
     world.facts["nodes joining"] += 1
     for node_id in (2, 3):

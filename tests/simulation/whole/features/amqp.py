@@ -50,6 +50,7 @@ async def produce(world, random, route):
                 for message, is_stored in zip(batch, outcomes, strict=True):
                     if is_stored:
                         message.confirm()
+                        world.facts["published over AMQP"] += 1
                     elif not route.may_refuse:
                         world.tolerate(f"basic.nack for {message}")
                     elif not world.has_faults:  # Otherwise, a nack leaves the outcome open.

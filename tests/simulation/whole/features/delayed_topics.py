@@ -16,6 +16,7 @@ _DUE_WITHIN_S = 120
 
 
 async def operate(world, random):
+    await world.upgraded.wait()
     versions = (broker.catalog.counters.machine_version for broker in world.cluster.brokers())
     if random.random() < 0.5 or min(versions, default=0) < features.DELAYED_TOPICS:
         return

@@ -18,7 +18,9 @@ _SETTLE_S = 0.3  # for credit to reach the leader, or a message its consumer
 
 
 async def operate(world, random):
-    if world.has_faults or world.becomes_read_only or not is_served(world) or random.random() < 0.5:
+    if world.has_faults or world.becomes_read_only or not is_served(world):
+        return
+    if world.skips("group_shares", random, 0.5):
         return
     config = {"priority_max": random.choice([None, 9])}
     request = DeclareQueueRequest(name=_QUEUE, config=config)

@@ -21,4 +21,4 @@ async def operate(world, random):
     world.before_drain.insert(0, grow)
     with world.tolerating(QuorumqError):
         await grow()
-        world.facts["partitions added"] += 1
+        world.facts["partitions added to a queue"] += 1

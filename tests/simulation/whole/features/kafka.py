@@ -21,6 +21,7 @@ async def produce(world, random, route):
         data = records.batch_of(*(message.value for message in batch), key=b"k")
         result = await records.produce(client, data, topic=route.key)
         if isinstance(result, int):
+            world.facts["produced over Kafka"] += len(batch)
             for message in batch:
                 message.confirm()
         elif result != "NOT_LEADER_OR_FOLLOWER" and not route.may_refuse:

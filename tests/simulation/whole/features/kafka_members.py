@@ -28,10 +28,11 @@ _USUAL = ("NONE", "LOST", "MEMBER_ID_REQUIRED", "REBALANCE_IN_PROGRESS")
 
 
 async def operate(world, random):
+    await world.upgraded.wait()
     versions = [one.catalog.counters.machine_version for one in world.cluster.brokers()]
-    if world.mirroring or min(versions, default=0) < features.GROUP_COORDINATORS:
+    if world.changes_site or min(versions, default=0) < features.GROUP_COORDINATORS:
         return
-    if world.focus != "kafka_members" and random.random() < 0.8:
+    if world.skips("kafka_members", random, 0.8):
         return
     group = _Group(world, random)
     if await group.create():

@@ -9,6 +9,7 @@ _TOPIC = "parked"
 
 
 async def operate(world, random):
+    await world.upgraded.wait()
     if not world.focus and random.random() < 0.7:
         return
     await world.some_time(random, latest=0.5)

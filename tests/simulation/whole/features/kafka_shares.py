@@ -52,7 +52,7 @@ async def _fetch(member, random, **fields):
 
 
 async def consume(world, random, queue):
-    if world.mirroring or not _is_supported(world):
+    if world.changes_site or not _is_supported(world):
         return
     name = world.name("share group")
     member = await _connect(world, random, name, SUBSCRIPTION, queue.name)

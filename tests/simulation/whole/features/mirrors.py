@@ -20,6 +20,13 @@ from tests.simulation.whole.world import World
 
 _STEP_S_MAX = 90.0
 _ENDINGS = "planned at rest", "planned in traffic", "forced", "forced"
+# The clients of these features do not follow a promotion, or need the source until they have ended.
+_NEED_THE_SOURCE = {"kafka_members", "moving_in", "mqtt", "mqtt_mappings"}
+_NEED_WRITES = {"group_shares", "operator"}
+
+
+def prepare_required(world, random):
+    world.mirroring = Mirroring(world, random)
 
 
 def _is_current(status):
@@ -88,15 +95,17 @@ class Mirroring:
         self._new = _Site(standby, world.cluster, random)
         self._has_faults = world.has_faults
         self._ending = random.choice(_ENDINGS)
+        if world.required & _NEED_THE_SOURCE:
+            self._ending = "forced"
+        elif world.required & _NEED_WRITES and self._ending == "planned in traffic":
+            self._ending = "planned at rest"
+        world.changes_site = self._ending != "forced"
         world.becomes_read_only = self._ending == "planned in traffic"
         self._fails_back_first = random.random() < 0.5  # The queues are drained afterwards.
         world.before_traffic.append(self._start)
 
     async def _start(self):
         world, standby = self._world, self._new.cluster
-        if world.facts["no shared groups"]:  # That machine version has no mirrors either.
-            world.mirroring = None
-            return
         standby.take_after(world.cluster)
         world.resources.push_async_callback(standby.close)
         await standby.start()

@@ -22,9 +22,10 @@ _MIRRORS = {"kafka": KafkaClients, "redis": RedisClients, "drain": QueueClients}
 _PROMOTION_FAULTS_S, _CATCH_UP_S_MAX = 4.0, 60.0
 
 
-async def operate_alone(world, random):
+async def operate_required(world, random):
     _ignore_crashed_processes()
     cluster = WholeCluster(world.fork_random(), nodes=1)
+    link = SocketLink(cluster.nodes[1], world.patch)
     world.resources.push_async_callback(cluster.close)
     await cluster.start()
     cluster.faults = WholeFaults(cluster, world.fork_random(), None)
@@ -32,7 +33,7 @@ async def operate_alone(world, random):
     source = World(cluster, world.ledger, world.fork_random(), has_faults=True)
     source.facts = world.facts
     await world.resources.enter_async_context(source.connected())
-    move = _Move(world, source, random)
+    move = _Move(world, source, link, random)
     world.after_traffic.append(move.finish)
     await move.copy()
 
@@ -51,9 +52,9 @@ def _ignore_crashed_processes():
 
 
 class _Move:
-    def __init__(self, world, source, random):
+    def __init__(self, world, source, link, random):
         self._world, self._source, self._random = world, source, random
-        self._link = SocketLink(source.cluster.nodes[1], world.patch)
+        self._link = link
         self._operator = MirrorOperator(world.cluster, world.client)
         self._clients = {name: kind(source, world.fork_random()) for name, kind in _MIRRORS.items()}
         # A promotion restarts the driver, which would repair what the running one has missed.

@@ -11,7 +11,6 @@ from node.messaging.mqtt.owners.lease import LEASE_S
 from node.store.metadata.topics.model import MQTT_OWNERS_TOPIC
 from tests.simulation.mqtt.client import SimulatedSocket
 from tests.simulation.whole.ledger import now
-from tests.simulation.whole.mapped_traffic import MappedTraffic
 
 
 class Surroundings:
@@ -35,14 +34,12 @@ class Surroundings:
 
 
 def prepare(world, random):
-    if world.focus == "mqtt" or (not world.focus and random.random() > 0.85):
+    if "mqtt" in world.required or (not world.focus and random.random() > 0.85):
         world.before_traffic.append(partial(_set_up, world, random))
-    elif world.focus == "mqtt_mappings":
-        world.before_traffic.append(MappedTraffic(world, random).set_up)
 
 
 async def _set_up(world, random):
-    if world.mirroring is not None:  # The devices do not follow a promotion.
+    if world.changes_site:  # The devices do not follow a promotion.
         return
     if _is_too_old(world) and world.disturb is None:  # It will not be upgraded either.
         return

@@ -5,7 +5,7 @@ from quorumq.errors import QuorumqError
 
 
 def prepare(world, random):
-    if not world.focus and random.random() < 0.15:
+    if not world.required and random.random() < 0.15:
         for node in world.cluster.nodes.values():
             node.machine_version_max = features.SHARED_GROUPS - 1
         world.facts["no shared groups"] += 1

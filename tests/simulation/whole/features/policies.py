@@ -1,6 +1,6 @@
-"""Sets, replaces and deletes the policies of a queue during the traffic.
+"""Sets, replaces and deletes the policies of one or all work queues during the traffic.
 
-The queue's plan gets the strictest of the limits beforehand, so the ledger accepts what any of the
+Each queue's plan gets the strictest of the limits beforehand, so the ledger accepts what any of the
 policies removes, and nothing else.
 """
 
@@ -10,15 +10,16 @@ from quorumq.errors import QuorumqError
 
 
 async def operate(world, random):
+    await world.upgraded.wait()
     # A message that expires twice in a cycle is discarded.
     queues = [
         queue
         for queue in world.layout.queues
         if queue.role == "work" and queue.overflow == "drop-head" and not queue.is_in_cycle
     ]
-    if not queues or world.disturb is not None or random.random() < 0.5:
+    if not queues or random.random() < 0.5:
         return
-    queue = random.choice(queues)
+    queues = random.sample(queues, random.randint(1, len(queues)))
     limits = {
         "message_ttl_ms": random.choice([None, 300, 1_500]),
         "length_max": random.choice([None, 2, 10]),
@@ -26,14 +27,16 @@ async def operate(world, random):
         "retry_delay_ms": random.choice([None, 50]),
         "retry_delay_ms_max": 200,
     }
-    queue.ttl_ms = _lowest(queue.ttl_ms, limits["message_ttl_ms"])
-    queue.length_max = _lowest(queue.length_max, limits["length_max"])
-    queue.deliveries_max = _lowest(queue.deliveries_max, limits["delivery_limit"] and 2)
+    for queue in queues:
+        queue.has_policy_ttl = limits["message_ttl_ms"] is not None
+        queue.ttl_ms = _lowest(queue.ttl_ms, limits["message_ttl_ms"])
+        queue.length_max = _lowest(queue.length_max, limits["length_max"])
+        queue.deliveries_max = _lowest(queue.deliveries_max, limits["delivery_limit"] and 2)
 
     async def store(is_operator, **settings):
         await world.client.policies.set_policy(
             "limits",
-            f"^{re.escape(queue.name)}$",
+            "|".join(f"^{re.escape(queue.name)}$" for queue in queues),
             is_operator=is_operator,
             allow_data_loss=True,
             **settings,

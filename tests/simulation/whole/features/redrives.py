@@ -37,6 +37,7 @@ async def _redrive(world, random, queue, **options):
     async for latest in world.client.admin.watch_operation(operation.operation_id):
         operation = latest
     period.ended_at = now()
+    world.facts["redrives"] += 1
     world.facts["redriven records"] += operation.steps_done
     return operation
 

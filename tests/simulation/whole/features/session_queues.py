@@ -10,6 +10,7 @@ _SETTINGS = {"auto-delete": "true"}
 
 
 async def operate(world, random):
+    await world.upgraded.wait()
     if random.random() < 0.6 or not is_served(world):
         return
     # A queue stays if a fault has kept its first consumer from attaching, unless it expires.

@@ -37,6 +37,8 @@ _STORE_FAULTS = {
 
 def prepare(world, random):
     chance = {"tiering": 1.0, "mirrors": 0.5, "": 0.25}.get(world.focus, 0.0)
+    if "tiering" in world.required:
+        chance = 1.0
     if random.random() >= chance or world.facts["no shared groups"]:
         return
     cluster = world.cluster

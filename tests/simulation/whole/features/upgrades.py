@@ -3,13 +3,16 @@
 import asyncio
 
 from cluster import features
+from tests.simulation.whole.ledger import now
 
 _RELEASED_VERSION = 9
+_TRAFFIC_AFTERWARDS_S = 1.5  # The features that need the new version begin only then.
 
 
 def prepare(world, random):
-    if not world.has_faults or random.random() < 0.8:
+    if not world.has_faults or world.skips("upgrades", random, 0.8):
         return
+    world.upgraded.clear()
     for node in world.cluster.nodes.values():
         node.machine_version_max = _RELEASED_VERSION
 
@@ -28,5 +31,12 @@ def prepare(world, random):
                     break
                 await asyncio.sleep(0.2)
         world.facts["rolling upgrade"] += 1
+        if "workers" in world.required:
+            for machine in world.cluster.machines.values():
+                machine.start(2)
+            await world.cluster.until(world.cluster.are_workers_settled, "the added workers")
+        if not world.becomes_read_only:
+            world.ends_at = max(world.ends_at, now() + _TRAFFIC_AFTERWARDS_S)
+        world.upgraded.set()
 
     world.disturb = upgrade

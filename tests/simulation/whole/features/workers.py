@@ -5,7 +5,7 @@ import asyncio
 
 def prepare(world, random):
     cluster = world.cluster
-    if world.disturb is not None or random.random() < 0.75:
+    if world.disturb is not None or world.skips("workers", random, 0.75):
         return
     cluster.workers = 2
     if not world.has_faults:

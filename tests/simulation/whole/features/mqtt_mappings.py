@@ -9,11 +9,23 @@ from quorumq.errors import QuorumqError
 from tests.simulation.mqtt.client import MqttClient, MqttFailure
 from tests.simulation.mqtt.harness import NEVER_EXPIRES
 from tests.simulation.schedules.harness import read
-from tests.simulation.whole.ledger import now
 
 _TOPIC = "mapped"
 _KEYS = "abcd"
 _PERSISTENT = {"clean_start": False, "session_expiry": NEVER_EXPIRES}
+
+
+def prepare_required(world, random):
+    world.mapped_traffic = MappedTraffic(world, random)
+    if world.upgraded.is_set():
+        world.before_traffic.append(world.mapped_traffic.set_up)
+
+
+async def operate_required(world, _random):
+    if not world.upgraded.is_set():
+        await world.upgraded.wait()
+        await world.mapped_traffic.set_up()
+    await world.mapped_traffic.run()
 
 
 class MappedTraffic:
@@ -32,16 +44,10 @@ class MappedTraffic:
         listener = await self._connect("mapped-listener", **_PERSISTENT)
         await listener.subscribe("mapped/out/+", 2)
         await listener.disconnect()
-        world.disturb = self._run
         world.after_traffic.append(self._judge)
 
-    async def _run(self):
-        await asyncio.gather(self._send_in(), self._send_out(), self._cause_faults())
-
-    async def _cause_faults(self):
-        if self._world.has_faults:
-            await self._world.cluster.faults.storm(self._world.ends_at - now() - 0.7)
-            await self._world.cluster.faults.calm()
+    async def run(self):
+        await asyncio.gather(self._send_in(), self._send_out())
 
     async def _connect(self, client_id, **options):
         server = (await self._world.some_node(self._random)).mqtt

@@ -1,0 +1,100 @@
+"""Plants bugs that arise where two features meet, to show that the simulation detects them."""
+
+import ast
+import inspect
+import pkgutil
+import textwrap
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Mutant:
+    """Makes functions begin with other `statements`, which must break the check `rule`."""
+
+    rule: str
+    statements: dict  # by the name of the function
+
+    def plant(self, patch):
+        """Replaces the code of each function, which also reaches the modules that import it."""
+        for target, statement in self.statements.items():
+            function = pkgutil.resolve_name(target)
+            tree = ast.parse(textwrap.dedent(inspect.getsource(function)))
+            tree.body[0].body[:0] = ast.parse(statement).body
+            constants = compile(tree, f"<mutant of {target}>", "exec").co_consts
+            patch.setattr(function, "__code__", next(filter(inspect.iscode, constants)))
+
+
+MUTANTS = {
+    "copy_owns_the_remote_store": Mutant(
+        "bystander unreadable",
+        {"node.log.tiering.ownership:StoreOwnership._find_refusal": "return ''"},
+    ),
+    "mirrored_policy_reaches_own_topics": Mutant(
+        "bystander changed", {"node.store.metadata.policies.matching:reaches": "return True"}
+    ),
+    "mirrored_binding_stops_publishers": Mutant(
+        "bystander cannot publish",
+        {"node.messaging.routing.router:awaits_promotion": "return False"},
+    ),
+    "mirrored_session_stops_publishers": Mutant(
+        "bystander cannot publish", {"node.store.metadata.copies:is_standing_by": "return False"}
+    ),
+    "users_outlive_their_mirror": Mutant(
+        "revoked token accepted", {"node.store.metadata.mirrors.definitions:conclude": "return"}
+    ),
+    "restored_session_stays_subscribed": Mutant(
+        "copy receives live messages",
+        {
+            "node.cli.backup.renaming:unsubscribe": "return",
+            "node.messaging.mqtt.sessions.names:serves_mqtt": "return True",
+        },
+    ),
+    "copy_sends_dead_letters": Mutant(
+        "account differs in received", {"node.store.metadata.copies:is_inert": "return False"}
+    ),
+    "drained_queue_expires": Mutant(
+        "lost or repeated by a drain",
+        {"node.store.metadata.drained_queues:is_drained": "return False"},
+    ),
+    "deny_entry_misses_copies": Mutant(
+        "restricted user reads a secret", {"node.store.metadata.copies:former_names": "return ()"}
+    ),
+    "renaming_lifts_a_deny_entry": Mutant(
+        "restricted user reads a secret",
+        {"node.api.access.renaming_rights:check_renaming": "return"},
+    ),
+    "will_needs_no_right": Mutant(
+        "published without a right", {"node.server.services:admit_will": "return"}
+    ),
+    "wildcard_ignores_grants": Mutant(
+        "lost message",
+        {"node.store.metadata.security.tables:SecurityTables._access_changed": "return"},
+    ),
+    "redis_group_reports_unread_entries": Mutant(
+        "lost message",
+        {
+            "node.delivery.redis_groups.reports:_last_delivered_id": (
+                "if queue.waiting_records:\n    return index.id_at(store, queue.cursor - 1) or 0"
+            )
+        },
+    ),
+    "policy_ttl_skips_own_dead_letter_queue": Mutant(
+        "lost message",
+        {
+            "node.store.metadata.policies.queues:dead_letters_expired": (
+                "return own.dead_letter_expired"
+            )
+        },
+    ),
+    "wildcard_subscriber_expires": Mutant(
+        "acknowledged message returned",
+        {"node.store.metadata.policies.exemptions:_is_member": "return False"},
+    ),
+    "full_mqtt_session_refuses": Mutant(
+        "publisher refused",
+        {"node.store.metadata.policies.exemptions:is_mqtt_queue": "return False"},
+    ),
+    "mqtt_session_skips_redriven_messages": Mutant(
+        "lost message", {"node.log.read.local:LocalSource._is_addressee": "return False"}
+    ),
+}
