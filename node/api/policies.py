@@ -123,7 +123,7 @@ class PolicyApi:
         info = await queue.describe(context, renew=False)
         if info is None or not info.HasField("config"):
             raise RequestRefused("NO_LEADER", f"the node that holds queue {key} does not answer")
-        matched = policies.matching(queue.target.subject(info.config))
+        matched = policies.matching(queue.target.subject(self._catalog, info.config))
         return _response(
             exclusive_values(info.config, matched), matched, exclusive_warnings(matched)
         )

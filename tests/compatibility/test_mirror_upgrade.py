@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from cluster import features
 from node.local_cluster import LocalCluster
 from quorumq import connect
 from tests.compatibility.releases import Releases
-from tests.compatibility.test_upgrade import SETTINGS, outdated, upgrade
+from tests.compatibility.test_upgrade import SETTINGS, upgrade
 from tests.integration.mirrors import is_promoted, until_mirror, values
 from tests.integration.watching import until_none
 
@@ -69,7 +70,13 @@ async def test_what_an_earlier_release_has_mirrored_is_confined(release: Release
         for node_id in west.nodes:
             await upgrade(west, standby, node_id)
             await source.security.create_user(f"user-{node_id}")
-        await until_none(lambda: outdated(west, standby))
+
+        async def older_version() -> str:
+            """The copies keep the machine version of their source."""
+            version = (await standby.admin.get_cluster()).machine_version
+            return f"version {version}" if version < features.CONFINED_COPIES else ""
+
+        await until_none(older_version)
         await source.routing.publish("amq.fanout", b"after")
         for _ in range(5):
             await standby.routing.publish("amq.fanout", b"own")

@@ -27,7 +27,7 @@ from node.store.metadata.mirrors.model import (
 )
 from node.store.metadata.mirrors.selection import selection_of
 from node.store.metadata.mirrors.tables import NOTE
-from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.model import RETAINED_TOPIC, Topic
 from node.v1.mirror_feed_pb2 import StandbyPosition
 from quorumq.v1 import mirrors_pb2 as pb
 
@@ -89,6 +89,8 @@ async def describe(
             report.notes.extend([*shown.problems, *shown.notices][:LISTED_MAX])
         if is_followed and not shown.is_copying and selection_of(row.config).includes_security:
             _add_local_logins(catalog, row, shown)
+        if is_followed:
+            _add_retained_copies(catalog, row, shown)
         if row.phase in FOLLOWING_PHASES and any(map(is_conflict, problems)):
             shown.notices.add(
                 message=f"`quorumq mirror resume {row.name} {REPLACE_FLAG}` sets aside the topics"
@@ -160,6 +162,13 @@ def _add_local_logins(catalog: TopicCatalog, row: StoredMirror, shown: pb.Mirror
     if names:
         text = "the source lacks these logins, whose rights here may cover the copies"
         shown.notices.add(message=f"{text}: {', '.join(names)}")
+
+
+def _add_retained_copies(catalog: TopicCatalog, row: StoredMirror, shown: pb.Mirror) -> None:
+    for topic in catalog.dedicated_copies(row.number):
+        if topic.name.endswith(f"/{RETAINED_TOPIC}") and len(shown.notices) < LISTED_MAX:
+            text = "MQTT clients here cannot retain messages in its namespace until the promotion"
+            shown.notices.add(subject=f"topic {topic.name}", message=text)
 
 
 def _add_kept_topics(catalog: TopicCatalog, row: StoredMirror, shown: pb.Mirror) -> None:

@@ -293,7 +293,7 @@ class ImpactEstimator:
     ) -> None:
         described = await self._queues.describe_exclusive(namespace)
         async for target, info in PacedItems(described, MATCHED_PER_TURN):
-            subject = target.subject(info.config)
+            subject = target.subject(self._catalog, info.config)
             old, new = (
                 exclusive_values(info.config, policies.matching(subject))
                 for policies in (former, estimate.after)

@@ -9,8 +9,10 @@ from node.api.auth.permissions import Action, AuthMethod, Permission, Principal
 from node.cli.backup import small_topics
 from node.protocols.activemq.openwire.commands import WireQueue, WireTopic
 from node.store.metadata.mirrors.model import DIFFERS, LEFTOVER
+from node.store.metadata.objects.model import GROUP_KIND
 from quorumq.errors import QuorumqError
 from tests.simulation.backup.harness import BackupScene, drain, inline
+from tests.simulation.groups.test_wire import enter
 from tests.simulation.mirrors.harness import NAME, two_sites
 from tests.simulation.mirrors.test_failback import (
     by_subject,
@@ -188,7 +190,8 @@ def test_sessions_shares_and_mappings_leave_the_standbys_devices_alone():
         await east.client.mqtt.set_mapping("#", exchange="amq.fanout")
         await west.client.routing.declare_queue("own")
         await west.client.routing.bind("amq.fanout", queue="own")
-        await copy(west)
+        await device.publish("state", b"on", retain=True)
+        assert "topic default/mqtt.retained" in by_subject((await copy(west)).notices)
 
         local = await west.cluster.resume("local")
         await local.subscribe("t")
@@ -334,3 +337,51 @@ def test_a_queue_that_is_set_aside_sends_no_dead_letters():
         assert await west.read("dead") == []
 
     two_sites(scenario, nodes=(1, 1))
+
+
+@longer
+def test_a_redrive_ends_when_its_topic_is_set_aside():
+    async def scenario(east, west):
+        admin = west.client.admin
+        await east.client.admin.create_topic("dead")
+        for name in "jobs", "dead":
+            await admin.create_topic(name)
+        await admin.create_subscription("jobs", "queue", kind="queue", dead_letter_topic="dead")
+        for _ in range(20):
+            await west.client.send("jobs", b"job")
+        await drain(west.client, "jobs", "dead_letter")
+        await admin.redrive("dead", records_per_s_max=1)
+        await copy(west)
+        await replace(west, NAME)
+        assert 0 < len(await west.drain("jobs")) < 10
+
+    two_sites(scenario, nodes=(1, 1))
+
+
+@longer
+def test_an_exclusive_queue_is_spared_by_a_promoted_policy():
+    async def scenario(east, west, _old, new):
+        await east.client.policies.set_policy("cap", "", length_max=2)
+        await new.amqp.declare("own", exclusive=True)
+        for _ in range(5):
+            await west.client.routing.publish("", b"x", routing_key="own")
+        await copy(west)
+        await west.promote()
+        await asyncio.sleep(2)
+        assert await new.amqp.count("own") == 5
+
+    with_clients(scenario)
+
+
+@longer
+def test_a_local_kafka_group_is_neither_overwritten_nor_deleted():
+    async def scenario(_east, west, old, new):
+        for clients in old, new:
+            await clients.kafka.create_topic("orders")
+            await enter(clients.kafka, 7)
+        (before,) = west.catalog.objects_of(GROUP_KIND)
+        await copy(west)
+        await delete(west)
+        assert west.catalog.objects_of(GROUP_KIND) == [before]
+
+    with_clients(scenario)

@@ -12,6 +12,7 @@ from google.protobuf.message import DecodeError
 from cluster.interfaces import StorageError
 from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.store.metadata.policies.matching import Subject
+from node.store.metadata.policies.scope import Provenance
 from node.store.metadata.policies.subjects import named_subject, queue_kind
 from node.store.metadata.topics.tables import TopicTables
 from node.v1.transient_pb2 import TransientQueueDefinition
@@ -52,11 +53,14 @@ class TransientTarget:
         too, but has no claimant."""
         return bool(self.claimant) and self.name.startswith(TEMPORARY_SCHEMES)
 
-    def subject(self, declared: QueueConfig) -> Subject | None:
+    def subject(self, catalog: TopicTables, declared: QueueConfig) -> Subject | None:
         """Policies spare reply mailboxes, and ActiveMQ's temporary destinations and client ids."""
         if self.is_mailbox or self.claimant:
             return None
-        return named_subject(self.key, queue_kind(declared), self.name)
+        subject = named_subject(self.key, queue_kind(declared), self.name)
+        if (row := catalog.objects.get((QUEUE_KIND, self.key))) is None:
+            return subject
+        return subject._replace(provenance=Provenance(created_at_ms=row.created_at_ms))
 
 
 def new_token() -> bytes:

@@ -58,7 +58,7 @@ class TransientInspector:
         if policies := policies_of(self._router.catalog):
             async for target in PacedItems(targets, MATCHED_PER_TURN):
                 info = infos[target.token]
-                policies.matching(target.subject(info.config)).name_in(info)
+                policies.matching(target.subject(self._router.catalog, info.config)).name_in(info)
         return [infos[target.token] for target in targets]
 
     async def discard(

@@ -309,7 +309,9 @@ class TransientQueues:
         return queue
 
     def _apply_policies(self, queue: InMemoryQueue) -> None:
-        matched = policies_of(self._objects.catalog).matching(queue.target.subject(queue.declared))
+        matched = policies_of(self._objects.catalog).matching(
+            queue.target.subject(self._objects.catalog, queue.declared)
+        )
         queue.configure(*exclusive_config(queue.declared, matched))
 
     def _catalog_changed(self) -> None:

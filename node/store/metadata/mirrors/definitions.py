@@ -29,6 +29,7 @@ from node.store.metadata.objects.model import (
     GROUP_KIND,
     OPERATOR_POLICY_KIND,
     POLICY_KIND,
+    QUEUE_KIND,
     StoredObject,
 )
 from node.store.metadata.policies.scope import clear_scope
@@ -107,6 +108,9 @@ def has_own_topics(tables: MirrorTables, mirror: StoredMirror, namespace: str) -
     """Returns False if the namespace certainly has only the mirror's copies. Shared topics are too
     many to visit, so they are counted."""
     if any(topic.mirror != mirror.number for topic in tables.topics_in(namespace)):
+        return True
+    exclusive = (row for row in tables.objects_of_topic("") if row.kind == QUEUE_KIND)
+    if any(namespace_of(row.name) == namespace for row in exclusive):
         return True
     if not tables.shared.count_in(namespace):
         return False

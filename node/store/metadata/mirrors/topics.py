@@ -7,8 +7,9 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from cluster.controller.apply_groups import create_groups, refuse_groups
-from cluster.controller.commands import CatalogReason, CatalogRefused
-from cluster.controller.model import PARTITIONS_MAX, REPLICAS_MAX
+from cluster.controller.apply_operations import finish_operation
+from cluster.controller.commands import CatalogReason, CatalogRefused, FinishOperation
+from cluster.controller.model import PARTITIONS_MAX, REPLICAS_MAX, OperationKind, OperationState
 from node.store.metadata.copies import confines_copies, history_of, names_after_renaming
 from node.store.metadata.mirrors import keys
 from node.store.metadata.mirrors.commands import CopyRows
@@ -207,7 +208,20 @@ def set_aside(tables: MirrorTables, topic: Topic, keep_ms: int) -> None:
     for queue in tables.queues_of(topic.number):
         for _, binding in sorted(tables.bindings_to(queue).items()):
             tables.drop(binding)
+    if confines_copies(tables):
+        _cancel_redrives(tables, topic)
     _rename(tables, topic)
+
+
+def _cancel_redrives(tables: MirrorTables, topic: Topic) -> None:
+    for row in sorted(tables.running_operations(), key=lambda row: row.number):
+        if row.kind == OperationKind.REDRIVE and row.owner == topic.number:
+            ending = FinishOperation(
+                operation_id=row.operation_id,
+                state=OperationState.CANCELLED,
+                message=f"{topic.name} was set aside",
+            )
+            finish_operation(tables, ending)
 
 
 def expire(tables: MirrorTables, topic: Topic, mirror: int, keep_ms: int) -> Topic:
