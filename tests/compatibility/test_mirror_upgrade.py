@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cluster import features
 from node.local_cluster import LocalCluster
-from quorumq import connect
+from quorumq import Client, connect
 from tests.compatibility.releases import Releases
 from tests.compatibility.test_upgrade import SETTINGS, upgrade
 from tests.integration.mirrors import is_promoted, until_mirror, values
@@ -36,6 +36,12 @@ async def test_a_queue_keeps_its_state_and_its_binding(release: Releases) -> Non
             await standby.routing.publish("events", value, dedup_id=value.decode())
         pulled = await standby.pull(queue.topic, queue.subscription, 10, wait_ms=10_000)
         assert [one.record.value for one in pulled] == [b"waiting", b"last", b"new"]
+
+
+async def older_version(standby: Client) -> str:
+    """Ignores the copies, which keep the machine version of their source."""
+    version = (await standby.admin.get_cluster()).machine_version
+    return f"version {version}" if version < features.CONFINED_COPIES else ""
 
 
 async def test_what_an_earlier_release_has_mirrored_is_confined(release: Releases) -> None:
@@ -70,13 +76,7 @@ async def test_what_an_earlier_release_has_mirrored_is_confined(release: Release
         for node_id in west.nodes:
             await upgrade(west, standby, node_id)
             await source.security.create_user(f"user-{node_id}")
-
-        async def older_version() -> str:
-            """The copies keep the machine version of their source."""
-            version = (await standby.admin.get_cluster()).machine_version
-            return f"version {version}" if version < features.CONFINED_COPIES else ""
-
-        await until_none(older_version)
+        await until_none(lambda: older_version(standby))
         await source.routing.publish("amq.fanout", b"after")
         for _ in range(5):
             await standby.routing.publish("amq.fanout", b"own")

@@ -285,4 +285,4 @@ def _alter_topic_rule(
         yield from IMPORT_ALL(request, context)
     changed = {field.name for field, _ in request.config.ListFields()}
     only_grows = changed.union(request.update_mask.paths) == {"partitions"}
-    return AccessRule(Action.ALTER if only_grows else Action.ADMIN, "name")(request, context)
+    yield from AccessRule(Action.ALTER if only_grows else Action.ADMIN, "name")(request, context)

@@ -321,3 +321,15 @@ def test_a_meaningless_entry_is_rejected(right):
         assert not (await s.api.security.list_acls(security.ListAclsRequest(), root())).entries
 
     scenario()
+
+
+@secured
+async def test_activating_a_copy_needs_more_than_altering_it(s):
+    nobody = await s.user("nobody")
+    owner = await s.user("owner", "admin shop/jobs")
+    chief = await s.user("chief", "admin cluster")
+    for activate, lacking, allowed in (False, nobody, owner), (True, owner, chief):
+        request = admin.AlterTopicRequest(name=TOPIC, activate=activate)
+        with refused(DENIED):
+            await s.api.admin.alter_topic(request, lacking())
+        await s.api.admin.alter_topic(request, allowed())

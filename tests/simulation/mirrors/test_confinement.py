@@ -12,6 +12,7 @@ from node.store.metadata.mirrors.model import DIFFERS, LEFTOVER
 from node.store.metadata.objects.model import GROUP_KIND
 from quorumq.errors import QuorumqError
 from tests.simulation.backup.harness import BackupScene, drain, inline
+from tests.simulation.groups.harness import coordinator_for
 from tests.simulation.groups.test_wire import enter
 from tests.simulation.mirrors.harness import NAME, two_sites
 from tests.simulation.mirrors.test_failback import (
@@ -375,8 +376,9 @@ def test_an_exclusive_queue_is_spared_by_a_promoted_policy():
 
 @longer
 def test_a_local_kafka_group_is_neither_overwritten_nor_deleted():
-    async def scenario(_east, west, old, new):
-        for clients in old, new:
+    async def scenario(east, west, old, new):
+        for site, clients in (east, old), (west, new):
+            await coordinator_for(site.cluster, "g")
             await clients.kafka.create_topic("orders")
             await enter(clients.kafka, 7)
         (before,) = west.catalog.objects_of(GROUP_KIND)
