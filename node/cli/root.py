@@ -57,6 +57,7 @@ COMMANDS = {
     "mqtt": ("node.cli.resources.mqtt", "Manage MQTT sessions, retained messages and mappings."),
     "dlq": ("node.cli.messages.dlq", "List, summarize, redrive and purge dead letters."),
     "trace": ("node.cli.messages.trace", "Show where a record is and what became of it."),
+    "events": ("node.cli.activity.events", "Show what removed messages or changed their limits."),
     "top": ("node.cli.activity.top", "Show live throughput and backlog."),
     "lag": ("node.cli.activity.lag", "Show the backlog of subscriptions."),
     "lease": ("node.cli.activity.leases", "List and release leases."),

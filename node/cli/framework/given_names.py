@@ -199,6 +199,9 @@ def queue_place(typed: str, namespace: str) -> tuple[str, str]:
             queues = await client.routing.list_queues(namespace=place[0], names=[place[1]])
             if any(one.name == place[1] for one in queues):
                 return place
+        for place in _places(typed):  # It may have been deleted.
+            if await client.admin.list_events(namespace=place[0], queue=place[1], limit=1):
+                return place
         return None
 
     source = click.get_current_context().get_parameter_source("namespace")

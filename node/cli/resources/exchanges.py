@@ -23,6 +23,7 @@ _COLUMNS = (
     ("exchange", "name"),
     ("type", "type"),
     ("bindings", "binding_count"),
+    ("unroutable", "unroutable_messages"),
     ("alternate", "alternate"),
     ("flags", "flags"),
 )
@@ -99,7 +100,7 @@ def list_exchanges(**given: Any) -> None:
 @click.argument("name", shell_complete=complete_exchange)
 @namespace_option
 def describe(name: str, namespace: str) -> None:
-    """Show an exchange's settings, and where its alternate exchange comes from."""
+    """Show an exchange's settings, their sources, and the messages that it could not route."""
     exchange, effective = describe_with_settings(
         lambda client: client.routing.get_exchange(name, namespace=namespace),
         exchange=name,
@@ -131,6 +132,11 @@ def _show(exchange: pb.ExchangeInfo, effective: EffectiveSettings) -> None:
             for field, v in shown.pop("config").items()
             if v != "" or not field.startswith("hash_")
         }
+        if unroutable := shown.pop("unroutable", None):
+            shown["unroutable_messages"] = unroutable["messages"]
+            shown["first_unroutable_at_ms"] = unroutable["first_at_ms"]
+            shown["last_unroutable_at_ms"] = unroutable["at_ms"]
+            shown["recent_unroutable_keys"] = [key or "''" for key in unroutable["recent_keys"]]
     output.one(shown | effective.fields())
     effective.print_table()
 
@@ -143,5 +149,6 @@ def _row(exchange: pb.ExchangeInfo) -> dict[str, Any]:
         "name": exchange.name or "''",
         "type": row["type"].lower().replace("_", "-") + (f" ({hashed})" if hashed else ""),
         "alternate": "''" if alternate == "" else alternate,
+        "unroutable_messages": exchange.unroutable.messages,
         "flags": [flag.replace("_", "-") for flag in _FLAGS if row[flag]],
     }

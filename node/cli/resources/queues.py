@@ -10,6 +10,7 @@ import click
 
 from node.cli.activity.accounts import show_accounts
 from node.cli.activity.connections import show_consumers_of
+from node.cli.activity.events import show_events_of
 from node.cli.completion import complete_exchange, complete_queue
 from node.cli.framework import failures
 from node.cli.framework.configs import settings_given
@@ -252,6 +253,7 @@ def describe(name: str, namespace: str) -> None:
     _show(queue, effective)
     show_accounts(current_output(), {name: queue.account})
     show_consumers_of(namespace=namespace, queue=name)
+    show_events_of(namespace=namespace, queue=name)
 
 
 @command.command("purge")

@@ -13,6 +13,7 @@ import { ConnectionView } from "./views/connection.js";
 import { Connections } from "./views/connections.js";
 import { DeadLetterTopics } from "./views/dead-letter-topics.js";
 import { DeadLetters } from "./views/dead-letters.js";
+import { Events } from "./views/events.js";
 import { Group } from "./views/group.js";
 import { Groups } from "./views/groups.js";
 import { Login } from "./views/login.js";
@@ -86,6 +87,7 @@ const SECTIONS = [
     label: "Transactions",
     view: ([id]) => (id ? html`<${Transaction} id=${id} />` : html`<${Transactions} />`),
   },
+  { id: "events", label: "Events", view: () => html`<${Events} />` },
   { id: "trace", label: "Trace", view: () => html`<${Trace} />` },
   {
     id: "connections",

@@ -76,6 +76,7 @@ class NodeCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         yield from self._node()
         yield from _requests(self._sources.counters)
+        yield from _events(self._sources.counters)
         yield from _http_requests(self._sources.counters)
         yield from _protocols(self._sources.counters)
         yield from _schedules(self._sources.counters.schedules)
@@ -290,6 +291,27 @@ def _requests(counters: NodeCounters) -> Iterator[Metric]:
         "delivery_seconds",
         "Time from the append of records to their first delivery by a leader on this node.",
         counters.delivery_seconds,
+    )
+
+
+def _events(counters: NodeCounters) -> Iterator[Metric]:
+    yield counter(
+        "events",
+        "Deletions, purges and other single actions that this node reported to the event log.",
+        counters.events,
+        "operation",
+    )
+    yield counter(
+        "event_messages",
+        "Messages that the events of this node removed or discarded.",
+        counters.event_messages,
+        "operation",
+    )
+    yield counter(
+        "exchange_unroutable_messages",
+        "Messages that were published on this node and matched no queue, by their exchange.",
+        counters.unroutable_by_exchange,
+        "exchange",
     )
 
 

@@ -9,7 +9,14 @@ import { admin } from "../lib/api.js";
 import { count, NONE, protocolLabel, qualifiedName, timestamp } from "../lib/format.js";
 import { readable } from "../lib/names.js";
 import { SLOW_MS, useQuery } from "../lib/query.js";
-import { exchangeHref, href, queueHref, subscriptionHref, topicHref, useRoute } from "../lib/router.js";
+import {
+  exchangeHref,
+  href,
+  queueHref,
+  subscriptionHref,
+  topicHref,
+  useRoute,
+} from "../lib/router.js";
 import { html } from "../lib/ui.js";
 
 /** @param {Api.Event} it */
@@ -82,7 +89,11 @@ function EventTable({ filter }) {
       rows: page.events,
       id: (it) => it.number,
       columns: unsortable(COLUMNS),
-      empty: empty("events", "No events to show", "Only those of resources that you may see are listed."),
+      empty: empty(
+        "events",
+        "No events to show",
+        "Only those of resources that you may see are listed.",
+      ),
     }),
     controls(page),
   ]);

@@ -15,11 +15,17 @@ import { SLOW_MS, useQuery } from "../lib/query.js";
 import { href, queueHref, subscriptionHref, topicHref, useRoute } from "../lib/router.js";
 import { can } from "../lib/session.js";
 import { html } from "../lib/ui.js";
+import { eventsOf } from "./events.js";
 
 /** @template T
  * @typedef {import("../components/table.js").Column<T>} Column */
 
-const TABS = { sessions: "Sessions", retained: "Retained messages", mappings: "Mappings" };
+const TABS = {
+  sessions: "Sessions",
+  retained: "Retained messages",
+  mappings: "Mappings",
+  unroutable: "Unroutable",
+};
 const FILTERS_SHOWN = 3;
 const PREVIEW_BYTES = 256;
 
@@ -27,7 +33,12 @@ const PREVIEW_BYTES = 256;
 export function Mqtt({ tab }) {
   const shown = knownTab(TABS, tab);
   const { namespace = "" } = useRoute().params;
-  const View = { sessions: Sessions, retained: Retained, mappings: Mappings }[shown];
+  const View = {
+    sessions: Sessions,
+    retained: Retained,
+    mappings: Mappings,
+    unroutable: Unroutable,
+  }[shown];
   const create = button("Create mapping", createMapping, {
     kind: "primary",
     allowed: can("ADMIN", "*"),
@@ -37,6 +48,10 @@ export function Mqtt({ tab }) {
     ${tabs(TABS, shown, (id) => href(["mqtt", id], { namespace }))}
     <${View} namespace=${namespace || "default"} />
   <//>`;
+}
+
+function Unroutable() {
+  return eventsOf({ all_namespaces: true, scope: "EVENT_SCOPE_MQTT" });
 }
 
 /** @param {string} name The URL parameter.

@@ -33,6 +33,7 @@ import { can } from "../lib/session.js";
 import { latest, subscriptionIn, useSamples } from "../lib/statistics.js";
 import { html } from "../lib/ui.js";
 import { ConsumerTable } from "./connection-consumers.js";
+import { eventsOf } from "./events.js";
 import { Bindings } from "./routing.js";
 import {
   deadLetterNote,
@@ -42,7 +43,12 @@ import {
   useSubscription,
 } from "./subscription.js";
 
-const EXCLUSIVE_TABS = { summary: "Summary", bindings: "Bindings", settings: "Settings" };
+const EXCLUSIVE_TABS = {
+  summary: "Summary",
+  bindings: "Bindings",
+  events: "Events",
+  settings: "Settings",
+};
 const REPLICATED_TABS = {
   summary: "Summary",
   records: "Messages",
@@ -50,6 +56,7 @@ const REPLICATED_TABS = {
   leases: "Leases",
   bindings: "Bindings",
   partitions: "Partitions",
+  events: "Events",
   settings: "Settings",
 };
 const PARENTS = [["Queues", href(["queues"])]];
@@ -69,7 +76,10 @@ export function Queue({ namespace, name, tab }) {
   }
   const query = useQuery([namespace, name], load, NORMAL_MS);
   if (!query.data) {
-    return html`<${Page} title=${qualifiedName({ namespace, name })} parents=${PARENTS}>${loaded(query, () => null)}<//>`;
+    const isMissing = query.error instanceof ApiError && query.error.reason.endsWith("NOT_FOUND");
+    return html`<${Page} title=${qualifiedName({ namespace, name })} parents=${PARENTS}>
+      ${loaded(query, () => null)}${isMissing && events({ namespace, name })}
+    <//>`;
   }
   return html`<${viewOf(query.data)} queue=${query.data} query=${query} tab=${tab} />`;
 }
@@ -113,6 +123,7 @@ function Replicated({ queue, query, tab: wanted }) {
       loaded(samples, (all) => subscriptionCharts(all, it)),
     ],
     bindings: () => bindings(queue),
+    events: () => events(queue),
     settings: (it) => [
       settings(queue),
       card("Delivery", settingsTable(SUBSCRIPTION_FIELDS, it.config)),
@@ -157,7 +168,7 @@ function Exclusive({ queue, query, tab: wanted }) {
   // The node decides about names that ACL entries have in their escaped form.
   const allowed = can("ADMIN", "*");
   const summary = html`It belongs to one connection to ${link(href(["nodes", nodeId]), `node ${nodeId}`)}, and ends with it.`;
-  const content = { bindings, settings }[tab] ?? exclusiveSummary;
+  const content = { bindings, events, settings }[tab] ?? exclusiveSummary;
   return html`<${Page} title=${qualifiedName(queue)} parents=${PARENTS} summary=${summary}
     badges=${badge("neutral", "Exclusive")} actions=${removals(queue, allowed, allowed)}>
     ${tabs(EXCLUSIVE_TABS, tab, (id) => queueHref(queue, id))}${loaded(query, content)}
@@ -213,6 +224,11 @@ function bindings({ namespace, name, topic }) {
   });
   const list = html`<${Bindings} namespace=${namespace} queue=${name} />`;
   return card("Bindings", list, topic && create);
+}
+
+/** @param {{namespace: string, name: string}} queue */
+function events({ namespace, name }) {
+  return eventsOf({ namespace, queue: name });
 }
 
 /** Lists the settings in effect, and the queue's own that differ from the defaults.

@@ -94,6 +94,12 @@ function exchangeActions(exchange) {
   return [!exchange.predeclared && remove, !exchange.config.internal && publish];
 }
 
+/** @param {Api.ExchangeInfo} exchange */
+function unroutableCell({ name, unroutable }) {
+  if (!unroutable) return count(0);
+  return link(href(["events"], { name, operation: "Unroutable" }), count(unroutable.messages));
+}
+
 function Exchanges() {
   const query = useQuery([], listExchanges, SLOW_MS);
   /** @param {Api.ExchangeInfo} it */
@@ -117,6 +123,7 @@ function Exchanges() {
           sort: (it) => it.config.type,
         },
         numeric("Bindings", (it) => (it.name ? it.binding_count : undefined)),
+        { ...numeric("Unroutable", (it) => it.unroutable?.messages), cell: unroutableCell },
         { label: "Settings", kind: "wide", cell: exchangeSettings },
         { label: "Actions", kind: "actions", cell: exchangeActions },
       ],

@@ -36,6 +36,7 @@ import { href, queueHref, subscriptionHref, topicHref, useRoute } from "../lib/r
 import { can, fullName } from "../lib/session.js";
 import { accountRate, latest, recordedAs, subscriptionIn, useSamples } from "../lib/statistics.js";
 import { html, useEffect } from "../lib/ui.js";
+import { eventsOf } from "./events.js";
 import { Consumers, Leases } from "./subscription-consumers.js";
 import { SubscriptionRecords } from "./subscription-records.js";
 
@@ -47,12 +48,14 @@ const QUEUE_TABS = {
   consumers: "Consumers",
   leases: "Leases",
   partitions: "Partitions",
+  events: "Events",
   settings: "Settings",
 };
 const STREAM_TABS = {
   summary: "Summary",
   consumers: "Consumers",
   partitions: "Partitions",
+  events: "Events",
   settings: "Settings",
 };
 
@@ -132,6 +135,7 @@ export function subscriptionTab(tab, subscription) {
     consumers: () => html`<${Consumers} subscription=${subscription} />`,
     leases: () => html`<${Leases} subscription=${subscription} />`,
     partitions: () => html`<${Partitions} topic=${subscription.topic} name=${subscription.name} />`,
+    events: () => eventsOf({ topic: subscription.topic, subscription: subscription.name }),
     settings: () => [
       subscription.config.kind === QUEUE &&
         effectiveSettings({ topic: subscription.topic, subscription: subscription.name }),

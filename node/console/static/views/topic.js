@@ -25,6 +25,7 @@ import {
   useSamples,
 } from "../lib/statistics.js";
 import { html } from "../lib/ui.js";
+import { eventsOf } from "./events.js";
 import { subscriptionTable } from "./subscriptions.js";
 import { TopicPartitions } from "./topic-partitions.js";
 import { TopicProducers } from "./topic-producers.js";
@@ -36,6 +37,7 @@ const TABS = {
   records: "Records",
   partitions: "Partitions",
   producers: "Producers",
+  events: "Events",
   settings: "Settings",
 };
 
@@ -94,6 +96,7 @@ export function Topic({ name, tab: wanted }) {
         records: () => html`<${TopicRecords} ...${props} />`,
         partitions: () => html`<${TopicPartitions} ...${props} />`,
         producers: () => html`<${TopicProducers} ...${props} />`,
+        events: () => eventsOf({ topic: name }),
         settings: () => [
           effectiveSettings({ topic: name }),
           card("", settingsTable(TOPIC_FIELDS, config)),

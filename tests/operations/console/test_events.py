@@ -1,0 +1,19 @@
+"""An operator finds out in the console what became of a queue and of unroutable messages."""
+
+from playwright.async_api import expect
+
+MARKUP = "<b>typo</b>"
+
+
+async def test_the_console_explains_a_deleted_queue_and_unroutable_keys(console, client):
+    await client.routing.declare_queue("vanished", length_max=2)
+    for key in [*["vanished"] * 5, MARKUP]:
+        await client.routing.publish("", b"job", routing_key=key)
+    await client.routing.delete_queue("vanished")
+    await console.open("events")
+    await expect(console.row("Events", "The default exchange of default")).to_contain_text(MARKUP)
+    await console.photograph("events")
+    await console.row("Events", "vanished").first.get_by_role("link").click()
+    await console.shows("with 2 messages: DeleteQueue over grpc")
+    await expect(console.row("Events", "LengthLimit")).to_contain_text("length_max=2")
+    await console.photograph("deleted-queue")
