@@ -11,8 +11,10 @@ from contextlib import suppress
 from google.protobuf.message import DecodeError
 
 from cluster import features
+from node.base.rpc.errors import RequestRefused
 from node.partition.commands import OpenQueue
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Subscription, SubscriptionKind
 from node.store.replica.local import LocalReplica
 from node.v1.objects_pb2 import QueueDefinition
@@ -45,6 +47,12 @@ def due_opening(catalog: TopicCatalog, local: LocalReplica) -> OpenQueue | None:
 def accounts_version(catalog: TopicCatalog) -> int:
     """Returns the machine version that accounts need, or 0 while the cluster is below it."""
     return features.ACCOUNTS if catalog.counters.machine_version >= features.ACCOUNTS else 0
+
+
+async def await_accounts(router: PartitionRouter, local: LocalReplica) -> None:
+    """Lets the first report on a queue that was parked during the upgrade include its account."""
+    with suppress(RequestRefused):  # The report must not depend on a write.
+        await router.ensure_machine_version(local, accounts_version(router.catalog))
 
 
 def _is_marked(catalog: TopicCatalog, row: Subscription) -> bool:

@@ -266,10 +266,12 @@ def _advance(
         owned.update(late)
     settled = [one for one in progress.settled if one in owned]
     expired = [one for one in progress.expired if one in owned]
-    _count_acknowledged(queue, settled)
-    for first, run_end in _runs(sorted(expired)) if expired else ():
-        bits = queue.settled.unsettled(first, run_bits(0, run_end - first))
-        queue.count_removed(Cause.TTL, first, bits, wall_time_ms)
+    discarded = [one for one in progress.discarded if one in owned]
+    _count_acknowledged(queue, _without(settled, discarded) if discarded else settled)
+    for cause, offsets in ((Cause.TTL, expired), (Cause.REJECTION, discarded)):
+        for first, run_end in _runs(sorted(offsets)) if offsets else ():
+            bits = queue.settled.unsettled(first, run_bits(0, run_end - first))
+            queue.count_removed(cause, first, bits, wall_time_ms)
     for first, run_end in _runs(sorted((*settled, *expired))):
         queue.settled.add_run(first, run_end)
     queue.count_delivered(len(taken) - sum(one not in held for one in expired))

@@ -38,6 +38,7 @@ from quorumq.enums import OperationState as OperationState
 from quorumq.enums import OriginKind as OriginKind
 from quorumq.enums import RecordPresence as RecordPresence
 from quorumq.enums import RecordState as RecordState
+from quorumq.enums import RemovalCause as RemovalCause
 from quorumq.enums import ReplicaRole as ReplicaRole
 from quorumq.enums import SettlementOutcome as SettlementOutcome
 from quorumq.enums import SubscriptionKind as SubscriptionKind

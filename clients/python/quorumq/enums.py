@@ -131,6 +131,23 @@ class OriginKind(IntEnum):
     REDRIVE = 2
 
 
+class RemovalCause(IntEnum):
+    """Why a message left a queue or a subscription without an acknowledgement."""
+
+    UNSPECIFIED = 0
+    TTL = 1
+    LENGTH_LIMIT = 2
+    DELIVERY_LIMIT = 3
+    REJECTION = 4
+    RETENTION = 5
+    PURGE = 6
+    SEEK = 7
+    CANCELLATION = 8
+    DAMAGE = 9
+    COMPACTION = 10
+    REDRIVE = 11
+
+
 class TraceState(IntEnum):
     """Describes the state of a traced record in one subscription."""
 

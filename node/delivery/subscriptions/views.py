@@ -15,7 +15,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring, of_reply
 from node.delivery.kafka_groups.model import NO_OFFSET
 from node.delivery.queue.leader.leader_link import FindQueue
-from node.log.queue_opening import accounts_version
+from node.log.queue_opening import accounts_version, await_accounts
 from node.log.read.held_back import await_purge_end
 from node.partition import commands
 from node.partition.accounts.account import Cause
@@ -130,6 +130,7 @@ class SubscriptionViews:
         self, local: LocalReplica, request: pb.DescribeSubscriptionRequest
     ) -> pb.SubscriptionPartition:
         await local.group.read_index()
+        await await_accounts(self._router, local)
         leader = None
         if request.refresh and local.store.machine.queues.get(request.name):
             # This node's catalog may not have the subscription yet.

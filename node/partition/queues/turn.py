@@ -12,15 +12,15 @@ from node.partition.accounts.account import Cause
 EXPIRE_NOW = 1
 LEASE_EXPIRED = "the lease expired"  # the reason of such a failed attempt
 DUE = "due"  # the `evicted_reason` of a holding queue, which passes its records on
-CLIENT_EXPIRED = (
-    "Message Expired"  # the reason with which a JMS client's expired record is given up
-)
+CLIENT_EXPIRED = "Message Expired"  # the reason of a record that has expired in a JMS client
 # Protocol adapters reject records with these reasons if they need no dead letter from the queue.
 DISCARDED_EXPIRED = "%expired"
+DISCARDED_UNDELIVERABLE = "%undeliverable"
 STORED_BY_ADAPTER = "%dead-lettered"
 # The cause of each, and whether the record counts as dead-lettered.
 FINAL_REASONS = {
     DISCARDED_EXPIRED: (Cause.TTL, False),
+    DISCARDED_UNDELIVERABLE: (Cause.REJECTION, False),
     STORED_BY_ADAPTER: (Cause.REJECTION, True),
 }
 RECLAIM_PREFIX = "%reclaimed-"

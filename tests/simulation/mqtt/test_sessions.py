@@ -14,8 +14,10 @@ from node.store.metadata import instances
 from node.store.replica.instance_group import InstanceGroup
 from quorumq import QuorumqError, methods
 from quorumq.v1.admin_pb2 import PLACEMENT_DEDICATED, AlterTopicRequest, TopicConfig
+from tests.accounts import terms
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.admin_harness import ask
+from tests.simulation.api.declared import Declared
 from tests.simulation.mqtt.device import describe, queue_of, state_of
 from tests.simulation.mqtt.harness import simulate
 from tests.simulation.shared.harness import (
@@ -185,6 +187,9 @@ def test_a_full_backlog_drops_its_oldest_messages_but_none_in_flight(monkeypatch
         await asyncio.sleep(2)
         view = await describe(cluster, "device")
         assert (view.ready, view.in_flight, view.dropped, view.expired) == (2, 1, 5, 1)
+        assert await counted(cluster) == dict(
+            received=9, waiting=2, in_flight=1, length_limit=5, ttl=1
+        )
         client = await cluster.resume("device")
         assert await client.payloads(3) == [b"sent", b"5", b"6"]
 
@@ -203,6 +208,27 @@ def test_a_message_that_is_delivered_from_the_buffer_does_not_count_as_dropped(m
         client.ack(client.messages[0])
         received = await client.take_within(1)
         assert len(received) + (await describe(cluster, "device")).dropped == 10
+        await asyncio.sleep(1)
+        assert (await counted(cluster))["acknowledged"] == len(received)
+
+    simulate(scenario)
+
+
+async def counted(cluster):
+    return terms((await Declared(cluster, "mqtt-session-device").info()).account)
+
+
+@pytest.mark.longer
+def test_discarded_and_purged_messages_do_not_count_as_acknowledged():
+    async def scenario(cluster):
+        client = await subscriber(cluster, auto_ack=False)
+        await Declared(cluster, "mqtt-session-device").publish(b"", subject="no/+/name")
+        await publish(cluster, b"held")
+        await client.take()
+        await client.disconnect()
+        async with await ClusterBackend(cluster).connect() as native:
+            await native.admin.purge("mqtt-session-device", "queue")
+        assert await counted(cluster) == dict(received=2, rejection=1, purge=1)
 
     simulate(scenario)
 

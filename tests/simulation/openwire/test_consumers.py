@@ -6,6 +6,8 @@ import pytest
 
 from node.protocols.activemq.openwire import commands as c
 from node.protocols.activemq.openwire.command_codec import encode_frame
+from tests.accounts import terms
+from tests.simulation.api.declared import Declared, declared
 from tests.simulation.openwire.client import Thrown, properties_of, text_of
 from tests.simulation.openwire.harness import simulate
 
@@ -91,6 +93,23 @@ def test_poisoned_and_expired_messages_leave_their_queue():
         consumer.ack(got[2:3], c.AckType.EXPIRED)
         consumer.close()
         assert await left_in(client, QUEUE) == {"d": 0}
+        counts = terms((await Declared(cluster, "orders").info()).account)
+        assert (counts["dead_rejection"], counts["dead_ttl"]) == (2, 1)
+
+    simulate(scenario)
+
+
+def test_a_queue_without_dead_letters_counts_what_the_client_poisons_or_lets_expire():
+    async def scenario(cluster):
+        queue, client = await declared(cluster, "orders"), await cluster.connect()
+        await client.send(QUEUE, *"ab")
+        consumer = await client.consume(QUEUE)
+        got = await consumer.take(2)
+        consumer.ack(got[:1], c.AckType.POISON)
+        consumer.ack(got[1:], c.AckType.EXPIRED)
+        await asyncio.sleep(1)
+        assert terms((await queue.info()).account) == dict(received=2, dead_rejection=1, ttl=1)
+        assert list(await left_in(client, DLQ)) == ["a"]
 
     simulate(scenario)
 

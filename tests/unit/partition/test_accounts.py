@@ -139,7 +139,7 @@ def random_command(random, p):
     )
 
 
-@pytest.mark.parametrize("seeds", tiered([range(60), range(60, 400), range(400, 4_000)], longer=1))
+@pytest.mark.parametrize("seeds", tiered([range(30), range(30, 200), range(200, 4_000)], longer=1))
 def test_accounts_balance_after_every_command_and_survive_a_restart(seeds):
     for seed in seeds:
         random, p, checkpoint = Random(seed), counting(), Checkpoint()

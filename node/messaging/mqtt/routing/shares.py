@@ -21,6 +21,7 @@ from node.messaging.mqtt.sessions.names import session_spec
 from node.messaging.queues.handle import QueueHandle
 from node.messaging.queues.service import NamedQueues
 from node.messaging.queues.spec import QueueSpec
+from node.partition.queues.turn import DISCARDED_UNDELIVERABLE
 from node.store.metadata.routing.filter_index import (
     FILTERS_ATTRIBUTE,
     SHARE_SUBSCRIPTION,
@@ -91,7 +92,10 @@ class ShareMember:
     def deliver(self, message: SourcedMessage) -> None:
         found = message_of(message.record)
         if not (is_topic_name(found.topic) and self._receiver.deliver(found, message.receipt)):
-            asyncio.get_running_loop().call_soon(self.acknowledge, message.receipt)
+            asyncio.get_running_loop().call_soon(self._discard, message.receipt)
+
+    def _discard(self, receipt: Any) -> None:
+        self._source.settle((receipt,), Disposition.REJECT, reason=DISCARDED_UNDELIVERABLE)
 
     def cancelled(self, why: RequestRefused) -> None:
         self._receiver.lost(why)

@@ -256,6 +256,8 @@ class Outbox:
             report = self._writer.later()
             report.held.pop(offset, None)
             (report.expired if is_expired else report.settled).append(offset)
+            if not (is_sent or is_expired):
+                report.discarded.append(offset)
 
 
 def _may_be_answered(flight: _Flight) -> bool:

@@ -28,6 +28,7 @@ class Report:
     held: dict[int, None] = field(default_factory=dict)
     settled: list[int] = field(default_factory=list)
     expired: list[int] = field(default_factory=list)
+    discarded: list[int] = field(default_factory=list)
     released: list[int] = field(default_factory=list)
     completed: list[int] = field(default_factory=list)
     received: list[int] = field(default_factory=list)
@@ -41,6 +42,7 @@ class Report:
             held=sorted(self.held),
             settled=sorted(self.settled),
             expired=sorted(self.expired),
+            discarded=self.discarded,
             released=self.released,
             completed=self.completed,
             received=self.received,

@@ -20,7 +20,7 @@ from node.delivery.queue.leader.viewing import view_queue
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.unused import reap
 from node.log.events.service import EventLog
-from node.log.queue_opening import due_opening
+from node.log.queue_opening import await_accounts, due_opening
 from node.log.read.held_back import await_purge_end, held_back_records
 from node.messaging.queues.replicated.declarations import QueueDeclarations
 from node.partition import commands
@@ -84,6 +84,8 @@ class QueueViews:
         require_writable(self._router.catalog, local.topic)
         if (opening := due_opening(self._router.catalog, local)) is None:
             await local.group.read_index()
+            if local.store.machine.machine_version < features.ACCOUNTS:
+                await await_accounts(self._router, local)
         else:
             local.moves_back()
             await propose(local, opening)
