@@ -615,6 +615,7 @@ def _service_options(config: NodeConfig, connections_max: int) -> ServiceOptions
             connection_requests_max=config.connection_inflight_requests_max,
         ),
         queue_bytes_max=config.uncommitted_bytes_max,
+        mirror_secrets_dir=config.mirror_secrets_dir,
         read_streams_max=config.read_streams_max,
         read_inflight_bytes_max=config.read_inflight_bytes_max,
         limits={name: getattr(config, name) for name in _SHOWN_LIMITS}

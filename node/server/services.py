@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 
 from cluster.api import Cluster
 from cluster.tasks import TaskGroup
@@ -103,6 +104,7 @@ from node.log.redis_streams.service import RedisStreamService
 from node.messaging.live.census import LiveCensus
 from node.messaging.live.service import LiveFanOut
 from node.messaging.mirrors.context import MirrorContext
+from node.messaging.mirrors.secret_files import SecretFiles
 from node.messaging.mirrors.service import MirrorService
 from node.messaging.mirrors.standby.link import Connect, connect_grpc
 from node.messaging.mqtt.mappings.service import MappingService
@@ -149,6 +151,7 @@ class ServiceOptions:
     security: SecurityOptions = field(default_factory=SecurityOptions)
     protocol_endpoints: Mapping[str, str] = field(default_factory=dict)  # `host:port` by protocol
     records_history: bool = True
+    mirror_secrets_dir: Path | None = None
     connect_source: Connect = connect_grpc  # of a mirror of another quorumq cluster
 
 
@@ -212,6 +215,8 @@ class Services:
             self._channels,
             options.connect_source,
         )
+        if options.mirror_secrets_dir is not None:
+            SecretFiles(self._mirror_context, options.mirror_secrets_dir)
         self.api = self._new_api()
         self.mirrors.drivers |= source_drivers(self.api)
 

@@ -522,6 +522,12 @@ class Settings:
     write_buffer_bytes: int = _bytes(16 << 20, "Size of the RocksDB write buffer.", least=1 << 20)
     block_cache_bytes: int = _bytes(32 << 20, "Size of the RocksDB block cache.", least=1 << 20)
 
+    # --- mirrors
+    mirror_secrets_dir: Path | None = _file(  # noqa: RUF009
+        "Directory whose files `NAME.token`, `NAME.password` and `NAME.user` replace the login of"
+        " the mirror NAME whenever they change."
+    )
+
     # --- tiered storage
     remote_store: str = _text(
         "",
