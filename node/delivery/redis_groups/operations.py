@@ -38,7 +38,7 @@ from node.partition.redis_groups.group import PENDING_MAX
 from node.partition.redis_groups.ids import id_message, id_of
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter
 from node.store.metadata.read_only import stored_id
-from node.store.replica.fetching import Fetcher
+from node.store.replica.fetching import Fetcher, OptionalFetcher
 from node.store.replica.local import LocalReplica
 from node.store.tiering.errors import NotCached
 from node.v1 import pending_pb2 as pb
@@ -203,6 +203,7 @@ class RedisGroupLeader:
         await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
         await local.group.read_index()
         store, pace = local.store, WorkPace()
+        fetcher = OptionalFetcher()
         response = pb.GroupInfoResponse(now_ms=store.stamp().wall_time_ms)
         for subscription_id in request.subscription_ids:
             known_id = stored_id(self._router.catalog, local, subscription_id)
@@ -212,8 +213,7 @@ class RedisGroupLeader:
             if request.with_consumers:
                 _, leader = self._view(local, subscription_id)
                 seen = {} if leader is None else self._seen_at_ms.get(leader, {})
-            for cost_us in describe_group(store, queue, seen, response):
-                await pace.spend(cost_us)
+            await describe_group(store, queue, seen, response, pace, fetcher)
             response.groups[-1].subscription_id = subscription_id
         return response
 

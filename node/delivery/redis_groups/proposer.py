@@ -170,7 +170,8 @@ def _add_position(local: LocalReplica, step: pb.GroupStep) -> None:
         step.id.CopyFrom(id_message(index.visible_last_id(store)))
     step.position = index.offset_after(store, id_of(step.id))
     if step.HasField("entries_read"):
-        step.entries_read = min(step.entries_read, index.facts(store).entries_added)
+        facts = index.facts(store, needs_first_id=False)
+        step.entries_read = min(step.entries_read, facts.entries_added)
 
 
 def entries_max(step: pb.GroupStep, queues: int) -> int:

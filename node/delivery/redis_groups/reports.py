@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from itertools import islice
 
+from node.base.work.runners import WorkPace
 from node.base.work.steps import Steps
 from node.log.redis_streams import index
 from node.partition.offset_bits import first_bit
@@ -13,22 +14,47 @@ from node.partition.redis_groups.chunk import NO_CONSUMER, Pending
 from node.partition.redis_groups.group import StreamGroup, idle_stamp_max
 from node.partition.redis_groups.ids import id_message, id_of, ids_of
 from node.partition.redis_groups.table import ANY_STAMP
+from node.store.replica.fetching import OptionalFetcher
 from node.store.replica.store import PartitionStore
+from node.store.tiering.errors import NotCached
 from node.v1 import pending_pb2 as pb
 
 _ROWS_PER_STEP = 1_000
 
 
-def describe_group(
+async def describe_group(
     store: PartitionStore,
     queue: Queue,
     seen: Mapping[bytes, int] | None,
     response: pb.GroupInfoResponse,
-) -> Steps[None]:
+    pace: WorkPace,
+    fetcher: OptionalFetcher,
+) -> None:
     """Lists the consumers too if `seen` is given, which has the times of their empty reads."""
+    uses_store = True
+    while True:
+        try:
+            for cost_us in _describe(store, queue, seen, response, uses_store):
+                await pace.spend(cost_us)
+            return
+        except NotCached as miss:
+            if not uses_store:
+                raise
+            uses_store = await fetcher.fetch(miss)
+
+
+def _describe(
+    store: PartitionStore,
+    queue: Queue,
+    seen: Mapping[bytes, int] | None,
+    response: pb.GroupInfoResponse,
+    uses_store: bool,
+) -> Steps[None]:
+    """A miss leaves the response unchanged."""
     group = queue.group or StreamGroup(queue.settled)
-    last_id = yield from _last_delivered_id(store, queue, group)
+    last_id = yield from _last_delivered_id(store, queue, group, uses_store)
     yield from group.pending.update_counts()
+    facts = index.facts(store, needs_first_id=uses_store and not group.is_shared)
     pending = group.pending
     info = response.groups.add(
         subscription_id=queue.subscription_id,
@@ -39,8 +65,8 @@ def describe_group(
     )
     if group.is_shared:
         info.lag = queue.backlog_records(store.machine.stable_offset)
-    elif (lag := index.facts(store).lag(group.entries_read, group.last_id or 0)) is not None:
-        info.lag = lag
+    elif (lag := facts.lag(group.entries_read, group.last_id or 0)) is not None:
+        info.lag = lag if uses_store else min(lag, facts.length)
     info.last_id.CopyFrom(id_message(last_id))
     if pending.count:
         info.first_pending.CopyFrom(id_message(next(pending.scan()).id))
@@ -58,7 +84,9 @@ def describe_group(
     yield 300
 
 
-def _last_delivered_id(store: PartitionStore, queue: Queue, group: StreamGroup) -> Steps[int]:
+def _last_delivered_id(
+    store: PartitionStore, queue: Queue, group: StreamGroup, uses_store: bool
+) -> Steps[int]:
     """Returns an id below every entry that a read has yet to deliver, since clients trim up to it.
 
     Under a TTL or a length limit, the queue's cursor is far ahead of these: they wait in rows.
@@ -70,6 +98,8 @@ def _last_delivered_id(store: PartitionStore, queue: Queue, group: StreamGroup) 
         some = rows[at : at + _ROWS_PER_STEP]
         first = min(first, *(row.base_offset + first_bit(row.bits) for row in some))
         yield len(some)
+    if not uses_store and first <= store.machine.local_offset:
+        return last_id if first == cursor else 0
     is_ahead = first < cursor and last_id >= (index.id_at(store, first) or 0)
     if not (is_ahead or group.is_shared):
         return last_id

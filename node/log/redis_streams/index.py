@@ -83,7 +83,9 @@ def offset_after(store: PartitionStore, entry_id: int, near: int = 0) -> int:
     if entry_id >= machine.entries.last_id:
         return found
     low, step = machine.live_offset(near), 1
-    middle = low if near or entry_id <= 0 else high - 1
+    if entry_id <= 0:  # No entry has so low an id.
+        return min(low, high)
+    middle = low if near else high - 1
     # Records below `low` have no higher id, and `found` is the first record from `high` on.
     while low < high:
         live = machine.live_offset(middle)
@@ -91,11 +93,12 @@ def offset_after(store: PartitionStore, entry_id: int, near: int = 0) -> int:
         if row is None or (first := machine.live_offset(max(low, row.base_offset))) >= high:
             high = middle
         else:  # Within a row, the ids of removed records rise too.
-            place = bisect_right(row_ids(store, row), entry_id)
+            ids = row_ids(store, row)
+            place = bisect_right(ids, entry_id)
             higher = machine.live_offset(max(first, row.base_offset + place))
             if higher >= min(high, row.next_offset):
                 low = row.next_offset
-            elif higher > first:
+            elif higher > first or ids[higher - row.base_offset] == entry_id + 1:
                 return higher
             else:
                 found, high = first, min(middle, first)

@@ -56,6 +56,7 @@ from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import LeaderNotReady, topic_deleted
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica import codec
+from node.store.replica.fetching import OptionalFetcher
 from node.store.replica.local import LocalReplica, ProposedEntries
 from node.store.replica.store import PartitionStore
 from node.store.tiering.errors import NotCached
@@ -191,13 +192,8 @@ class RedisStreamLeader:
         if settings_of(topic).uses_append_time:
             mark_batch(append, APPEND_TIMED)
         await pause_if_large(size)
-        for trim in request.change.add.trims:
-            try:
-                _find_trim_offset(store, trim)
-            except NotCached as miss:
-                if not trim.is_approximate:
-                    raise
-                miss.start()  # A later XADD trims, so that this one need not wait for the store.
+        if request.change.add.trims:
+            await _find_added_trims(store, request.change.add)
         if any(trim.policy == RefPolicy.ACKED for trim in request.change.add.trims):
             add_needed_offset(self._router, local, request.change)
         self._check_name(local, request)
@@ -279,6 +275,20 @@ def _check_trim_reach(store: PartitionStore, trim: pb.EntryTrim) -> None:
         is_short = trim.offset > machine.stable_offset
     if is_short and not trim.is_approximate:
         raise removal_blocked(machine)
+
+
+async def _find_added_trims(store: PartitionStore, add: pb.EntryAdditions) -> None:
+    """Leaves a trim to a later XADD if the remote store would otherwise hold up the entries."""
+    fetcher = OptionalFetcher()
+    for trim in add.trims:
+        while True:
+            try:
+                _find_trim_offset(store, trim)
+            except NotCached as miss:
+                miss.start()
+                if not trim.is_approximate and await fetcher.fetch(miss):
+                    continue
+            break
 
 
 def _find_trim_offset(store: PartitionStore, trim: pb.EntryTrim) -> None:

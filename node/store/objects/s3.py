@@ -59,7 +59,11 @@ class S3Store:
             s3={"payload_signing_enabled": False},  # The signed Content-MD5 covers the body.
         )
         verify = str(ca_file) if ca_file else None
-        self._options = {"endpoint_url": endpoint, "verify": verify, "config": config}
+        self._options: dict[str, Any] = {
+            "endpoint_url": endpoint,
+            "verify": verify,
+            "config": config,
+        }
         self._reloading = threading.Lock()
         self._reload_at = 0.0
         with self._reporting():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
@@ -16,6 +17,8 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _KEPT_MAX = 4  # the rows and the commands of two blocks
+_PATIENCE_S = 1.5  # The router abandons an attempt after 3 s.
+_PATIENCE_WHILE_DOWN_S = 0.1
 
 
 class Fetcher:
@@ -54,6 +57,25 @@ class Fetcher:
     def release(self) -> None:
         self._kept.clear()
         self._needed = []
+
+
+class OptionalFetcher:
+    """Serves a request that is exact with remote data, but must not fail for the lack of it."""
+
+    def __init__(self) -> None:
+        self._kept: list[object] = []
+        self._has_given_up = False
+
+    async def fetch(self, miss: NotCached) -> bool:
+        """Returns whether the read can be repeated. After one failure, it no longer waits."""
+        if not self._has_given_up:
+            wait_s = _PATIENCE_WHILE_DOWN_S if miss.is_store_down else _PATIENCE_S
+            try:
+                async with asyncio.timeout(wait_s):
+                    self._kept.append(await miss.fetch())
+            except (NotCached, TimeoutError):
+                self._has_given_up = True
+        return not self._has_given_up
 
 
 def until_miss(items: Iterable[T]) -> Iterator[T]:

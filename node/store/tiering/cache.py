@@ -92,7 +92,8 @@ class RemoteCache:
         """Raises NotCached."""
         if (piece := self.peek(ref)) is None:
             text = f"{described(ref)} has yet to be fetched"
-            raise NotCached(text, partial(self.request, ref), partial(self._load, ref))
+            start, load = partial(self.request, ref), partial(self._load, ref)
+            raise NotCached(text, start, load, is_store_down=self._is_down)
         return piece
 
     def prefetch(self, refs: Iterable[PieceRef]) -> None:

@@ -29,14 +29,21 @@ class NotCached(CorruptRow):
     """A read needs data from the remote store, and can be repeated after `fetch`.
 
     Nothing is damaged. It is a CorruptRow so that whatever repairs and retries also fetches.
-    `start()` begins the fetch without waiting for it.
+    `start()` begins the fetch without waiting for it. `is_store_down` means that the node's
+    latest fetch has failed.
     """
 
     def __init__(
-        self, message: str, start: Callable[[], None], load: Callable[[], Awaitable[object]]
+        self,
+        message: str,
+        start: Callable[[], None],
+        load: Callable[[], Awaitable[object]],
+        *,
+        is_store_down: bool,
     ) -> None:
         super().__init__(message)
         self.failure: RemoteFailure | None = None
+        self.is_store_down = is_store_down
         self.start = start
         self._load = load
 

@@ -274,6 +274,26 @@ class Classifier:
                     return [self._sorting(one, now_ms) for one in found if one.count]
         return [self._sorting(one, now_ms) for one in found if one.count]
 
+    def classify_unread(self, now_ms: int) -> list[Sorting]:
+        """Classifies the offloaded block at the cursor, if its summary shows that it is plain."""
+        queue, store = self._queue, self._reader.store
+        first, machine = queue.cursor, store.machine
+        block = next(remote_blocks(store, first), None)
+        differing = (SCHEDULED if priority_max(self._settings) else _TIMES) | ADDRESSED
+        if block is None or block.base_offset > first or block.features & differing:
+            return []
+        if self._is_always_needed or (queue.group is not None and queue.group.last_id):
+            return []
+        end = min(block.next_offset, first + ROW_OFFSETS_MAX, machine.stable_offset)
+        end = min([end, *(hole.first_offset for hole in machine.holes.within(first, end))])
+        if end <= first:
+            return []
+        found = Classification(first, end - first)
+        found.unwanted_bits = machine.compacted.bits(first, found.count)
+        if wanted := run_bits(0, found.count) ^ found.unwanted_bits:
+            self._add_plain(found, wanted)
+        return [self._sorting(found, now_ms)]
+
     def _needed_from(self, offset: int) -> Iterator[RecordRow]:
         """Yields the next batches to classify, each with all that this has to read of it."""
         settings = self._settings

@@ -54,10 +54,10 @@ class LengthLimit:
     a commit cannot be refused. Reads raise as BatchReader's.
     """
 
-    def __init__(self, queue: Queue, reader: BatchReader) -> None:
+    def __init__(self, queue: Queue, reader: BatchReader, *, is_local: bool = False) -> None:
         self._queue = queue
         self._reader = reader
-        self._bytes = ReadyBytes(queue, reader)
+        self._bytes = ReadyBytes(queue, reader, is_local=is_local)
         self._unstable = UnstableBytes(reader)
         self._admitted: deque[_Admitted] = deque()  # appends that are not applied yet
         self._searches: dict[tuple[int, int], _Search] = {}  # by a batch's size and checksum

@@ -20,10 +20,12 @@ class ReadyBytes:
     """Derives `total` from the queue's rows and cursor, with up to 8 bytes for each record.
 
     `in_rows` covers the rows that are due, and `total` adds all records from the cursor on.
-    A new leader has to read both, which the queue's limit bounds.
+    A new leader has to read both, which the queue's limit bounds. With `is_local`, offloaded
+    records count as empty, which gives lower bounds without the remote store.
     """
 
-    def __init__(self, queue: Queue, reader: BatchReader) -> None:
+    def __init__(self, queue: Queue, reader: BatchReader, *, is_local: bool = False) -> None:
+        self._is_local = is_local
         self._queue = queue
         self._reader = reader
         self._seeks = queue.seeks
@@ -42,6 +44,10 @@ class ReadyBytes:
         base, sums = self._ahead[0]
         passed = min(max(0, self._queue.cursor - base), len(sums) - 1)
         return self.in_rows + self._ahead_bytes - sums[passed]
+
+    @property
+    def _measured_from(self) -> int:
+        return self._reader.store.machine.local_offset if self._is_local else 0
 
     def sizes(self, row_id: int, bits: int) -> Iterator[int]:
         """Yields the sizes of these records of a row, in order."""
@@ -65,7 +71,7 @@ class ReadyBytes:
         while ahead and ahead[0][0] + len(ahead[0][1]) - 1 <= queue.cursor:
             self._ahead_bytes -= ahead.popleft()[1][-1]
         has_time = reader.budget.time_slice()
-        for stored in reader.scan(max(self._scanned_to, queue.cursor)):
+        for stored in reader.scan(max(self._scanned_to, queue.cursor, self._measured_from)):
             if not has_time():
                 return False
             sizes = (len(record.value) for record in reader.records(stored))
@@ -100,6 +106,11 @@ class ReadyBytes:
             change -= sum(sizes[at : at + last - first + 1])
             del sizes[at : at + last - first + 1]
         unread = row.bits & ~before
+        skipped = min(max(0, self._measured_from - row.base_offset), unread.bit_length())
+        for first, last in runs(0, unread & run_bits(0, skipped)):
+            at = _rank(row.bits, first)
+            sizes[at:at] = array("I", [0]) * (last - first + 1)
+        unread &= ~run_bits(0, skipped)
         try:
             for stored, share in self._reader.split(row.base_offset, unread):
                 records, shift = self._reader.records(stored), row.base_offset - stored.base_offset

@@ -106,6 +106,7 @@ class LeaseScheduler:
         self._wait_ends_ms = 0  # for the priorities of offloaded records
         self._has_unread_leases = False  # of an earlier leader
         self._length = LengthLimit(queue, reader)
+        self._local_length: LengthLimit | None = None  # while the remote store is down
         # In a queue with rules: unleased records for which a consumer had credit when they arrived.
         self._promised = 0
         self._classify_until = 0  # see `_awaits_classification`
@@ -216,6 +217,8 @@ class LeaseScheduler:
             plan.has_more_work |= plan.is_partial
         except NotCached as miss:
             plan.miss, plan.is_partial, plan.has_more_work = miss, True, False
+            if miss.is_store_down and leases is not None:
+                self._enforce_without_store(settings, leases, late_acks, now_ms)
         except (CorruptRow, CorruptEntry) as error:
             plan.damage, plan.is_partial, plan.has_more_work = error, False, False
         if leases is not None:
@@ -231,6 +234,8 @@ class LeaseScheduler:
         self, consumers: ConsumerSelector, late_acks: Mapping[int, int], index: int
     ) -> TurnPlan:
         self.targeting.begin_turn()
+        if self.plan.miss is None:
+            self._local_length = None
         plan = self.plan = TurnPlan(leased_rows=dict.fromkeys(late_acks))
         self._appends.prune(self._store.machine.applied_index, index)
         self._appends.is_caught_up = False
@@ -525,7 +530,7 @@ class LeaseScheduler:
         """Evicts what exceeds the queue's length. Returns whether rows may be leased."""
         if (rules := settings.rules) is None:
             return True
-        queue, backlog, plan = self._queue, self.backlog, self.plan
+        backlog, plan = self.backlog, self.plan
         is_head_needed = leases.is_open or rules.drops_head or self.targeting.needs_turns
         if rules.has_length_limit and self._length.exceeds(backlog, rules, divisor=2):
             self.recalls.request()
@@ -547,16 +552,51 @@ class LeaseScheduler:
         leases.capacity += reserved
         if leases.is_full:
             return False
-        leaving = [*leases.taken, *starmap(Eviction, late_acks.items())]
+        self._evict(self._length, settings, [*leases.taken, *starmap(Eviction, late_acks.items())])
+        return True
+
+    def _enforce_without_store(
+        self,
+        settings: QueueSettings,
+        leases: LeaseBuilder,
+        late_acks: Mapping[int, int],
+        now_ms: int,
+    ) -> None:
+        """Uses a turn that a miss has left empty to evict what is certain to exceed the length."""
+        rules, backlog, plan = settings.rules, self.backlog, self.plan
+        if rules is None or not rules.drops_head:
+            return
+        if leases.count or plan.sorted or plan.removes_records:
+            plan.has_more_work = bool(plan.sorted or plan.removes_records)
+            return
+        queue, machine, classifier = self._queue, self._store.machine, backlog.classifier
+        length = self._local_length or LengthLimit(queue, self._reader, is_local=True)
+        self._local_length = length
+        with suppress(CorruptRow, CorruptEntry):  # An ordinary turn finds any damage again.
+            if not length.sync_from_state(backlog, rules):
+                plan.has_more_work = True
+                return
+            if not (backlog.is_current(backlog.now_ms) and length.exceeds(backlog, rules)):
+                return
+            is_classified = queue.cursor >= machine.stable_offset
+            if is_classified or not rules.priority_max:  # Otherwise the head is not known yet.
+                self._evict(length, settings, list(starmap(Eviction, late_acks.items())))
+            if not (is_classified or plan.evicted) and self._can_classify():
+                classifier.require(machine.stable_offset)
+                plan.sorted += classifier.classify_unread(now_ms) or classifier.classify(now_ms)
+                plan.has_more_work = bool(plan.sorted)
+
+    def _evict(self, length: LengthLimit, settings: QueueSettings, leaving: list[Eviction]) -> None:
+        queue, backlog, plan, rules = self._queue, self.backlog, self.plan, settings.rules
+        assert rules is not None
         room = sys.maxsize
         if settings.keeps_dead_letters:
             room = DEAD_LETTERS_MAX - queue.dead_letter_records
         plan.evicted = tuple(
-            self._length.evict(backlog, rules, leaving, room, can_classify=self._will_classify())
+            length.evict(backlog, rules, leaving, room, can_classify=self._will_classify())
         )
         plan.leased_rows.update((eviction.source, None) for eviction in plan.evicted)
         plan.has_more_work |= bool(plan.evicted)
-        return True
 
     def _awaits_classification(self, is_head_needed: bool, is_scanned: bool) -> bool:
         """Returns whether a more urgent record may be among those that are not classified yet.
