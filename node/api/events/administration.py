@@ -10,10 +10,19 @@ from google.protobuf.message import Message
 from node.api.context import RequestContext
 from node.api.events.settings import describe_fields
 from node.store.metadata.events.model import EventResource, Scope, StoredEvent
-from node.store.metadata.events.resources import topic_resource
-from node.store.metadata.topics.model import RETAINED_TOPIC
+from node.store.metadata.events.names import topic_resource
+from node.store.metadata.topics.model import RETAINED_TOPIC, SHARED_TOPIC
 from node.v1.definitions_pb2 import RenameStreamRequest
-from quorumq.v1 import admin_pb2, mirrors_pb2, mqtt_pb2, policies_pb2, routing_pb2, security_pb2
+from quorumq.v1 import (
+    admin_pb2,
+    mirrors_pb2,
+    mqtt_pb2,
+    policies_pb2,
+    routing_pb2,
+    schedules_pb2,
+    security_pb2,
+    transactions_pb2,
+)
 
 _CLUSTER = EventResource(Scope.CLUSTER)
 
@@ -38,6 +47,9 @@ def administrative_events(
         case mqtt_pb2.DeleteMqttMappingRequest(mapping=mapping) if response.existed:
             resource = EventResource(Scope.NAMESPACE, mapping.namespace)
             yield StoredEvent(operation, resource, detail=describe_fields(mapping))
+        case schedules_pb2.CancelScheduleRequest() if response.existed:
+            resource = EventResource(Scope.NAMESPACE, context.resolve_namespace(request.namespace))
+            yield StoredEvent(operation, resource, detail=f"schedule {request.schedule_id}")
         case RenameStreamRequest() if response and request.name != request.new_name:
             yield StoredEvent(operation, topic_resource(request.name), detail="it got another name")
         case admin_pb2.RedriveRequest(dry_run=False):
@@ -48,6 +60,11 @@ def administrative_events(
             detail = f"partition {request.partition} may have lost its latest records"
             topic = topic_resource(context.qualify(request.topic))
             yield StoredEvent(operation, topic, detail=detail)
+        case admin_pb2.DeleteTopicRequest() if request.name == SHARED_TOPIC:
+            yield StoredEvent(operation, _CLUSTER, detail="all topics of the lost shared groups")
+        case security_pb2.DeleteUserRequest() if response.deleted_mqtt_sessions:
+            detail = f"user {request.name}, with its MQTT sessions"
+            yield StoredEvent(operation, _CLUSTER, detail=detail)
         case security_pb2.SetQuotaRequest():
             yield StoredEvent(operation, _CLUSTER, detail=describe_fields(request.quota))
         case (
@@ -55,6 +72,7 @@ def administrative_events(
             | admin_pb2.RemoveNodeRequest(force=True)
             | mirrors_pb2.PromoteMirrorRequest()
             | mirrors_pb2.DeleteMirrorRequest()
+            | transactions_pb2.AbortTransactionRequest()
         ):
             yield StoredEvent(operation, _CLUSTER, detail=describe_fields(request))
 

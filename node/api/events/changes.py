@@ -101,13 +101,14 @@ class ChangeEvents:
             response = await run()
         except BaseException as error:
             if not (isinstance(error, RequestRefused) and error.error.outcome_known):
-                for before in resources:
-                    self.log.add(replace(_in_doubt(before), caller=caller))
+                for event in filter(None, map(_in_doubt, resources)):
+                    self.log.add(replace(event, caller=caller))
             raise
         events = [await self._after(before, response) for before in resources]
         events += administrative_events(operation, request, response, context)
+        deadline = Deadline(min(WAIT_S, Deadline.of(context).left_s()))
         for event in filter(None, events):
-            await self.log.record(replace(event, caller=caller))
+            await self.log.record(replace(event, caller=caller), deadline.left_s())
         return response
 
     async def _before(self, operation: str, named: EventResource) -> _Before:
@@ -127,9 +128,7 @@ class ChangeEvents:
         current = target.current() if target else None
         match _EFFECTS[event.operation]:
             case _Effect.DELETES if isinstance(response, queues_pb2.DeleteQueueResponse):
-                # A subscription that the queue has only named keeps its messages.
-                lost = 0 if current else response.deleted_messages
-                return replace(event, deleted=True, messages=lost) if response.existed else None
+                return _queue_deletion(before, response) if response.existed else None
             case _Effect.DELETES if target and not current:
                 return _deletion(before)
             case _Effect.REMOVES_MESSAGES if (removed := _removed(response)) is not None:
@@ -164,9 +163,20 @@ def _deletion(before: _Before) -> StoredEvent:
     return replace(before.event, deleted=True, messages=messages)
 
 
-def _in_doubt(before: _Before) -> StoredEvent:
-    is_gone = before.target is not None and before.target.current() is None
-    if is_gone and _EFFECTS[before.event.operation] is _Effect.DELETES:
+def _queue_deletion(before: _Before, response: queues_pb2.DeleteQueueResponse) -> StoredEvent:
+    event = _deletion(before)
+    if before.target is not None and before.target.current() is not None:
+        # The queue was only a name for a subscription, which stays with its messages.
+        return replace(event, resource_id="", messages=0)
+    if before.target is not None and before.count is None and not response.deleted_messages:
+        return event  # The reply also says 0 if the leaders are silent.
+    return replace(event, messages=response.deleted_messages)
+
+
+def _in_doubt(before: _Before) -> StoredEvent | None:
+    if before.target is None:
+        return None
+    if before.target.current() is None and _EFFECTS[before.event.operation] is _Effect.DELETES:
         return _deletion(before)
     return replace(before.event, detail=_IN_DOUBT)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from contextlib import suppress
 from datetime import UTC, datetime
 
@@ -25,7 +26,7 @@ from node.store.metadata.events.model import (
     Scope,
     StoredEvent,
 )
-from node.store.metadata.events.resources import concerns, queue_resource
+from node.store.metadata.events.names import concerns, queue_resource
 from node.store.metadata.partition_router import full_name
 from node.store.metadata.security.model import MQTT_TOPIC_PREFIX
 from node.store.metadata.topics.names import escape
@@ -61,8 +62,9 @@ class EventReader:
             raise bad_request("page_token", "belongs to another listing")
         namespace = context.resolve_namespace(request.namespace)
         wanted = _wanted(self._catalog, request, namespace)
-        end = None if below is None else int(below)
-        events = [one for one in self._catalog.events.values() if end is None or one.number < end]
+        events = sorted(self._catalog.events.values(), key=_position)
+        if below is not None:
+            del events[bisect_left(events, int(below), key=_position) :]
         response = pb.ListEventsResponse()
         async for event in PacedItems(events[::-1], _EVENTS_PER_TURN):
             if wanted is not None:
@@ -71,7 +73,7 @@ class EventReader:
                 is_within = request.all_namespaces or event.resource.namespace in ("", namespace)
             if is_within and _matches(event, request) and _may_see(event, context):
                 if len(response.events) == size:
-                    response.next_page_token = token_of(str(response.events[-1].number))
+                    response.next_page_token = token_of(str(_position(response.events[-1])))
                     break
                 response.events.append(_shown(event, context))
         return response
@@ -114,6 +116,11 @@ class EventReader:
             if concerns(event.resource, named) and not (has_topic and scope is Scope.TOPIC):
                 return event
         return None
+
+
+def _position(event: StoredEvent | pb.Event) -> int:
+    """Sorts by time first, because nodes write their events after different delays."""
+    return event.at_ms << 64 | event.number
 
 
 def _wanted(

@@ -10,7 +10,8 @@ from node.api.context import RequestContext
 from node.messaging.mqtt.sessions.names import session_key
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.events.model import EventResource, Scope
-from node.store.metadata.events.resources import Target, queue_resource, topic_resource
+from node.store.metadata.events.names import queue_resource, topic_resource
+from node.store.metadata.events.resources import Target
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.topics.names import SEPARATOR
 from node.v1.definitions_pb2 import ConfigureTopicRequest, RenameStreamRequest

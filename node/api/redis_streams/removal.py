@@ -13,7 +13,7 @@ from node.api.events.changes import caller_of
 from node.api.redis_streams.keys import key_of_stream
 from node.partition.redis_streams.ids import DeleteOutcome
 from node.store.metadata.events.model import StoredEvent
-from node.store.metadata.events.resources import topic_resource
+from node.store.metadata.events.names import topic_resource
 from node.store.metadata.partition_router import full_name
 from node.store.metadata.topics.model import Topic
 from node.v1.entries_pb2 import EntryChange, EntryResult

@@ -26,7 +26,7 @@ from node.delivery.dead_letters.selection import decode_arguments, selected_offs
 from node.log.events.service import EventLog
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.events.model import StoredEvent
-from node.store.metadata.events.resources import topic_resource
+from node.store.metadata.events.names import topic_resource
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Topic
 from node.v1 import consume_pb2 as pb

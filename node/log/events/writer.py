@@ -60,13 +60,13 @@ class EventLogWriter:
             self._cancel_timer()
             self._timer = self._loop.call_at(due_at, self._due.set)
 
-    async def record(self, event: StoredEvent) -> None:
+    async def record(self, event: StoredEvent, within_s: float = WAIT_S) -> None:
         """Works like `add`, but waits for the write unless the operation is part of a flood."""
         self.add(event)
         allowance = self._prompt[event.operation]
         if not allowance.wait_s(1):
             allowance.take(1)
-            await self.flush()
+            await self.flush(within_s)
 
     async def flush(self, within_s: float = WAIT_S) -> None:
         if self._latest_written is self._pending_written:

@@ -48,7 +48,7 @@ _FORGOTTEN_SUBSCRIPTIONS_MAX = 1 << 20
 _CREATIONS = t.CreateTopic, o.DeclareQueue
 
 
-class TopicCatalog(MirrorTables, EventTables, Catalog):
+class TopicCatalog(MirrorTables, Catalog):
     handlers: ClassVar[Handlers] = {
         **Catalog.handlers,
         t.CreateTopic: apply_topics.create_topic,

@@ -171,6 +171,8 @@ def test_a_copy_without_unfinished_records_is_kept_only_briefly():
         await asyncio.sleep(65)
         assert (await standby.status()).set_aside_topics == 1
         assert len(await standby.read(f"set-aside/default.waiting.{number}")) == 1
+        (event,) = await standby.client.admin.list_events(topic="waiting")
+        assert (event.operation, event.deleted) == ("SetAside", True)
 
     two_sites(scenario, nodes=(1, 1))
 

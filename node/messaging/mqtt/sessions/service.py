@@ -35,7 +35,7 @@ from node.messaging.transactions.steps import StepRunner
 from node.partition.mqtt_session import CONNECTED
 from node.partition.mqtt_session import NEVER_EXPIRES as NEVER_EXPIRES
 from node.partition.mqtt_session import ROOT_OWNER as ROOT_OWNER
-from node.store.metadata.events.model import BROKER, EventCaller, StoredEvent
+from node.store.metadata.events.model import EventCaller, StoredEvent
 from node.store.metadata.events.resources import Target
 from node.store.metadata.partition_router import PartitionRouter, topic_deleted
 from node.v1 import mqtt_sessions_pb2 as pb
@@ -90,7 +90,7 @@ class PersistentSessions:
             router.catalog,
             declarations,
             ask_owner=self._ask_owner,
-            delete=self._delete,
+            delete=partial(self._delete, describe=_user_deleted),
             tasks=tasks,
         )
         self._abandoning = KeyedTasks(tasks, "abandon session")
@@ -131,8 +131,8 @@ class PersistentSessions:
                 change = pb.MqttSessionChange(epoch=epoch, open=opening)
                 if (session := await self._open(queue, change, receiver, deadline)) is not None:
                     return session
-                client = EventCaller(user or "anonymous", protocol="mqtt")
-                await self._delete(queue, client if clean_start else BROKER)
+                describe = partial(_clean_start, user) if clean_start else self._expiry
+                await self._delete(queue, describe)
                 if not expiry_s:
                     return None
             except RequestRefused as refused:
@@ -262,19 +262,17 @@ class PersistentSessions:
         with suppress(RequestRefused):  # The leader finds out later.
             await self._abandon(key, epoch)
 
-    async def _delete(self, queue: NamedQueue, caller: EventCaller = BROKER) -> None:
+    async def _delete(self, queue: NamedQueue, describe: Callable[[Target], StoredEvent]) -> None:
         if (target := Target.of_subscription(self._router.catalog, queue.subscription_id)) is None:
             return
         delete = partial(self._declarations.delete, queue)
-        async with self._events.deleting(target, self._ending(target, queue, caller)):
+        async with self._events.deleting(target, describe(target)):
             await self._delete_unbound(queue, delete, BrokerCall())
 
-    def _ending(self, target: Target, queue: NamedQueue, caller: EventCaller) -> StoredEvent:
-        if caller != BROKER:
-            event = target.event("CleanStart", "the client asked for a clean session")
-            return replace(event, caller=caller)
+    def _expiry(self, target: Target) -> StoredEvent:
+        assert target.subscription is not None, "a session is a queue"
         local = self._router.led_here(target.topic.group_ids[0], loads=False)
-        limit_ms = self._keeper.offline_ms_max(queue.subscription_id)
+        limit_ms = self._keeper.offline_ms_max(target.subscription.subscription_id)
         if local is not None and 0 < limit_ms < local.store.machine.mqtt.state.expiry_s * 1000:
             return target.idle_expiry(limit_ms)
         return target.event("SessionExpiry", "the client was offline when its session expired")
@@ -283,7 +281,7 @@ class PersistentSessions:
         topic = self._router.catalog.topic(number)
         for queue in list(self._declarations.directory.of_topic(topic.name)) if topic else ():
             if client_id_of(queue) is not None and subscription_id in ("", queue.subscription_id):
-                await self._delete(queue)
+                await self._delete(queue, self._expiry)
 
     async def _serve_push(self, push: pb.MqttPush) -> pb.MqttPushResults:
         answer = pb.MqttPushResults()
@@ -315,3 +313,12 @@ class PersistentSessions:
                     session.end(RequestRefused("SUBSCRIPTION_NOT_FOUND", "the session was deleted"))
                 else:
                     self._note_placement(group_id)
+
+
+def _clean_start(user: str, target: Target) -> StoredEvent:
+    event = target.event("CleanStart", "the client asked for a clean session")
+    return replace(event, caller=EventCaller(user or "anonymous", protocol="mqtt"))
+
+
+def _user_deleted(target: Target) -> StoredEvent:
+    return target.event("DeleteUser", "the user of the session was deleted")

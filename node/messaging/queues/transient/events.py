@@ -11,12 +11,8 @@ from node.messaging.queues.transient.memory_queue import Ending, InMemoryQueue
 from node.partition.accounts.account import Cause
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.events.model import StoredEvent
-from node.store.metadata.events.resources import (
-    LAST_CONSUMER_LEFT,
-    Limits,
-    queue_resource,
-    unused_for,
-)
+from node.store.metadata.events.names import queue_resource
+from node.store.metadata.events.resources import LAST_CONSUMER_LEFT, Limits, unused_for
 from node.store.metadata.policies.matching import policies_of
 from node.store.metadata.policies.queues import exclusive_values
 
@@ -57,7 +53,9 @@ class TransientEvents:
         return drop_event(queue_resource(queue.key), cause, self._limits(queue))
 
     def _limits(self, queue: InMemoryQueue) -> Limits:
-        matched = policies_of(self._catalog).matching(queue.target.subject(queue.declared))
+        matched = policies_of(self._catalog).matching(
+            queue.target.subject(self._catalog, queue.declared)
+        )
         return Limits(exclusive_values(queue.declared, matched), matched)
 
 

@@ -84,14 +84,17 @@ class StoredEvent:
         """Within a kind, each source has an equal claim to room."""
         return self.resource.namespace, self.caller
 
+    def repeats_deletion(self, earlier: StoredEvent) -> bool:
+        """Returns whether two callers have raced to delete one resource."""
+        return self.deleted and earlier.deleted and "" != self.resource_id == earlier.resource_id
+
     def continued_by(self, later: StoredEvent) -> StoredEvent | None:
         """Takes the next event of this operation and resource, and returns one that stands for
         both, or None if they must stay apart."""
-        is_same_resource = self.resource_id == later.resource_id
         if self.operation == UNROUTABLE:  # This event is the exchange's running total.
-            return self.plus(later) if is_same_resource else None
-        if self.deleted and self.resource_id and is_same_resource:
-            return self  # Two callers have raced to delete it.
+            return self.plus(later) if self.resource_id == later.resource_id else None
+        if later.repeats_deletion(self):
+            return self
         is_recent = later.first_at_ms - self.at_ms <= SERIES_GAP_MS
         return self.plus(later) if is_recent and self._traits() == later._traits() else None
 

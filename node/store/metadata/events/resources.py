@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from node.store.metadata.copies import former_names
 from node.store.metadata.events.model import EventResource, Scope, StoredEvent
+from node.store.metadata.events.names import QUEUE_SUBSCRIPTION, queue_resource, topic_resource
 from node.store.metadata.policies.matching import Matched, policies_of
 from node.store.metadata.policies.precedence import OPERATOR, POLICY, Settings
 from node.store.metadata.policies.queues import subscription_values
@@ -15,34 +16,9 @@ from node.store.metadata.policies.subjects import queue_subject, topic_subject
 from node.store.metadata.policies.topics import topic_values
 from node.store.metadata.subscription_names import subscription_name
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
-from node.store.metadata.topics.names import unescape
 from node.store.metadata.topics.tables import TopicTables
 
 LAST_CONSUMER_LEFT = "it had auto-delete, and its last consumer left"
-
-_QUEUE_SUBSCRIPTION = "queue"
-
-
-def topic_resource(name: str) -> EventResource:
-    namespace, _, escaped = name.partition("/")
-    return EventResource(Scope.TOPIC, namespace, unescape(escaped) or escaped, name)
-
-
-def queue_resource(
-    key: str, topic: str = "", subscription: str = _QUEUE_SUBSCRIPTION
-) -> EventResource:
-    """The key of an exclusive or a missing queue counts as its topic, as it does in ACL entries."""
-    named = topic_resource(key)
-    return EventResource(Scope.QUEUE, named.namespace, named.name, topic or key, subscription)
-
-
-def concerns(resource: EventResource, wanted: EventResource) -> bool:
-    """Returns whether the events of `resource` belong to the history of `wanted`."""
-    if (resource.scope, resource.name) == (wanted.scope, wanted.name):
-        return resource.namespace == wanted.namespace
-    if not wanted.topic or resource.topic != wanted.topic:
-        return False
-    return not wanted.subscription or resource.subscription in ("", wanted.subscription)
 
 
 class Limits(NamedTuple):
@@ -92,7 +68,7 @@ class Target(NamedTuple):
             return topic_resource(topic.name)
         if (stored := self.catalog.queue_object_of(row.subscription_id)) is not None:
             return queue_resource(stored.name, topic.name, row.name)
-        if row.name == _QUEUE_SUBSCRIPTION and row.kind is SubscriptionKind.QUEUE:
+        if row.name == QUEUE_SUBSCRIPTION and row.kind is SubscriptionKind.QUEUE:
             return queue_resource(topic.name)
         namespace = topic.name.partition("/")[0]
         name = subscription_name(topic, row)

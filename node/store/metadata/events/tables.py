@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace
 
+from cluster import features
 from cluster.controller.commands import CatalogReply, Done
 from cluster.controller.table import Table
 from cluster.controller.tables import Tables
@@ -60,12 +61,21 @@ class EventTables(Tables):
         self.changed = command.is_awaited
         return Done()
 
+    def record_deletion(self, event: StoredEvent) -> None:
+        """Adds the event of a deletion that the current catalog command makes."""
+        if self.counters.machine_version >= features.EVENT_LOG:
+            now_ms = self.counters.wall_ms
+            self._add_event(replace(event, first_at_ms=now_ms, at_ms=now_ms, deleted=True))
+
     def _forget_former_writers(self) -> None:
         for writer in self._event_writers.sorted_rows():
             if self.member(writer.node_id) is None:
                 self._event_writers.drop(writer)
 
     def _add_event(self, event: StoredEvent) -> None:
+        deletions = self._deletions_by_name.get(event.resource.name)
+        if deletions and event.repeats_deletion(next(reversed(deletions.values()))):
+            return
         number = next(reversed(self.events), 0) + 1
         latest = self.latest_event(event.operation, event.resource)
         if latest is not None and (both := latest.continued_by(event)) is not None:

@@ -33,7 +33,7 @@ from node.store.metadata.mirrors.tables import (
     UNRECORDED,
     MirrorTables,
 )
-from node.store.metadata.mirrors.topics import release, set_aside
+from node.store.metadata.mirrors.topics import delete_copy, release, set_aside
 from node.store.metadata.objects import commands as o
 from node.store.metadata.objects.model import SCHEDULE_KIND
 from node.store.metadata.renaming.commands import RenameTopic
@@ -41,7 +41,6 @@ from node.store.metadata.shared.commands import BeginMove
 from node.store.metadata.shared.model import SHARED_GROUPS
 from node.store.metadata.sweeps.model import WakeAll
 from node.store.metadata.sweeps.tables import wake_all
-from node.store.metadata.topics import apply as apply_topics
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics.model import Topic
 
@@ -113,7 +112,7 @@ def tidy_mirror(tables: MirrorTables, command: m.TidyMirror) -> CatalogReply:
         return Done()
     for topic in map(tables.topic, _unwanted_topics(tables, row, tables.counters.wall_ms)):
         if topic is not None:
-            apply_topics.delete_topic(tables, t.DeleteTopic(topic_id=topic.topic_id))
+            delete_copy(tables, topic, "its mirror no longer kept it")
     if confines_copies(tables) and row.phase in _ENDED_PHASES:
         # The deny entries must outlast the copies that they protect.
         if not tables.changed:

@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 
 from cluster import features
 from cluster.controller.table import Table
+from node.store.metadata.events.tables import EventTables
 from node.store.metadata.mirrors import keys
 from node.store.metadata.mirrors.model import (
     COPYING_PHASES,
@@ -59,7 +60,7 @@ class RowProblem(NamedTuple):
     key: str = ""
 
 
-class MirrorTables(SweepTables):
+class MirrorTables(SweepTables, EventTables):
     """Counts the changes of rows while other clusters copy them, and remembers the latest keys.
     All nodes have the same count, but one that has restarted remembers fewer."""
 

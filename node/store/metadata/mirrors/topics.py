@@ -11,6 +11,7 @@ from cluster.controller.apply_operations import finish_operation
 from cluster.controller.commands import CatalogReason, CatalogRefused, FinishOperation
 from cluster.controller.model import PARTITIONS_MAX, REPLICAS_MAX, OperationKind, OperationState
 from node.store.metadata.copies import confines_copies, history_of, names_after_renaming
+from node.store.metadata.events.names import stored_topic_event
 from node.store.metadata.mirrors import keys
 from node.store.metadata.mirrors.commands import CopyRows
 from node.store.metadata.mirrors.model import FOLLOWING_PHASES, SET_ASIDE_NAMESPACE
@@ -94,7 +95,7 @@ class TopicCopier:
                 self._expendable = sorted(kept, key=lambda one: (-one.kept_until_ms, one.number))
             if not self._expendable:
                 return
-            delete_topic(self._tables, DeleteTopic(topic_id=self._expendable.pop().topic_id))
+            delete_copy(self._tables, self._expendable.pop(), "a mirror needed its room")
 
     def _lacks_groups(self, count: int) -> bool:
         tables, replicas = self._tables, count * self._command.replication_factor
@@ -199,6 +200,8 @@ def _check(source: Topic) -> None:
 
 def set_aside(tables: MirrorTables, topic: Topic, keep_ms: int) -> None:
     """Renames a topic, and drops the queues, bindings and schedules that refer to its name."""
+    detail = "a mirror has set it aside, because the source has deleted or replaced it"
+    tables.record_deletion(stored_topic_event("SetAside", topic, detail))
     if topic.mirror:
         _list(tables, topic, is_listed=False)
         tables.put_mirror_page(topic.mirror, COPIED, _key(keys.TOPIC, topic.source_id), None)
@@ -222,6 +225,11 @@ def _cancel_redrives(tables: MirrorTables, topic: Topic) -> None:
                 message=f"{topic.name} was set aside",
             )
             finish_operation(tables, ending)
+
+
+def delete_copy(tables: MirrorTables, topic: Topic, why: str) -> None:
+    tables.record_deletion(stored_topic_event("DeleteCopy", topic, why))
+    delete_topic(tables, DeleteTopic(topic_id=topic.topic_id))
 
 
 def expire(tables: MirrorTables, topic: Topic, mirror: int, keep_ms: int) -> Topic:

@@ -15,7 +15,7 @@ from node.store.metadata.events.model import (
     RecordEvents,
     StoredEvent,
 )
-from node.store.metadata.events.resources import queue_resource
+from node.store.metadata.events.names import queue_resource
 
 
 def event(name, operation="DeleteQueue", who="app", messages=1, **fields):
