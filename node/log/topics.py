@@ -12,7 +12,6 @@ from cluster import features
 from cluster.api import Cluster
 from cluster.controller import commands as c
 from cluster.controller.model import OperationKind
-from node.base.filters.topic_filters import SESSION_QUEUE_PREFIX
 from node.base.rpc.call import HOLD_S, Call, Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.base.rpc.field_masks import merged, refuse_others, refuse_unknown_fields
@@ -39,6 +38,7 @@ from node.store.metadata.topics.model import (
     INTERNAL_TOPICS,
     REPLICATION_FACTOR,
     RETAINED_TOPIC,
+    SESSION_QUEUE_PREFIX,
     SHARED_TOPIC,
     Topic,
     TopicGrowth,

@@ -161,11 +161,13 @@ async def test_a_terminal_is_asked_for_the_password(secured: LocalCluster) -> No
 @pytest.mark.longer
 async def test_quotas(secured: LocalCluster) -> None:
     await run(secured, "quota set --principal '*' --produce-rate 10MB --connections 50")
+    await run(secured, "quota set --principal '*' --mqtt-sessions 7")
     await run(secured, "quota set --namespace small --partitions 3 --stored-bytes 1GiB")
     assert "1.0 GiB" in (await run(secured, "quota list")).out
     await run(secured, "quota remove --namespace small")
     (quota,) = (await run(secured, "quota list -o json")).json
     assert (quota["produce_bytes_per_s"], quota["connections_max"]) == (10_000_000, 50)
+    assert quota["mqtt_sessions_max"] == 7
     await run(secured, "quota remove --principal '*'")
 
 

@@ -12,17 +12,14 @@ from dataclasses import replace
 
 from node.api.auth.permissions import ALL_TOPICS, Action, Channel
 from node.base.filters.globs import literal_start
-from node.base.filters.topic_filters import (
-    SESSION_QUEUE_PREFIX,
-    SHARE_PREFIX,
-    SHARE_QUEUE_PREFIX,
-    FilterTrie,
-    covers,
-    filter_fault,
-    overlaps,
-)
+from node.base.filters.topic_filters import SHARE_PREFIX, FilterTrie, covers, filter_fault, overlaps
 from node.store.metadata.security.model import MQTT_TOPIC_PREFIX, AclRule
-from node.store.metadata.topics.model import RETAINED_TOPIC, is_short_name
+from node.store.metadata.topics.model import (
+    RETAINED_TOPIC,
+    SESSION_QUEUE_PREFIX,
+    SHARE_QUEUE_PREFIX,
+    is_short_name,
+)
 
 CHANNEL_BYTES_MAX = 1_024
 

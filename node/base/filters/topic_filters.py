@@ -17,8 +17,6 @@ V = TypeVar("V")
 TOPIC_BYTES_MAX = SUBJECT_BYTES_MAX  # A topic name becomes the subject of a record.
 TOPIC_LEVELS_MAX = 128
 SHARE_PREFIX = "$share/"
-# These begin the names of the queues of persistent sessions and of shared subscriptions.
-SESSION_QUEUE_PREFIX, SHARE_QUEUE_PREFIX = "mqtt-session-", "mqtt-share-"
 
 
 def name_fault(name: str) -> str:

@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Protocol
 
-from node.base.filters.topic_filters import SHARE_QUEUE_PREFIX, split_shared
+from node.base.filters.topic_filters import split_shared
 from node.base.rpc.call import HOLD_S, Call
 from node.base.rpc.errors import RequestRefused
 from node.delivery.push.source import NO_OPTIONS, Disposition, MessageSource, SourcedMessage
@@ -27,6 +27,7 @@ from node.store.metadata.routing.filter_index import (
     SHARE_SUBSCRIPTION,
     decode_filters,
 )
+from node.store.metadata.topics.model import SHARE_QUEUE_PREFIX
 from node.store.metadata.topics.names import NAME_BYTES_MAX, escape
 from node.v1.mqtt_filters_pb2 import StoredFilter, StoredFilters
 

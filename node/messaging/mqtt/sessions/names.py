@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import hashlib
 
-from node.base.filters.topic_filters import SESSION_QUEUE_PREFIX, SHARE_QUEUE_PREFIX
 from node.messaging.queues.replicated.directory import NamedQueue
 from node.messaging.queues.spec import QueueSpec, spec_of
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.copies import is_live
 from node.store.metadata.routing.filter_index import OWNER_ATTRIBUTE, SESSION_ATTRIBUTE
+from node.store.metadata.topics.model import SESSION_QUEUE_PREFIX, SHARE_QUEUE_PREFIX
 from node.store.metadata.topics.names import NAME_BYTES_MAX, escape
 from quorumq.v1.queues_pb2 import DeclareQueueRequest, QueueConfig
 

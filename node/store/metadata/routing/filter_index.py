@@ -25,9 +25,8 @@ from typing import NamedTuple
 from google.protobuf.message import DecodeError
 
 from cluster.pages import Pages
-from node.base.filters.topic_filters import SESSION_QUEUE_PREFIX
 from node.store.metadata.objects.model import StoredObject
-from node.store.metadata.topics.model import namespace_of
+from node.store.metadata.topics.model import SESSION_QUEUE_PREFIX, namespace_of
 from node.v1.mqtt_filters_pb2 import StoredFilters
 from node.v1.objects_pb2 import QueueDefinition
 

@@ -54,6 +54,8 @@ COORDINATOR_VERSIONS = {
 
 # In each namespace, this ordinary topic holds the retained MQTT messages.
 RETAINED_TOPIC = "mqtt.retained"
+# These begin the names of the queues of persistent sessions and of shared subscriptions.
+SESSION_QUEUE_PREFIX, SHARE_QUEUE_PREFIX = "mqtt-session-", "mqtt-share-"
 
 _NAME_PART = r"[A-Za-z0-9._-]{1,200}"
 _TOPIC_NAME = re.compile(f"{_NAME_PART}/{_NAME_PART}")
