@@ -16,6 +16,7 @@ def account_message(balance: Balance | None) -> MessageAccount | None:
     if balance is None:
         return None
     counts = {name: getattr(balance, name) for name in _SUMS}
+    counts["unaccounted"] = abs(balance.unaccounted)  # Errors must not cancel out in a sum.
     account = MessageAccount(since_ms=balance.since_ms, began_late=balance.began_late, **counts)
     _add_totals(account, balance.totals)
     return account

@@ -161,7 +161,8 @@ def commit_positions(machine: Partition, command: c.CommitPositions) -> c.Positi
             log_time_ms=machine.log_time_ms,
             count_max=machine.positions_max,
         )
-        if commit.cause or not 0 < before <= commit.position:  # Others are counted later.
+        is_ordinary = machine.first_offset < before <= commit.position and not commit.cause
+        if not is_ordinary:  # An ordinary commit is counted later.
             count_stream_move(machine, commit.subscription_id, before, commit.cause)
         results.append(result)
     return c.PositionsCommitted(tuple(results))

@@ -16,7 +16,7 @@ _TERMS = (
     ("+ removed", "removed"),
 )
 _RARE_TERMS = (
-    ("+ UNACCOUNTED", "unaccounted"),
+    ("UNACCOUNTED", "unaccounted"),
     ("(replayed)", "replayed"),
     ("(filtered out)", "filtered"),
 )

@@ -16,7 +16,9 @@ RUNS_KEPT = 100
 
 Range = tuple[int, int]  # the first and the end offset
 
-_HEAD = struct.Struct("<Q?qQQQQB")  # the numbers of an Account, and how many totals follow
+_HEAD = struct.Struct(
+    "<Q?qQQQQB?"
+)  # an Account's numbers, its count of totals, whether it is pooled
 _TOTAL = struct.Struct("<B?QQ")
 _HISTORY = struct.Struct("<QH")  # `complete_from`, and how many runs follow
 _RUN = struct.Struct("<QQB?QQ")
@@ -134,7 +136,8 @@ class Account:
     partition's `arrived_records`, less `arrived_before` and `filtered`, plus `replayed`.
 
     A stream's `acknowledged` covers the offsets below `counted_below`, which catches up with its
-    position only before a removal or a move back. The values of all fields are immutable.
+    position only before a removal or a move back. AccountTable explains `pooled_at`. The values of
+    all fields are replaced, never modified.
     """
 
     since_ms: int
@@ -146,6 +149,7 @@ class Account:
     counted_below: int = 0
     totals: Totals | None = None
     history: RemovalHistory = NO_REMOVALS
+    pooled_at: Account | None = None
 
     def copy(self) -> Account:
         return Account(*_values(self))
@@ -164,9 +168,10 @@ class Account:
         totals = sorted((self.totals or {}).items())
         start = self.since_ms, self.began_late, self.arrived_before
         counts = self.acknowledged, self.replayed, self.filtered
-        parts = [_HEAD.pack(*start, *counts, self.counted_below, len(totals))]
+        pool = b"" if self.pooled_at is None else self.pooled_at.encode()
+        parts = [_HEAD.pack(*start, *counts, self.counted_below, len(totals), bool(pool))]
         parts += [_TOTAL.pack(*key, *total) for key, total in totals]
-        return b"".join(parts) + self.history.encode()
+        return b"".join(parts) + self.history.encode() + pool
 
 
 _values = attrgetter(*Account.__match_args__)
@@ -174,10 +179,12 @@ _values = attrgetter(*Account.__match_args__)
 
 def read_account(reader: SegmentReader) -> Account:
     """Reverses `Account.encode`. Raises UnknownFormat."""
-    *numbers, count = reader.numbers(_HEAD)
+    *numbers, count, is_pooled = reader.numbers(_HEAD)
     account = Account(*numbers)
     for _ in range(count):
         cause, *total = reader.numbers(_TOTAL)
         account.totals = with_total(account.totals, Cause(cause), *total)
     account.history = read_history(reader)
+    if is_pooled:
+        account.pooled_at = read_account(reader)
     return account

@@ -11,14 +11,17 @@ from contextlib import contextmanager
 from itertools import islice
 
 from cluster import features
-from node.partition.accounts.account import Account, Cause, Range
+from node.partition.accounts.account import Account, Cause, Range, with_total
 from node.partition.accounts.balance import (
     remaining_records,
     stable_position,
     start_stream_account,
 )
+from node.partition.accounts.table import POOL_ID
 from node.partition.partition import Partition
 from node.partition.queues.queue import Queue
+
+UNPOOLED_STREAMS_MAX = 200  # Only these have events and a history of their further losses.
 
 _NO_END = 1 << 63
 _RANGES_MAX = 1_000  # A more scattered removal is counted, but its offsets are not kept.
@@ -87,7 +90,7 @@ class Deletion:
         # Thousands of abandoned groups share one position, which is then measured only once.
         self._streams: dict[int, list[tuple[str, Account]]] = {}
         for subscription_id, known in () if machine.accounts.is_empty else machine.accounts.items():
-            if known.counted_below < end:
+            if known.counted_below < end and known.pooled_at is None:
                 position = stable_position(machine, subscription_id)
                 account = _count_commits(machine, subscription_id, position)
                 if position < end:
@@ -103,23 +106,52 @@ class Deletion:
     def count(self, cause: Cause, ranges: Sequence[Range]) -> None:
         """Takes sorted ranges that cover the deleted records."""
         machine = self._machine
-        end, now_ms = ranges[-1][1], machine.wall_time_ms
+        end = ranges[-1][1]
         if cause not in (Cause.RETENTION, Cause.COMPACTION, Cause.REDRIVE):
             note_deletion(machine, cause, ranges)
         for removal in self._queues:
             removal.count(cause, ranges)
         for (position, accounts), before in zip(self._streams.items(), self._backlogs, strict=True):
             waiting, addressed = self._backlog(position)
-            unread = [(max(position, ranges[0][0]), end)]
+            unread = (max(position, ranges[0][0]), end)
+            is_exact = len(ranges) == 1 and cause is not Cause.COMPACTION
             for subscription_id, account in accounts:
                 account.filtered += before[1] - addressed
                 if records := before[0] - waiting:
-                    context = machine.queues.context
-                    context.count_removed(subscription_id, account, cause, records, now_ms)
-                    if len(ranges) == 1 and cause is not Cause.COMPACTION:
-                        account.history = account.history.added(unread, end, cause, False, now_ms)
-                    elif account.history.complete_from < end:
-                        account.history = account.history._replace(complete_from=end)
+                    self._count_stream(subscription_id, account, cause, records, unread, is_exact)
+        if self._streams:
+            self._pool_abandoned()
+
+    def _count_stream(
+        self,
+        subscription_id: str,
+        account: Account,
+        cause: Cause,
+        records: int,
+        unread: Range,
+        is_exact: bool,
+    ) -> None:
+        """With `is_exact`, the stream has lost all records of the range."""
+        context, now_ms = self._machine.queues.context, self._machine.wall_time_ms
+        if subscription_id == POOL_ID:
+            account.totals = with_total(account.totals, cause, False, records, now_ms)
+        else:
+            context.count_removed(subscription_id, account, cause, records, now_ms)
+        if is_exact and subscription_id != POOL_ID:
+            account.history = account.history.added([unread], unread[1], cause, False, now_ms)
+        elif account.history.complete_from < unread[1]:
+            account.history = account.history._replace(complete_from=unread[1])
+
+    def _pool_abandoned(self) -> None:
+        abandoned = {
+            subscription_id: account
+            for position, accounts in self._streams.items()
+            if position <= self._machine.first_offset and position < self._machine.stable_offset
+            for subscription_id, account in accounts
+            if subscription_id != POOL_ID
+        }
+        if pooled_ids := sorted(abandoned)[UNPOOLED_STREAMS_MAX:]:
+            self._machine.accounts.pool(abandoned[one] for one in pooled_ids)
 
 
 def note_deletion(machine: Partition, cause: Cause, ranges: Sequence[Range]) -> None:
@@ -144,11 +176,13 @@ def count_stream_move(
 ) -> None:
     """Counts a commit, given the `stable_position` before it. Without a cause, the records that it
     has passed were consumed, and are counted later."""
-    if machine.accounts.get(subscription_id) is None:
+    if (known := machine.accounts.get(subscription_id)) is None:
         start_stream_account(machine, subscription_id)
         return
     position, now_ms = stable_position(machine, subscription_id), machine.wall_time_ms
     if position >= before and not cause:
+        if known.pooled_at is not None:
+            machine.accounts.edit(subscription_id)
         return
     account = _count_commits(machine, subscription_id, before)
     account.counted_below = position

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from node.partition.accounts.account import (
     NO_REMOVALS,
@@ -11,9 +11,12 @@ from node.partition.accounts.account import (
     RemovalHistory,
     read_account,
     read_history,
+    with_total,
 )
 from node.partition.buckets import SUBSCRIPTION_BUCKETS, BucketTable, subscription_bucket
 from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
+
+POOL_ID = ""
 
 _PREFIX = b"accounts/"
 _LOG = b"accounts/log"
@@ -27,6 +30,10 @@ class AccountTable(BucketTable[str, Account]):
 
     `unused_offsets` counts the offsets whose records were aborted or never stored. `deletions` has
     the records that anything but retention and compaction has deleted from the partition.
+
+    Streams whose positions are not past the first record all lose the same records. So that a trim
+    need not visit thousands of abandoned groups, the account POOL_ID counts for them. Each of these
+    has in `pooled_at` the counts of the pool at the time when it joined.
     """
 
     def __init__(self) -> None:
@@ -36,20 +43,46 @@ class AccountTable(BucketTable[str, Account]):
         self._stored: tuple[int, RemovalHistory] | None = _UNCHANGED  # None forces a write.
 
     def get(self, subscription_id: str) -> Account | None:
-        """Returns an account that the caller must not modify."""
-        return self._rows(subscription_bucket(subscription_id)).get(subscription_id)
+        """Returns an account that the caller must not modify, with its share of the pool."""
+        account = self._rows(subscription_bucket(subscription_id)).get(subscription_id)
+        if account is None or account.pooled_at is None:
+            return account
+        return self._with_pool(account, account.pooled_at)
+
+    def _with_pool(self, pooled: Account, joined: Account) -> Account:
+        account, pool = pooled.copy(), self._rows(subscription_bucket(POOL_ID))[POOL_ID]
+        account.filtered += pool.filtered - joined.filtered
+        for key, (records, at_ms) in (pool.totals or {}).items():
+            earlier, _ = (joined.totals or {}).get(key, (0, 0))
+            if records > earlier:
+                account.totals = with_total(account.totals, *key, records - earlier, at_ms)
+        complete_from = max(account.history.complete_from, pool.history.complete_from)
+        account.history = account.history._replace(complete_from=complete_from)
+        return account
+
+    def pool(self, accounts: Iterable[Account]) -> None:
+        """Adds accounts that `edit` has returned to the pool."""
+        if (pool := self.get(POOL_ID)) is None:
+            pool = Account(since_ms=0, began_late=False, arrived_before=0)
+            self.put(POOL_ID, pool)
+        for account in accounts:
+            account.pooled_at = pool
 
     def put(self, subscription_id: str, account: Account) -> None:
         self._change(subscription_bucket(subscription_id))[subscription_id] = account
 
     def edit(self, subscription_id: str) -> Account:
-        """Replaces an account with a copy for modification, since a checkpoint may refer to it."""
+        """Replaces an account with a copy for modification, since a checkpoint may refer to it.
+        The account leaves the pool."""
         rows = self._change(subscription_bucket(subscription_id))
-        account = rows[subscription_id] = rows[subscription_id].copy()
+        known = rows[subscription_id]
+        account = self._with_pool(known, known.pooled_at) if known.pooled_at else known.copy()
+        account.pooled_at = None
+        rows[subscription_id] = account
         return account
 
     def drop(self, subscription_id: str) -> None:
-        if self.get(subscription_id) is not None:
+        if subscription_id != POOL_ID and self.get(subscription_id) is not None:
             del self._change(subscription_bucket(subscription_id))[subscription_id]
 
     def rename(self, ids: Mapping[str, str]) -> None:

@@ -78,7 +78,10 @@ async def test_a_trace_names_dead_lettering_when_the_letter_is_deleted_too(clust
         await cluster.until(lambda machine=machine: machine.first_offset, "the trim")
     (found,) = (await trace(cluster, "q", 0, 0)).traces
     assert "dead-lettered" in found.notes[1]
-    assert "may have been dead-lettered" in found.subscriptions[0].deliveries[0].notes[0]
+    assert (
+        "dead-lettered after a consumer rejected it"
+        in found.subscriptions[0].deliveries[0].notes[0]
+    )
 
 
 def test_only_the_queues_of_a_retry_cycle_cause_a_warning(capsys):

@@ -10,6 +10,7 @@ import pytest
 
 from cluster import features
 from node.partition import commands as c
+from node.partition.accounts import removals
 from node.partition.accounts.account import RUNS_KEPT, Cause
 from node.partition.accounts.balance import balance_of
 from node.partition.queues.turn import Eviction, GiveUp
@@ -157,3 +158,23 @@ def test_accounts_balance_after_every_command_and_survive_a_restart(seeds):
             traced = Counter((run.cause, run.is_dead_letter) for run in runs)
             assert traced == {key: n for key, (n, _) in (account.totals or {}).items()}, seed
         assert_replay_is_equal(p, checkpoint)
+
+
+def test_a_pooled_stream_has_the_counts_that_it_would_have_alone(monkeypatch):
+    def run(seed, unpooled_max):
+        monkeypatch.setattr(removals, "UNPOOLED_STREAMS_MAX", unpooled_max)
+        random, p, checkpoint = Random(seed), counting(), Checkpoint()
+        commit(p, 0)
+        balances = []
+        for step in range(60):
+            p.now_ms += 1
+            p.apply(random_command(random, p))
+            balances.append(balance_of(p.machine, "s"))
+            if step == 40:
+                checkpoint.take(p.machine)
+        assert_replay_is_equal(p, checkpoint)
+        return balances, p.machine.accounts.count
+
+    results = [(run(seed, 0), run(seed, 1)) for seed in range(12)]
+    assert all(pooled[0] == alone[0] for pooled, alone in results)
+    assert any(pooled[1] > alone[1] for pooled, alone in results), "no stream was pooled"

@@ -45,7 +45,10 @@ export function accountCard(account) {
   ];
   return card("Where the messages went", [
     account.unaccounted !== 0 &&
-      notice("critical", `The counts are off by ${account.unaccounted}. Please report this defect.`),
+      notice(
+        "critical",
+        `The counts are off by ${account.unaccounted}. Please report this defect.`,
+      ),
     facts({
       Received: html`<strong>${count(account.received)}</strong> = ${terms.join(" + ")}`,
       "Counted since": notes.filter(Boolean).join(" "),
