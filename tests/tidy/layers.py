@@ -38,7 +38,7 @@ _CONTROLLER_MACHINE = _each(
 _CATALOG_MACHINE = _each(
     "node.store.metadata",
     "catalog holding_queues restore routing security objects.apply objects.commands objects.model "
-    "copies mirrors policies.scope renaming sweeps "
+    "copies events.model events.names events.tables mirrors policies.scope renaming sweeps "
     "shared topics.apply topics.commands topics.growth topics.model topics.slot_map topics.tables",
 )
 
@@ -97,6 +97,8 @@ EXCEPTIONS = {
         *_each("node.store.metadata", "policies.patterns topics.names"),
         "quorumq.v1",
     ),
+    # An event names a resource as its clients do.
+    ("node.store.metadata.events.names",): ("node.store.metadata.topics.names",),
     # The connections between nodes are set up and used here.
     ("node.server", "node.base.rpc", "node.base.tls"): (
         *_each("cluster", "identity multiplexer peer_server transport"),

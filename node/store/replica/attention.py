@@ -25,6 +25,9 @@ class Attention:
         self.stirred: dict[int, None] = {}
         self.on_removal: Callable[[int, int, str, Cause], None] = lambda *_: None
 
+    def report_removals_to(self, listener: Callable[[int, int, str, Cause], None]) -> None:
+        self.on_removal = listener
+
     def note(self, group_id: int, machine: PartitionMachine, *, is_leader: bool) -> None:
         """Must follow every change of a replica's state or leadership."""
         if machine.positions.owners or machine.redrives.departing:

@@ -10,6 +10,7 @@ async def test_the_console_explains_a_deleted_queue_and_unroutable_keys(console,
     for key in [*["vanished"] * 5, MARKUP]:
         await client.routing.publish("", b"job", routing_key=key)
     await client.routing.delete_queue("vanished")
+    console.expect_error("404.*GetQueue")
     await console.open("events")
     await expect(console.row("Events", "The default exchange of default")).to_contain_text(MARKUP)
     await console.photograph("events")
