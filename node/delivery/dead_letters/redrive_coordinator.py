@@ -181,13 +181,7 @@ class RedriveCoordinator:
                 message=f"the remaining dead letters stay where they are: {refused.error.message}",
             )
             await self._access.command(lambda: finish, c.Done, Deadline(_ASK_S))
-        if progress.count and not progress.wanted.dry_run:
-            verb = "discarded" if progress.wanted.discard else "moved"
-            detail = f"operation {row.operation_id} has {verb} them"
-            resource = topic_resource(row.owner_name)
-            self._events.add(
-                StoredEvent("Redrive", resource, messages=progress.count, detail=detail)
-            )
+            self._add_event(row, progress)
             return True
         return False
 
@@ -216,3 +210,13 @@ class RedriveCoordinator:
             operation_id=row.operation_id, state=state, reason=reason, message=message
         )
         await self._access.command(lambda: finish, c.Done, Deadline(_ASK_S))
+        self._add_event(row, progress)
+
+    def _add_event(self, row: Operation, progress: _Progress) -> None:
+        if progress.count and not progress.wanted.dry_run:
+            verb = "discarded" if progress.wanted.discard else "moved"
+            detail = f"operation {row.operation_id} has {verb} them"
+            resource = topic_resource(row.owner_name)
+            self._events.add(
+                StoredEvent("Redrive", resource, messages=progress.count, detail=detail)
+            )
