@@ -61,8 +61,11 @@ class MirrorOperator:
             await asyncio.sleep(0.2)
         return status
 
-    async def promote(self, name, *, force=False):
-        await self.call(methods.PROMOTE_MIRROR, pb.PromoteMirrorRequest(name=name, force=force))
+    async def promote(self, name, *, force=False, allow_data_loss=False):
+        await self.call(
+            methods.PROMOTE_MIRROR,
+            pb.PromoteMirrorRequest(name=name, force=force, allow_data_loss=allow_data_loss),
+        )
         return (await self.until(name, lambda s: s.state == pb.MIRROR_STATE_PROMOTED)).promotion
 
 

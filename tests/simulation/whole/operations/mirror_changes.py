@@ -126,6 +126,8 @@ class Drain:
 
         await target.eventually("lost or repeated by a drain", find_missing)
         if random.random() < 0.5:
-            await MirrorOperator(target.cluster, target.client).promote(_DRAIN)
+            await MirrorOperator(target.cluster, target.client).promote(
+                _DRAIN, allow_data_loss=True
+            )
         await _delete(target, _DRAIN)
         world.facts["operator: drains"] += 1

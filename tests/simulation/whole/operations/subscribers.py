@@ -12,6 +12,7 @@ from tests.simulation.whole.operations import senders
 from tests.simulation.whole.operations.site import Refused
 
 _VISIT_S = 0.4
+_LEASE_S = 2
 
 
 class Subscriber:
@@ -20,7 +21,7 @@ class Subscriber:
     `causes` has the reasons for which its queue was asked to remove messages.
     """
 
-    dead_letter_topic = ""
+    may_lose_leases = False  # The operator takes them away.
 
     def __init__(self, site, source):
         self.site = site
@@ -63,12 +64,17 @@ class Subscriber:
         self.received.add(value)
         self.site.world.facts[f"operator: received by {type(self).__name__}"] += 1
 
+    def _acknowledged(self, value, asked_at):
+        """A late acknowledgement also succeeds for a message that has left otherwise."""
+        if now() < asked_at + _LEASE_S and not self.may_lose_leases:
+            self.acknowledged_at.setdefault(value, now())
+
     async def _acknowledge_frames(self, client, asked_at):
         for frame in await client.take_within(_VISIT_S):
             self._receive(frame.body, asked_at)
             await client.ack(frame)
             if not client.errors:
-                self.acknowledged_at.setdefault(frame.body, now())
+                self._acknowledged(frame.body, asked_at)
 
 
 class NativeWorker(Subscriber):
@@ -84,12 +90,12 @@ class NativeWorker(Subscriber):
                 *queue, kind="queue", dead_letter_topic=self.dead_letter_topic
             )
         asked_at = now()
-        pulled = await client.pull(*queue, 100, wait_ms=200, lease_ms=2_000)
+        pulled = await client.pull(*queue, 100, wait_ms=200, lease_ms=_LEASE_S * 1000)
         for one in pulled:
             self._receive(one.record.value, asked_at)
         await client.settle([one.receipt for one in pulled])
         for one in pulled:
-            self.acknowledged_at.setdefault(one.record.value, now())
+            self._acknowledged(one.record.value, asked_at)
 
 
 class DurableWildcard(Subscriber):
@@ -109,6 +115,7 @@ class DurableWildcard(Subscriber):
 class ConnectedWildcard(Subscriber):
     """Logs in with `token`, and subscribes again only if the broker has ended its consumer."""
 
+    may_lose_leases = True
     token = ""
     _client = None
 
