@@ -108,6 +108,7 @@ MQTT: Final = 22  # The sessions, subscriptions, wills and mappings of MQTT.
 
 EVENT_LOG: Final = 23  # The catalog records what removed data or changed its limits.
 ACCOUNTS: Final = 23  # Subscriptions count what becomes of their records.
+DRAINED_HISTORY: Final = 23  # A drained message keeps its dedup id and its dead-letter source.
 ARRIVALS: Final = 23  # Promotions and drains check what they would lose, repeat or leave stuck.
 CLASSIFIED_GROUPS: Final = 23  # A Redis group keeps its counters while entries wait in rows.
 CONFINED_COPIES: Final = 23  # What a mirror or a restore copies affects only the copy.

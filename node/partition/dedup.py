@@ -15,7 +15,15 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import accumulate, pairwise
 
-from node.partition.commands import Appended, CommandRefused, DedupOverflow, Reason, Settings
+from node.partition.commands import (
+    Appended,
+    CommandRefused,
+    DedupOverflow,
+    Reason,
+    RememberIds,
+    Settings,
+    Stamp,
+)
 from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader, UnknownFormat
 
 # A batch with ids becomes commands of at most this many records, which bounds the time of an apply.
@@ -36,7 +44,8 @@ class _Block:
     ids: list[bytes] = field(default_factory=list)
     offsets: array[int] = field(default_factory=lambda: array("Q"))
     append_times_ms: array[int] = field(default_factory=lambda: array("Q"))
-    log_times_ms: array[int] = field(default_factory=lambda: array("Q"))
+    # The window of a drained record can have begun before the log.
+    log_times_ms: array[int] = field(default_factory=lambda: array("q"))
 
     def copy(self) -> _Block:
         return _Block(self.ids[:], self.offsets[:], self.append_times_ms[:], self.log_times_ms[:])
@@ -122,6 +131,21 @@ class DedupWindow:
         self._numbers[dedup_id] = number
         self.next = number + 1
 
+    def remember(self, command: RememberIds, settings: Settings, now: Stamp) -> None:
+        """An id may expire before older ones. `find` ignores it until those are dropped."""
+        for dedup_id, offset, sent_at_ms in zip(
+            command.ids, command.offsets, command.sent_at_ms, strict=True
+        ):
+            since_ms = now.log_time_ms - max(0, now.wall_time_ms - sent_at_ms)
+            if self.check(dedup_id, settings, now.log_time_ms) is None:
+                self.appended(
+                    dedup_id,
+                    settings,
+                    offset=offset,
+                    append_time_ms=sent_at_ms,
+                    log_time_ms=since_ms,
+                )
+
     def accepts_all(self, ids: Sequence[bytes], settings: Settings) -> bool:
         """Returns True if every record has a new id and the window certainly holds them all."""
         room = settings.dedup_window_count
@@ -157,7 +181,7 @@ class DedupWindow:
             block.ids += ids[done : done + count]
             block.offsets.extend(range(offset + done, offset + done + count))
             block.append_times_ms += array("Q", (append_time_ms,)) * count
-            block.log_times_ms += array("Q", (log_time_ms,)) * count
+            block.log_times_ms += array("q", (log_time_ms,)) * count
             self._dirty[block_number] = None
             self.next, done = self.next + count, done + count
 
@@ -230,7 +254,7 @@ def _encode(block: _Block) -> bytes:
             _COUNT.pack(count),
             struct.pack(f"<{count}Q", *block.offsets),
             struct.pack(f"<{count}Q", *block.append_times_ms),
-            struct.pack(f"<{count}Q", *block.log_times_ms),
+            struct.pack(f"<{count}q", *block.log_times_ms),
             bytes(map(len, block.ids)),
             *block.ids,
         )
@@ -241,7 +265,7 @@ def _decode(name: bytes, data: bytes) -> _Block:
     reader, block = SegmentReader(name, data), _Block()
     (count,) = reader.numbers(_COUNT)
     for column in (block.offsets, block.append_times_ms, block.log_times_ms):
-        column.extend(reader.numbers(struct.Struct(f"<{count}Q")))
+        column.extend(reader.numbers(struct.Struct(f"<{count}{column.typecode}")))
     lengths = reader.take(count)
     ids = reader.take(sum(lengths))
     if not reader.is_at_end:

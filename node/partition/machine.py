@@ -186,6 +186,11 @@ class PartitionMachine(Partition):
     def _note_for_mirrors(self, command: c.Command) -> c.Noted:
         table = self.mirror
         match command:
+            case c.RememberIds():
+                self.dedup.remember(
+                    command, self.settings, c.Stamp(self.log_time_ms, self.wall_time_ms)
+                )
+                return c.Noted()
             case c.AwaitPlaces():
                 return c.Noted()
             case c.NoteDecision():

@@ -215,6 +215,56 @@ async def test_a_full_queue_drops_and_reorders_nothing(old, new, name, limit):
     await new.client.mirrors.delete_mirror(name)
 
 
+@pytest.mark.parametrize(
+    "scope", ["queue", pytest.param("messageGroup", marks=pytest.mark.exhaustive)]
+)
+async def test_sqs_messages_keep_their_deduplication_and_dead_letter_source(old, new, name, scope):
+    source, target = SqsCalls(old.node.sqs_url), SqsCalls(new.node.sqs_url)
+    queue, dead = f"{name}.fifo", f"{name}-dead.fifo"
+    fifo = {"FifoQueue": "true", "DeduplicationScope": scope}
+    await source.call("CreateQueue", QueueName=dead, Attributes=fifo)
+    described = await source.on_queue(dead, "GetQueueAttributes", AttributeNames=["QueueArn"])
+    arn = described["Attributes"]["QueueArn"]
+    policy = f'{{"deadLetterTargetArn":"{arn}","maxReceiveCount":1}}'
+    await source.call("CreateQueue", QueueName=queue, Attributes=fifo | {"RedrivePolicy": policy})
+
+    async def send(sqs, body):
+        ids = {"MessageGroupId": "g", "MessageDeduplicationId": body}
+        await sqs.on_queue(queue, "SendMessage", MessageBody=body, **ids)
+
+    await send(source, "failed")
+    await source.on_queue(queue, "ReceiveMessage", VisibilityTimeout=1, WaitTimeSeconds=5)
+    await drains.reaches(old.client, dead, 1)
+    await send(source, "repeated")
+    await create(new, old, "sqs", name)
+    await drains.promote(new.client, name)
+    for body in "repeated", "new":
+        await send(target, body)
+    listed = await quorumq(new, "dlq", "list", dead)
+    assert "given up before the move" in listed.out, listed
+    await target.call("StartMessageMoveTask", SourceArn=arn)
+    await drains.reaches(new.client, queue, 3)
+    page = await target.on_queue(queue, "ReceiveMessage", MaxNumberOfMessages=10)
+    assert [one["Body"] for one in page["Messages"]] == ["repeated", "new", "failed"]
+
+
+async def test_a_single_active_consumer_that_times_out_causes_no_duplicate(old, new, name):
+    fill(old, name, numbered(6), **{"x-single-active-consumer": True})
+    await old.client.policies.set_policy(name, name, ack_timeout_ms=1_000)
+    await new.client.policies.set_policy(name, name, is_operator=True, length_max=2)
+    await create(new, old, "amqp", name)
+    await drains.reaches(new.client, name, 2)
+
+    async def has_timed_out():
+        return (await old.client.routing.get_queue(name)).ready_messages == 4
+
+    await drains.eventually(has_timed_out)
+    await new.client.policies.delete_policy(name, is_operator=True)
+    await drains.reaches(new.client, name, 6)
+    await drains.promote(new.client, name)
+    assert bodies(new, name) == numbered(6)
+
+
 async def test_the_command_asks_before_a_ttl_or_an_expiry_gets_the_only_copy(old, new, name):
     fill(old, name, numbered(5), **{"x-expires": 600_000, "x-message-ttl": 600_000})
     await new.client.policies.set_policy(name, name, message_ttl_ms=300_000)

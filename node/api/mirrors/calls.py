@@ -8,6 +8,7 @@ from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.rules import ADMIN_CLUSTER, EXPORT_ALL, EXPORT_CATALOG, IMPORT_ALL, AccessRule
 from node.api.auth.permissions import Action
 from node.api.context import RequestContext
+from node.api.mirrors.queue_leader import DrainedQueueLeader
 from node.api.mirrors.stream_leader import StreamCopyLeader
 from node.base.rpc.call import Send
 from node.messaging.mirrors.service import MirrorService
@@ -35,6 +36,7 @@ class MirrorApi:
         self.describe_forks = query(
             "DescribeForks", lambda *call: service.extents.describe_forks(*call), ADMIN_CLUSTER
         )
+        self.drained_queues = DrainedQueueLeader(service.tools.context)
         self.copy_stream = StreamCopyLeader(service.tools.context).copy
 
     async def follow(

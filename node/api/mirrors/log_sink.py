@@ -169,7 +169,8 @@ def _with_growths(row: Topic, copy: Topic) -> Topic:
     keeps no order across it, so its boundaries hold no reader back."""
     if row.partitions > copy.partitions:
         if len(copy.growths) >= GROWTHS_MAX:
-            return row  # A longer history could not be restored, so a new one begins.
+            # A longer history could not be restored, so one growth replaces it. The epoch goes on.
+            copy = replace(copy, partitions=copy.initial_partitions, slot_map=b"", growths=())
         boundaries = (0,) * copy.partitions
         growth = TopicGrowth(
             partitions=row.partitions, boundary_offsets=boundaries, next_subscription=0

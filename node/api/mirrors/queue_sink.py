@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import secrets
+from collections import defaultdict
 from collections.abc import Sequence
-from itertools import count
+from itertools import count, groupby
+from typing import NamedTuple
 
+from cluster import features
 from cluster.controller.model import number_of
 from node.api.auth.permissions import Principal
 from node.api.broker import BrokerApi
@@ -19,9 +22,11 @@ from node.messaging.mirrors.run import MirrorRun, SourceError
 from node.messaging.policies.arrivals import Backlog
 from node.store.metadata.catalog_access import shown
 from node.store.metadata.policies.queues import settings_with_policies
+from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.subscription_settings import QueueRules
 from node.store.metadata.topics.topic_settings import settings_of
 from node.v1 import wire_pb2 as wire
+from node.v1.command_pb2 import RememberIds
 from quorumq.v1.admin_pb2 import DescribeSubscriptionRequest
 from quorumq.v1.queues_pb2 import QUEUE_OVERFLOW_REJECT_PUBLISH, GetQueueRequest
 from quorumq.v1.records_pb2 import Record
@@ -33,6 +38,17 @@ _FULL = "the queue here is full, so the rest waits at the source until consumers
 
 class UnstorableMessage(Exception):
     """No retry can move the next message of a queue."""
+
+
+class SourceHistory(NamedTuple):
+    """Holds what the source knows about a message, apart from its record.
+
+    The producer's `dedup_id` cannot be that of the record: it may recur after the source's window,
+    which a backlog passes here in less time.
+    """
+
+    dedup_id: str = ""
+    dead_letter_source: str = ""  # the queue that gave it up
 
 
 def own_context(run: MirrorRun) -> RequestContext:
@@ -57,12 +73,14 @@ class QueueSink:
 
     def __init__(self, api: BrokerApi, run: MirrorRun, name: str) -> None:
         self._api = api
+        self._leader = api.mirrors.drained_queues
         self._run = run
         self._name = name
         self._session, self._numbers = secrets.token_hex(8), count()
         # No leader reports the bytes of a backlog. This bounds them while nobody else has appended.
         self._backlog_bytes: int | None = None
         self._next_offset = 0
+        self._has_letters = False  # The leader checks no length limit for those.
         self._kept_id = ""  # the subscription that cannot expire
 
     async def has_limit(self) -> bool:
@@ -107,7 +125,7 @@ class QueueSink:
             raise RequestRefused("QUOTA", _FULL)
         return fitting
 
-    async def store(self, records: Sequence[Record]) -> int:
+    async def store(self, records: Sequence[Record], histories: Sequence[SourceHistory]) -> int:
         """Returns how many of the first records are committed. Raises UnstorableMessage.
 
         A record without a dedup id gets one, so that a repeated call stores nothing twice.
@@ -122,8 +140,7 @@ class QueueSink:
                 record.dedup_id = f"{self._session}-{next(self._numbers)}"
         while True:
             try:
-                await self._append(queue, records)
-                return len(records)
+                return await self._append(queue, records, histories)
             except RequestRefused as refused:
                 overflow = overflow_of(refused.error)
                 if overflow and not overflow.fitting:
@@ -134,7 +151,47 @@ class QueueSink:
                     raise UnstorableMessage(refused.error.message) from None
                 records = records[: overflow.fitting if overflow else len(records) // 2]
 
-    async def _append(self, queue: Queue, records: Sequence[Record]) -> None:
+    async def _append(
+        self, queue: Queue, records: Sequence[Record], histories: Sequence[SourceHistory]
+    ) -> int:
+        """Stores the first run of dead letters or of other records, and returns its length."""
+        catalog = self._run.context.catalog
+        topic = catalog.topic_by_id(queue.topic_id)
+        if topic is None or catalog.counters.machine_version < features.DRAINED_HISTORY:
+            await self._publish(queue, records)
+        elif histories[0].dead_letter_source:
+            records = records[: _run_length(histories)]
+            self._has_letters = True
+            for record, history in zip(records, histories, strict=False):
+                await self._leader.store_letter(topic, record, history.dead_letter_source)
+        else:
+            records = records[: _run_length(histories)]
+            response = await self._publish(queue, records)
+            await self._remember(topic, records, histories, response)
+        if self._backlog_bytes is not None:
+            self._backlog_bytes += sum(len(record.value) for record in records)
+            self._next_offset += len(records)
+        return len(records)
+
+    async def _remember(
+        self,
+        topic: Topic,
+        records: Sequence[Record],
+        histories: Sequence[SourceHistory],
+        response: wire.ProduceResponse,
+    ) -> None:
+        """Lets the queue recognize a send that a producer repeats after it has moved here."""
+        by_partition = defaultdict[int, RememberIds](RememberIds)
+        for record, history, result in zip(records, histories, response.results, strict=False):
+            if history.dedup_id:
+                ids = by_partition[result.partition]
+                ids.ids.append(history.dedup_id.encode())
+                ids.offsets.append(result.offset)
+                ids.sent_at_ms.append(record.timestamp_ms)
+        for partition, ids in by_partition.items():
+            await self._leader.remember(topic, partition, ids)
+
+    async def _publish(self, queue: Queue, records: Sequence[Record]) -> wire.ProduceResponse:
         request = wire.ProduceRequest(topic=queue.topic, topic_id=queue.topic_id)
         batch = batch_of([record.SerializeToString() for record in records])
         response = await self._api.publish(ReceivedProduce(request, batch), own_context(self._run))
@@ -143,9 +200,7 @@ class QueueSink:
         for result in response.results:
             if result.HasField("error"):
                 raise RequestRefused.from_error(result.error)
-        if self._backlog_bytes is not None:
-            self._backlog_bytes += sum(len(record.value) for record in records)
-            self._next_offset += len(records)
+        return response
 
     async def _queue(self) -> Queue:
         if (queue := await self._api.queues.find(self._name, own_context(self._run))) is None:
@@ -174,7 +229,8 @@ class QueueSink:
         backlog = await self._backlog(queue)
         room = None if rules.length_max is None else rules.length_max - backlog
         body_room = unlimited
-        if rules.length_bytes_max is not None and rules.overflow != QUEUE_OVERFLOW_REJECT_PUBLISH:
+        is_checked = rules.overflow == QUEUE_OVERFLOW_REJECT_PUBLISH and not self._has_letters
+        if rules.length_bytes_max is not None and not is_checked:
             used = unlimited if self._backlog_bytes is None else self._backlog_bytes
             body_room = rules.length_bytes_max - used
         if (room is not None and room <= 0) or body_room < 0:
@@ -195,3 +251,8 @@ class QueueSink:
         if not backlog or next_offset != self._next_offset:
             self._backlog_bytes, self._next_offset = None if backlog else 0, next_offset
         return backlog
+
+
+def _run_length(histories: Sequence[SourceHistory]) -> int:
+    _, first_run = next(groupby(histories, lambda one: bool(one.dead_letter_source)))
+    return len(list(first_run))

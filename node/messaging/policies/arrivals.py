@@ -37,7 +37,7 @@ _TTL = "message_ttl_ms"
 
 
 class Backlog(NamedTuple):
-    """Describes a queue of another broker. `config` has its TTL and dead-letter target there."""
+    """Describes a queue of another broker. `config` has the settings that are known."""
 
     name: str
     messages: int

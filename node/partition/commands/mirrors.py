@@ -108,3 +108,14 @@ class Promote(Command):
 def is_mirrors_own(command: Command) -> bool:
     """Returns whether a mirror has made the command, instead of reading it in its source's log."""
     return type(command.stamp) is MirroredStamp and not command.stamp.source_index
+
+
+@dataclass(slots=True)
+class RememberIds(Command):
+    """Gives stored records the dedup ids that their producers used at another broker. The window of
+    each has begun at its wall time in `sent_at_ms`. An id that is known or has no room is skipped.
+    """
+
+    ids: tuple[bytes, ...]
+    offsets: tuple[int, ...]
+    sent_at_ms: tuple[int, ...]

@@ -100,7 +100,7 @@ class MessageSender:
             delay_s = queue.delay_s
             if not message.deduplication_id:
                 message.deduplication_id = hashlib.sha256(message.body).hexdigest()
-            dedup_id = _dedup_id(message, queue)
+            dedup_id = fifo_dedup_id(message, queue)
             message.message_id = _fifo_message_id(
                 queue, message.group_id.encode(), dedup_id, now_ms
             )
@@ -191,7 +191,7 @@ def _too_long(queue: SqsQueue) -> str:
     return f"Reason: Message must be shorter than {queue.message_bytes_max} bytes."
 
 
-def _dedup_id(message: SqsMessage, queue: SqsQueue) -> str:
+def fifo_dedup_id(message: SqsMessage, queue: SqsQueue) -> str:
     if not queue.deduplicates_per_group:
         return message.deduplication_id
     # Together the two ids can exceed the broker's limit. No id of a sender contains a space.

@@ -59,6 +59,7 @@ from node.partition.commands import (
     Promote,
     PurgeQueue,
     Redrive,
+    RememberIds,
     RemoteBlock,
     RemoteSegment,
     RequireCatalog,
@@ -659,3 +660,4 @@ _register(FinishCopy, "finish_copy", features.MIRRORS)
 _register(Promote, "promote", features.MIRRORS)
 _register(ChangeGroupRows, "change_group_rows", features.GROUP_COORDINATORS)
 _register(ChangeMqttSession, "change_mqtt_session", features.MQTT)
+_register(RememberIds, "remember_ids", features.DRAINED_HISTORY)

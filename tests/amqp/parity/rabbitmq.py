@@ -47,6 +47,8 @@ async def rabbitmq(folder: Path, ports: Sequence[int] = ()) -> AsyncIterator[str
         "RABBITMQ_LOG_BASE": str(folder),
         "RABBITMQ_LOGS": "-",
     }
+    if management:  # RabbitMQ otherwise checks the timeouts of consumers once a minute.
+        environment["RABBITMQ_SERVER_START_ARGS"] = "-rabbit channel_tick_interval 500"
     with (
         spawned(["epmd"], folder / "epmd.log", environment),
         spawned(["rabbitmq-server"], folder / "rabbitmq.log", environment) as server,

@@ -99,3 +99,52 @@ async def test_every_message_arrives_in_order_despite_kills(cluster, client, tmp
     assert (
         await client.routing.publish("orders", b"", routing_key="plain.quorum")
     ).queue_count == 1
+
+
+QUORUM, TIMED = {"x-queue-type": "quorum"}, {"x-consumer-timeout": 2_000}
+KINDS = {
+    "single": {"x-single-active-consumer": True},
+    "single.quorum": QUORUM | {"x-single-active-consumer": True},
+    "transient": {},
+    "priority": {"x-max-priority": 5},
+    "lazy": {"x-queue-mode": "lazy", "x-queue-version": 2},
+    "bounded": {"x-max-length": 12, "x-overflow": "reject-publish"},
+    "brief": {"x-message-ttl": 600_000},
+    "unlimited.quorum": QUORUM | {"x-delivery-limit": -1, "x-quorum-initial-group-size": 1},
+    "full": TIMED,
+    "full.quorum": QUORUM | TIMED | {"x-delivery-limit": 1},
+    "full.expiring": TIMED | {"x-expires": 15_000},
+    "full.expiring.quorum": QUORUM | TIMED | {"x-expires": 15_000},
+}
+
+
+async def test_every_kind_of_queue_is_drained_once_although_consumers_time_out(
+    cluster, client, tmp_path
+) -> None:
+    ports, sent = free_ports(4), [b"%d" % number for number in range(12)]
+    url, limit = f"amqp://127.0.0.1:{ports[0]}", {"namespace": "kinds", "is_operator": True}
+    await client.policies.set_policy("limit", "^full", length_max=2, **limit)
+    async with rabbitmq(tmp_path, ports):
+        with drains.amqp_channel(url) as channel:
+            for queue, arguments in KINDS.items():
+                channel.queue_declare(queue, durable=queue != "transient", arguments=arguments)
+                for body in sent:
+                    channel.basic_publish("", queue, body)
+        login = {"user": "guest", "password": "guest"}
+        options = {"management": f"http://127.0.0.1:{ports[3]}"}
+        await client.mirrors.create_mirror(
+            "kinds", url, drain=True, target_namespace="kinds", options=options, **login
+        )
+
+        async def has_outlasted_the_expiry():
+            return (tmp_path / "rabbitmq.log").read_text().count("has timed out waiting") >= 14
+
+        await drains.eventually(has_outlasted_the_expiry)
+        await client.policies.delete_policy("limit", **limit)
+        for queue in KINDS:
+            await drains.reaches(client, queue, len(sent), "kinds")
+        await client.mirrors.promote_mirror("kinds", allow_data_loss=True)
+        await drains.promote(client, "kinds")
+    here = f"amqp://{cluster.nodes[1].amqp_endpoint}/kinds"
+    found = {queue: [one[3] for one in drains.amqp_messages(here, queue)] for queue in KINDS}
+    assert found == dict.fromkeys(KINDS, sent)

@@ -5,6 +5,7 @@ tests/kafka/parity/test_mirror.py does so with a real Kafka.
 
 import asyncio
 
+from node.api.mirrors import log_sink
 from tests.simulation.kafka import records
 from tests.simulation.kafka.harness import KafkaCluster
 from tests.simulation.mirrors.harness import two_sites
@@ -24,9 +25,18 @@ def test_a_reader_of_a_copy_follows_added_partitions(monkeypatch):
             await source.client.admin.alter_topic(records.TOPIC, partitions=2)
             await records.produce(producer, records.batch_of(b"new"), partition=1)
             assert (await anext(reader)).value == b"new"
+            monkeypatch.setattr(log_sink, "GROWTHS_MAX", 1)
+            await source.client.admin.alter_topic(records.TOPIC, partitions=3)
+            await records.produce(producer, records.batch_of(b"last"), partition=2)
+            assert (await anext(reader)).value == b"last"
         await standby.promote()  # The driver starts again, and repeats the topic's row.
-        assert await standby.read(records.TOPIC) == [(0, 0, b"old"), (1, 0, b"new")]
-        assert standby.catalog.topic_by_name(f"default/{records.TOPIC}").partition_epoch == 2
+        assert await standby.read(records.TOPIC) == [
+            (0, 0, b"old"),
+            (1, 0, b"new"),
+            (2, 0, b"last"),
+        ]
+        copy = standby.catalog.topic_by_name(f"default/{records.TOPIC}")
+        assert (copy.partition_epoch, len(copy.growths)) == (3, 1)
 
     two_sites(scenario, nodes=(1, 1), cluster=KafkaCluster)
 

@@ -9,6 +9,7 @@ from node.partition.commands import (
     Configure,
     DedupOverflow,
     Reason,
+    RememberIds,
     Reply,
     Settings,
     Stamp,
@@ -144,3 +145,15 @@ def test_the_span_really_covered_is_known() -> None:
     assert partition.machine.dedup.oldest_log_time_ms == 1_000
     partition.produce("c")
     assert partition.machine.dedup.oldest_log_time_ms == 1_010
+
+
+def test_the_window_of_a_drained_id_ends_when_it_would_have_at_the_source() -> None:
+    partition = Partition(Settings(version=1, dedup_window_ms=300_000))
+    partition.produce("message id")
+    machine, now = partition.machine, Stamp(1_000, 1_000_000)
+    machine.apply(machine.applied_index + 1, 1, RememberIds(now, (b"own",), (0,), (800_000,)))
+    partition.machine = machine.restored(machine.applied_index, machine.whole_state())
+    partition.now_ms += 99_999
+    assert partition.offset("own") == 0
+    partition.now_ms += 1
+    assert partition.offset("own") == 1

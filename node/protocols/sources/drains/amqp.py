@@ -100,7 +100,10 @@ class _Rabbitmq(SourceBroker):
         return name
 
     @asynccontextmanager
-    async def reader(self, name: str, window: int) -> AsyncIterator[QueueReader]:
+    async def reader(self, queue: SourceQueue, window: int) -> AsyncIterator[QueueReader]:
+        name = queue.name
+        # Such a queue refuses an exclusive consumer, and lets later consumers wait anyway.
+        is_single = queue.config is not None and queue.config.single_active_consumer
         async with AmqpConnection.opened(self) as connection:
             state = await connection.call(
                 m.QueueDeclare(queue=name, passive=True), m.QueueDeclareOk
@@ -108,7 +111,7 @@ class _Rabbitmq(SourceBroker):
             if state.consumer_count:  # A quorum queue ignores the flag `exclusive`.
                 raise SourceError("the queue has other consumers at the source; move them first")
             await connection.call(m.BasicQos(prefetch_count=window), m.BasicQosOk)
-            connection.tell(m.BasicConsume(queue=name, exclusive=True))
+            connection.tell(m.BasicConsume(queue=name, exclusive=not is_single))
             yield _AmqpReader(connection, name, state.message_count, self._has_unique_ids)
 
 
@@ -134,7 +137,7 @@ class _AmqpReader(QueueReader):
         return _taken(self._early.popleft(), self._has_unique_ids)
 
     async def keep(self, _messages: Sequence[TakenMessage]) -> None:
-        self._connection.check_open()
+        await self._connection.read_ahead()
 
     async def acknowledge(self, messages: Sequence[TakenMessage]) -> None:
         tag = cast("int", messages[-1].receipt)

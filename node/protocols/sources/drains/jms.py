@@ -57,7 +57,7 @@ class JmsConnection(Protocol):
 
     def acknowledge(self, messages: Sequence[TakenMessage]) -> None: ...
 
-    def check_open(self) -> None: ...
+    async def read_ahead(self) -> None: ...
 
 
 class Activemq(SourceBroker):
@@ -100,10 +100,10 @@ class Activemq(SourceBroker):
         return copy.queue
 
     @asynccontextmanager
-    async def reader(self, name: str, window: int) -> AsyncIterator[QueueReader]:
+    async def reader(self, queue: SourceQueue, window: int) -> AsyncIterator[QueueReader]:
         async with self.connected() as connection:
-            await connection.consume(name, window)
-            yield _JmsReader(self, connection, name)
+            await connection.consume(queue.name, window)
+            yield _JmsReader(self, connection, queue.name)
 
     async def _announced(self, kind: str) -> list[str]:
         async with self.connected() as connection:
@@ -136,7 +136,7 @@ class _JmsReader(QueueReader):
         return await self._connection.take(wait_s)
 
     async def keep(self, _messages: Sequence[TakenMessage]) -> None:
-        self._connection.check_open()
+        await self._connection.read_ahead()
 
     async def acknowledge(self, messages: Sequence[TakenMessage]) -> None:
         self._connection.acknowledge(messages)

@@ -10,6 +10,7 @@ from typing import ClassVar, NamedTuple
 from urllib.parse import unquote, urlsplit
 
 from node.api.broker import BrokerApi
+from node.api.mirrors.queue_sink import SourceHistory
 from node.api.mirrors.sources import Backlog, MirrorRun, SourceError
 from node.api.mirrors.tls import ssl_context
 from node.base.rpc.errors import RequestRefused, bad_request
@@ -40,6 +41,7 @@ class TakenMessage:
     record: Record = field(default_factory=Record)
     sent_at_ms: int = 0
     obstacle: str = ""
+    history: SourceHistory = field(default_factory=SourceHistory)
 
 
 class QueueReader(ABC):
@@ -130,7 +132,7 @@ class SourceBroker(ABC):
         """Creates a queue here unless it exists, and returns the name that it has here."""
 
     @abstractmethod
-    def reader(self, name: str, window: int) -> AbstractAsyncContextManager[QueueReader]:
+    def reader(self, queue: SourceQueue, window: int) -> AbstractAsyncContextManager[QueueReader]:
         """The reader holds at most `window` messages, which return to the source at its exit."""
 
 

@@ -88,18 +88,32 @@ class QueueDrain:
             async with self._opening:
                 name_here = await broker.create(name)
                 self._sink = sink = self._sink or QueueSink(broker.api, self._run, name_here)
-                if self._was_refused:
-                    await sink.require_room()
-                is_limited = await sink.has_limit() or self._run.config.bytes_per_s
-                await sink.require_no_loss(await broker.backlog(self._queue))
-                window = LIMITED_WINDOW if is_limited else WINDOW
-                reader = await stack.enter_async_context(broker.reader(name, window))
+                window = await self._window(sink)
+                reader = await stack.enter_async_context(broker.reader(self._queue, window))
             self._is_reading, self._part.problem = True, ""
             try:
                 while True:
                     await self._move_batch(reader, sink)
             finally:
                 self._is_reading = self._is_empty = False
+
+    async def _window(self, sink: QueueSink) -> int:
+        """Returns how many messages to hold. Raises RequestRefused if none should be taken yet."""
+        backlog = await self._broker.backlog(self._queue)
+        source, is_limited = backlog.config, await sink.has_limit()
+        try:
+            await sink.require_no_loss(backlog)
+            if self._was_refused or backlog.messages:
+                await sink.require_room()
+        except RequestRefused:
+            if not source.HasField("idle_expiry_ms"):
+                raise
+            is_limited = True  # Without a consumer, the source would delete the whole queue.
+        if not (is_limited or self._run.config.bytes_per_s):
+            return WINDOW
+        if source.HasField("delivery_limit"):  # The last of n messages may return n times.
+            return max(1, min(LIMITED_WINDOW, source.delivery_limit))
+        return LIMITED_WINDOW
 
     async def _move_batch(self, reader: QueueReader, sink: QueueSink) -> None:
         part = self._part
@@ -125,6 +139,8 @@ class QueueDrain:
         self._failures = 0
         # Waiting afterwards keeps the messages from being held meanwhile.
         await self._run.spend(sum(one.record.ByteSize() for one in batch))
+        if self._run.config.bytes_per_s:
+            await reader.keep(())
 
     async def _note_idle(self, reader: QueueReader) -> None:
         self._failures, self._part.lag_records = 0, reader.waiting
@@ -169,7 +185,9 @@ async def _take_batch(reader: QueueReader, wait_s: float) -> list[TakenMessage]:
 
 async def _commit(reader: QueueReader, sink: QueueSink, messages: Sequence[TakenMessage]) -> int:
     async def attempt() -> int:
-        stored = await sink.store([one.record for one in messages])
+        stored = await sink.store(
+            [one.record for one in messages], [one.history for one in messages]
+        )
         await reader.acknowledge(messages[:stored])
         return stored
 

@@ -84,10 +84,15 @@ class RabbitmqManagement:
 
 def _queue(item: dict[str, Any]) -> SourceQueue:
     messages, obstacle = int(item.get("messages") or 0), ""
+    config, kind = _config(item), item.get("type") or "classic"
     if item.get("exclusive"):
         obstacle = "it is exclusive to one connection"
-    elif item.get("type") == "stream":
+    elif kind == "stream":
         obstacle = "it is a stream, from which consumers remove nothing"
+    elif kind not in ("classic", "quorum"):
+        obstacle = f"its type {kind} does not exist here"
+    elif 0 in _given(item, "max-length", int):
+        obstacle = "its length limit is 0, so it has no backlog and could take none here"
     elif item.get("auto_delete"):
         obstacle = (
             "it is auto-delete, and would vanish with its messages if the mirror disconnected"
@@ -97,16 +102,24 @@ def _queue(item: dict[str, Any]) -> SourceQueue:
     detail = f"{messages:,} messages"
     if consumers := item.get("consumers"):
         detail += f"; it is drained when its {consumers} consumers have left"
+    if config.HasField("idle_expiry_ms"):
+        detail += "; it can expire at the source while the mirror is paused or has stopped"
+    if config.HasField("delivery_limit"):
+        detail += f"; each interruption counts toward its delivery limit of {config.delivery_limit}"
     size = int(item.get("message_bytes") or 0)
     if size > max(1, messages) * MESSAGE_BYTES_MAX:
         detail += f"; it will stop at a message of more than {MESSAGE_BYTES_MAX} bytes"
-    return SourceQueue(item["name"], messages, detail, obstacle, size, _config(item))
+    return SourceQueue(item["name"], messages, detail, obstacle, size, config)
 
 
 def _config(item: dict[str, Any]) -> QueueConfig:
-    """Returns what happens to the old messages of a queue at the source."""
+    """Returns the settings of a queue at the source that a drain must allow for."""
     exchanges = _given(item, "dead-letter-exchange", str)
+    limits = [one for one in _given(item, "delivery-limit", int) if 0 <= one < 1 << 31]
     return QueueConfig(
+        single_active_consumer=any(_given(item, "single-active-consumer", bool)),
+        delivery_limit=min(limits, default=None),
+        idle_expiry_ms=min(_given(item, "expires", int), default=None),
         shows_delivery_count=item.get("type") == "quorum",
         message_ttl_ms=min(_given(item, "message-ttl", int), default=None),
         dead_letter_exchange=exchanges[0] if exchanges else None,

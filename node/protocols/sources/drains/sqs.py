@@ -23,7 +23,7 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
 from node.api.broker import BrokerApi
-from node.api.mirrors.queue_sink import own_context, refuse_own_cluster
+from node.api.mirrors.queue_sink import SourceHistory, own_context, refuse_own_cluster
 from node.api.mirrors.sources import Backlog, MirrorRun, SourceError
 from node.base.background.timing import wait_at_most
 from node.base.rpc.errors import RequestRefused, bad_request
@@ -37,6 +37,7 @@ from node.protocols.sources.drains.model import (
     plan_item,
 )
 from node.protocols.sources.drains.transport import http_request, http_session
+from node.protocols.sqs.broker_settings import DEDUPLICATION_WINDOW_MS
 from node.protocols.sqs.call import SqsCall
 from node.protocols.sqs.errors import SqsError
 from node.protocols.sqs.exchange import SqsRequest
@@ -52,8 +53,8 @@ from node.protocols.sqs.queue_attributes import (
     redrive_policy,
 )
 from node.protocols.sqs.resolver import QueueResolver
-from node.protocols.sqs.sending import parse_message
-from node.protocols.sqs.sqs_queue import FIFO_SUFFIX
+from node.protocols.sqs.sending import fifo_dedup_id, parse_message
+from node.protocols.sqs.sqs_queue import FIFO_SUFFIX, SqsQueue
 from quorumq.channel import CLUSTER_ID_HEADER
 from quorumq.v1.mirrors_pb2 import MirrorPlanItem
 from quorumq.v1.queues_pb2 import QueueConfig
@@ -153,6 +154,9 @@ class _Sqs(SourceBroker):
             async with http_session(self.tls) as session:
                 attributes = {**DEFAULTS, **await self.attributes(session, queue.name)}
             config = QueueConfig(message_ttl_ms=1000 * int(attributes["MessageRetentionPeriod"]))
+            if text := attributes.get("RedrivePolicy"):
+                with suppress(SqsError):  # The creation of the queue reports it.
+                    config.delivery_limit = redrive_policy(text).receives_max - 1
             self._backlogs[queue.name] = Backlog(queue.name, _count(attributes), 0, config)
         return self._backlogs[queue.name]
 
@@ -182,10 +186,15 @@ class _Sqs(SourceBroker):
         return name
 
     @asynccontextmanager
-    async def reader(self, name: str, window: int) -> AsyncIterator[QueueReader]:
+    async def reader(self, queue: SourceQueue, window: int) -> AsyncIterator[QueueReader]:
+        name = queue.name
+        if (here := await self.api.queues.find(name, own_context(self.run))) is None:
+            raise SourceError("the queue was deleted here")
         async with http_session(self.tls) as session:
             waiting = _count(await self.attributes(session, name))
-            reader = _SqsReader(self, session, name, self._urls[name], min(window, _MESSAGES_MAX))
+            reader = _SqsReader(
+                self, session, SqsQueue(here), self._urls[name], min(window, _MESSAGES_MAX)
+            )
             reader.waiting = waiting
             try:
                 yield reader
@@ -199,9 +208,12 @@ class _SqsReader(QueueReader):
 
     batch_bytes_max = 2 * _MESSAGES_MAX * MESSAGE_BYTES_MAX
 
-    def __init__(self, sqs: _Sqs, session: ClientSession, name: str, url: str, window: int) -> None:
+    def __init__(
+        self, sqs: _Sqs, session: ClientSession, here: SqsQueue, url: str, window: int
+    ) -> None:
         self._sqs, self._session = sqs, session
-        self._name, self._url = name, url
+        self._here = here
+        self._name, self._url = here.queue.name, url
         self._window = window
         self._received: deque[dict[str, Any]] = deque()
         self._held: list[str] = []  # receipt handles
@@ -214,7 +226,7 @@ class _SqsReader(QueueReader):
         if not self._received:
             return None
         self.waiting = max(0, self.waiting - 1)
-        return _taken(self._received.popleft(), self._name.endswith(FIFO_SUFFIX))
+        return _taken(self._received.popleft(), self._here, self._sqs.run.context.now_ms())
 
     async def keep(self, _messages: Sequence[TakenMessage]) -> None:
         if self._now() - self._hidden_at > VISIBILITY_S / 3:
@@ -270,7 +282,8 @@ def _count(attributes: dict[str, str]) -> int:
     return sum(int(attributes.get(name, 0)) for name in _COUNTS)
 
 
-def _taken(received: dict[str, Any], is_fifo: bool) -> TakenMessage:
+def _taken(received: dict[str, Any], here: SqsQueue, now_ms: int) -> TakenMessage:
+    is_fifo = here.queue.name.endswith(FIFO_SUFFIX)
     receipt, message_id = received["ReceiptHandle"], received["MessageId"]
     system, attributes = received.get("Attributes", {}), received.get("MessageAttributes", {})
     if ENCODING_ATTRIBUTE in attributes:
@@ -290,9 +303,13 @@ def _taken(received: dict[str, Any], is_fifo: bool) -> TakenMessage:
     message.sender, message.trace_header = system.get("SenderId", ""), system.get(TRACE_HEADER, "")
     sent_at_ms = int(system.get("SentTimestamp", 0))
     record = to_record(message, sent_at_ms=sent_at_ms, is_fifo=is_fifo)
-    # A MessageDeduplicationId may recur after five minutes, which a backlog passes in less time.
     record.dedup_id = digest.hexdigest()
-    return TakenMessage(receipt, record, sent_at_ms)
+    may_be_repeated = is_fifo and now_ms - sent_at_ms < DEDUPLICATION_WINDOW_MS
+    history = SourceHistory(
+        dedup_id=fifo_dedup_id(message, here) if may_be_repeated else "",
+        dead_letter_source=system.get("DeadLetterQueueSourceArn", "").rpartition(":")[2],
+    )
+    return TakenMessage(receipt, record, sent_at_ms, history=history)
 
 
 class SqsSource(DrainDriver):

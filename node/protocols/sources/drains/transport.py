@@ -6,6 +6,7 @@ import asyncio
 import json
 import ssl
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from typing import Any, ClassVar, Generic, NamedTuple, Self, TypeVar
@@ -22,6 +23,7 @@ ANSWER_S = 30.0
 _CONNECT_S, _GOODBYE_S = 10.0, 2.0
 _SILENCE_S_MAX = 45.0
 _READ_BYTES = 256 << 10
+_AHEAD_BYTES_MAX = 16 << 20
 _RESPONSE_BYTES_MAX = 256 << 20
 _QUICK_JSON_BYTES = 256 << 10
 
@@ -31,7 +33,7 @@ F = TypeVar("F")
 class SourceConnection(ABC, Generic[F]):
     """Speaks a protocol whose frames have the type F. Its methods raise SourceError.
 
-    It reads only when it is asked for a frame, so that large messages wait at the source.
+    It reads only when it is asked to, so that large messages wait at the source.
     """
 
     HEARTBEAT: ClassVar[bytes]
@@ -44,6 +46,8 @@ class SourceConnection(ABC, Generic[F]):
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._silent_s = 0.0
+        self._ahead: deque[F | UnstorableMessage] = deque()
+        self._ahead_bytes = 0  # read since that was last empty
 
     @classmethod
     @asynccontextmanager
@@ -85,7 +89,31 @@ class SourceConnection(ABC, Generic[F]):
         if self._writer.is_closing():
             raise SourceError("the connection to the source was lost")
 
+    async def read_ahead(self) -> None:
+        """Raises SourceError if the source has ended the consumer, as it does when acknowledgements
+        take too long. That notice follows the messages that have not been taken yet."""
+        self.check_open()
+        if not self._ahead:
+            self._ahead_bytes = 0
+        while self._ahead_bytes < _AHEAD_BYTES_MAX:
+            try:
+                frame = await self._read_frame(0)
+            except UnstorableMessage as error:  # The messages before it are still moved.
+                self._ahead.append(error)
+                self._ahead_bytes = _AHEAD_BYTES_MAX
+                return
+            if frame is None:
+                return
+            self._ahead.append(frame)
+
     async def receive(self, wait_s: float) -> F | None:
+        if not self._ahead:
+            return await self._read_frame(wait_s)
+        if isinstance(frame := self._ahead.popleft(), UnstorableMessage):
+            raise frame
+        return frame
+
+    async def _read_frame(self, wait_s: float) -> F | None:
         until = self._loop.time() + wait_s
         while (frame := self._parse()) is None:
             began = self._loop.time()
@@ -103,6 +131,7 @@ class SourceConnection(ABC, Generic[F]):
             if not data:
                 raise SourceError("the source has closed the connection")
             self._silent_s = 0.0
+            self._ahead_bytes += len(data)
             self._feed(data)
         return frame
 
