@@ -106,6 +106,9 @@ APPEND_TIMESTAMPS: Final = 21  # A topic can give its records their append time 
 
 MQTT: Final = 22  # The sessions, subscriptions, wills and mappings of MQTT.
 
+MQTT_HUBS: Final = 23  # A session can have megabytes of filters, and read many retained names.
+SPARE_PACKET_IDS: Final = 23  # A session's record gets another packet id if its own is in use.
+MAPPING_HASHES: Final = 23  # An MQTT mapping can choose partitions as Kafka does.
 EVENT_LOG: Final = 23  # The catalog records what removed data or changed its limits.
 ACCOUNTS: Final = 23  # Subscriptions count what becomes of their records.
 DRAINED_HISTORY: Final = 23  # A drained message keeps its dedup id and its dead-letter source.

@@ -78,9 +78,10 @@ def encode_connect(
     will: Packet | None = None,
     user: str | None = None,
     password: str | None = None,
+    is_bridge: bool = False,
     **properties: Any,
 ) -> bytes:
-    """`version` is 4 for MQTT 3.1.1, which has no properties."""
+    """`version` is 3 for MQTT 3.1 and 4 for 3.1.1, which have no properties."""
     flags, payload = clean_start << 1, _binary(client_id)
     if will is not None:
         flags |= 4 | will.qos << 3 | will.retain << 5
@@ -89,8 +90,16 @@ def encode_connect(
     for flag, text in (0x80, user), (0x40, password):
         if text is not None:
             flags, payload = flags | flag, payload + _binary(text)
-    head = _binary("MQTT") + bytes([version, flags]) + keep_alive_s.to_bytes(2)
+    name = _binary("MQIsdp" if version == 3 else "MQTT")
+    head = name + bytes([version | is_bridge << 7, flags]) + keep_alive_s.to_bytes(2)
     return _frame(CONNECT << 4, head + _properties(properties, version) + payload)
+
+
+def encode_filters(kind: int, packet_id: int, filters: list[str], version: int) -> bytes:
+    """Returns a SUBSCRIBE at QoS 1, or an UNSUBSCRIBE."""
+    options = b"\x01" if kind == SUBSCRIBE else b""
+    entries = b"".join(_binary(one) + options for one in filters)
+    return _frame(kind << 4 | 2, packet_id.to_bytes(2) + _properties({}, version) + entries)
 
 
 def encode(packet: Packet, version: int) -> bytes:

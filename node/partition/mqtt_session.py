@@ -22,7 +22,7 @@ from node.partition.state import VERSION_BYTE, FrozenSegment, UnknownFormat, che
 from node.v1 import mqtt_sessions_pb2 as pb
 
 NEVER_EXPIRES = 0xFFFF_FFFF
-PACKET_IDS = 32_767  # The higher ones are left for messages that are not in the queue.
+PACKET_IDS = 32_767  # The higher ones are spare, or for messages that are not in the queue.
 ROOT_OWNER = "$root"  # No user has this name.
 UNUSED = pb.MQTT_SESSION_PHASE_UNSPECIFIED
 CONNECTED = pb.MQTT_SESSION_PHASE_CONNECTED
@@ -38,6 +38,10 @@ _NO_STATE = pb.MqttSessionState()  # All other partitions share it, so it is nev
 
 def packet_id_of(offset: int) -> int:
     return offset % PACKET_IDS + 1
+
+
+def held_packet_id(state: pb.MqttSessionState, offset: int) -> int:
+    return state.spare_ids.get(offset) or packet_id_of(offset)
 
 
 def may_take(taker: str, owner: str) -> bool:
@@ -159,6 +163,9 @@ class MqttSessionTable:
         state.sequence = progress.sequence
         if progress.held or progress.settled or progress.expired:
             _advance(state, queue, progress, end, now.wall_time_ms)
+        if progress.spare_ids or state.spare_ids:
+            state.spare_ids.update(progress.spare_ids)
+            _free_spare_ids(state)
         if progress.released or progress.completed:
             state.released[:] = _without((*state.released, *progress.released), progress.completed)
         if progress.received:
@@ -249,7 +256,14 @@ def _release_withdrawn(state: pb.MqttSessionState, queue: Queue) -> None:
     is_moved, state.seeks = queue.seeks != state.seeks, queue.seeks
     if gone := [one for one in state.held if is_moved or queue.settled.holds_all(one, 1)]:
         state.held[:] = _without(state.held, gone)
-        state.released[:] = dict.fromkeys((*state.released, *map(packet_id_of, gone)))
+        packet_ids = [held_packet_id(state, offset) for offset in gone]
+        state.released[:] = dict.fromkeys((*state.released, *packet_ids))
+        _free_spare_ids(state)
+
+
+def _free_spare_ids(state: pb.MqttSessionState) -> None:
+    for offset in _without(state.spare_ids, state.held):
+        del state.spare_ids[offset]
 
 
 def _advance(

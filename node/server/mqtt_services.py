@@ -10,8 +10,10 @@ from functools import partial
 
 from cluster.api import Cluster
 from cluster.tasks import TaskGroup
-from node.api.mqtt.parts import MqttParts
+from node.api.mqtt.parts import MqttParts, SubscriptionLimits
+from node.api.mqtt.system_topics import SystemTopics
 from node.base.counters import NodeCounters
+from node.base.shares import UserShares
 from node.delivery.subscriptions.service import AdminSubscriptions
 from node.log.events.service import EventLog
 from node.log.partition_growth.order import GrowthOrder
@@ -47,6 +49,7 @@ def build_mqtt(
     live: LiveFanOut,
     plan_topic: TopicPlanner,
     events: EventLog,
+    limits: SubscriptionLimits,
     admit_will: AdmitWill,
     counters: NodeCounters,
     tasks: TaskGroup,
@@ -80,10 +83,14 @@ def build_mqtt(
         owners=owners,
         sessions=sessions,
         router=mqtt_router,
-        subscriptions=SessionSubscriptions(queues.declarations, routing.barrier),
+        subscriptions=SessionSubscriptions(
+            queues.declarations, routing.barrier, router.catalog, limits.count_max
+        ),
         shares=SharedSubscriptions(queues),
         retained=retained,
         live=live,
+        system=SystemTopics(cluster, router.catalog, retained, tasks),
+        filter_memory=UserShares(limits.user_bytes_max),
         counters=counters,
         tasks=tasks,
     )

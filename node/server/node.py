@@ -47,6 +47,7 @@ from cluster.peer_server import PeerServer
 from cluster.tasks import TaskGroup
 from cluster.transport import TcpTransport
 from node.api.auth.options import SecurityOptions
+from node.api.mqtt.parts import SubscriptionLimits
 from node.base import startup
 from node.base.config import NodeConfig
 from node.base.counters import NodeCounters, watch_loop
@@ -621,6 +622,7 @@ def _service_options(config: NodeConfig, connections_max: int) -> ServiceOptions
         limits={name: getattr(config, name) for name in _SHOWN_LIMITS}
         | {"connections_max": connections_max},
         security=SecurityOptions.of(config),
+        mqtt=SubscriptionLimits(config.mqtt_subscriptions_max, config.mqtt_subscription_bytes_max),
         protocol_endpoints=config.protocol_endpoints,
     )
 

@@ -50,6 +50,7 @@ from node.api.exchanges.calls import RoutingApi
 from node.api.mirrors.calls import MirrorApi
 from node.api.mqtt.access import admit_will
 from node.api.mqtt.calls import MqttApi
+from node.api.mqtt.parts import SubscriptionLimits
 from node.api.policies import PolicyApi
 from node.api.queues.ack_timeouts import AckTimeouts
 from node.api.queues.calls import QueueApi
@@ -150,6 +151,7 @@ class ServiceOptions:
     limits: Mapping[str, int] = field(default_factory=dict)  # this node's own, by name
     security: SecurityOptions = field(default_factory=SecurityOptions)
     protocol_endpoints: Mapping[str, str] = field(default_factory=dict)  # `host:port` by protocol
+    mqtt: SubscriptionLimits = field(default_factory=SubscriptionLimits)
     records_history: bool = True
     mirror_secrets_dir: Path | None = None
     connect_source: Connect = connect_grpc  # of a mirror of another quorumq cluster
@@ -385,6 +387,7 @@ class Services:
             live=self._live,
             plan_topic=self._admin.topics.create_command,
             events=self._events,
+            limits=self._options.mqtt,
             admit_will=partial(admit_will, self._admission, self._usage),
             counters=self._counters,
             tasks=self._tasks,
@@ -552,6 +555,7 @@ class Services:
             router,
             self.connections,
             Holdings(router, consumers.views, consumers.groups),
+            quotas=self._admission.quotas,
             queue_name=QueueDirectory(router.catalog).name_of,
             started_at_ms=cluster.platform.clock.wall_ms(),
             tasks=self._tasks,

@@ -19,6 +19,7 @@ from node.api.access.ticket import Ticket
 from node.api.auth.options import AuthMode
 from node.api.context import RequestContext
 from node.api.mqtt.model import ConnectRequest, Delivery, Receiver, SubscribeRequest
+from node.api.mqtt.system_topics import MqttCounts
 from node.base.config import NodeConfig
 from node.base.counters import NodeCounters
 from node.messaging.mqtt.message import MqttMessage, is_topic_name, message_of, record_of
@@ -73,6 +74,7 @@ class _Echo:
 
     def __init__(self) -> None:
         self.open_sessions = 0
+        self.counts = MqttCounts()
         self.changed_messages = list[MqttMessage]()
         self._waiting: deque[MqttMessage] = deque()
 

@@ -73,6 +73,7 @@ class Mqtt(ServiceCalls):
         direction: MqttDirection = "both",
         swap_dots: bool = False,
         qos: int = 1,
+        kafka_key_hash: bool = False,
     ) -> pb.MqttMapping:
         """Connects the MQTT topics that the filter matches to a topic or an exchange."""
         if direction not in MQTT_DIRECTIONS:
@@ -80,6 +81,7 @@ class Mqtt(ServiceCalls):
         mapping = _mapping(topic_filter, topic, exchange, namespace)
         mapping.direction = MQTT_DIRECTIONS[direction]
         mapping.swap_dots, mapping.qos = swap_dots, qos
+        mapping.kafka_key_hash = kafka_key_hash
         request = pb.SetMqttMappingRequest(mapping=mapping)
         return (await self._call(methods.SET_MQTT_MAPPING, request)).mapping
 

@@ -97,6 +97,11 @@ class PrincipalQuotas:
         bucket = self._bucket(principal, traffic)
         return 0.0 if bucket is None else bucket.wait_s()
 
+    def is_delaying(self, user: str, traffic: Traffic) -> bool:
+        bucket = self._buckets.get((user, traffic))
+        is_limited = self._catalog.principal_limit(user, traffic) > 0
+        return is_limited and bucket is not None and bucket.wait_s() > 0
+
     def limits(self, principal: Principal, traffic: Traffic) -> bool:
         return self._limit(principal, traffic) > 0
 

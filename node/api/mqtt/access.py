@@ -15,6 +15,7 @@ from node.api.auth.namespace_usage import NamespaceUsage
 from node.api.auth.permissions import Action, AuthMethod
 from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
+from node.api.mqtt import system_topics
 from node.api.mqtt.model import ConnectRequest, MqttMessage
 from node.base.rpc.errors import RequestRefused
 from node.messaging.mqtt.message import common_record
@@ -36,6 +37,7 @@ class MqttAccess:
         "_usage",
         "client_id",
         "context",
+        "is_denying",
         "namespace",
     )
 
@@ -50,6 +52,7 @@ class MqttAccess:
         self.context = context
         self.namespace = context.namespace
         self.client_id = client_id
+        self.is_denying = False  # The latest message for the client has lacked its right.
         self._rights = ChannelRights(admission, context, MQTT_PREFIX, self.namespace, client_id)
         self._quotas = admission.quotas
         self._admission = admission
@@ -59,8 +62,9 @@ class MqttAccess:
     def renew(self, context: RequestContext) -> None:
         self.context = self._rights.context = context
 
-    async def check_connect(self, request: ConnectRequest) -> None:
-        """The will is checked here so that the client learns of a denial, and again when due."""
+    async def check_connect(self, request: ConnectRequest) -> ConnectRequest:
+        """Returns the request to carry out. The will is checked here so that the client learns of a
+        denial, and again when due."""
         certificate = self.context.origin().certificate if self._admission.is_enabled else None
         if certificate and certificate.mqtt_client_id not in ("", self.client_id):
             refused = denied(f"the certificate is for the client id {certificate.mqtt_client_id!r}")
@@ -68,7 +72,16 @@ class MqttAccess:
             raise refused
         await self._rights.require_connect("MqttConnect")
         if request.will is not None:
+            if self._is_discarded(request.will.message):
+                return request._replace(will=None)
             await self.require_publishing(request.will.message, "MqttConnect")
+        return request
+
+    def _is_discarded(self, message: MqttMessage) -> bool:
+        """A Mosquitto bridge reports its state unasked, and could never connect if the lack of that
+        right were an error."""
+        is_state = message.topic == f"{system_topics.PREFIX}connection/{self.client_id}/state"
+        return is_state and not self._rights.may_publish(message.topic)
 
     def may_subscribe(self, topic_filter: str) -> bool:
         return self._rights.may_subscribe(topic_filter)
@@ -81,14 +94,15 @@ class MqttAccess:
         self._admission.watchers.pop(changed, None)
 
     def may_receive(self, topic: str) -> bool:
-        return self._rights.may_receive(topic)
+        self.is_denying = not self._rights.may_receive(topic)
+        return not self.is_denying
 
     async def check_subscribe(self, topic_filter: str) -> None:
         await self._rights.require(Action.CONSUME, topic_filter, "MqttSubscribe")
 
     def admit_quickly(self, message: MqttMessage) -> bool:
         """Charges a published message. Returns False if only `admit` can decide on it."""
-        if self._storage_refusal(message) is not None:
+        if message.topic in system_topics.TOPICS or self._storage_refusal(message) is not None:
             return False
         if self.context.authorizer is None:
             return True
@@ -99,13 +113,17 @@ class MqttAccess:
         self._quotas.charge(principal, Traffic.PRODUCE, _size(message))
         return True
 
-    async def admit(self, message: MqttMessage) -> None:
+    async def admit(self, message: MqttMessage) -> bool:
+        """Returns False for a message that is to be acknowledged without being published."""
+        if self._is_discarded(message):
+            return False
         await self.require_publishing(message, "MqttPublish")
         if (refused := self._storage_refusal(message)) is not None:
             raise refused
         for pause_s in self._quotas.pauses(self.context.principal, Traffic.PRODUCE, _size(message)):
             await asyncio.sleep(pause_s)
             await self.require_publishing(message, "MqttPublish")
+        return True
 
     def charge_copies(self, message: MqttMessage, copies: int) -> None:
         """Charges the stored copies beyond the first, which admission has covered."""
@@ -114,6 +132,8 @@ class MqttAccess:
             self._quotas.charge(self.context.principal, Traffic.PRODUCE, size)
 
     async def require_publishing(self, message: MqttMessage, operation: str) -> None:
+        if message.topic in system_topics.TOPICS:
+            raise denied(f"only the broker publishes at {message.topic}")
         await self._rights.require(Action.PRODUCE, message.topic, operation)
         if self.context.authorizer is not None and self._directs_reply(message):
             address = MqttMessage(message.topic, response_topic=message.response_topic)

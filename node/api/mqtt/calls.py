@@ -13,6 +13,7 @@ from node.api.mqtt.parts import MqttParts
 
 class MqttApi:
     def __init__(self, parts: MqttParts, admission: Admission, usage: NamespaceUsage) -> None:
+        self.counts = parts.system.counts
         self._parts = parts
         self._admission = admission
         self._usage = usage
@@ -25,7 +26,7 @@ class MqttApi:
             access = MqttAccess(
                 self._admission, self._usage, self._parts.router, context, request.client_id
             )
-            await access.check_connect(request)
+            request = await access.check_connect(request)
             client = MqttClient(self._parts, access, request, receiver)
             await client.open(request)
             return client

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
+from itertools import islice
 from typing import Any
 
 from cluster.tasks import TaskGroupClosing
@@ -30,6 +31,8 @@ from node.messaging.mqtt.sessions.session import PersistentSession
 from node.messaging.mqtt.wills import stored_will
 from quorumq.v1.connections_pb2 import CONSUMER_KIND_PUSH
 
+LISTED_SUBSCRIPTIONS_MAX = 1_000
+
 
 def _refusal(loss: Loss) -> RequestRefused:
     if loss is Loss.TAKEN_OVER:
@@ -52,6 +55,7 @@ class _SessionOutput:
 
     def __init__(self, outbox: Outbox, access: MqttAccess, receiver: Receiver) -> None:
         self.room, self.pubrel, self.lost = outbox.room, outbox.add_release, receiver.lose
+        self.release_live = outbox.release_live
         self._outbox = outbox
         self._access = access
 
@@ -83,6 +87,8 @@ class MqttClient:
         self._will_delay_s = request.will.delay_s if request.will else 0
         self._outbox = Outbox(receiver, access, request.receive_max, parts)
         self._session: PersistentSession | None = None
+        self._counts = parts.system.counts
+        self._is_counted = False
 
     async def open(self, request: ConnectRequest) -> None:
         parts, access, will, lose = self._parts, self._access, request.will, self._receiver.lose
@@ -108,6 +114,15 @@ class MqttClient:
                 parts.tasks.start(self.close(), name="mqtt refused")
             raise
         self._outbox.on_room = self._on_room
+        self._counts.connects += 1
+        self._count(is_connected=True)
+
+    def _count(self, *, is_connected: bool) -> None:
+        step = is_connected - self._is_counted
+        self._is_counted = is_connected
+        self._counts.clients += step
+        if self._session is not None:
+            self._counts.persistent_clients += step
 
     async def _open_session(self, clean_start: bool) -> None:
         parts, access, outbox = self._parts, self._access, self._outbox
@@ -123,6 +138,7 @@ class MqttClient:
         )
         if session is not None:
             self.is_present = session.is_present
+            outbox.defer_live = session.defer_live
             self._subscriptions = self._new_subscriptions()
             await self._subscriptions.resume()
             session.start()
@@ -146,7 +162,9 @@ class MqttClient:
     def _inbox(self) -> Inbox:
         parts, access = self._parts, self._access
         user = access.context.principal.restricted_name
-        copies = parts.router.publisher(access.namespace, user=user)
+        copies = parts.router.publisher(
+            access.namespace, user=user, author=_owner(access.context.principal)
+        )
         on_stored = access.charge_copies if user else None
         return Inbox(MqttPublisher(copies, parts.live, access.namespace, on_stored), self._session)
 
@@ -159,9 +177,11 @@ class MqttClient:
         """Checks the right, the quota and the memory. After False, the caller awaits `admit`."""
         return self._inbox.publisher.has_room(message.qos) and self._access.admit_quickly(message)
 
-    async def admit(self, message: MqttMessage) -> None:
-        await self._access.admit(message)
+    async def admit(self, message: MqttMessage) -> bool:
+        """Returns False for a message that is to be acknowledged without being published."""
+        is_wanted = await self._access.admit(message)
         await self._inbox.publisher.room(message.qos)
+        return is_wanted
 
     def publish(
         self, message: MqttMessage, packet_id: int, is_duplicate: bool
@@ -169,6 +189,7 @@ class MqttClient:
         """Returns what the acknowledgement has to wait for, if anything."""
         self.check_held()
         self._access.context.client.published += 1
+        self._counts.received_messages += 1
         return self._inbox.publish(message, packet_id, is_duplicate)
 
     def storing(self, packet_id: int) -> asyncio.Future[Any] | None:
@@ -207,6 +228,7 @@ class MqttClient:
         delivery = self._outbox.take(now_ms) if self._claim.is_held else None
         if delivery is not None and delivery.message is not None:
             self._access.context.client.delivered += 1
+            self._counts.sent_messages += 1
             self._access.charge_delivery(delivery.message)
         return delivery
 
@@ -248,10 +270,20 @@ class MqttClient:
     def held_messages(self) -> int:
         return len(self._outbox.in_flight)
 
+    def wait_reason(self) -> str:
+        """Returns why messages do not reach the client, or an empty string."""
+        if self._outbox.is_window_full:
+            return f"its window of {self.held_messages} unacknowledged messages is full"
+        if self._outbox.awaits_retained:
+            return "the retained messages of a new subscription are being read"
+        if self._access.is_denying or self._subscriptions.has_withheld_share:
+            return "its user lacks the right to messages that it has subscribed to"
+        return "" if self._session is None else self._session.wait_reason()
+
     def consumers(self) -> Iterator[ConsumerState]:
         """Yields one for each subscription, named after its filter."""
         own = "" if self._session is None else self._session.queue.name
-        for one in self._subscriptions.by_filter:
+        for one in islice(self._subscriptions.by_filter, LISTED_SUBSCRIPTIONS_MAX):
             queue = share_name(one) if one.startswith(SHARE_PREFIX) else own
             yield ConsumerState(CONSUMER_KIND_PUSH, one, self._access.namespace, queue)
 
@@ -262,6 +294,7 @@ class MqttClient:
         self._claim.has_will = False
 
     def _stop(self) -> None:
+        self._count(is_connected=False)
         if "_inbox" in self.__dict__:
             self._inbox.publisher.withdraw()
         self._subscriptions.stop()

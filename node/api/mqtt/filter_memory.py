@@ -6,7 +6,6 @@ from node.base.filters.topic_filters import has_wildcards
 from node.base.rpc.errors import RequestRefused
 from node.base.shares import UserShares
 
-USER_BYTES_MAX = 128 << 20
 # So much of each connection is not counted, so that a few greedy ones cannot lock out a fleet.
 FREE_BYTES = 16 << 10
 _SUBSCRIPTION_BYTES, _LEVEL_BYTES = 1_000, 600  # A filter with wildcards is in two tries.
@@ -34,7 +33,7 @@ class FilterMemory:
     def take(self, size: int) -> None:
         """Raises RequestRefused unless it fits."""
         if not self.fits(size):
-            text = "subscriptions take too much of this node's memory"
+            text = "subscriptions take more of this node's memory than mqtt_subscription_bytes_max"
             limit = "mqtt_subscription_bytes", self._shares.user_max
             raise RequestRefused("QUOTA", text, retriable=False, limit=limit)
         self._add(size)

@@ -12,6 +12,7 @@ from node.api.mqtt.model import Delivery, MqttMessage, Receiver
 from node.api.mqtt.parts import MqttParts
 from node.base.rpc.errors import RequestRefused
 from node.messaging.mqtt.routing.shares import ShareMember
+from node.messaging.mqtt.sessions.outbox import SPARE_IDS
 
 IN_FLIGHT_MAX = 1_024  # A client that allows more unacknowledged deliveries still gets so many.
 # These bound the live messages that wait for one connection, and for all those of a node. Retained
@@ -20,7 +21,7 @@ WAITING_BYTES_MAX, NODE_WAITING_BYTES_MAX = 32 << 20, 128 << 20
 # Below this, a connection is not affected by the node's bound, and is offered stored messages.
 _SMALL_BYTES = 64 << 10
 _MESSAGE_OVERHEAD_BYTES, _PROPERTY_OVERHEAD_BYTES = 300, 150
-OWN_IDS = range(32_768, 65_536)  # A persistent session has the lower ones.
+OWN_IDS = range(32_768, SPARE_IDS.start)  # A persistent session has the others.
 
 
 class Lease(NamedTuple):
@@ -45,7 +46,8 @@ class Outbox:
 
     Queues deliver only while there is `room`. Live messages cannot wait anywhere else, so they
     wait here, within a bound. The retained messages of a new subscription overtake both, so that a
-    later value is never followed by an earlier one.
+    later value is never followed by an earlier one. For the same reason, a persistent session can
+    defer live messages until its backlog has reached their place.
     """
 
     def __init__(
@@ -58,6 +60,10 @@ class Outbox:
         self.awaits_retained = False
         self.has_asked = False  # The client would have taken a retained message.
         self.on_room: Callable[[], None] | None = None
+        self.defer_live: Callable[[int], bool] | None = None
+        # Of the live messages, the first may be due before any further stored one. The last are
+        # deferred, and behind them are those that the session has not been asked about.
+        self._due = self._deferred = self._unplaced = 0
         self._receiver = receiver
         self._access = access
         self._parts = parts
@@ -76,7 +82,11 @@ class Outbox:
     def room(self) -> int:
         """Returns how many messages a queue may add now."""
         self._owes_room = True
-        return 0 if self.awaits_retained else self.spare_room
+        return 0 if self.awaits_retained or self._due else self.spare_room
+
+    @property
+    def is_window_full(self) -> bool:
+        return len(self.in_flight) >= self._window
 
     @property
     def spare_room(self) -> int:
@@ -110,14 +120,31 @@ class Outbox:
         parts, held = self._parts, self._live_bytes
         if self._is_too_much(held) or held >= WAITING_BYTES_MAX:
             parts.counters.live_dropped_messages += 1
+            parts.system.counts.dropped_messages += 1
             if message.qos:
                 text = "the client is too slow for a session that ends with its connection"
                 self._receiver.lose(RequestRefused("QUOTA", text))
             return False
         self._live.append((message, size := size_of(message)))
         self._hold_live(size)
+        if self.defer_live is not None:
+            self._unplaced += 1
+            self._place_live()
         self._receiver.wake()
         return True
+
+    def _place_live(self) -> None:
+        """Retained messages come first, and may yet be added to the backlog."""
+        if self._unplaced and self.defer_live is not None and not self.awaits_retained:
+            if self.defer_live(self._unplaced):
+                self._deferred += self._unplaced
+            self._unplaced = 0
+
+    def release_live(self, count: int) -> None:
+        if count and not self._is_closed:
+            self._deferred -= count
+            self._due = len(self._live) - self._deferred - self._unplaced
+            self._receiver.wake()
 
     def add_retained(self, message: MqttMessage) -> None:
         if not self._is_closed:
@@ -184,7 +211,7 @@ class Outbox:
         return None
 
     def _take_unstored(self, now_ms: int) -> MqttMessage | None:
-        has_window = len(self.in_flight) < self._window
+        has_window = not self.is_window_full
         while self.retained:
             if self.retained[0].qos and not has_window:
                 return None
@@ -194,11 +221,14 @@ class Outbox:
             if not message.has_expired(now_ms):
                 return message
         self.has_asked |= has_window
-        while self._live and not self.awaits_retained:
+        self._place_live()
+        while len(self._live) > self._deferred and not self.awaits_retained:
             if self._live[0][0].qos and not has_window:
                 return None
             message, size = self._live.popleft()
             self._hold_live(-size)
+            if self._due:
+                self._due -= 1
             if not message.has_expired(now_ms):
                 return message
         return None
@@ -217,6 +247,7 @@ class Outbox:
     def close(self) -> None:
         """Drops what is waiting, and returns the messages of shares to the other members."""
         self._is_closed, self.on_room = True, None
+        self.defer_live = None
         if self._pause is not None:
             self._pause.cancel()
         receipts: dict[ShareMember, list[Any]] = {}

@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from cluster.tasks import TaskGroup
-from node.api.mqtt.filter_memory import USER_BYTES_MAX
+from node.api.mqtt.system_topics import SystemTopics
+from node.base.config import default_of
 from node.base.counters import NodeCounters
 from node.base.shares import UserShares
 from node.messaging.live.service import LiveFanOut
@@ -15,6 +16,12 @@ from node.messaging.mqtt.routing.publishing import MqttRouter
 from node.messaging.mqtt.routing.shares import SharedSubscriptions
 from node.messaging.mqtt.routing.subscriptions import SessionSubscriptions
 from node.messaging.mqtt.sessions.service import PersistentSessions
+
+
+@dataclass(frozen=True, slots=True)
+class SubscriptionLimits:
+    count_max: int = default_of("mqtt_subscriptions_max")  # of one session
+    user_bytes_max: int = default_of("mqtt_subscription_bytes_max")
 
 
 @dataclass(slots=True)
@@ -33,7 +40,8 @@ class MqttParts:
     shares: SharedSubscriptions
     retained: RetainedMessages
     live: LiveFanOut
+    system: SystemTopics
     counters: NodeCounters
     tasks: TaskGroup
     waiting: WaitingBytes = field(default_factory=WaitingBytes)
-    filter_memory: UserShares = field(default_factory=lambda: UserShares(USER_BYTES_MAX))
+    filter_memory: UserShares

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import islice, takewhile
 
 from node.api.mqtt.access import MqttAccess
 from node.api.mqtt.model import MqttMessage
 from node.api.mqtt.outbox import Outbox
 from node.api.mqtt.parts import MqttParts
 from node.base.background.timing import backoff_s
+from node.base.filters.topic_filters import has_wildcards
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.messaging.mqtt.retained.service import PAGE_S
@@ -23,8 +25,21 @@ _PORTION_US = 4_000
 _CORRECTIONS_MAX = 3  # A topic that changes this often is soon corrected by its next message.
 
 
+class _Selection:
+    """Holds the subscriptions that are read together: one, or many without wildcards."""
+
+    def __init__(self, subscriptions: list[MqttSubscription]) -> None:
+        self.by_filter = {one.filter: one for one in subscriptions}
+        self.filter = subscriptions[0].filter if len(subscriptions) == 1 else ""
+        self.names = [] if self.filter else sorted(self.by_filter)
+
+    def subscription_of(self, message: MqttMessage) -> MqttSubscription:
+        return self.by_filter[self.filter or message.topic]
+
+
 class RetainedFeed:
-    """A persistent session stores those above QoS 0, so that they are sent again if necessary."""
+    """A persistent session stores those above QoS 0, so that they are sent again if necessary.
+    With a backlog it stores all, because they would otherwise overtake older values."""
 
     def __init__(
         self,
@@ -63,19 +78,31 @@ class RetainedFeed:
     async def _run(self) -> None:
         try:
             while self._wanted:
-                await self._send(wanted := next(iter(self._wanted.values())))
-                if self._wanted.get(wanted.filter) is wanted:
-                    self.remove(wanted.filter)
+                await self._send(wanted := self._next_selection())
+                for one in filter(self._is_wanted, wanted.by_filter.values()):
+                    self.remove(one.filter)
         except Exception as failure:
             self._lose(refused_of(failure))
         finally:
             self._task, self._outbox.awaits_retained = None, False
             self._outbox.wake()
 
-    async def _send(self, wanted: MqttSubscription) -> None:
-        read = partial(self._parts.retained.matching, self._access.namespace, wanted.filter)
+    def _next_selection(self) -> _Selection:
+        first = islice(self._wanted.values(), self._parts.retained.names_max)
+        exact = list(takewhile(lambda one: not has_wildcards(one.filter), first))
+        return _Selection(exact or [next(iter(self._wanted.values()))])
+
+    def _is_wanted(self, subscription: MqttSubscription) -> bool:
+        return self._wanted.get(subscription.filter) is subscription
+
+    async def _send(self, wanted: _Selection) -> None:
+        read = partial(
+            self._parts.retained.matching, self._access.namespace, wanted.filter, names=wanted.names
+        )
         pages, after, stored_until = read(), "", ""
-        while (page := await anext(pages, None)) and self._wanted.get(wanted.filter) is wanted:
+        while page := await anext(pages, None):
+            if not any(map(self._is_wanted, wanted.by_filter.values())):
+                return
             self._outbox.retained_after = after
             await self._offer(page, wanted, stored_until)
             after = page[-1].topic
@@ -84,25 +111,23 @@ class RetainedFeed:
             if not await self._caught_up():
                 pages = read(after=(after := self._outbox.retained_after))
 
-    async def _offer(
-        self, page: list[MqttMessage], wanted: MqttSubscription, stored_until: str
-    ) -> None:
+    async def _offer(self, page: list[MqttMessage], wanted: _Selection, stored_until: str) -> None:
         stored: list[MqttMessage] = []
+        session = self._session
         for message in page:
-            if self._access.may_receive(message.topic):
-                copy = _copy(message, wanted)
-                if not (copy.qos and self._session):
-                    self._outbox.add_retained(copy)
-                elif copy.topic > stored_until:
+            subscription = wanted.subscription_of(message)
+            if self._is_wanted(subscription) and self._access.may_receive(message.topic):
+                copy = _copy(message, subscription)
+                if session and (copy.qos or session.has_backlog) and copy.topic > stored_until:
                     stored.append(copy)
+                elif not (session and copy.qos):
+                    self._outbox.add_retained(copy)
         if stored:
             await self._store(stored, wanted, max(stored_until, stored[0].topic[:-1]))
             self._outbox.awaits_retained = False  # The session's queue now has the order.
         self._outbox.wake()
 
-    async def _store(
-        self, messages: list[MqttMessage], wanted: MqttSubscription, after: str
-    ) -> None:
+    async def _store(self, messages: list[MqttMessage], wanted: _Selection, after: str) -> None:
         """Stores a page that follows a topic. A newer message may have reached the session's queue
         since the page was read, so what has changed is stored again behind it."""
         assert self._session is not None
@@ -111,9 +136,13 @@ class RetainedFeed:
                 await self._session.enqueue(some)
             stored = {one.topic: one for one in messages}
             page = await self._parts.retained.page(
-                self._access.namespace, wanted.filter, Deadline(PAGE_S), after=after
+                self._access.namespace,
+                wanted.filter,
+                Deadline(PAGE_S),
+                after=after,
+                names=wanted.names,
             )
-            current = (_copy(one, wanted) for one in page.messages)
+            current = (_copy(one, wanted.subscription_of(one)) for one in page.messages)
             messages = [one for one in current if stored.get(one.topic, one) != one]
             if not messages:
                 return

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from node.api.access.rules import denied
@@ -13,20 +13,20 @@ from node.api.mqtt.model import MqttMessage, SubscribeRequest
 from node.api.mqtt.outbox import Lease, Outbox
 from node.api.mqtt.parts import MqttParts
 from node.api.mqtt.retained_feed import RetainedFeed
-from node.base.filters.topic_filters import SHARE_PREFIX, has_wildcards
+from node.api.mqtt.system_topics import Figures, matches_figures
+from node.base.filters.topic_filters import SHARE_PREFIX, has_wildcards, matches_topic
 from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import WorkPace
 from node.messaging.live.model import LiveMessage, LiveSubscription
 from node.messaging.mqtt.publisher import live_message, live_space
 from node.messaging.mqtt.routing.shares import SHARE_QOS_MAX, ShareMember
 from node.messaging.mqtt.routing.subscriptions import (
-    SUBSCRIPTIONS_MAX,
     ChangeFence,
     MqttSubscription,
 )
 from node.messaging.mqtt.sessions.session import PersistentSession
 
-FILTER_LEVELS_MAX = 10_000  # in all filters of a connection, as each takes memory in a trie
+_ADMISSION_US = 30
 _LEVEL_US = 5
 _EARLY_LEVELS_MAX = 100
 
@@ -78,7 +78,8 @@ class Subscriptions:
         self.by_filter: dict[str, MqttSubscription] = {}
         self._parts = parts
         self._session = session
-        self._levels = 0
+        self._of_figures: dict[str, MqttSubscription] = {}  # by filter
+        self._figures: Figures = {}  # as the client knows them
         self._is_stopped = False
         self._memory = FilterMemory(parts.filter_memory, access.context.principal.name)
         self._live: dict[tuple[int, str], LiveSubscription] = {}  # by lowest QoS and filter
@@ -116,7 +117,7 @@ class Subscriptions:
         """Affects only subscriptions that need no write, and that `add` is going to accept."""
         levels = sum(_levels(one.filter) for one in requests)
         count = len(self.by_filter) + len(requests)
-        fits = count <= SUBSCRIPTIONS_MAX and self._levels + levels <= FILTER_LEVELS_MAX
+        fits = count <= self._parts.subscriptions.count_max
         fits = fits and self._memory.fits(sum(memory_of(one.filter) for one in requests))
         for one in requests if fits and levels <= _EARLY_LEVELS_MAX and not self._session else ():
             if not _is_shared(one) and self.access.may_subscribe(one.filter):
@@ -147,6 +148,7 @@ class Subscriptions:
                 await self._leave(one.filter)
         self._memory.give(sum(memory_of(one) for one in admitted if one not in self.by_filter))
         await self._parts.live.announced()
+        await self._send_figures([one for one in unread if one.filter in self._of_figures])
         if unread:
             self._feed = self._feed or RetainedFeed(
                 self._parts, self.access, self.outbox, self._session, self.lose
@@ -161,13 +163,15 @@ class Subscriptions:
         taken memory."""
         admitted: list[str] = []
         refusals: list[RequestRefused | None] = []
-        filters, levels = set(self.by_filter), self._levels
+        added: set[str] = set()
+        pace = WorkPace()
         for one in wanted:
-            added = 0 if one.filter in filters else _levels(one.filter)
+            await pace.spend(_ADMISSION_US)
+            is_new = one.filter not in self.by_filter and one.filter not in added
             try:
                 await self.access.check_subscribe(one.filter)
-                if added:
-                    _check_limits(len(filters) + 1, levels + added)
+                if is_new:
+                    self._check_count(len(self.by_filter) + len(added) + 1)
                     self._memory.take(memory_of(one.filter))
                     admitted.append(one.filter)
                 if _is_shared(one):
@@ -178,9 +182,36 @@ class Subscriptions:
                 refusals.append(refused)
             else:
                 refusals.append(None)
-                filters.add(one.filter)
-                levels += added
+                if is_new:
+                    added.add(one.filter)
         return refusals, admitted
+
+    def _check_count(self, count: int) -> None:
+        if count > (most := self._parts.subscriptions.count_max):
+            text = f"a session can have at most {most} subscriptions (mqtt_subscriptions_max)"
+            raise RequestRefused("QUOTA", text, retriable=False)
+
+    async def _send_figures(self, wanted: list[MqttSubscription]) -> None:
+        """New subscriptions get the present figures as retained messages."""
+        if not wanted:
+            return
+        for topic, payload in (await self._parts.system.current()).items():
+            self._send_figure(MqttMessage(topic, payload), wanted, is_retained=True)
+
+    def _on_figures(self, figures: Figures) -> None:
+        for topic, payload in figures.items():
+            if self._figures.get(topic) != payload:
+                message = MqttMessage(topic, payload, retain=True)
+                self._send_figure(message, self._of_figures.values(), is_retained=False)
+
+    def _send_figure(
+        self, message: MqttMessage, among: Iterable[MqttSubscription], *, is_retained: bool
+    ) -> None:
+        wanted = [one for one in among if matches_topic(one.filter, message.topic)]
+        if wanted and self.access.may_receive(message.topic):
+            copy = _copy(message, wanted)
+            if self.outbox.add_live(copy._replace(retain=True) if is_retained else copy):
+                self._figures[message.topic] = message.payload
 
     async def _join(self, options: MqttSubscription) -> None:
         if options.filter not in self._shares:
@@ -191,6 +222,8 @@ class Subscriptions:
             self._shares[options.filter] = share
 
     async def _leave(self, topic_filter: str) -> None:
+        if self._of_figures.pop(topic_filter, None) and not self._of_figures:
+            self._parts.system.unwatch(self._on_figures)
         for qos in (0, 1):
             if (live := self._live.pop((qos, topic_filter), None)) is not None:
                 self._parts.live.unsubscribe(live)
@@ -199,13 +232,16 @@ class Subscriptions:
 
     async def _activate(self, options: MqttSubscription) -> None:
         if options.filter not in self.by_filter:
-            self._levels += _levels(options.filter)
+            self._parts.system.counts.subscriptions += 1
         self.by_filter[options.filter] = options
         if (share := self._shares.get(options.filter)) is not None:
             share.options = options
             share.member.wake()
         if _is_shared(options):
             return
+        if matches_figures(options.filter):
+            self._of_figures[options.filter] = options
+            self._parts.system.watch(self._on_figures)
         self._listen(0, options)
         if self._hears_all:
             self._listen(1, options)
@@ -241,7 +277,7 @@ class Subscriptions:
         for one in filters:
             await pace.spend(_LEVEL_US * _levels(one))
             existed.append(self.by_filter.pop(one, None) is not None)
-            self._levels -= existed[-1] * _levels(one)
+            self._parts.system.counts.subscriptions -= existed[-1]
             self._memory.give(existed[-1] * memory_of(one))
             if self._feed is not None:
                 self._feed.remove(one)
@@ -257,13 +293,20 @@ class Subscriptions:
         copy = _copy(found, wanted)
         return 0 if copy.qos and self._session else self.outbox.add_live(copy)
 
+    @property
+    def has_withheld_share(self) -> bool:
+        return any(one in self.by_filter and one not in self._shares for one in self._withheld)
+
     def members(self) -> Iterator[ShareMember]:
         return (share.member for share in self._shares.values())
 
     def stop(self) -> None:
         """Ends the subscriptions. The caller closes the outbox, and makes the members leave."""
         self._parts.router.routing.work.start(self._unsubscribing())
+        if not self._is_stopped:
+            self._parts.system.counts.subscriptions -= len(self.by_filter)
         self._is_stopped = True
+        self._parts.system.unwatch(self._on_figures)
         self.access.unwatch(self._review_withheld)
         self._memory.clear()
         for member in self.members():
@@ -290,15 +333,6 @@ def _options_of(request: SubscribeRequest) -> MqttSubscription:
     return MqttSubscription(
         request.filter, qos, request.no_local, request.retain_as_published, request.identifier
     )
-
-
-def _check_limits(count: int, levels: int) -> None:
-    if count > SUBSCRIPTIONS_MAX:
-        text = f"a session can have at most {SUBSCRIPTIONS_MAX} subscriptions"
-        raise RequestRefused("QUOTA", text, retriable=False)
-    if levels > FILTER_LEVELS_MAX:
-        text = f"the filters of a session can have at most {FILTER_LEVELS_MAX} levels together"
-        raise RequestRefused("QUOTA", text, retriable=False)
 
 
 def _copy(message: MqttMessage, wanted: Sequence[MqttSubscription]) -> MqttMessage:

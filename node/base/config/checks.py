@@ -20,6 +20,7 @@ from node.base.config.settings import (
     WILDCARD_HOSTS,
     ConfigError,
     Settings,
+    default_of,
     flag_of,
     variable_of,
 )
@@ -118,6 +119,8 @@ def _check_sizes(config: Settings) -> None:
         raise ConfigError(
             "connection_inflight_bytes_max", f"{low} is above inflight_bytes_max, {high}"
         )
+    if config.mqtt_packet_bytes_max > (most := default_of("mqtt_packet_bytes_max")):
+        raise ConfigError("mqtt_packet_bytes_max", f"is above {most}, the limit of a record")
     if config.heartbeat_ticks * 2 > config.election_ticks:
         raise ConfigError(
             "heartbeat_ticks",

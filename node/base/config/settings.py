@@ -319,6 +319,15 @@ class Settings:
         " for none, is told to use this one. 0 means no limit.",
         least=0,
     )
+    mqtt_packet_bytes_max: int = _bytes(
+        16 << 20,
+        "Largest packet from an MQTT client, up to 16 MiB, which is the limit of a record.",
+        least=1_024,
+    )
+    mqtt_subscriptions_max: int = _number(50_000, "Maximum subscriptions of one MQTT session.")
+    mqtt_subscription_bytes_max: int = _bytes(
+        128 << 20, "Memory for the MQTT subscriptions of one user on this node.", least=1
+    )
     mqtt_websocket_listen: str = _listen("Listen address for MQTT over WebSocket.")
     mqtt_websocket_advertise: str = _listed_address("mqtt_websocket", "MQTT's WebSocket")
     mqtt_websocket_connections_max: int = _connections("MQTT WebSocket", _REPLACES_ANONYMOUS)

@@ -62,13 +62,6 @@ def has_wildcards(topic_filter: str) -> bool:
     return "+" in topic_filter or "#" in topic_filter
 
 
-def literal_levels(topic_filter: str) -> list[str]:
-    """Returns the levels before the first wildcard, with which every matching name begins."""
-    levels = topic_filter.split("/")
-    wildcards = (place for place, level in enumerate(levels) if level in ("+", "#"))
-    return levels[: next(wildcards, len(levels))]
-
-
 def matches_topic(topic_filter: str, name: str) -> bool:
     return covers(topic_filter, name)
 

@@ -214,7 +214,7 @@ def _row(info: pb.ConnectionInfo) -> dict[str, Any]:
         "user": info.user,
         "protocol": info.protocol,
         "client": info.client_name or info.client_library,
-        "state": info.state,
+        "state": "waiting" if info.wait_reason and info.state == "running" else info.state,
         "sources": list(map(shown_name, info.sources)),
         "held_messages": info.held_messages,
         "published": _rate(info.rates.published_messages),

@@ -52,6 +52,7 @@ _MAPPING_COLUMNS = (
     ("direction", "direction"),
     ("qos out", "qos"),
     ("swap dots", "swap_dots"),
+    ("kafka hash", "kafka_key_hash"),
 )
 
 _filter_argument = click.argument("topic_filter", metavar="FILTER")
@@ -166,6 +167,9 @@ def delete_retained(topic_filter: str, namespace: str, yes: bool) -> None:
 )
 @click.option(
     "--qos", type=click.IntRange(0, 2), default=1, help="QoS of outgoing messages. Default: 1."
+)
+@click.option(
+    "--kafka-key-hash", is_flag=True, help="Choose partitions as Kafka's Java client does."
 )
 def set_mapping(topic_filter: str, **given: Any) -> None:
     """Connect the MQTT topics that FILTER matches to a topic or an exchange."""

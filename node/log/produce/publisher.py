@@ -127,6 +127,7 @@ class Publisher:
         fan_out: Hashable = None,
         user: str = "",
         submitter: Submitter | None = None,
+        partition: int | None = None,
     ) -> None:
         """Queues serialized records behind those of earlier calls, and passes their outcomes to
         `done` in a later turn of the event loop, by `answer_by` in the loop's time.
@@ -135,14 +136,14 @@ class Publisher:
         must have features.PROTOCOLS. `has_dedup_ids` applies to all records or to none. With
         `waits_for_disk`, DISK_FULL is retried, and the partition has no room meanwhile.
         The copies of a wide `fan_out` wait for the `FanOutWindow`. The records count toward the
-        share of `user`.
+        share of `user`. A `partition` overrides their keys.
         """
         if self._is_stopping or not encoded or (submitter and submitter.is_withdrawn):
             refusals: list[Outcome] = [draining()] * len(encoded)
             asyncio.get_running_loop().call_soon(done, refusals)
             return
-        if topic.partitions == 1:
-            batchers = [self._batcher(topic, 0)] * len(encoded)
+        if topic.partitions == 1 or partition is not None:
+            batchers = [self._batcher(topic, partition or 0)] * len(encoded)
         else:
             batchers = self._batchers_of(topic, list(map(Record.FromString, encoded)))
         publication = Publication(
@@ -161,7 +162,7 @@ class Publisher:
         if user:
             self.shares.add(user, size := _held_bytes(encoded))
             done = partial(self._release, user, size, done)
-        publication.report_to(partial(self._submitted, topic, encoded, answer_by, done))
+        publication.report_to(partial(self._submitted, topic, partition, encoded, answer_by, done))
 
     def withdraw(self, submitter: Submitter) -> None:
         """Treats its unanswered records as if their deadline had passed. Those that have been sent,
@@ -189,6 +190,7 @@ class Publisher:
     def _submitted(
         self,
         topic: Topic,
+        partition: int | None,
         encoded: Sequence[bytes],
         answer_by: float,
         done: Callable[[list[Outcome]], None],
@@ -197,7 +199,7 @@ class Publisher:
         async def reroute() -> None:
             records = list(map(Record.FromString, encoded))
             deadline = Deadline(answer_by - asyncio.get_running_loop().time())
-            done(await self._reroute_stale(topic, records, encoded, outcomes, deadline))
+            done(await self._reroute_stale(topic, records, encoded, outcomes, deadline, partition))
 
         if not self._is_stopping and any(map(_is_stale, outcomes)):
             self._tasks.start(reroute(), name="reroute")
@@ -252,13 +254,18 @@ class Publisher:
         encoded: Sequence[bytes],
         outcomes: list[Outcome],
         deadline: Deadline,
+        partition: int | None = None,
     ) -> list[Outcome]:
         # Partitions were added. The refused records of a key are its last ones, so order is kept.
         while stale := [place for place, outcome in enumerate(outcomes) if _is_stale(outcome)]:
             try:
                 topic = await self._router.next_epoch(topic, deadline)
                 again = await self._publish(
-                    topic, [records[n] for n in stale], [encoded[n] for n in stale], deadline
+                    topic,
+                    [records[n] for n in stale],
+                    [encoded[n] for n in stale],
+                    deadline,
+                    partition,
                 )
             except RequestRefused as refused:
                 again = [refused] * len(stale)
@@ -267,13 +274,21 @@ class Publisher:
         return outcomes
 
     async def _publish(
-        self, topic: Topic, records: Sequence[Record], encoded: Sequence[bytes], deadline: Deadline
+        self,
+        topic: Topic,
+        records: Sequence[Record],
+        encoded: Sequence[bytes],
+        deadline: Deadline,
+        partition: int | None = None,
     ) -> list[Outcome]:
         if self._is_stopping:
             raise draining()
         if not records:
             return []
-        batchers = self._batchers_of(topic, records)
+        if partition is None:
+            batchers = self._batchers_of(topic, records)
+        else:
+            batchers = [self._batcher(topic, partition)] * len(records)
         self._check_room(batchers, encoded)
         publication = Publication(len(records), deadline.at, topic.partition_epoch, self._timeouts)
         for place, (batcher, record, data) in enumerate(

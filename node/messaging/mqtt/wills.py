@@ -32,7 +32,7 @@ async def publish_will(
     message = message_of(record)._replace(expires_at_ms=record.ttl_ms and now_ms() + record.ttl_ms)
     await admit(router, will, message)
     dedup_id = f"will-{will.epoch}-{sha256(will.client_id.encode()).hexdigest()[:32]}"
-    copies = router.publisher(will.namespace)
+    copies = router.publisher(will.namespace, author=will.owner)
     try:
         if will.is_repeat and message.qos != 1:
             await copies.publish(message, dedup_id=dedup_id)

@@ -266,15 +266,25 @@ class CopySender:
                     completion.queue_deleted(place)
                 continue
             completion.sequence.last_topics.append(topic)
-            for has_ids, run in groupby(to_topic, lambda n: messages[n].has_dedup_id):
+            runs = groupby(
+                to_topic, lambda n: (messages[n].has_dedup_id, messages[n].route.partition)
+            )
+            for (has_ids, partition), run in runs:
                 places = list(run)
                 completion.unanswered += 1
-                stored = partial(self._stored, completion, topic, places)
+                done = partial(self._stored, completion, topic, places)
                 records = [
                     delayed[n] if delayed and topic_id in messages[n].route.delayed else encoded[n]
                     for n in places
                 ]
-                submit(topic, records, done=stored, has_dedup_ids=has_ids, fan_out=fan_out)
+                submit(
+                    topic,
+                    records,
+                    done=done,
+                    has_dedup_ids=has_ids,
+                    fan_out=fan_out,
+                    partition=partition,
+                )
 
     async def store(
         self, messages: Sequence[RoutedMessage], deadline: Deadline, transaction: bytes = b""

@@ -73,6 +73,7 @@ class RoutedQueue:
     topic_id: str = ""
     target: TransientTarget | None = None
     is_delayed: bool = False  # Every path to it passes a delayed exchange.
+    partition: int | None = None  # This overrides the key, in a route without other queues.
 
     @property
     def storage_id(self) -> str:
@@ -96,6 +97,7 @@ class Route:
         "is_provisional",
         "is_routed",
         "key",
+        "partition",
         "targets",
         "topic_ids",
     )
@@ -114,6 +116,7 @@ class Route:
         self.exchanges = tuple(exchanges)  # The message passes these.
         self.is_provisional = is_provisional
         self.destinations = destinations
+        self.partition = destinations[0].partition if destinations else None
         self.is_routed = bool(destinations)
         # Queues that share a topic all see the one copy in it.
         self.topic_ids = tuple({one.topic_id: None for one in destinations if one.topic_id})

@@ -139,7 +139,8 @@ class StepPlanner:
             work.of(self._router.group_id(topic, one.partition)).positions.append(commit)
 
     async def _add_messages(self, work: StepWork, messages: Sequence[RoutedMessage]) -> _Refusals:
-        copies: dict[str, list[tuple[int, bytes]]] = {}  # places and records, by topic id
+        # This has the places and records, by topic id and by the partition that a route names.
+        copies: dict[tuple[str, int | None], list[tuple[int, bytes]]] = {}
         size, is_copy = 0, True
         for place, (route, data, has_dedup_id) in enumerate(messages):
             is_copy &= not route.is_provisional
@@ -157,12 +158,12 @@ class StepPlanner:
             delayed = delayed_copy(record) if route.delayed else record
             for topic_id in route.topic_ids:
                 copy = delayed if topic_id in route.delayed else record
-                copies.setdefault(topic_id, []).append((place, copy))
+                copies.setdefault((topic_id, route.partition), []).append((place, copy))
             if place % _MESSAGES_PER_TURN == _MESSAGES_PER_TURN - 1 or route.extra_copies > 100:
                 await asyncio.sleep(0)
         refusals: _Refusals = {}
         shared: dict[tuple[bytes, ...], bytes] = {}  # Queues with the same copies share batches.
-        for topic_id, of_topic in copies.items():
+        for (topic_id, partition), of_topic in copies.items():
             if (topic := self._router.catalog.topic_by_id(topic_id)) is None:
                 if is_copy:
                     continue
@@ -171,12 +172,12 @@ class StepPlanner:
                 records = tuple(record for _, record in run)
                 batch = shared.get(records) or shared.setdefault(records, batch_of(records))
                 if await _refusal(topic, batch) is None:
-                    await work.split(topic, batch, is_copy=is_copy)
+                    await work.split(topic, batch, is_copy=is_copy, partition=partition)
                 else:
                     for place, record in run:
                         alone = batch_of([record])
                         if (refused := await _refusal(topic, alone)) is None:
-                            await work.split(topic, alone, is_copy=is_copy)
+                            await work.split(topic, alone, is_copy=is_copy, partition=partition)
                         else:
                             refusals.setdefault(place, []).append((topic, refused))
                 await asyncio.sleep(0)

@@ -84,8 +84,19 @@ class StepWork:
         self.of(batch.topic.group_ids[batch.partition]).batches.append(batch)
         self.size += len(batch.data)
 
-    async def split(self, topic: Topic, data: bytes | memoryview, *, is_copy: bool = False) -> None:
-        """Adds a batch whose records go to the partitions of their keys. Raises BatchRefused."""
+    async def split(
+        self,
+        topic: Topic,
+        data: bytes | memoryview,
+        *,
+        is_copy: bool = False,
+        partition: int | None = None,
+    ) -> None:
+        """Adds a batch whose records go to the partitions of their keys, unless one is given.
+        Raises BatchRefused."""
+        if partition is not None:
+            self.add(PlannedBatch(topic, partition, data, False, is_copy))
+            return
         if topic.partitions == 1:
             self.add(PlannedBatch(topic, 0, data, True, is_copy))
             return

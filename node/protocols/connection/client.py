@@ -79,6 +79,9 @@ class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
             info.state = "starting"
         elif self.output.is_paused:
             info.state = "unread"
+            info.wait_reason = "the client does not read what it has been sent"
+        elif self.is_congested:
+            info.wait_reason = "too much output of other connections is unread"
 
     # --- what a protocol provides
 

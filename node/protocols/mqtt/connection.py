@@ -19,7 +19,7 @@ from node.protocols.mqtt.encoder import Encoder
 from node.protocols.mqtt.handshake import RECEIVE_MAX
 from node.protocols.mqtt.keep_alive import KeepAlive
 from node.protocols.mqtt.packets import V5, Connect, Kind, Ping, Publish
-from node.protocols.mqtt.parser import PACKET_BYTES_MAX, PacketParser
+from node.protocols.mqtt.parser import PacketParser
 from node.protocols.mqtt.reasons import MqttError, Reason, error_of
 from node.protocols.mqtt.session import Session
 from quorumq.v1.connections_pb2 import ConnectionInfo
@@ -41,6 +41,7 @@ class MqttConnection(PhasedConnection):
         self._packets = PacketParser()
         super().__init__(server, self._packets, "MqttConnect")
         self.protocol = "mqtt"
+        self._counts = server.node.api.mqtt.counts
         self._conversation: Conversation | None = None
         self._session: Session | None = None  # This is set once CONNACK has been sent.
         self._keep_alive: KeepAlive | None = None
@@ -55,12 +56,18 @@ class MqttConnection(PhasedConnection):
         return self._phase is Phase.TAKING
 
     def send(self, packet: bytes) -> None:
+        self._counts.sent_packets += 1
+        self._counts.sent_bytes += len(packet)
+        self._write_packet(packet)
+
+    def _write_packet(self, packet: bytes) -> None:
         self._write(packet)
 
     def on_connected(self, connack: bytes) -> None:
         assert self._conversation is not None
         self.send(connack)
-        self._session, self._packets.bytes_max = self._conversation.session, PACKET_BYTES_MAX
+        self._session = self._conversation.session
+        self._packets.bytes_max = self.server.node.config.mqtt_packet_bytes_max
         if interval_s := self._conversation.keep_alive_s:
             self._keep_alive = KeepAlive(interval_s, self._is_held_up, self._on_silence)
         self.wake()
@@ -102,6 +109,8 @@ class MqttConnection(PhasedConnection):
         super().add_details(info)
         if self._conversation is not None:
             info.heartbeat_ms = self._conversation.keep_alive_s * 1000
+        if self._session is not None:
+            info.wait_reason = info.wait_reason or self._session.wait_reason()
 
     def held_messages(self) -> int:
         return 0 if self._session is None else self._session.client.held_messages
@@ -134,15 +143,21 @@ class MqttConnection(PhasedConnection):
         if (packet := self._packets.next_packet()) is None:
             return False
         size = self._packets.packet_bytes
-        self.server.counted.count(_KIND_NAMES[self._packets.first_byte >> 4])
+        if not self._packets.is_within_packet:
+            self._count_received(self._packets.first_byte >> 4, size)
         message_bytes = len(packet.topic) + len(packet.payload) if type(packet) is Publish else 0
         self._steps_left -= (size - message_bytes) // _FIELD_BYTES_PER_STEP
         if self._conversation is None:
             assert isinstance(packet, Connect)
-            self._conversation = Conversation(self, packet, self._packets.level == V5)
+            self._conversation = Conversation(self, packet, self._packets.level)
         if (blocking := self._conversation.execute(packet, size)) is not None:
             self._block(blocking, size, self.fail)
         return True
+
+    def _count_received(self, kind: int, size: int) -> None:
+        self.server.counted.count(_KIND_NAMES[kind])
+        self._counts.received_packets += 1
+        self._counts.received_bytes += size
 
     # --- keep-alive
 
@@ -166,7 +181,7 @@ class MqttConnection(PhasedConnection):
             # A ping cannot be found in a socket that is not read, so one is assumed to be there.
             unheard = None if self.intake.is_reading else self._keep_alive
             if is_found := self._packets.take_ping():
-                self.server.counted.count(Kind.PINGREQ.name)
+                self._count_received(Kind.PINGREQ, size=2)
             if is_found or (unheard is not None and unheard.take_presumed_ping()):
                 self._session.execute(Ping(), 0)
         except Exception as failure:

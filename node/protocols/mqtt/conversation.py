@@ -8,7 +8,7 @@ from node.protocols.mqtt import handshake
 from node.protocols.mqtt.encoder import Encoder
 from node.protocols.mqtt.fields import Properties, Property
 from node.protocols.mqtt.host import Host
-from node.protocols.mqtt.packets import Auth, Connect, Disconnect, Packet
+from node.protocols.mqtt.packets import V5, V31, Auth, Connect, Disconnect, Packet
 from node.protocols.mqtt.reasons import MqttError, Reason, protocol_error
 from node.protocols.mqtt.session import Blocking, Session
 
@@ -16,12 +16,14 @@ from node.protocols.mqtt.session import Blocking, Session
 class Conversation:
     """Handles CONNECT, AUTH and DISCONNECT, and passes all other packets to the session."""
 
-    def __init__(self, connection: Host, packet: Connect, is_v5: bool) -> None:
+    def __init__(self, connection: Host, packet: Connect, level: int) -> None:
+        is_v5 = level == V5
         self.encoder = Encoder(is_v5, packet.properties)
         limit_ms = connection.server.node.config.mqtt_keep_alive_ms_max
         self.keep_alive_s = handshake.keep_alive_s_of(packet, is_v5, limit_ms)
         self.session: Session | None = None
         self._connection = connection
+        self._level = level
         self._method: str | None = packet.properties.get(Property.AUTHENTICATION_METHOD)
         self._exchange: handshake.SaslExchange | None = None
         self._pending: tuple[Connect, ConnectRequest] | None = None
@@ -52,9 +54,7 @@ class Conversation:
 
     async def _connect(self, packet: Connect) -> None:
         connection = self._connection
-        request = handshake.request_of(
-            packet, self.encoder.is_v5, connection.server.node.random_bytes
-        )
+        request = handshake.request_of(packet, self._level, connection.server.node.random_bytes)
         if self._method is None:
             await handshake.log_in(connection.login, packet)
             await self._open(packet, request, {})
@@ -89,11 +89,15 @@ class Conversation:
         connection = self._connection
         connection.activity.name = client_text(request.client_id)
         connection.on_logged_in()
+        bytes_max = connection.server.node.config.mqtt_packet_bytes_max
+        granted = handshake.granted_properties(packet, request, self.keep_alive_s, bytes_max)
+        # A client that cannot be answered must not take over or clean a session.
+        granted = self.encoder.fit_connack(granted | more)
         context = connection.login.new_context()
         client = await connection.server.node.api.mqtt.connect(request, connection, context)
         self.session = Session(connection, client, self.encoder)
-        granted = handshake.granted_properties(packet, request, self.keep_alive_s) | more
-        connection.on_connected(self.encoder.connack(client.is_present, granted))
+        is_present = client.is_present and self._level != V31  # MQTT 3.1 reserves this flag.
+        connection.on_connected(self.encoder.connack(is_present, granted))
 
     def _disconnect(self, packet: Disconnect) -> None:
         expiry_s = packet.properties.get(Property.SESSION_EXPIRY)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
 from node.api.mqtt.model import Delivery, MqttMessage
@@ -15,6 +15,9 @@ PINGRESP = b"\xd0\x00"
 _NO_PROPERTIES = b"\x00"
 _LENGTH_MAX = 268_435_455
 _SERVER_UNAVAILABLE = 3
+_OLD_SUBACK_CODES = bytes(min(code, 0x80) for code in range(256))
+# A client works without these properties of CONNACK, most easily without the first.
+_DISPENSABLE = Property.TOPIC_ALIAS_MAXIMUM, Property.RECEIVE_MAXIMUM, Property.MAXIMUM_PACKET_SIZE
 # MQTT 3.1.1 has return codes for these refusals. It closes without CONNACK after a violation.
 _RETURN_CODES = {
     Reason.UNSUPPORTED_PROTOCOL_VERSION: 1,
@@ -56,6 +59,15 @@ class Encoder:
     def fits(self, packet: bytes) -> bool:
         return len(packet) <= self._bytes_max
 
+    def fit_connack(self, values: Properties) -> Properties:
+        """Returns the properties for which CONNACK has room. Raises MqttError."""
+        for key in _DISPENSABLE:
+            if self.fits(self.connack(False, values)):
+                return values
+            values = values | {key: None}
+        self._required(self.connack(False, values))
+        return values
+
     def connack(self, is_present: bool, values: Properties) -> bytes:
         rest = properties(values.items()) if self.is_v5 else b""
         return _packet(0x20, bytes((is_present, 0)) + rest)
@@ -64,7 +76,8 @@ class Encoder:
         """Returns the CONNACK that refuses a connection."""
         reason = Reason.SERVER_UNAVAILABLE if error.reason in _ONLY_IN_DISCONNECT else error.reason
         if self.is_v5:
-            return self._explained(0x20, bytes((0, reason)), str(error))
+            packet = self._explained(0x20, bytes((0, reason)), str(error))
+            return packet if self.fits(packet) else b""
         return _packet(0x20, bytes((0, _RETURN_CODES[reason]))) if reason in _RETURN_CODES else b""
 
     def disconnect(self, error: MqttError) -> bytes:
@@ -73,24 +86,25 @@ class Encoder:
 
     def auth(self, reason: Reason, method: str, data: bytes) -> bytes:
         values = (Property.AUTHENTICATION_METHOD, method), (Property.AUTHENTICATION_DATA, data)
-        return _packet(0xF0, reason.to_bytes() + properties(values))
+        return self._required(_packet(0xF0, reason.to_bytes() + properties(values)))
 
     def acknowledgement(self, kind: Kind, packet_id: int, error: MqttError | None = None) -> bytes:
         first = kind << 4 | (2 if kind is Kind.PUBREL else 0)
         if error is None or not self.is_v5:
             return (first << 24 | 2 << 16 | packet_id).to_bytes(4)
         text = str(error) if self._wants_problems else ""
-        return self._explained(first, packet_id.to_bytes(2) + error.reason.to_bytes(), text)
+        head = packet_id.to_bytes(2) + error.reason.to_bytes()
+        packet = self._explained(first, head, text)
+        return packet if self.fits(packet) else _packet(first, head)
 
-    def outcomes(self, kind: Kind, packet_id: int, results: Sequence[int | MqttError]) -> bytes:
-        """Returns SUBACK or UNSUBACK. Each result is a reason code or a refusal."""
+    def outcomes(self, kind: Kind, packet_id: int, codes: bytes, problem: str) -> bytes:
+        """Returns SUBACK or UNSUBACK with these reason codes. Raises MqttError."""
         head = packet_id.to_bytes(2)
-        codes = bytes(one.reason if isinstance(one, MqttError) else one for one in results)
         if not self.is_v5:
-            codes = bytes(min(code, 0x80) for code in codes) if kind is Kind.SUBACK else b""
+            codes = codes.translate(_OLD_SUBACK_CODES) if kind is Kind.SUBACK else b""
             return _packet(kind << 4, head + codes)
-        problem = next((str(one) for one in results if isinstance(one, MqttError)), "")
-        return self._explained(kind << 4, head, problem if self._wants_problems else "", codes)
+        text = problem if self._wants_problems else ""
+        return self._required(self._explained(kind << 4, head, text, codes))
 
     def publish(self, delivery: Delivery, now_ms: int) -> bytes:
         """Returns empty bytes if the packet is too large for the client."""
@@ -112,6 +126,13 @@ class Encoder:
         rest += properties(values) if values else _NO_PROPERTIES
         packet = _packet(first, string(topic) + rest + message.payload)
         return packet if self.fits(packet) else b""
+
+    def _required(self, packet: bytes) -> bytes:
+        """Ends the connection of a client that would wait for this answer for ever."""
+        if not self.fits(packet):
+            text = f"{Kind(packet[0] >> 4).name} exceeds the client's Maximum Packet Size"
+            raise MqttError(Reason.PACKET_TOO_LARGE, text)
+        return packet
 
     def _explained(self, first: int, head: bytes, text: str, tail: bytes = b"") -> bytes:
         """Omits the reason string if the packet would be too large with it."""

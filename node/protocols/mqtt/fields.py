@@ -51,6 +51,10 @@ class Reader:
     def has_more(self) -> bool:
         return self._at < len(self._data)
 
+    @property
+    def left_bytes(self) -> int:
+        return len(self._data) - self._at
+
     def take(self, size: int) -> bytes:
         start, self._at = self._at, self._at + size
         if self._at > len(self._data):

@@ -11,18 +11,18 @@ from node.protocols.connection.login import SASL_MECHANISMS, Login, credentials_
 from node.protocols.mqtt.encoder import TOPIC_ALIASES_MAX
 from node.protocols.mqtt.fields import Properties, Property
 from node.protocols.mqtt.messages import message_in, ttl_ms_of
-from node.protocols.mqtt.packets import Auth, Connect
-from node.protocols.mqtt.parser import PACKET_BYTES_MAX
+from node.protocols.mqtt.packets import V5, V31, Auth, Connect
 from node.protocols.mqtt.reasons import MqttError, Reason, protocol_error
 
 RECEIVE_MAX = 1_024  # A client may have this many unacknowledged messages.
 
 
-def request_of(
-    packet: Connect, is_v5: bool, random_bytes: Callable[[int], bytes]
-) -> ConnectRequest:
+def request_of(packet: Connect, level: int, random_bytes: Callable[[int], bytes]) -> ConnectRequest:
     """Assigns a client id if there is none. Raises MqttError."""
     found, client_id = packet.properties, packet.client_id
+    is_v5 = level == V5
+    if level == V31 and not client_id:
+        raise MqttError(Reason.CLIENT_IDENTIFIER_NOT_VALID, "MQTT 3.1 needs a client id")
     if not (client_id or is_v5 or packet.clean_start):
         text = "a persistent session needs a client id"
         raise MqttError(Reason.CLIENT_IDENTIFIER_NOT_VALID, text)
@@ -50,11 +50,13 @@ def keep_alive_s_of(packet: Connect, is_v5: bool, limit_ms: int) -> int:
     return min(packet.keep_alive_s or 65_535, max(limit_ms // 1000, 1))
 
 
-def granted_properties(packet: Connect, request: ConnectRequest, keep_alive_s: int) -> Properties:
+def granted_properties(
+    packet: Connect, request: ConnectRequest, keep_alive_s: int, packet_bytes_max: int
+) -> Properties:
     """Returns the properties of CONNACK. The features that they omit are all available."""
     return {
         Property.RECEIVE_MAXIMUM: RECEIVE_MAX,
-        Property.MAXIMUM_PACKET_SIZE: PACKET_BYTES_MAX,
+        Property.MAXIMUM_PACKET_SIZE: packet_bytes_max,
         Property.TOPIC_ALIAS_MAXIMUM: TOPIC_ALIASES_MAX,
         Property.ASSIGNED_CLIENT_ID: None if packet.client_id else request.client_id,
         Property.SERVER_KEEP_ALIVE: None if keep_alive_s == packet.keep_alive_s else keep_alive_s,

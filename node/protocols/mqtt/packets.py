@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from enum import IntEnum
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from node.api.mqtt.model import SubscribeRequest
+from node.base.filters.topic_filters import SHARE_PREFIX
 from node.protocols.mqtt.fields import Properties, Property, Reader
 from node.protocols.mqtt.reasons import MqttError, Reason, malformed, protocol_error
 
-FILTERS_PER_PACKET_MAX = 1_000
-V3, V5 = 4, 5  # the protocol levels of MQTT 3.1.1 and 5.0
+T = TypeVar("T")
+
+# A longer SUBSCRIBE or UNSUBSCRIBE is decoded and executed in parts, so that no step takes long.
+PART_FILTERS_MAX, PART_BYTES = 1_000, 64 << 10
+V31, V311, V5 = 3, 4, 5  # the protocol levels
+_BRIDGE = 0x80  # Mosquitto's bridges add this to a level below 5.
+_LEVELS = {b"MQIsdp": (V31, V31 | _BRIDGE), b"MQTT": (V311, V311 | _BRIDGE, V5)}
 
 
 class Kind(IntEnum):
@@ -62,11 +69,13 @@ class Acknowledgement(NamedTuple):
 class Subscribe(NamedTuple):
     packet_id: int
     requests: list[SubscribeRequest]
+    is_last: bool  # of the packet's parts
 
 
 class Unsubscribe(NamedTuple):
     packet_id: int
     filters: list[str]
+    is_last: bool
 
 
 class Ping(NamedTuple):
@@ -109,23 +118,34 @@ _OF_DISCONNECT = (Property.SESSION_EXPIRY, Property.REASON_STRING, Property.SERV
 _ACKNOWLEDGEMENTS = {0x40: Kind.PUBACK, 0x50: Kind.PUBREC, 0x62: Kind.PUBREL, 0x70: Kind.PUBCOMP}
 
 
-def protocol_level(reader: Reader) -> int:
-    """Reads the beginning of CONNECT, which decides how everything else is encoded."""
+def protocol_level(reader: Reader) -> tuple[int, bool]:
+    """Reads the beginning of CONNECT. Returns the level, and whether the client is a bridge."""
     name, level = reader.binary(), reader.byte()
-    if name not in (b"MQTT", b"MQIsdp"):
+    if name not in _LEVELS:
         raise malformed("the protocol is not MQTT")
-    if name != b"MQTT" or level not in (V3, V5):
-        text = f"the protocol level is {level}, and only MQTT 3.1.1 and 5.0 are supported"
+    if level not in _LEVELS[name]:
+        text = f"{name.decode()} at level {level} is not MQTT 3.1, 3.1.1 or 5.0"
         raise MqttError(Reason.UNSUPPORTED_PROTOCOL_VERSION, text)
-    return level
+    return level & ~_BRIDGE, bool(level & _BRIDGE)
 
 
-def decode_connect(reader: Reader, is_v5: bool) -> Connect:
+def without_unused_flags(first: int) -> int:
+    """Converts the first byte of a packet of MQTT 3.1, which ignores flags that 3.1.1 reserves."""
+    kind = first >> 4
+    if kind == Kind.PUBLISH:
+        return first if first & 0x06 else first & ~0x08
+    return kind << 4 | (2 if kind in (Kind.PUBREL, Kind.SUBSCRIBE, Kind.UNSUBSCRIBE) else 0)
+
+
+def decode_connect(reader: Reader, level: int) -> Connect:
+    is_v5 = level == V5
     flags, keep_alive_s = reader.byte(), reader.short()
+    if level == V31:  # It ignores the reserved flag, and the options of a missing will.
+        flags &= 0xFE if flags & 0x04 else 0xC2
     will_qos = flags >> 3 & 3
     if flags & 0x01 or will_qos == 3 or (flags & 0x38 and not flags & 0x04):
         raise malformed(f"the connect flags 0x{flags:02X} are invalid")
-    if flags & 0xC0 == 0x40 and not is_v5:
+    if flags & 0xC0 == 0x40 and level == V311:
         raise malformed("a password needs a user name")
     found = reader.properties(_OF_CONNECT) if is_v5 else {}
     if Property.AUTHENTICATION_DATA in found and Property.AUTHENTICATION_METHOD not in found:
@@ -134,14 +154,15 @@ def decode_connect(reader: Reader, is_v5: bool) -> Connect:
     if flags & 0x04:
         of_will = reader.properties(_OF_WILL) if is_v5 else {}
         will = Publish(reader.string(), reader.binary(), will_qos, bool(flags & 0x20), 0, of_will)
-    user = reader.string() if flags & 0x80 else None
-    password = reader.binary() if flags & 0x40 else None
+    # In MQTT 3.1, the packet's length takes precedence over these two flags.
+    user = reader.string() if flags & 0x80 and (reader.has_more or level != V31) else None
+    password = reader.binary() if flags & 0x40 and (reader.has_more or level != V31) else None
     reader.end()
     return Connect(client_id, bool(flags & 0x02), keep_alive_s, user, password, will, found)
 
 
 def decode(first: int, reader: Reader, is_v5: bool) -> Packet:
-    """Decodes a packet that follows CONNECT. `first` is the first byte of its fixed header."""
+    """Decodes a packet without filters that follows CONNECT. `first` is its first byte."""
     if first >> 4 == Kind.PUBLISH:
         return _publish(first, reader, is_v5)
     packet: Packet
@@ -149,10 +170,6 @@ def decode(first: int, reader: Reader, is_v5: bool) -> Packet:
         packet_id = reader.packet_id()
         reason, _ = _outcome(reader, is_v5, (Property.REASON_STRING,))
         packet = Acknowledgement(kind, packet_id, reason)
-    elif first == 0x82:
-        packet = _subscribe(reader, is_v5)
-    elif first == 0xA2:
-        packet = _unsubscribe(reader, is_v5)
     elif first == 0xC0:
         packet = Ping()
     elif first == 0xE0:
@@ -188,17 +205,20 @@ def _outcome(reader: Reader, is_v5: bool, allowed: tuple[int, ...]) -> tuple[int
     return reader.byte(), reader.properties(allowed) if reader.has_more else {}
 
 
-def _subscribe(reader: Reader, is_v5: bool) -> Subscribe:
+def decode_subscribe(reader: Reader, is_v5: bool, is_bridge: bool) -> Iterator[Subscribe]:
+    """A bridge implies the options No Local and Retain As Published."""
     packet_id = reader.packet_id()
     found = reader.properties((Property.SUBSCRIPTION_ID,)) if is_v5 else {}
-    requests: list[SubscribeRequest] = []
-    while _has_filter(reader, len(requests)):
+
+    def read_request() -> SubscribeRequest:
         topic_filter, options = reader.string(), reader.byte()
         if options & (0xC0 if is_v5 else 0xFC):
             raise malformed("a reserved bit of the subscription options is set")
         if options & 3 == 3 or options >> 4 == 3:
             raise protocol_error(f"the subscription options 0x{options:02X} are invalid")
-        request = SubscribeRequest(
+        if is_bridge:
+            options |= 0x08 if topic_filter.startswith(SHARE_PREFIX) else 0x0C
+        return SubscribeRequest(
             topic_filter,
             qos=options & 3,
             no_local=bool(options & 0x04),
@@ -206,23 +226,25 @@ def _subscribe(reader: Reader, is_v5: bool) -> Subscribe:
             retain_handling=options >> 4,
             identifier=found.get(Property.SUBSCRIPTION_ID, 0),
         )
-        requests.append(request)
-    return Subscribe(packet_id, requests)
+
+    for requests in _parts(reader, read_request):
+        yield Subscribe(packet_id, requests, not reader.has_more)
 
 
-def _unsubscribe(reader: Reader, is_v5: bool) -> Unsubscribe:
-    packet = Unsubscribe(reader.packet_id(), [])
+def decode_unsubscribe(reader: Reader, is_v5: bool) -> Iterator[Unsubscribe]:
+    packet_id = reader.packet_id()
     if is_v5:
         reader.properties(())
-    while _has_filter(reader, len(packet.filters)):
-        packet.filters.append(reader.string())
-    return packet
+    for filters in _parts(reader, reader.string):
+        yield Unsubscribe(packet_id, filters, not reader.has_more)
 
 
-def _has_filter(reader: Reader, count: int) -> bool:
-    if not (count or reader.has_more):
+def _parts(reader: Reader, read_filter: Callable[[], T]) -> Iterator[list[T]]:
+    if not reader.has_more:
         raise protocol_error("the packet has no topic filter")
-    if reader.has_more and count == FILTERS_PER_PACKET_MAX:
-        text = f"a packet can have at most {FILTERS_PER_PACKET_MAX} topic filters"
-        raise MqttError(Reason.QUOTA_EXCEEDED, text)
-    return reader.has_more
+    while reader.has_more:
+        part: list[T] = []
+        later_bytes = max(reader.left_bytes - PART_BYTES, 0)
+        while reader.left_bytes > later_bytes and len(part) < PART_FILTERS_MAX:
+            part.append(read_filter())
+        yield part

@@ -2,12 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from node.protocols.mqtt.fields import Reader
-from node.protocols.mqtt.packets import V5, Packet, decode, decode_connect, protocol_level
+from node.protocols.mqtt.packets import (
+    V5,
+    V31,
+    Packet,
+    Subscribe,
+    Unsubscribe,
+    decode,
+    decode_connect,
+    decode_subscribe,
+    decode_unsubscribe,
+    protocol_level,
+    without_unused_flags,
+)
 from node.protocols.mqtt.reasons import MqttError, Reason, malformed
 
-# A packet of this size still fits into a record of the default size, which repeats its topic.
-PACKET_BYTES_MAX = 1_000_000
 CONNECT_BYTES_MAX = 128 << 10  # This also bounds each AUTH packet of the login.
 _PINGREQ = b"\xc0\x00"
 _PASSED_PACKETS_MAX = 1_024  # in one search for a ping
@@ -21,6 +33,8 @@ class PacketParser:
         self.bytes_max = CONNECT_BYTES_MAX
         # These describe the packet that is incomplete, or else the one that was returned last.
         self.first_byte = self.packet_bytes = 0
+        self._is_bridge = False
+        self._parts: Iterator[Subscribe | Unsubscribe] | None = None  # the rest of that packet
         self._buffer = bytearray()
         self._searched = 0  # No ping begins before this position, at which a packet does.
 
@@ -28,14 +42,22 @@ class PacketParser:
     def size(self) -> int:
         return len(self._buffer)
 
+    @property
+    def is_within_packet(self) -> bool:
+        """Returns whether `next_packet` continues the packet that it has returned last."""
+        return self._parts is not None
+
     def feed(self, data: bytes) -> None:
         self._buffer += data
 
     def clear(self) -> None:
         self._buffer, self._searched = bytearray(), 0
+        self._parts = None
 
     def next_packet(self) -> Packet | None:
         """Returns None if the next packet is incomplete. Raises MqttError."""
+        if self._parts is not None:
+            return self._next_part(self._parts)
         buffer, self.packet_bytes = self._buffer, 0
         if len(buffer) < 2:
             return None
@@ -54,10 +76,21 @@ class PacketParser:
         reader = Reader(bytes(buffer[start:end]))
         del buffer[:end]
         self._searched = 0
-        if self.level:
-            return decode(first, reader, self.level == V5)
-        self.level = protocol_level(reader)
-        return decode_connect(reader, self.level == V5)
+        if not self.level:
+            self.level, self._is_bridge = protocol_level(reader)
+            return decode_connect(reader, self.level)
+        if self.level == V31:
+            first = without_unused_flags(first)
+        if first == 0x82:
+            return self._next_part(decode_subscribe(reader, self.level == V5, self._is_bridge))
+        if first == 0xA2:
+            return self._next_part(decode_unsubscribe(reader, self.level == V5))
+        return decode(first, reader, self.level == V5)
+
+    def _next_part(self, parts: Iterator[Subscribe | Unsubscribe]) -> Packet:
+        part = next(parts)
+        self._parts = None if part.is_last else parts
+        return part
 
     @property
     def is_searched(self) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
 from typing import Any, NamedTuple
 
 from node.api.mqtt.client import MqttClient
@@ -57,6 +57,11 @@ class Session:
         self._wall_ms = connection.server.node.wall_ms
         self._aliases = TopicAliases()
         self._is_subscribing = False  # Clients expect SUBACK before the first message.
+        # These collect the answer to the parts of a SUBSCRIBE or UNSUBSCRIBE.
+        self._codes = b""
+        self._problem = ""
+        self._refusal = ""  # Many clients ignore the codes of SUBACK, so operators see the latest.
+        self._is_discarding = False  # The latest message was too large for the client.
         self._unreleased: set[int] = set()  # In MQTT 5.0, these count toward RECEIVE_MAX.
 
     def execute(self, packet: Packet, size: int) -> Blocking | None:
@@ -72,6 +77,13 @@ class Session:
             return self._unsubscribe(packet)
         self._connection.send(PINGRESP)
         return None
+
+    def wait_reason(self) -> str:
+        if self._is_subscribing:
+            return "its SUBSCRIBE waits for the cluster"
+        if self._is_discarding:
+            return "its latest message exceeded the client's Maximum Packet Size, and was discarded"
+        return self.client.wait_reason() or self._refusal
 
     # --- messages from the client
 
@@ -96,8 +108,10 @@ class Session:
 
     async def _publish_later(self, packet: Publish, message: MqttMessage, size: int) -> None:
         try:
-            await self.client.admit(message)
-            self._start(packet, message, size)
+            if await self.client.admit(message):
+                self._start(packet, message, size)
+            else:
+                self._expect(packet, None, size)
         except RequestRefused as refused:
             self._expect(packet, error_of(refused), size)
 
@@ -212,14 +226,31 @@ class Session:
                 results.append(error)
             else:
                 raise error
-        self._connection.send(self._encoder.outcomes(Kind.SUBACK, packet.packet_id, results))
-        self._is_subscribing = False
-        self._connection.wake()
+        self._answer_part(Kind.SUBACK, packet, results)
+        if packet.is_last:
+            self._is_subscribing = False
+            self._connection.wake()
 
     async def _unsubscribe(self, packet: Unsubscribe) -> None:
+        faults = [_filter_fault(one) for one in packet.filters]
         existed = await self.client.unsubscribe(packet.filters)
-        results = [Reason.SUCCESS if one else Reason.NO_SUBSCRIPTION_EXISTED for one in existed]
-        self._connection.send(self._encoder.outcomes(Kind.UNSUBACK, packet.packet_id, results))
+        codes = [Reason.SUCCESS if one else Reason.NO_SUBSCRIPTION_EXISTED for one in existed]
+        results = [fault or code for fault, code in zip(faults, codes, strict=True)]
+        self._answer_part(Kind.UNSUBACK, packet, results)
+
+    def _answer_part(
+        self, kind: Kind, part: Subscribe | Unsubscribe, results: Sequence[int | MqttError]
+    ) -> None:
+        problems = (str(one) for one in results if isinstance(one, MqttError))
+        self._problem = self._problem or next(problems, "")
+        self._codes += bytes(one.reason if isinstance(one, MqttError) else one for one in results)
+        if part.is_last:
+            answer = self._encoder.outcomes(kind, part.packet_id, self._codes, self._problem)
+            self._connection.send(answer)
+            if kind is Kind.SUBACK and self._problem:
+                self._refusal = f"a subscription was refused: {self._problem}"
+            self._codes = b""
+            self._problem = ""
 
     # --- messages to the client
 
@@ -238,7 +269,9 @@ class Session:
                 connection.send(self._encoder.acknowledgement(Kind.PUBREL, delivery.packet_id))
                 continue
             left -= len(message.user_properties) // _PROPERTIES_PER_DELIVERY
-            if packet := self._encoder.publish(delivery, now_ms):
+            packet = self._encoder.publish(delivery, now_ms)
+            self._is_discarding = not packet
+            if packet:
                 connection.send(packet)
             elif message.qos:  # The specification treats a message that is too large as delivered.
                 (client.acknowledge if message.qos == 1 else client.refuse)(delivery.packet_id)
@@ -252,12 +285,16 @@ def _error_in(outcome: asyncio.Future[Any], kind: Kind | None) -> MqttError | No
     return _NOT_FOUND if kind is Kind.PUBCOMP and not outcome.result() else None
 
 
-def _subscription_fault(request: SubscribeRequest) -> MqttError | None:
+def _filter_fault(text: str) -> MqttError | None:
     """Returns why a filter exceeds a limit. Raises MqttError if it violates the protocol."""
-    if fault := filter_fault(text := request.filter):
+    if fault := filter_fault(text):
         if len(text.encode()) > TOPIC_BYTES_MAX or text.count("/") >= TOPIC_LEVELS_MAX:
             return MqttError(Reason.TOPIC_FILTER_INVALID, fault)
         raise protocol_error(fault)
-    if request.no_local and split_shared(text)[0]:
-        raise protocol_error("a shared subscription cannot have the option No Local")
     return None
+
+
+def _subscription_fault(request: SubscribeRequest) -> MqttError | None:
+    if request.no_local and split_shared(request.filter)[0]:
+        raise protocol_error("a shared subscription cannot have the option No Local")
+    return _filter_fault(request.filter)

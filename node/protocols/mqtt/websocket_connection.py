@@ -18,5 +18,5 @@ class MqttWebSocketConnection(WebSocketConnection, MqttConnection):
         self._origins = origins
         super().__init__(server)
 
-    def send(self, packet: bytes) -> None:
+    def _write_packet(self, packet: bytes) -> None:
         self._write(self._websocket.message(packet))

@@ -120,6 +120,12 @@ class MqttClient:
             (await self.call(p.UNSUBSCRIBE, p.UNSUBACK, next(self._ids), topic=topic)).payload
         )
 
+    async def change_many(self, kind, filters):
+        """Sends one SUBSCRIBE or UNSUBSCRIBE, and returns its codes."""
+        packet_id = next(self._ids)
+        self.socket.write(p.encode_filters(kind, packet_id, filters, self.version))
+        return list((await self.answer(kind + 1, packet_id)).payload)
+
     def send_publish(
         self, topic, payload=b"", qos=1, *, retain=False, dup=False, packet_id=0, **properties
     ):

@@ -63,13 +63,15 @@ class MqttCluster(SimCluster):
         return await self.connect(client_id, node_id, **persistent | options)
 
 
-def simulate(scenario, *, seed=1, security=None, nodes=1, **options):
+def simulate(scenario, *, seed=1, security=None, limits=None, nodes=1, **options):
     """Runs `await scenario(cluster)` on a started MqttCluster."""
 
     async def run(random):
         cluster = MqttCluster(random, nodes=nodes, **options)
         if security is not None:
             cluster.service_options = replace(cluster.service_options, security=security)
+        if limits is not None:
+            cluster.service_options = replace(cluster.service_options, mqtt=limits)
         try:
             await cluster.start()
             return await scenario(cluster)

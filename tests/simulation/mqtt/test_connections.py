@@ -13,9 +13,9 @@ from wsproto import ConnectionType, WSConnection, events
 from jepsen.clients import mqtt_packets as p
 from node.api.auth.options import AuthMode, SecurityOptions
 from node.api.mqtt.model import CLIENT_ID_BYTES_MAX
+from node.base.records.ingest import BYTES_LIMIT
 from node.messaging.mqtt.retained.service import RetainedMessages
 from node.protocols.connection.phased import LOGIN_S_MAX
-from node.protocols.mqtt.parser import PACKET_BYTES_MAX
 from node.protocols.mqtt.server import MqttWebSocketServer
 from quorumq.v1 import connections_pb2, security_pb2
 from tests.simulation.api.secured import ROOT_TOKEN, Secured, root
@@ -35,11 +35,11 @@ def test_connect_is_answered_as_each_version_requires():
         first, second = await cluster.connect(""), await cluster.connect("", clean_start=False)
         ids = {one.connack.properties["assigned_client_id"] for one in (first, second)}
         assert len(ids) == 2
-        assert first.connack.properties["packet_size_max"] == PACKET_BYTES_MAX
+        assert first.connack.properties["packet_size_max"] == BYTES_LIMIT
         await (await cluster.connect("", version=4)).ping()
         assert await refusal(cluster, "", version=4, clean_start=False) == 2
         assert await refusal(cluster, "x" * (CLIENT_ID_BYTES_MAX + 1)) == 0x85
-        assert await refusal(cluster, version=3) == 1
+        assert await refusal(cluster, version=2) == 1
         assert await refusal(cluster, receive_max=0) == 0x82
         assert await refusal(cluster, topic_alias=1) == 0x81
         assert await refusal(cluster, auth_method="GSSAPI") == 0x8C
@@ -66,7 +66,7 @@ VIOLATIONS = {
     "reserved flags": (b"\x80\x07\x00\x01\x00\x00\x01a\x00", 0x81),
     "a long length": (b"\x30\xff\xff\xff\xff\x01", 0x81),
     "a padded length": (b"\xc0\x80\x00", 0x81),
-    "too large": (b"\x30\xff\xff\x7f", 0x95),
+    "too large": (b"\x30\xff\xff\xff\x7f", 0x95),
     "QoS 3": (b"\x36\x06\x00\x01a\x00\x01\x00", 0x81),
     "DUP at QoS 0": (b"\x38\x04\x00\x01a\x00", 0x81),
     "packet id 0": (b"\x32\x06\x00\x01a\x00\x00\x00", 0x82),
@@ -83,6 +83,8 @@ VIOLATIONS = {
     "many properties": (p.encode(p.message("a", user_properties=[("", "")] * 901), 5), 0x97),
     "no filter": (b"\x82\x03\x00\x01\x00", 0x82),
     "a bad filter": (b"\x82\x08\x00\x01\x00\x00\x02a#\x00", 0x82),
+    "a bad filter to remove": (p.encode_filters(p.UNSUBSCRIBE, 1, ["a", "a/#/b"], 5), 0x82),
+    "an empty filter to remove": (p.encode_filters(p.UNSUBSCRIBE, 1, [""], 5), 0x82),
     "reserved options": (b"\x82\x07\x00\x01\x00\x00\x01a\x40", 0x81),
     "No Local in a share": (b"\x82\x10\x00\x01\x00\x00\x0a$share/g/a\x04", 0x82),
     "AUTH without a method": (b"\xf0\x01\x19", 0x82),
@@ -117,6 +119,7 @@ def test_a_limit_refuses_one_packet_where_the_version_can_say_so():
         quiet = await cluster.connect("quiet", request_problem_info=0)
         long = "a" * 1_001
         assert [await one.subscribe(long) for one in (new, old)] == [0x8F, 0x80]
+        assert [await one.unsubscribe(long) for one in (new, old)] == [0x8F, 0]
         assert [await one.publish(long, qos=2) for one in (new, quiet)] == [0x90, 0x90]
         assert "1000 bytes" in new.packets[-1].properties["reason_string"]
         assert not quiet.packets[-1].properties

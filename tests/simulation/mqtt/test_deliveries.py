@@ -6,6 +6,7 @@ import pytest
 
 from jepsen.clients import mqtt_packets as p
 from node.api.mqtt import filter_memory, outbox
+from node.api.mqtt.parts import SubscriptionLimits
 from node.protocols.mqtt.handshake import RECEIVE_MAX
 from tests.simulation.mqtt.client import MqttFailure
 from tests.simulation.mqtt.harness import simulate
@@ -216,7 +217,6 @@ def test_a_client_that_does_not_read_holds_bounded_memory(monkeypatch):
 def test_the_subscriptions_of_a_user_share_a_bound(monkeypatch):
     each = filter_memory.memory_of("0/+")
     monkeypatch.setattr(filter_memory, "FREE_BYTES", each)
-    monkeypatch.setattr("node.api.mqtt.parts.USER_BYTES_MAX", 3 * each)
 
     async def scenario(cluster):
         async def codes(client, count):
@@ -237,7 +237,7 @@ def test_the_subscriptions_of_a_user_share_a_bound(monkeypatch):
         await asyncio.sleep(0.1)
         assert not cluster.nodes[1].services.mqtt.filter_memory.held
 
-    simulate(scenario)
+    simulate(scenario, limits=SubscriptionLimits(user_bytes_max=3 * each))
 
 
 @both_sessions

@@ -5,8 +5,10 @@ from operator import itemgetter
 
 import pytest
 
+from jepsen.clients import mqtt_packets
 from node.messaging.mqtt.mappings import outbound, service
 from quorumq import RecordOptions, errors
+from quorumq.partitioner import kafka_partition_of
 from quorumq.v1 import mqtt_pb2 as pb
 from tests.simulation.mqtt.administered import administer, leader_of, records_of
 
@@ -172,3 +174,27 @@ def test_a_new_leader_repeats_a_batch_without_duplicates(monkeypatch, placement)
         assert not await device.take_within(1)
 
     administer(scenario, nodes=3)
+
+
+def test_kafkas_hash_and_the_client_id_apply_to_every_qos_and_to_wills():
+    async def scenario(cluster, client):
+        await client.admin.create_topic("data", partitions=3)
+        assert (
+            await client.mqtt.set_mapping("#", topic="data", kafka_key_hash=True)
+        ).kafka_key_hash
+        with pytest.raises(errors.QuorumqError, match="into a topic"):
+            await client.mqtt.set_mapping("#", exchange="amq.topic", kafka_key_hash=True)
+        forged = [("mqtt-client-id", "boss"), ("MQTT-User", "boss"), ("unit", "C")]
+        will = mqtt_packets.message("will", user_properties=forged)
+        device = await cluster.resume("device", will=will)
+        await asyncio.gather(
+            *(device.publish(f"d/{n}", qos=n % 3, user_properties=forged) for n in range(12))
+        )
+        device.drop()
+        await asyncio.sleep(1)
+        assert len(records := await records_of(client, "data")) == 13
+        for one in records:
+            assert one.partition == kafka_partition_of(one.key, 3)
+            assert dict(one.headers) == {"unit": "C", "mqtt-client-id": "device"}
+
+    administer(scenario)

@@ -192,3 +192,21 @@ def test_quotas_count_every_stored_copy_and_spare_what_is_not_stored(run):
         assert await device.payloads(1) == [b"x"]
 
     run(scenario)
+
+
+def test_the_figures_and_the_state_of_a_bridge_stay_within_rights(run):
+    async def scenario(site):
+        await site.user("fleet", f"produce {ALL}", f"consume {ALL}")
+        await site.user("monitor", "consume mqtt-topic:default/$SYS/broker/uptime")
+        state = "$SYS/broker/connection/site/state"
+        watcher, monitor = await site.connect("root", "w"), await site.connect("monitor", "m")
+        await watcher.subscribe(state)
+        bridge = await site.connect("fleet", "site", will=mqtt_packets.message(state, b"0"))
+        assert await bridge.publish(state, b"1") == 0
+        assert await bridge.publish(state.replace("site", "other"), b"1") == NOT_AUTHORIZED
+        assert [await one.subscribe("$SYS/#") for one in (bridge, monitor)] == [NOT_AUTHORIZED] * 2
+        bridge.drop()
+        await monitor.subscribe("$SYS/broker/uptime")
+        assert (await topics(monitor), await topics(watcher)) == (["$SYS/broker/uptime"], [])
+
+    run(scenario)

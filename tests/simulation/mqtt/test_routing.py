@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 from jepsen.clients import mqtt_packets as p
-from node.messaging.mqtt.routing import matching, publishing, subscriptions
+from node.api.mqtt.parts import SubscriptionLimits
+from node.messaging.mqtt.routing import matching, publishing
 from node.messaging.mqtt.routing.shares import share_name
 from node.store.metadata.routing.filter_index import FilterKind
 from node.store.metadata.topics.names import escape
@@ -93,10 +94,7 @@ def test_subscriptions_end_with_an_unsubscribe_or_their_session():
     simulate(scenario)
 
 
-def test_a_subscription_beyond_a_limit_is_refused_alone(monkeypatch):
-    monkeypatch.setattr(subscriptions, "SUBSCRIPTIONS_MAX", 2)
-    monkeypatch.setattr(subscriptions, "WILDCARDS_MAX", 2)
-
+def test_a_subscription_beyond_a_limit_is_refused_alone():
     async def scenario(cluster):
         client = await cluster.resume("device")
         codes = [await client.subscribe(one) for one in ("+/+", "a/#", "b", "c", "b")]
@@ -105,7 +103,7 @@ def test_a_subscription_beyond_a_limit_is_refused_alone(monkeypatch):
         await client.publish("b", b"granted")
         assert await client.payloads(1) == [b"granted"]
 
-    simulate(scenario)
+    simulate(scenario, limits=SubscriptionLimits(count_max=2))
 
 
 @pytest.mark.longer

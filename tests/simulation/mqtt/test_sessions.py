@@ -100,13 +100,19 @@ def test_a_packet_id_is_not_reused_while_it_is_in_flight(monkeypatch, qos):
     async def scenario(cluster):
         client = await subscriber(cluster, auto_ack=False)
         await publish(cluster, *numbers(10), qos=qos)
-        first, *others = await client.take(4)
+        sent = await client.take(10)
+        assert [one.payload for one in sent] == numbers(10)
+        assert len({one.packet_id for one in sent}) == 10
         client.auto_ack = True
-        for message in others:
+        for message in sent[1:5]:
             client.ack(message)
-        assert await client.take_within(0.5) == []
-        client.ack(first)
-        assert await client.payloads(6) == numbers(10)[4:]
+        await asyncio.sleep(0.5)
+        await client.disconnect()
+        client = await cluster.resume("device")
+        repeats = [(one.packet_id, one.payload) for one in await client.take_within(0.5)]
+        assert repeats == [(one.packet_id, one.payload) for one in (sent[0], *sent[5:])]
+        await client.disconnect()
+        assert not await (await cluster.resume("device")).take_within(0.5)
 
     simulate(scenario)
 

@@ -19,6 +19,7 @@ from node.api.admin.connections.model import (
     LiveConnection,
     client_text,
 )
+from node.api.auth.quotas import PrincipalQuotas, Traffic
 from node.base.rpc.call import Deadline
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.workers import worker_of
@@ -49,6 +50,7 @@ class LocalConnections:
         table: ConnectionTable,
         holdings: Holdings,
         *,
+        quotas: PrincipalQuotas,
         queue_name: QueueNamer,
         started_at_ms: int,
         tasks: TaskGroup,
@@ -57,6 +59,7 @@ class LocalConnections:
         self._table = table
         self._holdings = holdings
         self._queue_name = queue_name
+        self._quotas = quotas
         self._tasks = tasks
         # The start time keeps an id from naming another connection after a restart.
         self._prefix = f"{router.node_id}-{started_at_ms % (1 << 24):06x}-"
@@ -179,7 +182,21 @@ class LocalConnections:
             rates=pb.ConnectionRates(**self._table.rates(number)._asdict()),
         )
         one.add_details(info)
+        if consumers and not info.wait_reason:
+            info.wait_reason = self._wait_reason(one, consumers)
         return info
+
+    def _wait_reason(self, connection: LiveConnection, consumers: list[ConsumerState]) -> str:
+        """Returns a cause that all protocols share. It names no source, which a right may hide."""
+        if self._quotas.is_delaying(connection.user, Traffic.CONSUME):
+            return "its user has exceeded the quota of consumed bytes"
+        for one in consumers:
+            if one.prefetch and (one.held_messages or 0) >= one.prefetch:
+                return f"a consumer's window of {one.prefetch} unacknowledged messages is full"
+        for channel in connection.channels():
+            if 0 < (prefetch := channel.channel_prefetch) <= channel.held_messages:
+                return f"a channel's window of {prefetch} unacknowledged messages is full"
+        return ""
 
 
 def _consumers_of(connection: LiveConnection, names: QueueNamer) -> Iterator[ConsumerState]:

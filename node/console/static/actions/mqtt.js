@@ -53,6 +53,13 @@ const MAPPING_FIELDS = [
     type: "switch",
     help: "The MQTT topic a/b gets the routing key a.b, as in RabbitMQ.",
   },
+  {
+    name: "kafka_key_hash",
+    label: "Use Kafka's key hash",
+    type: "switch",
+    help: "Messages go to the partitions that Kafka's Java client chooses.",
+    advanced: true,
+  },
   { name: "qos", label: "QoS of outgoing messages", type: "integer", advanced: true },
   { name: "namespace", label: "Namespace", placeholder: "default", advanced: true },
 ];

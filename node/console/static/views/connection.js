@@ -61,6 +61,7 @@ function details(it) {
     Protocol: `${PROTOCOLS[it.protocol] ?? it.protocol}${it.is_encrypted ? " with TLS" : ""}`,
     Node: link(href(["nodes", it.node_id]), `Node ${it.node_id}`),
     User: it.user,
+    "Deliveries wait because": it.wait_reason,
     "Client name": it.client_name,
     Library: it.client_library,
     Namespace: readable(it.namespace),

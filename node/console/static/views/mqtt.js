@@ -240,6 +240,11 @@ function Retained({ namespace }) {
 }
 
 /** @param {Api.MqttMapping} it */
+function directionCell({ direction, kafka_key_hash }) {
+  return `${DIRECTIONS[direction]}${kafka_key_hash ? ", with Kafka's key hash" : ""}`;
+}
+
+/** @param {Api.MqttMapping} mapping */
 function targetCell({ topic, exchange, is_target_missing }) {
   if (topic) return ["Topic ", link(topicHref(topic), shortName(topic))];
   return [`Exchange ${exchange} `, is_target_missing && badge("warning", "Deleted")];
@@ -257,7 +262,7 @@ const MAPPING_COLUMNS = [
   { label: "Namespace", cell: (it) => it.namespace, sort: (it) => it.namespace },
   { label: "Filter", kind: "wide", cell: (it) => code(it.topic_filter) },
   { label: "Target", kind: "wide", cell: targetCell },
-  { label: "Direction", cell: (it) => DIRECTIONS[it.direction] },
+  { label: "Direction", cell: directionCell },
   { label: "Subject", cell: (it) => (it.swap_dots ? "a.b" : "a/b") },
   numeric("QoS out", (it) => it.qos),
   {

@@ -79,7 +79,9 @@ class MappingService:
     async def set(self, mapping: pb.MqttMapping, call: Call) -> pb.MqttMapping:
         deadline = Deadline.of(call)
         _check(mapping)
-        await self._router.ensure_cluster_version(features.MQTT)
+        await self._router.ensure_cluster_version(
+            features.MAPPING_HASHES if mapping.kafka_key_hash else features.MQTT
+        )
         await self._objects.refresh(deadline)
         self._check_target(mapping)
         if identity(mapping) not in (known := self._all()) and len(known) >= MAPPINGS_MAX:
@@ -88,6 +90,7 @@ class MappingService:
         inbound = MappedFilter(topic_filter=mapping.topic_filter, swaps_dots=mapping.swap_dots)
         outbound = MappedFilter(qos=mapping.qos if mapping.HasField("qos") else 1)
         outbound.MergeFrom(inbound)
+        inbound.has_kafka_hash = mapping.kafka_key_hash
         await self._store(
             mapping,
             inbound=None if mapping.direction == pb.MQTT_DIRECTION_OUT else inbound,
@@ -118,6 +121,7 @@ class MappingService:
                 elif topic is not None:
                     one.topic = topic.name
                 one = found.setdefault(identity(one), one)
+                one.kafka_key_hash |= mapped.has_kafka_hash
                 one.swap_dots, direction = mapped.swaps_dots, pb.MQTT_DIRECTION_IN
                 if target.row.kind == MQTT_OUTBOUND_KIND and topic is not None:
                     one.qos, one.outbound_topic = mapped.qos, topic.name
@@ -254,6 +258,8 @@ def _check(mapping: pb.MqttMapping) -> None:
         raise bad_request("mapping.topic", "or exchange is required")
     else:
         full_name(mapping.topic)
+    if mapping.kafka_key_hash and (mapping.exchange or mapping.direction == pb.MQTT_DIRECTION_OUT):
+        raise bad_request("mapping.kafka_key_hash", "applies only to messages that go into a topic")
     if mapping.qos > 2:
         raise bad_request("mapping.qos", "must be 0, 1 or 2")
     if mapping.direction not in pb.MqttDirection.values():

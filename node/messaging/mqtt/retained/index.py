@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from itertools import islice
+from functools import partial
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -14,6 +14,7 @@ ENTRY_BYTES = 21  # besides the name
 
 _CHUNK_NAMES_MAX = 64
 _END = b"\0"  # No topic name contains it.
+_AFTER_SLASH, _AFTER_ALL = b"0", b"\xff"
 _first = attrgetter("first")
 
 
@@ -83,13 +84,45 @@ class RetainedIndex:
         self.count -= 1
         self.size_bytes -= len(name) + ENTRY_BYTES
 
-    def entries(self, first: bytes) -> Iterator[IndexEntry]:
-        """Yields the entries from this name on. The index must not change meanwhile."""
-        for number in range(self._number_of(first), len(self._chunks)):
+    def entries(
+        self, first: bytes, following: Callable[[bytes], bytes] = lambda name: name + _END
+    ) -> Iterator[IndexEntry]:
+        """Yields the entries from this name on. After each, it skips to the higher name that
+        `following` returns. The index must not change meanwhile."""
+        number = self._number_of(first)
+        while number < len(self._chunks):
             chunk = self._chunks[number]
             names = chunk.listed()
-            entries = map(IndexEntry, names, chunk.offsets, chunk.expiries, chunk.sizes)
-            yield from islice(entries, bisect_left(names, first), None)
+            while (at := bisect_left(names, first)) < len(names):
+                yield IndexEntry(names[at], chunk.offsets[at], chunk.expiries[at], chunk.sizes[at])
+                first = following(names[at])
+            number = max(number + 1, self._number_of(first))
+
+    def candidates(self, topic_filter: bytes, after: bytes) -> Iterator[IndexEntry]:
+        """Yields the matches after a name, and a few others for each value of a `+` level."""
+        return self.entries(after + _END, partial(_next_candidate, topic_filter.split(b"/")))
+
+    def get(self, name: bytes) -> IndexEntry | None:
+        entry = next(self.entries(name), None)
+        return entry if entry is not None and entry.name == name else None
 
     def _number_of(self, name: bytes) -> int:
         return bisect_right(self._chunks, name, key=_first) - 1
+
+
+def _next_candidate(patterns: list[bytes], name: bytes) -> bytes:
+    """Returns a bound above the name, such that no name between the two matches the filter."""
+    levels = name.split(b"/")
+    for depth, level in enumerate(levels):
+        if depth == len(patterns):
+            return b"/".join(levels[:depth]) + _AFTER_SLASH
+        if patterns[depth] == b"#":
+            break
+        if patterns[depth] not in (b"+", level):
+            wanted = b"/".join((*levels[:depth], patterns[depth]))
+            # Names such as `a-b` lie between `a` and `a/`.
+            for bound in (wanted, wanted + b"/"):
+                if name < bound:
+                    return bound
+            return b"/".join(levels[:depth]) + _AFTER_SLASH if depth else _AFTER_ALL
+    return name + _END

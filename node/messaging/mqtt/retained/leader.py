@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 
 from cluster.api import NotLeader
-from node.base.filters.topic_filters import has_wildcards, literal_levels, matches_topic, name_fault
+from node.base.filters.topic_filters import has_wildcards, matches_topic, name_fault
 from node.base.work.budget import BYTES_PER_US
 from node.base.work.runners import WorkPace
 from node.log.read.held_back import await_transactions
@@ -31,7 +31,7 @@ IDLE_S = 600.0
 _SCANNED_MAX, _PAGE_BYTES, _READS_MAX = 5_000, 1 << 20, 16
 _SWEPT_MAX = 1_000  # names for each page, while the index is full
 # These are the estimated costs of a page, of applying or returning a record, and of a match.
-_PAGE_US, _RECORD_US, _MATCH_US = 100, 15, 3
+_PAGE_US, _RECORD_US, _MATCH_US = 100, 15, 6
 
 
 class _IndexedTopic:
@@ -118,7 +118,7 @@ class _IndexedTopic:
         found: list[IndexEntry] = []
         expired: list[bytes] = []
         last, size = b"", 0
-        for number, entry in enumerate(_candidates(self._index, topic_filter, request.after)):
+        for number, entry in enumerate(_candidates(self._index, request)):
             if number == _SCANNED_MAX or len(found) >= request.count_max or size >= _PAGE_BYTES:
                 break
             last = entry.name
@@ -143,20 +143,12 @@ class _IndexedTopic:
                 self._index.remove(entry.name)
 
 
-def _candidates(index: RetainedIndex, topic_filter: str, after: str) -> Iterator[IndexEntry]:
-    """Yields the entries after a name that begin with the literal levels of the filter."""
-    topic_filter = topic_filter or "#"
-    levels = literal_levels(topic_filter)
-    stem, first = "/".join(levels).encode(), after.encode() + b"\0"
-    # The parent level is separate, because names such as `a-b` lie between `a` and `a/`.
-    if stem >= first and (entry := next(index.entries(stem), None)) and entry.name == stem:
-        yield entry
-    if has_wildcards(topic_filter):
-        prefix = stem + b"/" if levels else b""
-        for entry in index.entries(max(prefix, first)):
-            if not entry.name.startswith(prefix):
-                return
-            yield entry
+def _candidates(index: RetainedIndex, request: ReadRetainedRequest) -> Iterator[IndexEntry]:
+    topic_filter = request.topic_filter or "#"
+    if has_wildcards(topic_filter) and not request.names:
+        return index.candidates(topic_filter.encode(), request.after.encode())
+    names = (name.encode() for name in request.names or [topic_filter] if name > request.after)
+    return filter(None, map(index.get, names))
 
 
 def _is_name(key: bytes) -> bool:

@@ -6,7 +6,7 @@ Those of a namespace are the records of one compacted topic, whose keys are the 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -60,12 +60,15 @@ class _Destination:
     is_full: bool = False
 
 
-def topic_route(topic: Topic) -> Route:
+def topic_route(topic: Topic, partition: int | None = None) -> Route:
     """Returns the route of a copy for one topic."""
     exchange = StoredExchange(
         namespace=namespace_of(topic.name), name=DEFAULT_EXCHANGE, kind=ExchangeKind.DIRECT
     )
-    return Route(exchange, [RoutedQueue(topic.name, topic.name, topic_id=topic.topic_id)])
+    return Route(
+        exchange,
+        [RoutedQueue(topic.name, topic.name, topic_id=topic.topic_id, partition=partition)],
+    )
 
 
 class RetainedMessages:
@@ -93,6 +96,10 @@ class RetainedMessages:
 
     def close(self) -> None:
         self._leader.close()
+
+    @property
+    def names_max(self) -> int:
+        return PAGE_MESSAGES if self._catalog.counters.machine_version >= features.MQTT_HUBS else 0
 
     def quick_copy(
         self, namespace: str, message: MqttMessage, dedup_id: str = ""
@@ -134,14 +141,18 @@ class RetainedMessages:
         *,
         after: str = "",
         count_max: int = PAGE_MESSAGES,
+        names: Sequence[str] = (),
     ) -> RetainedMessagePage:
-        """Returns about 1 MiB at most. It sees every message that was stored before the call."""
+        """Returns about 1 MiB at most. It sees every message that was stored before the call.
+
+        Up to `names_max` sorted `names` can take the place of the filter, which is then empty.
+        """
         name = f"{namespace}/{RETAINED_TOPIC}"
         if self._catalog.topic_by_name(name) is None:
             await self._routing.barrier.catch_up(deadline)
         if (topic := self._catalog.topic_by_name(name)) is not None:
             request = ReadRetainedRequest(
-                topic_filter=topic_filter, after=after, count_max=count_max
+                topic_filter=topic_filter, after=after, count_max=count_max, names=names
             )
             with ignoring("TOPIC_NOT_FOUND"):
                 page = await self._read(topic, request, deadline)
@@ -150,13 +161,13 @@ class RetainedMessages:
         return RetainedMessagePage([], "", 0)
 
     def matching(
-        self, namespace: str, topic_filter: str, after: str = ""
+        self, namespace: str, topic_filter: str, after: str = "", names: Sequence[str] = ()
     ) -> AsyncIterator[list[MqttMessage]]:
         """Yields the messages for a new subscription in pages, and reads none of them ahead.
 
         After an error, the iteration can be continued.
         """
-        return _Pages(partial(self.page, namespace, topic_filter), after)
+        return _Pages(partial(self.page, namespace, topic_filter, names=names), after)
 
     def _destination(self, namespace: str) -> _Destination | None:
         known = self._destinations.get(namespace)

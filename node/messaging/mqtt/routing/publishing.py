@@ -48,11 +48,14 @@ class MqttRouter:
         self.broadcast_turns = asyncio.Semaphore(_BROADCAST_PARTS_MAX)
 
     def publisher(
-        self, namespace: str, *, user: str = "", reaches_topics: bool = True
+        self, namespace: str, *, user: str = "", author: str = "", reaches_topics: bool = True
     ) -> MessagePublisher:
         """Takes the restricted user whose share of memory the messages count toward. Unless it
-        `reaches_topics`, the publisher neither retains nor maps messages."""
-        return MessagePublisher(self, namespace, user, self.topics if reaches_topics else None)
+        `reaches_topics`, the publisher neither retains nor maps messages. Mapped ones name the
+        `author` as their user."""
+        return MessagePublisher(
+            self, namespace, user, author, self.topics if reaches_topics else None
+        )
 
 
 class _Publication(NamedTuple):
@@ -70,11 +73,12 @@ class MessagePublisher:
     """
 
     def __init__(
-        self, router: MqttRouter, namespace: str, user: str, topics: TopicCopies | None
+        self, router: MqttRouter, namespace: str, user: str, author: str, topics: TopicCopies | None
     ) -> None:
         self._router = router
         self._namespace = namespace
         self._user = user
+        self._author = author
         self._topics = topics
         self._copies = router.routing.copies
         self.unroutable = self._copies.unroutable
@@ -152,7 +156,9 @@ class MessagePublisher:
             return None
         try:
             first, rest = self._router.routing.work.quickly(matcher.match(namespace, message))
-            copies = topics.quickly(namespace, message, one.dedup_id) if topics else []
+            copies = (
+                topics.quickly(namespace, message, self._author, one.dedup_id) if topics else []
+            )
         except (NotQuick, RequestRefused):
             return None
         if rest is not None:
@@ -193,7 +199,7 @@ class MessagePublisher:
             await self._barrier.catch_up(deadline)
         copies: list[RoutedMessage] = []
         if (topics := self._topics_of(message)) is not None:
-            copies = await topics.resolve(namespace, message, deadline, one.dedup_id)
+            copies = await topics.resolve(namespace, message, self._author, deadline, one.dedup_id)
         first, rest = await work.run(self._router.matcher.match(namespace, message))
         variants = first.copies(message, one.dedup_id)
         if _fill(copies, variants) and rest is None:

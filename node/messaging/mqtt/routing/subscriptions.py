@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 
+from cluster import features
 from node.base.filters.topic_filters import SHARE_PREFIX
 from node.base.rpc.call import Call
 from node.base.rpc.errors import RequestRefused
@@ -13,14 +15,19 @@ from node.messaging.mqtt.routing.shares import share_name
 from node.messaging.queues.replicated.declarations import QueueDeclarations
 from node.messaging.queues.replicated.directory import NamedQueue
 from node.messaging.routing.barrier import TopologyBarrier
-from node.store.metadata.routing.filter_index import FILTERS_ATTRIBUTE, decode_filters
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.routing.filter_index import (
+    FILTERS_ATTRIBUTE,
+    FILTERS_BYTES_MAX,
+    count_wildcards,
+    decode_filters,
+    encoded_filters,
+    portions,
+)
 from node.store.metadata.topics.names import escape
-from node.v1.mqtt_filters_pb2 import StoredFilter, StoredFilters
+from node.v1.mqtt_filters_pb2 import OpaqueFilters, StoredFilter
 
-# These apply to one session. They bound the catalog's work when it is changed or deleted.
-SUBSCRIPTIONS_MAX = 1_000
-WILDCARDS_MAX = 2_000
-SUBSCRIPTION_BYTES_MAX = 56 << 10
+_EARLIER_BYTES_MAX = 56 << 10  # before features.MQTT_HUBS
 _FRAMING_BYTES = 3  # of one stored filter
 
 
@@ -51,15 +58,23 @@ class ChangeFence:
 class SessionSubscriptions:
     """Checks no rights. A change returns when every node routes by it, or raises RequestRefused."""
 
-    def __init__(self, declarations: QueueDeclarations, barrier: TopologyBarrier) -> None:
+    def __init__(
+        self,
+        declarations: QueueDeclarations,
+        barrier: TopologyBarrier,
+        catalog: TopicCatalog,
+        count_max: int,
+    ) -> None:
+        self.count_max = count_max
+        self._catalog = catalog
         self._declarations = declarations
         self._barrier = barrier
 
-    def of(self, queue: NamedQueue) -> list[MqttSubscription]:
+    def of(self, queue: NamedQueue) -> Iterator[MqttSubscription]:
         """Returns the subscriptions of a session's queue by this node's catalog, oldest first."""
         current = self._declarations.directory.get(queue.key)
         if current is None or current.subscription_id != queue.subscription_id:
-            return []
+            return iter(())
         return subscriptions_of(current)
 
     async def add(
@@ -67,45 +82,60 @@ class SessionSubscriptions:
     ) -> list[RequestRefused | None]:
         """Adds or replaces subscriptions, and returns a refusal for each that exceeds a limit.
         It rarely writes if the session has them all. Join a shared one first."""
-        refusals: list[RequestRefused | None] = []
+        refusals: list[RequestRefused | None] = [None] * len(wanted)
 
-        def change(filters: dict[str, StoredFilter]) -> None:
-            usage = _Usage()
-            for one in filters.values():
-                usage = usage.changed(None, one)
-            refusals.clear()
-            for one in map(_stored, wanted):
-                after = usage.changed(filters.get(one.filter), one)
-                refusals.append(refused := after.refusal())
-                if refused is None:
-                    usage, filters[one.filter] = after, one
+        def change(portion: slice, filters: dict[str, bytes]) -> None:
+            usage = _Usage.of(filters)
+            for place, one in enumerate(wanted[portion], portion.start):
+                encoded = _stored(one).SerializeToString()
+                after = usage.changed(one.filter, filters.get(one.filter), encoded)
+                refusals[place] = None if after == usage else self._refusal(after)
+                if refusals[place] is None:
+                    usage, filters[one.filter] = after, encoded
 
-        await self._change(queue, change, fence, call)
+        for portion in portions(one.filter for one in wanted):
+            await self._change(queue, partial(change, portion), fence, call)
         return refusals
+
+    def _refusal(self, usage: _Usage) -> RequestRefused | None:
+        has_room = self._catalog.counters.machine_version >= features.MQTT_HUBS
+        bytes_max = FILTERS_BYTES_MAX if has_room else _EARLIER_BYTES_MAX
+        for what, used, most in (
+            ("subscriptions", usage.subscriptions, self.count_max),
+            ("wildcards", usage.wildcards, self.count_max),
+            ("filter_bytes", usage.size_bytes, bytes_max),
+        ):
+            if used > most:
+                text = f"a persistent session can have at most {most} {what.replace('_', ' ')}"
+                return RequestRefused("QUOTA", text, limit=(f"mqtt_session_{what}", most))
+        return None
 
     async def remove(
         self, queue: NamedQueue, unwanted: Sequence[str], fence: ChangeFence, call: Call
     ) -> None:
         """Removes the subscriptions that have these filters, if any."""
 
-        def change(filters: dict[str, StoredFilter]) -> None:
-            for one in unwanted:
+        def change(portion: slice, filters: dict[str, bytes]) -> None:
+            for one in unwanted[portion]:
                 filters.pop(one, None)
 
-        await self._change(queue, change, fence, call)
+        for portion in portions(unwanted):
+            await self._change(queue, partial(change, portion), fence, call)
 
     async def _change(
         self,
         queue: NamedQueue,
-        change: Callable[[dict[str, StoredFilter]], None],
+        change: Callable[[dict[str, bytes]], None],
         fence: ChangeFence,
         call: Call,
     ) -> None:
         def derive(attribute: bytes) -> bytes:
             fence.check_held()
-            filters = {one.filter: one for one in decode_filters(attribute).filters}
+            former = decode_filters(attribute)
+            names = [one.filter for one in former.filters]
+            filters = dict(zip(names, encoded_filters(former), strict=True))
             change(filters)
-            stored = StoredFilters(filters=filters.values(), fenced_epoch=fence.doubtful_epoch)
+            stored = OpaqueFilters(filters=filters.values(), fenced_epoch=fence.doubtful_epoch)
             if (value := stored.SerializeToString()) != attribute:
                 fence.is_unsettled = True
             return value
@@ -116,11 +146,11 @@ class SessionSubscriptions:
         await self._barrier.spread()
 
 
-def subscriptions_of(queue: NamedQueue) -> list[MqttSubscription]:
-    return [
+def subscriptions_of(queue: NamedQueue) -> Iterator[MqttSubscription]:
+    return (
         MqttSubscription(one.filter, one.qos, one.no_local, one.retain_as_published, one.identifier)
         for one in decode_filters(queue.attributes.get(FILTERS_ATTRIBUTE, b"")).filters
-    ]
+    )
 
 
 def _stored(wanted: MqttSubscription) -> StoredFilter:
@@ -134,22 +164,16 @@ class _Usage(NamedTuple):
     wildcards: int = 0
     size_bytes: int = 0
 
-    def changed(self, old: StoredFilter | None, new: StoredFilter) -> _Usage:
+    @classmethod
+    def of(cls, filters: dict[str, bytes]) -> _Usage:
+        size = sum(map(len, filters.values())) + _FRAMING_BYTES * len(filters)
+        return cls(len(filters), count_wildcards("".join(filters)), size)
+
+    def changed(self, topic_filter: str, old: bytes | None, new: bytes) -> _Usage:
         if old is not None:
-            return self._replace(size_bytes=self.size_bytes + new.ByteSize() - old.ByteSize())
+            return self._replace(size_bytes=self.size_bytes + len(new) - len(old))
         return _Usage(
             self.subscriptions + 1,
-            self.wildcards + new.filter.count("+") + new.filter.count("#"),
-            self.size_bytes + new.ByteSize() + _FRAMING_BYTES,
+            self.wildcards + count_wildcards(topic_filter),
+            self.size_bytes + len(new) + _FRAMING_BYTES,
         )
-
-    def refusal(self) -> RequestRefused | None:
-        for what, used, most in (
-            ("subscriptions", self.subscriptions, SUBSCRIPTIONS_MAX),
-            ("wildcards", self.wildcards, WILDCARDS_MAX),
-            ("filter_bytes", self.size_bytes, SUBSCRIPTION_BYTES_MAX),
-        ):
-            if used > most:
-                text = f"a persistent session can have at most {most} {what.replace('_', ' ')}"
-                return RequestRefused("QUOTA", text, limit=(f"mqtt_session_{what}", most))
-        return None

@@ -98,7 +98,7 @@ class SessionCalls:
 
     def _status(self, local: LocalReplica) -> pb.MqttSessionStatus:
         machine = local.store.machine
-        status = pb.MqttSessionStatus(state=machine.mqtt.state)
+        status = pb.MqttSessionStatus(state=machine.mqtt.state, end_offset=machine.visible_end)
         if (queue := machine.queues.get(status.state.subscription_id)) is not None:
             status.ready_records = queue.backlog_records(machine.stable_offset)
             status.expired_records = queue.dropped.ttl

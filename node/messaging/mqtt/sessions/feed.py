@@ -33,7 +33,7 @@ class RecordFeed:
 
     __slots__ = (
         *("_arrived", "_bytes", "_context", "_epoch", "_failed", "_group_id", "_is_behind"),
-        *("_is_fetching", "_is_open", "_next", "records"),
+        *("_is_fetching", "_is_open", "_next", "problem", "records"),
     )
 
     def __init__(
@@ -45,6 +45,7 @@ class RecordFeed:
         failed: Callable[[RequestRefused], None],
     ) -> None:
         self.records: list[tuple[int, bytes]] = []
+        self.problem = ""  # why the latest fetch has failed
         self._context = context
         self._group_id = group_id
         self._epoch = epoch
@@ -53,9 +54,21 @@ class RecordFeed:
         self._next = self._bytes = 0
         self._is_open = self._is_behind = self._is_fetching = False
 
-    def open(self, *, has_backlog: bool) -> None:
+    def open(self) -> None:
         self._is_open = True
-        self._is_behind |= has_backlog
+
+    @property
+    def position(self) -> int:
+        """Returns an offset below which the connection has taken all records."""
+        return self.records[0][0] if self.records else self._next
+
+    @property
+    def is_drained(self) -> bool:
+        return not (self.records or self._is_behind or self._is_fetching)
+
+    def expect_records(self) -> None:
+        """Keeps the feed from being drained before it has all that is stored by now."""
+        self._is_behind = True
 
     def close(self) -> None:
         self._is_open, self._arrived = False, ignore
@@ -113,6 +126,7 @@ class RecordFeed:
                 self._is_behind = False
                 request = pb.MqttFetch(epoch=self._epoch, first=self._next, records_max=records_max)
                 read = await router.ask(self._group_id, operation, request, Deadline(HOLD_S))
+            self.problem = ""
             if self._is_open:
                 self._accept(read)
         except RequestRefused as refused:
@@ -120,6 +134,7 @@ class RecordFeed:
                 self._failed(refused)
                 return
             self._is_behind = True
+            self.problem = refused.error.message
             await asyncio.sleep(RETRY_S if refused.error.retriable else SLOW_RETRY_S)
         finally:
             self._is_fetching = False

@@ -9,16 +9,19 @@ from enum import Enum, auto
 from functools import partial
 from typing import Protocol
 
+from cluster import features
 from node.base.rpc.errors import RequestRefused
 from node.messaging.mqtt.message import MqttMessage, is_topic_name, message_of
+from node.messaging.mqtt.sessions.catch_up import CatchUp
 from node.messaging.mqtt.sessions.context import SessionContext
 from node.messaging.mqtt.sessions.feed import RecordFeed, buffered_size
 from node.messaging.mqtt.sessions.writer import ProgressWriter
-from node.partition.mqtt_session import packet_id_of
+from node.partition.mqtt_session import held_packet_id, packet_id_of
 from node.v1 import mqtt_sessions_pb2 as pb
 from quorumq.v1.records_pb2 import Record
 
 IN_FLIGHT_MAX = 1_024
+SPARE_IDS = range(65_536 - IN_FLIGHT_MAX, 65_536)  # for records whose own packet id is in use
 _MESSAGES_PER_TURN = 256
 
 
@@ -34,6 +37,9 @@ class SessionReceiver(Protocol):
     def pubrel(self, packet_id: int) -> None:
         """Sends a PUBREL."""
 
+    def release_live(self, count: int) -> None:
+        """Sends the oldest of the deferred live messages before any further record."""
+
     def lost(self, why: RequestRefused) -> None:
         """Learns that the session has been deleted or taken, so the connection must end."""
 
@@ -42,7 +48,7 @@ class _Step(Enum):
     """A packet id passes through these in order, and may skip some."""
 
     INHERITED = auto()  # An earlier connection has sent it, and its record has yet to be read.
-    HOLDING = auto()  # At QoS 2, the session must hold the record before it is sent.
+    HOLDING = auto()  # At QoS 2 or with a spare id, the session must hold the record first.
     READY = auto()
     SENT = auto()
     RELEASING = auto()  # The PUBREC must be durable before the PUBREL is sent.
@@ -53,6 +59,7 @@ class _Step(Enum):
 @dataclass(slots=True, eq=False)
 class _Flight:
     offset: int
+    packet_id: int
     step: _Step
     is_repeat: bool = False  # An earlier connection has held it.
 
@@ -62,7 +69,7 @@ class Outbox:
 
     __slots__ = (
         *("_context", "_doubtful_below", "_flights", "_inherited", "_is_scheduled", "_is_sending"),
-        *("_receiver", "_waiting", "_writer", "feed"),
+        *("_catch_up", "_group_id", "_receiver", "_waiting", "_writer", "feed"),
     )
 
     def __init__(
@@ -78,7 +85,9 @@ class Outbox:
         self._receiver = receiver
         self._writer = writer
         self._flights: dict[int, _Flight] = {}  # by packet id
-        self._inherited: set[int] = set()  # the offsets that earlier connections have held
+        self._inherited: dict[int, int] = {}  # the packet ids of earlier connections, by offset
+        self._group_id = group_id
+        self._catch_up: CatchUp | None = None
         self._waiting: deque[tuple[_Flight, MqttMessage, int]] | None = None  # with their sizes
         self._doubtful_below = 0
         self._is_sending = self._is_scheduled = False
@@ -86,11 +95,50 @@ class Outbox:
     def resume(self, status: pb.MqttSessionStatus) -> None:
         state = status.state
         for packet_id in state.released:
-            self._flights[packet_id] = _Flight(-1, _Step.RELEASED)
-        for offset in state.held:
-            self._flights[packet_id_of(offset)] = _Flight(offset, _Step.INHERITED, is_repeat=True)
-        self._inherited, self._doubtful_below = set(state.held), state.doubtful_below
-        self.feed.open(has_backlog=bool(status.ready_records or state.held))
+            self._flights[packet_id] = _Flight(-1, packet_id, _Step.RELEASED)
+        self._inherited = {offset: held_packet_id(state, offset) for offset in state.held}
+        for offset, packet_id in self._inherited.items():
+            self._flights[packet_id] = _Flight(offset, packet_id, _Step.INHERITED, is_repeat=True)
+        self._doubtful_below = state.doubtful_below
+        self.feed.open()
+        if status.ready_records or state.held:
+            self.catch_up()
+
+    @property
+    def has_backlog(self) -> bool:
+        return bool(self._waiting) or not self.feed.is_drained
+
+    def catch_up(self) -> None:
+        """Defers live messages from now on, until the backlog has been sent."""
+        release = self._receiver.release_live
+        self._catch_up = self._catch_up or CatchUp(
+            self._context, self._group_id, release, self.wake
+        )
+        self.feed.expect_records()
+        self.wake()
+
+    def defer_live(self, count: int) -> bool:
+        if self._catch_up is not None:
+            self._catch_up.add(count)
+        return self._catch_up is not None
+
+    def _release_live(self, catch_up: CatchUp) -> None:
+        if self.has_backlog:
+            catch_up.advance(self._waiting[0][0].offset if self._waiting else self.feed.position)
+        else:
+            self._end_catch_up()
+
+    def _end_catch_up(self) -> None:
+        if self._catch_up is not None:
+            self._catch_up.finish()
+            self._catch_up = None
+
+    def wait_reason(self) -> str:
+        if self.feed.problem:
+            return f"its session's queue cannot be read: {self.feed.problem}"
+        if self._writer.is_behind or (self._waiting and self._waiting[0][0].step is _Step.HOLDING):
+            return "its session's queue has yet to store the latest deliveries"
+        return ""
 
     def start(self) -> None:
         self._is_sending = True
@@ -104,6 +152,7 @@ class Outbox:
         self._is_sending, self._waiting = False, None
         self._flights.clear()
         self.feed.close()
+        self._end_catch_up()
 
     def wake(self) -> None:
         if self._is_sending and not self._is_scheduled:
@@ -168,6 +217,8 @@ class Outbox:
         for _ in range(_MESSAGES_PER_TURN):
             if not self._is_sending:
                 return
+            if self._catch_up is not None:
+                self._release_live(self._catch_up)
             if (free := room()) <= 0:
                 break
             if self._waiting and self._waiting[0][0].step is not _Step.HOLDING:
@@ -185,15 +236,16 @@ class Outbox:
     def _take_next(self, now_ms: int) -> bool:
         """Gives the next record its packet id. Returns False if it has to wait."""
         offset, data = self.feed.records[0]
-        flight = self._flights.get(packet_id := packet_id_of(offset))
-        if offset in self._inherited:
+        flight = None
+        if packet_id := self._inherited.get(offset):
+            flight = self._flights.get(packet_id)
             if flight is None or flight.offset != offset or flight.step is not _Step.INHERITED:
                 self.feed.free(buffered_size(self.feed.records.pop(0)[1]))
                 return True  # The client has acknowledged it without waiting for the repeat.
         else:
             if self._inherited:
                 self._release_vanished(offset)
-            if flight is not None or len(self._flights) >= IN_FLIGHT_MAX:
+            if len(self._flights) >= IN_FLIGHT_MAX or not (packet_id := self._free_id(offset)):
                 return False
             if self._writer.is_behind:
                 self._writer.now(self.wake)
@@ -211,18 +263,31 @@ class Outbox:
             self._send(flight, message, now_ms)
         return True
 
+    def _free_id(self, offset: int) -> int | None:
+        """Ends the connection if older nodes could not store a spare id."""
+        if (packet_id := packet_id_of(offset)) not in self._flights:
+            return packet_id
+        if self._context.router.catalog.counters.machine_version >= features.SPARE_PACKET_IDS:
+            return next(one for one in SPARE_IDS if one not in self._flights)
+        if not self._flights[packet_id].is_repeat:  # A new connection gets time to answer it.
+            text = f"the client has not acknowledged packet {packet_id}, whose id is needed again"
+            self._receiver.lost(RequestRefused("QUOTA", text))
+        return None
+
     def _release_vanished(self, below: int) -> None:
         """Frees the ids of inherited records that the feed has passed without finding them."""
         for packet_id, flight in self._flights.items():
             if flight.step is _Step.INHERITED and flight.offset < below:
                 self._release(packet_id, flight)
-        self._inherited = {offset for offset in self._inherited if offset > below}
+        self._inherited = {at: one for at, one in self._inherited.items() if at > below}
 
     def _new_flight(
         self, packet_id: int, offset: int, message: MqttMessage, now_ms: int
     ) -> _Flight:
-        flight = self._flights[packet_id] = _Flight(offset, _Step.READY)
-        if message.qos == 2 and not message.has_expired(now_ms):
+        flight = self._flights[packet_id] = _Flight(offset, packet_id, _Step.READY)
+        if is_spare := packet_id in SPARE_IDS:
+            self._writer.later().spare_ids[offset] = packet_id
+        if is_spare or (message.qos == 2 and not message.has_expired(now_ms)):
             flight.step = _Step.HOLDING
             self._writer.now(partial(self._held, flight))
         # The queue's cursor cannot pass a record that no report has named.
@@ -237,7 +302,7 @@ class Outbox:
         if flight.step is not _Step.READY:
             return  # The client has acknowledged it without waiting for the repeat.
         offset, qos = flight.offset, message.qos
-        packet_id = packet_id_of(offset)
+        packet_id = flight.packet_id
         is_expired = not flight.is_repeat and message.has_expired(now_ms)
         is_duplicate = qos > 0 and (
             flight.is_repeat or (qos == 1 and offset < self._doubtful_below)

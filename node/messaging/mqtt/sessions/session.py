@@ -77,6 +77,17 @@ class PersistentSession:
         """Notes that the receiver's room may have grown."""
         self._outbox.wake()
 
+    @property
+    def has_backlog(self) -> bool:
+        return self._outbox.has_backlog
+
+    def defer_live(self, count: int) -> bool:
+        """Returns whether so many new live messages must wait for the receiver's `release_live`."""
+        return self._outbox.defer_live(count)
+
+    def wait_reason(self) -> str:
+        return self._outbox.wait_reason()
+
     def puback(self, packet_id: int) -> bool:
         return self._outbox.settle(packet_id)
 
@@ -87,7 +98,7 @@ class PersistentSession:
         return self._outbox.pubcomp(packet_id)
 
     async def enqueue(self, messages: Sequence[MqttMessage]) -> None:
-        """Stores messages for this session alone. Raises RequestRefused."""
+        """Stores messages for this session alone, before later live ones. Raises RequestRefused."""
         queue, records = self.queue, list(map(record_of, messages))
         encoded = [record.SerializeToString() for record in records]
         await self._publisher.room(self._context.router.catalog.topic_by_id(queue.topic_id))
@@ -96,6 +107,7 @@ class PersistentSession:
         ):
             if isinstance(outcome, RequestRefused):
                 raise outcome
+        self._outbox.catch_up()
 
     def has_received(self, packet_id: int, is_duplicate: bool = True) -> bool:
         """Returns whether a PUBLISH at QoS 2, with this DUP flag, repeats an earlier one."""

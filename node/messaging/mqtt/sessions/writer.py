@@ -26,6 +26,7 @@ class Report:
     """Collects the fields of a MqttProgress. `stored` are called once it is durable."""
 
     held: dict[int, None] = field(default_factory=dict)
+    spare_ids: dict[int, int] = field(default_factory=dict)
     settled: list[int] = field(default_factory=list)
     expired: list[int] = field(default_factory=list)
     discarded: list[int] = field(default_factory=list)
@@ -40,6 +41,7 @@ class Report:
         return pb.MqttProgress(
             sequence=sequence,
             held=sorted(self.held),
+            spare_ids=self.spare_ids,
             settled=sorted(self.settled),
             expired=sorted(self.expired),
             discarded=self.discarded,

@@ -20,6 +20,7 @@ from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.store.metadata.partition_router import full_name
 from node.store.metadata.policies.matching import ResourceKind, Subject
 from node.store.metadata.policies.subjects import named_subject, queue_kind
+from node.store.metadata.routing.filter_index import FILTERS_ATTRIBUTE, without_a_portion
 from node.store.metadata.subscription_names import named_subscription
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import subscription_settings as settings
@@ -127,6 +128,7 @@ class QueueDeclarations:
         if topic is None:
             return
         try:
+            await self._remove_most_filters(queue, call)
             if not queue.owns_subscription:
                 await self._objects.delete(partial(self._object_of, queue), Deadline.of(call))
             elif queue.owns_topic and len(self._catalog.subscriptions_of(topic.number)) == 1:
@@ -141,6 +143,13 @@ class QueueDeclarations:
             # Another caller may have been faster.
             if self._catalog.subscription_by_id(queue.subscription_id) is not None:
                 raise
+
+    async def _remove_most_filters(self, queue: NamedQueue, call: Call) -> None:
+        """One command that removes thousands of MQTT filters would stall every node."""
+        filters = queue.attributes.get(FILTERS_ATTRIBUTE, b"")
+        while (fewer := without_a_portion(filters)) != filters:
+            await self.set_attribute(queue, FILTERS_ATTRIBUTE, without_a_portion, call)
+            filters = fewer
 
     def _object_of(self, queue: NamedQueue) -> StoredObject | None:
         row = self._catalog.object_by_name(QUEUE_KIND, queue.key)
@@ -306,7 +315,8 @@ def _put(
 
 
 def _checked(attributes: Mapping[str, bytes]) -> Mapping[str, bytes]:
-    size = sum(map(len, attributes.values()))
+    """MQTT filters have a limit of their own."""
+    size = sum(len(value) for name, value in attributes.items() if name != FILTERS_ATTRIBUTE)
     if size > ATTRIBUTE_BYTES_MAX:
         text = f"have {size} bytes, but at most {ATTRIBUTE_BYTES_MAX} are allowed"
         raise settings.bad_config("attributes", text)

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from cluster import features
 from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
 from node.store.metadata.objects import commands as o
 from node.store.metadata.objects.model import (
     ALL_OBJECTS_BYTES_MAX,
     OBJECT_BYTES_MAX,
     OBJECTS_MAX,
+    QUEUE_KIND,
     ObjectCounters,
     StoredObject,
     is_object_kind,
 )
-from node.store.metadata.routing.filter_index import session_owner
+from node.store.metadata.routing.filter_index import FILTERS_BYTES_MAX, has_filters, session_owner
 from node.store.metadata.routing.tables import RoutingTables
 from node.store.metadata.security.model import is_user_principal
 from node.store.metadata.topics import apply as apply_topics
@@ -100,7 +102,7 @@ def import_objects(tables: TopicTables, command: o.ImportObjects) -> CatalogRepl
     new = {(row.kind, row.name): row for row in command.objects}
     rows = [row for key, row in new.items() if key not in tables.objects]
     for row in rows:
-        if refused := _refuse_content(row):
+        if refused := _refuse_content(tables, row):
             return refused
         if not _has_owner(tables, row):
             message = f"the topic or subscription of {row.kind} {row.name} was deleted"
@@ -129,9 +131,9 @@ def _early_reply(
     if not _has_owner(tables, put):
         return _stale(f"the topic or subscription of {put.kind} {put.name} was deleted")
     if is_shared or tables.is_paged(put.kind, put.topic_id):
-        return _refuse_content(put)
+        return _refuse_content(tables, put)
     added_bytes = len(put.value) - (0 if old is None else len(old.value))
-    return _refuse_content(put) or _refuse_growth(tables, int(old is None), added_bytes)
+    return _refuse_content(tables, put) or _refuse_growth(tables, int(old is None), added_bytes)
 
 
 def _has_owner(tables: TopicTables, row: o.PutObject | StoredObject) -> bool:
@@ -142,12 +144,16 @@ def _has_owner(tables: TopicTables, row: o.PutObject | StoredObject) -> bool:
     return topic is not None or not row.topic_id
 
 
-def _refuse_content(row: o.PutObject | StoredObject) -> CatalogRefused | None:
+def _refuse_content(tables: TopicTables, row: o.PutObject | StoredObject) -> CatalogRefused | None:
     if not is_object_kind(row.kind) or not is_topic_name(row.name):
         message = f"not an object's kind and name: {row.kind[:64]!r} {row.name[:401]!r}"
         return CatalogRefused(reason=TopicReason.BAD_NAME, message=message)
-    if len(row.value) > OBJECT_BYTES_MAX:
-        message = f"{row.kind} {row.name} has more than {OBJECT_BYTES_MAX} bytes"
+    bytes_max = OBJECT_BYTES_MAX
+    may_be_large = row.kind == QUEUE_KIND and tables.counters.machine_version >= features.MQTT_HUBS
+    if may_be_large and has_filters(row.value):
+        bytes_max += FILTERS_BYTES_MAX
+    if len(row.value) > bytes_max:
+        message = f"{row.kind} {row.name} has more than {bytes_max} bytes"
         return CatalogRefused(reason=CatalogReason.BAD_CONFIG, message=message)
     return None
 

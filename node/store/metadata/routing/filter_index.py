@@ -16,10 +16,10 @@ The same pages index the sessions of each owner, in a space without a namespace.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from enum import Enum
 from hashlib import sha256
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
@@ -27,7 +27,7 @@ from google.protobuf.message import DecodeError
 from cluster.pages import Pages
 from node.store.metadata.objects.model import StoredObject
 from node.store.metadata.topics.model import SESSION_QUEUE_PREFIX, namespace_of
-from node.v1.mqtt_filters_pb2 import StoredFilters
+from node.v1.mqtt_filters_pb2 import OpaqueFilters, StoredFilters
 from node.v1.objects_pb2 import QueueDefinition
 
 FILTERS_ATTRIBUTE = "mqtt-filters"
@@ -35,6 +35,7 @@ SESSION_ATTRIBUTE = "mqtt"  # holds the client id in a session's queue
 OWNER_ATTRIBUTE = "mqtt-owner"  # has the principal of a session, from features.SESSION_USERS on
 SHARE_SUBSCRIPTION = "mqtt-share"  # is the name of the subscription in a share's queue
 CACHED_BYTES_MAX = 4 << 20
+FILTERS_BYTES_MAX = 2 << 20  # A queue's object has this room for them, from features.MQTT_HUBS on.
 
 _MARK = FILTERS_ATTRIBUTE.encode()
 _OWNER_MARK = OWNER_ATTRIBUTE.encode()
@@ -43,6 +44,7 @@ _EXACT, _HASH, _PLUS, _ALL = range(4)  # Only the empty path counts all filters 
 _NO_COUNTS = (0, 0, 0, 0)
 _CACHE_ENTRY_BYTES = 150
 _SUBSCRIBERS_PER_SCAN = 256
+_PAGES_PER_COMMAND = 2_000
 _LOOKUP_US, _LOOKUPS_PER_STEP = 5, 64
 
 
@@ -138,8 +140,9 @@ class FilterIndex:
     def replace(self, old: StoredObject | None, new: StoredObject | None) -> list[str]:
         """Follows a change of a queue's object, and may be repeated. Returns the keys of the shares
         that have got their first persistent member or lost their last."""
-        before = _entries(old) | _owner_entries(old)
-        after = _entries(new) | _owner_entries(new)
+        removed, added = _changed_filters(old, new)
+        before = _entries(old, removed) | _owner_entries(old)
+        after = _entries(new, added) | _owner_entries(new)
         changes = {**dict.fromkeys(before), **after}
         shares = []
         for entry, value in changes.items():
@@ -192,17 +195,70 @@ def decode_filters(attribute: bytes) -> StoredFilters:
         return StoredFilters()
 
 
-def _entries(row: StoredObject | None) -> dict[_Entry, bytes]:
+def count_wildcards(text: str) -> int:
+    return text.count("+") + text.count("#")
+
+
+def portions(filters: Iterable[str]) -> Iterator[slice]:
+    """Divides filters into the portions that one command can add or remove quickly."""
+    first = end = pages = 0
+    for end, one in enumerate(filters, start=1):
+        pages += 2 + count_wildcards(one)
+        if pages >= _PAGES_PER_COMMAND:
+            yield slice(first, end)
+            first, pages = end, 0
+    if first < end:
+        yield slice(first, end)
+
+
+def without_a_portion(attribute: bytes) -> bytes:
+    """Removes the first filters, unless one command can remove them all."""
+    stored = decode_filters(attribute)
+    first = next(portions(one.filter for one in stored.filters), None)
+    if first is None or first.stop == len(stored.filters):
+        return attribute
+    del stored.filters[first]
+    return stored.SerializeToString()
+
+
+def _filters_of(row: StoredObject | None) -> StoredFilters:
     if row is None or not row.topic_id or not has_filters(row.value):
-        return {}
+        return StoredFilters()
     try:
         attributes = QueueDefinition.FromString(row.value).attributes
     except DecodeError:
+        return StoredFilters()
+    return decode_filters(attributes.get(FILTERS_ATTRIBUTE, b""))
+
+
+def _changed_filters(
+    old: StoredObject | None, new: StoredObject | None
+) -> tuple[StoredFilters, StoredFilters]:
+    """Returns the filters of both rows, without those whose pages stay as they are."""
+    before, after = _filters_of(old), _filters_of(new)
+    if old is None or new is None or before.is_share or after.is_share:
+        return before, after
+    if (old.name, old.topic_id) != (new.name, new.topic_id):
+        return before, after
+    former, present = encoded_filters(before), encoded_filters(after)
+    if present[: len(former)] == former:
+        return StoredFilters(), StoredFilters(filters=after.filters[len(former) :])
+    return _difference(former, present), _difference(present, former)
+
+
+def encoded_filters(stored: StoredFilters) -> list[bytes]:
+    return OpaqueFilters.FromString(stored.SerializeToString()).filters[:]
+
+
+def _difference(encoded: list[bytes], others: list[bytes]) -> StoredFilters:
+    rest = OpaqueFilters(filters=filterfalse(set(others).__contains__, encoded))
+    return StoredFilters.FromString(rest.SerializeToString())
+
+
+def _entries(row: StoredObject | None, stored: StoredFilters) -> dict[_Entry, bytes]:
+    if row is None:
         return {}
-    stored, namespace = (
-        decode_filters(attributes.get(FILTERS_ATTRIBUTE, b"")),
-        namespace_of(row.name),
-    )
+    namespace = namespace_of(row.name)
     own_kind, entries = FilterKind.SHARE if stored.is_share else FilterKind.SESSION, {}
     for one in stored.filters:
         kind = FilterKind.MEMBER if one.share_queue else own_kind

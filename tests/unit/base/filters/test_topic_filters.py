@@ -9,7 +9,6 @@ from node.base.filters.topic_filters import (
     FilterTrie,
     covers,
     filter_fault,
-    literal_levels,
     matches_topic,
     name_fault,
     overlaps,
@@ -59,8 +58,6 @@ def test_empty_levels_count():
     assert matches_topic("/#", "/")
     assert not matches_topic("+", "/a")
     assert not matches_topic("a/+", "a")
-    assert literal_levels("/a/+/b") == ["", "a"]
-    assert literal_levels("#") == []
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,9 @@
 """Compares the packed index of retained messages with a dictionary."""
 
+from itertools import product
 from random import Random
 
+from node.base.filters.topic_filters import matches_topic
 from node.messaging.mqtt.retained.index import ENTRY_BYTES, RetainedIndex
 
 
@@ -22,3 +24,27 @@ def test_the_index_behaves_like_a_sorted_dictionary():
             assert list(index.entries(first)) == sorted(v for k, v in model.items() if k >= first)
         assert index.count == len(model)
         assert index.size_bytes == sum(len(name) + ENTRY_BYTES for name in model)
+
+
+def index_of(names):
+    index = RetainedIndex()
+    for name in names:
+        index.put(name.encode(), 0, 0, 0)
+    return index
+
+
+def test_skipping_misses_no_match():
+    def joined(levels):
+        return ["/".join(one) for depth in (1, 2, 3) for one in product(levels, repeat=depth)][1:]
+
+    names = Random(1).sample(joined(["", "a", "a-", "a0", "b", "é"]), 180)
+    index, filters = index_of(names), joined(["", "+", "a", "a0"])
+    for one in (*filters, *(f"{one}/#" for one in filters)):
+        found = {entry.name.decode() for entry in index.candidates(one.encode(), b"")}
+        assert found >= {name for name in names if matches_topic(one, name)}, one
+
+
+def test_an_early_wildcard_visits_a_few_names_for_each_of_its_values():
+    index = index_of(f"fleet/site{number % 10}/{number}/state" for number in range(3_000))
+    for one in (b"fleet/+/17/command", b"+/+/17/#", b"fleet/+", b"+/other/#"):
+        assert len(list(index.candidates(one, b""))) <= 40
