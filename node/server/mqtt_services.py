@@ -83,9 +83,7 @@ def build_mqtt(
         owners=owners,
         sessions=sessions,
         router=mqtt_router,
-        subscriptions=SessionSubscriptions(
-            queues.declarations, routing.barrier, router.catalog, limits.count_max
-        ),
+        subscriptions=SessionSubscriptions(queues.declarations, routing, limits.count_max),
         shares=SharedSubscriptions(queues),
         retained=retained,
         live=live,

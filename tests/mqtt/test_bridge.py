@@ -59,6 +59,8 @@ async def test_a_bridge_needs_rights_only_on_its_topics(tmp_path, name):
             await root.security.create_user("site", password=login[1])
             own = f"mqtt-topic:default/{name}/#"
             await root.security.grant("site", ["produce", "consume"], topic=own)
+            await root.admin.create_topic(name)
+            await root.mqtt.set_mapping(f"{name}/reading", topic=name)
         ca_file = str(cluster.tls.ca_file)
         settings = [
             f"bridge_cafile {ca_file}",
@@ -67,3 +69,8 @@ async def test_a_bridge_needs_rights_only_on_its_topics(tmp_path, name):
         ]
         options = {"login": login, "tls": {"ca_certs": ca_file}}
         await asyncio.to_thread(exchange, cluster.nodes[1], tmp_path, name, settings, **options)
+        async with (
+            connect(cluster.servers, **cluster.client_options) as root,
+            root.reader(name, follow=False) as reader,
+        ):
+            assert [one.headers[-1][:2] async for one in reader] == [("mqtt-user", "site")]

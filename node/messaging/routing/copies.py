@@ -266,11 +266,7 @@ class CopySender:
                     completion.queue_deleted(place)
                 continue
             completion.sequence.last_topics.append(topic)
-            runs = groupby(
-                to_topic, lambda n: (messages[n].has_dedup_id, messages[n].route.partition)
-            )
-            for (has_ids, partition), run in runs:
-                places = list(run)
+            for has_ids, partition, places in _runs(messages, to_topic):
                 completion.unanswered += 1
                 done = partial(self._stored, completion, topic, places)
                 records = [
@@ -357,6 +353,15 @@ class CopySender:
                 completion.miss(place, refused)
                 return
         completion.fail(place, refused)
+
+
+def _runs(
+    messages: Sequence[RoutedMessage], places: list[int]
+) -> Iterator[tuple[bool, int | None, list[int]]]:
+    """Yields the places that one submission can take, after the options that they share."""
+    runs = groupby(places, lambda n: (messages[n].has_dedup_id, messages[n].route.partition))
+    for (has_dedup_ids, partition), run in runs:
+        yield has_dedup_ids, partition, list(run)
 
 
 def deleted_while_cut_off() -> RequestRefused:

@@ -67,6 +67,7 @@ async def test_a_stuck_amqp_consumer_is_found_by_its_address_and_closed(console,
     healthy, _ = await amqp_consumer(cluster.nodes[2], "healthy", complete)
     async with healthy:
         listed = (await consumer_of(client, held=5, queue=QUEUE)).connection
+        assert "window of 5 " in listed.wait_reason
         address = f"{listed.host}:{listed.port}"
         for command in (["queue", "describe", QUEUE], ["session", "list", QUEUE]):
             shown = (await quorumq(cluster, *command)).out
@@ -85,6 +86,7 @@ async def test_a_stuck_amqp_consumer_is_found_by_its_address_and_closed(console,
         await expect(console.row("Connections", "healthy")).to_have_count(0)
         await console.follow(address)
         await expect(console.row("Consumers", f"{MARKUP}-1")).to_contain_text(QUEUE)
+        await expect(console.main).to_contain_text(listed.wait_reason)
         await console.photograph("connection")
         await console.press("Close connection")
         await console.photograph("close-connection")

@@ -111,15 +111,17 @@ def test_a_session_has_a_limited_number_of_filters_and_levels():
         wide, deep = await cluster.connect("wide"), await cluster.connect("deep")
         codes = [await wide.subscribe(f"a/{number}") for number in (*range(1_001), 0)]
         assert codes == [*[1] * 1_000, 0x97, 1]
-        codes = [await deep.subscribe(f"{number}" + "/+" * 99) for number in range(101)]
+        await wide.disconnect()
+        codes = [await deep.subscribe(f"{number:03}" + "/+" * 99) for number in range(101)]
         assert codes == [*[1] * 100, 0x97]
-        await deep.unsubscribe("0" + "/+" * 99)
+        await deep.unsubscribe("000" + "/+" * 99)
         assert await deep.subscribe("#") == 1
-        await asyncio.gather(wide.disconnect(), deep.disconnect())
+        await deep.disconnect()
         await asyncio.sleep(0.1)
         assert not cluster.nodes[1].services.mqtt.counters.live_subscriptions_now
 
-    simulate(scenario)
+    size = 100 * filter_memory.memory_of("000" + "/+" * 99)
+    simulate(scenario, limits=SubscriptionLimits(count_max=1_000, user_bytes_max=size))
 
 
 def test_aliases_work_in_both_directions_and_large_packets_are_skipped():

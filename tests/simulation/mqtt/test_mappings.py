@@ -192,9 +192,13 @@ def test_kafkas_hash_and_the_client_id_apply_to_every_qos_and_to_wills():
         )
         device.drop()
         await asyncio.sleep(1)
-        assert len(records := await records_of(client, "data")) == 13
+        records = await records_of(client, "data")
+        assert len(records) == 13
         for one in records:
             assert one.partition == kafka_partition_of(one.key, 3)
-            assert dict(one.headers) == {"unit": "C", "mqtt-client-id": "device"}
+            assert [header[:2] for header in one.headers] == [
+                ("unit", "C"),
+                ("mqtt-client-id", "device"),
+            ]
 
     administer(scenario)

@@ -13,7 +13,7 @@ from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import ask_all
 from node.base.rpc.paging import page_size
 from node.base.work.runners import WorkPace
-from node.messaging.mqtt.routing.subscriptions import subscriptions_of
+from node.messaging.mqtt.routing.subscriptions import stored_filters
 from node.messaging.mqtt.sessions.names import SESSION_PREFIX, client_id_of, session_key
 from node.messaging.mqtt.sessions.service import NEVER_EXPIRES, PersistentSessions, SessionView
 from node.messaging.queues.replicated.directory import NamedQueue
@@ -149,7 +149,7 @@ def _key(request: _SessionRequest, context: RequestContext) -> str:
 
 
 def _session(queue: NamedQueue, subscriptions_max: int | None) -> pb.MqttSession:
-    subscriptions = sorted(subscriptions_of(queue), key=attrgetter("filter"))
+    subscriptions = sorted(stored_filters(queue), key=attrgetter("filter"))
     return pb.MqttSession(
         namespace=namespace_of(queue.key),
         client_id=client_id_of(queue),

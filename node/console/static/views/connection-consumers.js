@@ -47,7 +47,8 @@ function twoLines(main, details) {
 }
 
 /** @param {Api.ConnectionInfo} it */
-export function stateBadge({ state }) {
+export function stateBadge({ state, wait_reason }) {
+  if (wait_reason && state === "running") return badge("info", "Waiting");
   return badge(...(STATES[state] ?? ["neutral", state]));
 }
 

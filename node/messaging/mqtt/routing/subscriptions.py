@@ -14,8 +14,7 @@ from node.base.rpc.errors import RequestRefused
 from node.messaging.mqtt.routing.shares import share_name
 from node.messaging.queues.replicated.declarations import QueueDeclarations
 from node.messaging.queues.replicated.directory import NamedQueue
-from node.messaging.routing.barrier import TopologyBarrier
-from node.store.metadata.catalog import TopicCatalog
+from node.messaging.routing.service import RoutingCore
 from node.store.metadata.routing.filter_index import (
     FILTERS_ATTRIBUTE,
     FILTERS_BYTES_MAX,
@@ -59,23 +58,19 @@ class SessionSubscriptions:
     """Checks no rights. A change returns when every node routes by it, or raises RequestRefused."""
 
     def __init__(
-        self,
-        declarations: QueueDeclarations,
-        barrier: TopologyBarrier,
-        catalog: TopicCatalog,
-        count_max: int,
+        self, declarations: QueueDeclarations, routing: RoutingCore, count_max: int
     ) -> None:
         self.count_max = count_max
-        self._catalog = catalog
+        self._catalog = routing.catalog
         self._declarations = declarations
-        self._barrier = barrier
+        self._barrier = routing.barrier
 
     def of(self, queue: NamedQueue) -> Iterator[MqttSubscription]:
         """Returns the subscriptions of a session's queue by this node's catalog, oldest first."""
         current = self._declarations.directory.get(queue.key)
         if current is None or current.subscription_id != queue.subscription_id:
             return iter(())
-        return subscriptions_of(current)
+        return map(_subscription, stored_filters(current))
 
     async def add(
         self, queue: NamedQueue, wanted: Sequence[MqttSubscription], fence: ChangeFence, call: Call
@@ -146,10 +141,13 @@ class SessionSubscriptions:
         await self._barrier.spread()
 
 
-def subscriptions_of(queue: NamedQueue) -> Iterator[MqttSubscription]:
-    return (
-        MqttSubscription(one.filter, one.qos, one.no_local, one.retain_as_published, one.identifier)
-        for one in decode_filters(queue.attributes.get(FILTERS_ATTRIBUTE, b"")).filters
+def stored_filters(queue: NamedQueue) -> Sequence[StoredFilter]:
+    return decode_filters(queue.attributes.get(FILTERS_ATTRIBUTE, b"")).filters[:]
+
+
+def _subscription(one: StoredFilter) -> MqttSubscription:
+    return MqttSubscription(
+        one.filter, one.qos, one.no_local, one.retain_as_published, one.identifier
     )
 
 
