@@ -64,7 +64,10 @@ function failureDetails(record) {
       Subscription:
         topic && link(subscriptionHref(topic, subscription), subscriptionName(topic, subscription)),
       "Original record":
-        topic && link(traceHref(topic, failure), `${shortName(topic)} ${positionText(failure)}`),
+        topic &&
+        (failure.offset < 0
+          ? "At another broker"
+          : link(traceHref(topic, failure), `${shortName(topic)} ${positionText(failure)}`)),
       "Failed attempts": topic && count(failure.attempts),
       History: history.length
         ? html`<ol class="history">${history.map((it) => html`<li>${inLocalTime(it)}</li>`)}</ol>`

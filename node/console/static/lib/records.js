@@ -133,7 +133,7 @@ export function failureOf(record) {
     topic: last("topic"),
     subscription: last("subscription"),
     partition: Number(last("partition")),
-    offset: Number(last("offset")),
+    offset: Number(last("offset") || -1), // A drained dead letter has no original here.
     attempts: Number(last("attempts")),
     history: all("history"),
   };
