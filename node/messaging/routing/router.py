@@ -282,7 +282,10 @@ class ExchangeRouter:
         meant for the source, so they are returned to refuse it, which keeps it from being lost."""
         catalog = self._catalog
         message.is_skipped = partial(awaits_promotion, catalog)
-        if own := (yield from self._walk(first, message, seen)):
+        own = yield from self._walk(first, message, seen)
+        # A message that a local mapping brings is meant for this cluster's MQTT subscribers too.
+        is_from_mqtt = self._mappings is None
+        if own or is_from_mqtt:
             return own
         message.is_skipped = None
         copies = []

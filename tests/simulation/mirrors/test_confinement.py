@@ -206,6 +206,21 @@ def test_sessions_shares_and_mappings_leave_the_standbys_devices_alone():
 
 
 @longer
+def test_a_mirrored_binding_does_not_stop_the_devices_behind_a_local_mapping():
+    async def scenario(east, west):
+        await east.client.routing.declare_queue("audit")
+        await east.client.routing.bind("amq.fanout", queue="audit")
+        await west.client.mqtt.set_mapping("#", exchange="amq.fanout")
+        await copy(west)
+        local = await west.cluster.connect("local")
+        await local.subscribe("t")
+        assert [await local.publish("t", b"x", qos) for qos in (1, 2)] == [0, 0]
+        assert len(await local.take_within(2)) == 2
+
+    two_sites(scenario, nodes=(1, 1), cluster=MqttCluster)
+
+
+@longer
 def test_wildcards_of_jms_do_not_cross_between_copies_and_own_destinations():
     async def scenario(_east, west, old, new):
         await old.jms.send(WireQueue("q.copied"), "copied")
