@@ -5,7 +5,10 @@ from random import Random
 
 import pytest
 
+from node.api.context import RequestContext
+from node.protocols.activemq.openwire.commands import WireTopic
 from quorumq import QuorumqError
+from quorumq.v1.mqtt_pb2 import SetMqttMappingRequest
 from tests.simulation.api.adapters import simulated
 from tests.simulation.api.declared import declared
 from tests.simulation.matrix import senders
@@ -192,3 +195,23 @@ def test_dead_letters_stay_if_their_destination_is_a_stream_subscription():
         assert (await cell.drain(), await cell.letters()) == ([], ["a"])
 
     play(scenario, "kafka-group")
+
+
+@pytest.mark.parametrize("publishers", ["MQTT", "JMS"])
+def test_a_rejecting_policy_warns_of_the_publishers_that_one_full_queue_stops(publishers):
+    async def scenario(clients):
+        async def warnings(overflow):
+            impact = await impact_of(clients.cluster, "", length_max=5, overflow=overflow)
+            return [one for one in impact.warnings if publishers in one]
+
+        await clients.redis.call("XGROUP", "CREATE", "jobs", "g", 0, "MKSTREAM")
+        assert not await warnings("QUEUE_OVERFLOW_REJECT_PUBLISH")
+        if publishers == "MQTT":
+            request = SetMqttMappingRequest(mapping={"topic_filter": "#", "topic": "jobs"})
+            await clients.node.services.api.mqtt_admin.set_mqtt_mapping(request, RequestContext())
+        else:
+            await clients.jms.consume(WireTopic("news"), subscription_name="s")
+        assert await warnings("QUEUE_OVERFLOW_REJECT_PUBLISH")
+        assert not await warnings("QUEUE_OVERFLOW_DROP_HEAD")
+
+    simulate(scenario)

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from node.base.filters.destination_patterns import DURABLE_PREFIX, VIRTUAL_PREFIX, matches
 from node.store.metadata.listing import escaped_prefix, topic_names
-from node.store.metadata.objects.model import QUEUE_KIND
+from node.store.metadata.objects.model import MQTT_INBOUND_KIND, QUEUE_KIND
 from node.store.metadata.policies.matching import Matched, ResourceKind, Subject
 from node.store.metadata.policies.precedence import (
     DEAD_LETTER_FIELDS,
@@ -32,6 +32,9 @@ from node.store.metadata.topics.tables import TopicTables
 from node.store.metadata.topics.topic_settings import TIERING_FIELDS
 from node.v1.definitions_pb2 import StoredRedisKey
 from quorumq.v1.admin_pb2 import TopicConfig
+from quorumq.v1.queues_pb2 import QUEUE_OVERFLOW_REJECT_PUBLISH, QUEUE_OVERFLOW_REJECT_PUBLISH_DLX
+
+_REJECTING = QUEUE_OVERFLOW_REJECT_PUBLISH, QUEUE_OVERFLOW_REJECT_PUBLISH_DLX
 
 
 class Exemption(NamedTuple):
@@ -118,14 +121,31 @@ def without_exempt(fields: Iterable[str], exemptions: Iterable[Exemption]) -> li
 
 
 def queue_warnings(catalog: TopicTables, row: Subscription, matched: Matched) -> Iterator[str]:
-    """Reports the settings of these policies that the queue, or some of its consumers, skip."""
+    """Reports the settings of these policies that the queue, or some of its consumers, skip,
+    and those that reach beyond the queue."""
     exemptions = list(queue_exemptions(catalog, row))
     topic = catalog.topic(row.topic)
     if topic is not None and StoredRedisKey.FromString(topic.settings).HasField("redis_key"):
         exemptions.append(_REDIS)
     if row.name == SHARE_SUBSCRIPTION:
         exemptions.append(_MQTT_MEMBERS)
-    return _warnings(exemptions, matched)
+    yield from _warnings(exemptions, matched)
+    if _MQTT_OVERFLOW not in exemptions and any(
+        one.settings.overflow in _REJECTING for one in matched if one
+    ):
+        yield from _rejection_warnings(catalog, row)
+
+
+def _rejection_warnings(catalog: TopicTables, row: Subscription) -> Iterator[str]:
+    """These queues do not skip the setting, because they would then drop confirmed messages."""
+    stored = catalog.queue_object_of(row.subscription_id)
+    if stored is not None and SUBSCRIBER_ATTRIBUTE in definition_of(stored).attributes:
+        yield "one full JMS or STOMP subscriber, even an offline one, stops its topic's publishers"
+    elif catalog.count_objects(MQTT_INBOUND_KIND):
+        yield (
+            "if an MQTT mapping feeds a full queue, its publishers are refused; those of "
+            "MQTT 3.1.1 reconnect and repeat the message, which persistent sessions get each time"
+        )
 
 
 def topic_warnings(
