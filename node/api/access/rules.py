@@ -107,7 +107,12 @@ def missing_right(context: RequestContext, permission: Permission) -> RequestRef
     # What an exchange leads to is no business of a caller without a right on it.
     if permission.exchange and not context.has(plain := replace(permission, exchange=None)):
         permission = plain
-    return denied(f"{text}, because of a deny entry" if context.is_denied(permission) else text)
+    if not context.is_denied(permission):
+        return denied(text)
+    authorizer = context.authorizer
+    if authorizer is not None and authorizer.denies_routed(context.principal, permission):
+        return denied(f"{text}, because of a deny entry on messages that are routed to it")
+    return denied(f"{text}, because of a deny entry")
 
 
 def require(context: RequestContext, permissions: Iterable[Permission]) -> None:

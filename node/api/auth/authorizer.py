@@ -8,6 +8,7 @@ from dataclasses import replace
 from node.api.auth import channel_rules, server_named
 from node.api.auth.deny_rules import DenyRules
 from node.api.auth.permissions import ALL_TOPICS, Action, Channel, Permission, Principal
+from node.api.auth.routed_denies import RoutedDenies
 from node.api.auth.rule_index import RuleIndex
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.holding_queues import HOLDING_SUFFIX, held_for
@@ -30,6 +31,7 @@ class Authorizer:
     ) -> None:
         self._applies = applies  # By default, all entries do.
         self._catalog = catalog
+        self._routed = RoutedDenies(catalog)
         self._version = -1
         self._has_denies = False
         self._common_names: tuple[str, ...] = ()  # `*`, if it has entries
@@ -71,7 +73,29 @@ class Authorizer:
         if (channel := permission.channel) is not None:
             action, user = permission.action, principal.name
             return any(rules.refuses_channel(action, channel, user) for rules in denies)
-        return any(rules.refuses(permission) for rules in denies)
+        if any(rules.refuses(permission) for rules in denies):
+            return True
+        return bool(denies) and self.denies_routed(principal, permission)
+
+    def denies_routed(self, principal: Principal, permission: Permission) -> bool:
+        """Returns whether the permission would expose what is routed from a denied source."""
+        if any(self.denies_routed(principal, effect) for effect in permission.effects):
+            return True
+        topic = permission.topic
+        # Whoever alters a queue can send its records on as dead letters.
+        may_forward = permission.action is Action.ADMIN and not permission.effects
+        if topic is None or not (permission.action is Action.CONSUME or may_forward):
+            return False
+        is_reached = any(self._routed.reach(rules, topic) for rules in self._denies_of(principal))
+        return is_reached and not self._reads_by_name(principal, topic)
+
+    def _reads_by_name(self, principal: Principal, topic: str) -> bool:
+        """Such an entry is how an administrator hands out a part of a denied source."""
+        return any(
+            rule.topic == topic and rule.action in (Action.CONSUME, Action.READ)
+            for index in self._indexes_of(principal)
+            for rule in index.matching(topic)
+        )
 
     def denies_group(self, principal: Principal, action: Action, key: str) -> bool:
         return any(rules.refuses_group(action, key) for rules in self._denies_of(principal))

@@ -76,14 +76,18 @@ class ChannelRules:
         if prefix != MQTT_TOPIC_PREFIX:
             self._on_channels.setdefault(namespace, []).append((_as_latin(pattern), rule))
             return
-        levels = ("+" if "${" in level else level for level in pattern.split("/"))
         trie = self._on_filters.setdefault(namespace, FilterTrie())
-        trie.add("/".join(levels), rule, (pattern, rule))
+        trie.add(_widened(pattern), rule, (pattern, rule))
         if rule.is_deny:
             self._denied_filters.setdefault(namespace, []).append((pattern, rule))
 
     def has_filters(self, namespace: str) -> bool:
         return namespace in self._on_filters
+
+    def denied_filters(self, namespace: str, action: Action) -> list[str]:
+        """Returns the filters on which the action is denied, for any values of their variables."""
+        entries = self._denied_filters.get(namespace, ())
+        return [_widened(pattern) for pattern, rule in entries if refuses(rule, action)]
 
     def on_namespace(self, namespace: str) -> Iterator[AclRule]:
         """Yields the entries on all topics of the namespace, which cover its channels too."""
@@ -153,6 +157,10 @@ def refuses(rule: AclRule, action: Action) -> bool:
     """Returns whether a deny entry includes the action."""
     is_read = rule.action is Action.READ and action is Action.CONSUME
     return is_read or rule.action in (action, Action.ADMIN)
+
+
+def _widened(pattern: str) -> str:
+    return "/".join("+" if "${" in level else level for level in pattern.split("/"))
 
 
 def _as_latin(text: str) -> str:

@@ -52,6 +52,9 @@ class DenyRules:
         self._limits_producing = any(
             rule.action in _REFUSING[Action.PRODUCE] for _, rule in self._on_topics
         )
+        self.limits_consuming = any(
+            rule.action in _REFUSING[Action.CONSUME] for _, rule in self._on_topics
+        )
         self._harmless: set[tuple[str, str]] = set()  # These exchanges lead to nothing denied.
 
     def refuses(self, permission: Permission) -> bool:
@@ -77,6 +80,9 @@ class DenyRules:
     def refuses_channel(self, action: Action, channel: Channel, user: str) -> bool:
         rules = self._index.channels.covering(channel, user)
         return any(channel_rules.refuses(rule, action) for rule in rules)
+
+    def unreadable_filters(self, namespace: str) -> list[str]:
+        return self._index.channels.denied_filters(namespace, Action.CONSUME)
 
     def refuses_group(self, action: Action, key: str) -> bool:
         return not _REFUSING[action].isdisjoint(self._on_group(key))

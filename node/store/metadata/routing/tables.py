@@ -7,7 +7,7 @@ from typing import Protocol
 
 from cluster import features
 from cluster.controller.table import Table
-from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
+from node.store.metadata.objects.model import MQTT_INBOUND_KIND, QUEUE_KIND, StoredObject
 from node.store.metadata.routing.filter_index import FilterIndex
 from node.store.metadata.routing.model import (
     PREDECLARED,
@@ -99,6 +99,9 @@ class RoutingTables(SecurityTables):
         return stored is not None and self.filters.has_members(stored.name)
 
     def put(self, row: object) -> None:
+        is_mapping = isinstance(row, StoredObject) and row.kind == MQTT_INBOUND_KIND
+        if (is_mapping or isinstance(row, StoredBinding)) and self.has_denies:
+            self.access_changes += 1  # Deny entries follow the new route.
         if not (isinstance(row, StoredObject) and self._may_have_filters(row)):
             super().put(row)
             return
