@@ -37,7 +37,8 @@ MUTANTS = {
         {"node.messaging.routing.router:awaits_promotion": "return False"},
     ),
     "mirrored_session_stops_publishers": Mutant(
-        "bystander cannot publish", {"node.store.metadata.copies:is_standing_by": "return False"}
+        "bystander cannot publish",
+        {"node.messaging.mqtt.sessions.names:serves_mqtt": "return True"},
     ),
     "users_outlive_their_mirror": Mutant(
         "revoked token accepted", {"node.store.metadata.mirrors.definitions:conclude": "return"}

@@ -50,6 +50,7 @@ class _Group:
         self.classic_chance = random.choice([0.0, 0.3, 0.6])
         self.confirmed, self.read, self.committed = set(), set(), {}
         self.leases = {}  # by member
+        self.ports = {}  # Each member has used these since it last joined.
 
     async def create(self):
         with self.world.tolerating(QuorumqError, ConnectionError):
@@ -134,6 +135,7 @@ class _Group:
         self.world.facts[f"{'classic' if is_classic else 'KIP-848'} member: {error}"] += 1
         if error in _FENCED:
             positions.clear()
+            self.ports.pop(member, None)
         if error in _FATAL:
             self._report("fatal error", member.member_id, error)
         # A change of the protocol makes a classic member forget an id that it has not used yet.
@@ -141,10 +143,17 @@ class _Group:
             self.world.tolerate(error)
         if error == "NONE":
             self.leases[member] = sent_at + _LEASE_S
-            owners = [one for one, until in self.leases.items() if until > now()]
+            _, port = member._client.socket.get_extra_info("peername")
+            self.ports.setdefault(member, set()).add(port)
+            owners = list(filter(self._is_owner, self.leases))
             owned = [partition for one in owners for partition in one.owned]
             if len(owned) != len(set(owned)):
                 self._report("two owners", [(one.member_id, sorted(one.owned)) for one in owners])
+
+    def _is_owner(self, member):
+        """An operator who closes a member's connection also removes it from the group."""
+        is_removed = not self.world.evicted_ports.isdisjoint(self.ports.get(member, ()))
+        return self.leases[member] > now() and not is_removed
 
     async def _work(self, member, positions):
         if new := member.owned - positions.keys():
