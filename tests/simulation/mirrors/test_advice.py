@@ -6,6 +6,7 @@ import pytest
 
 from node.cli.mirrors.health import mirror_warnings
 from node.protocols.sources.drains import stomp
+from node.protocols.sources.drains.model import SourceBroker
 from quorumq.errors import QuorumqError
 from tests.simulation.mirrors.harness import NAME, two_sites
 from tests.simulation.mirrors.test_failback import replace
@@ -28,6 +29,8 @@ def test_a_pattern_that_matches_nothing_is_a_notice(force):
 
 
 class SlowEmptyBroker:
+    backlog = SourceBroker.backlog
+
     def __init__(self, _api, run):
         self.run = run
 
