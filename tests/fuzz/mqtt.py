@@ -71,6 +71,7 @@ class _Echo:
     """
 
     is_present, held_messages = False, 0
+    has_many_stored_filters = True
 
     def __init__(self) -> None:
         self.open_sessions = 0

@@ -32,6 +32,7 @@ from node.messaging.mqtt.wills import stored_will
 from quorumq.v1.connections_pb2 import CONSUMER_KIND_PUSH
 
 LISTED_SUBSCRIPTIONS_MAX = 1_000
+_MANY_FILTERS = 50
 
 
 def _refusal(loss: Loss) -> RequestRefused:
@@ -200,6 +201,11 @@ class MqttClient:
         return self._inbox.release(packet_id)
 
     # --- subscriptions
+
+    @property
+    def has_many_stored_filters(self) -> bool:
+        """Each `subscribe` stores them all again, so the caller should combine its requests."""
+        return self._session is not None and len(self._subscriptions.by_filter) >= _MANY_FILTERS
 
     def listen_early(self, requests: Sequence[SubscribeRequest]) -> None:
         """Starts what it can of the `subscribe` that follows, so that a message which reaches this

@@ -18,7 +18,7 @@ from node.protocols.mqtt.conversation import Conversation
 from node.protocols.mqtt.encoder import Encoder
 from node.protocols.mqtt.handshake import RECEIVE_MAX
 from node.protocols.mqtt.keep_alive import KeepAlive
-from node.protocols.mqtt.packets import V5, Connect, Kind, Ping, Publish
+from node.protocols.mqtt.packets import V5, Connect, Kind, Ping, Publish, Subscribe
 from node.protocols.mqtt.parser import PacketParser
 from node.protocols.mqtt.reasons import MqttError, Reason, error_of
 from node.protocols.mqtt.session import Session
@@ -28,6 +28,7 @@ UNREAD_BYTES_MAX = 2 << 20
 _PING_SEARCH_S = 0.2  # Input waits so long before a ping overtakes it.
 _DECODED_AHEAD_MAX = 128  # steps before each search for a ping
 _FIELD_BYTES_PER_STEP = 16  # Apart from a message, a packet can have a field for every few bytes.
+_JOINED_BYTES_MAX = 8 << 10  # of the SUBSCRIBE packets that are executed together
 _KIND_NAMES = {kind.value: kind.name for kind in Kind}
 
 
@@ -71,6 +72,16 @@ class MqttConnection(PhasedConnection):
         if interval_s := self._conversation.keep_alive_s:
             self._keep_alive = KeepAlive(interval_s, self._is_held_up, self._on_silence)
         self.wake()
+
+    def take_subscribes(self) -> list[Subscribe]:
+        """Returns some of the SUBSCRIBE packets that directly follow the current packet."""
+        packets, room = list[Subscribe](), _JOINED_BYTES_MAX
+        while (packet := self._packets.next_subscribe(room)) is not None:
+            packets.append(packet)
+            room -= self._packets.packet_bytes
+            if packet.is_last:
+                self._count_received(Kind.SUBSCRIBE, self._packets.packet_bytes)
+        return packets
 
     def count_error(self, error: MqttError) -> None:
         errors = self.server.counted.errors

@@ -9,6 +9,7 @@ from node.api.mqtt.model import Receiver
 from node.protocols.connection.intake import Intake
 from node.protocols.connection.login import Login
 from node.protocols.connection.server import ProtocolServer
+from node.protocols.mqtt.packets import Subscribe
 from node.protocols.mqtt.reasons import MqttError
 
 
@@ -36,6 +37,8 @@ class Host(Receiver, Protocol):
     def on_connected(self, connack: bytes) -> None: ...
 
     def send(self, packet: bytes) -> None: ...
+
+    def take_subscribes(self) -> list[Subscribe]: ...
 
     def count_error(self, error: MqttError) -> None: ...
 

@@ -87,6 +87,15 @@ class PacketParser:
             return self._next_part(decode_unsubscribe(reader, self.level == V5))
         return decode(first, reader, self.level == V5)
 
+    def next_subscribe(self, bytes_max: int) -> Subscribe | None:
+        """Returns the next packet only if it is a complete SUBSCRIBE of at most this size."""
+        is_next = self._parts is None and self._buffer.startswith(b"\x82")
+        if not (is_next and 0 < self._size_at(0) <= min(bytes_max, self.size)):
+            return None
+        packet = self.next_packet()
+        assert isinstance(packet, Subscribe)
+        return packet
+
     def _next_part(self, parts: Iterator[Subscribe | Unsubscribe]) -> Packet:
         part = next(parts)
         self._parts = None if part.is_last else parts

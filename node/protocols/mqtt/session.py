@@ -206,15 +206,22 @@ class Session:
     # --- subscriptions
 
     def _subscribe(self, packet: Subscribe) -> Blocking:
-        faults = [_subscription_fault(request) for request in packet.requests]
-        valid = [one for one, fault in zip(packet.requests, faults, strict=True) if fault is None]
+        packets = [packet]
+        if self.client.has_many_stored_filters:
+            packets += self._connection.take_subscribes()
+        requests = [request for one in packets for request in one.requests]
+        faults = [_subscription_fault(request) for request in requests]
+        valid = [one for one, fault in zip(requests, faults, strict=True) if fault is None]
         self._is_subscribing = True
         if not self.answers:
             self.client.listen_early(valid)
-        return self._complete_subscribe(packet, valid, faults)
+        return self._complete_subscribe(packets, valid, faults)
 
     async def _complete_subscribe(
-        self, packet: Subscribe, valid: list[SubscribeRequest], faults: list[MqttError | None]
+        self,
+        packets: list[Subscribe],
+        valid: list[SubscribeRequest],
+        faults: list[MqttError | None],
     ) -> None:
         outcomes = iter(await self.client.subscribe(valid))
         results: list[int | MqttError] = []
@@ -226,8 +233,10 @@ class Session:
                 results.append(error)
             else:
                 raise error
-        self._answer_part(Kind.SUBACK, packet, results)
-        if packet.is_last:
+        for packet in packets:
+            self._answer_part(Kind.SUBACK, packet, results[: len(packet.requests)])
+            del results[: len(packet.requests)]
+        if packets[-1].is_last:
             self._is_subscribing = False
             self._connection.wake()
 

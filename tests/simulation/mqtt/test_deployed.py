@@ -40,6 +40,20 @@ def test_a_hub_subscribes_to_thousands_of_topics_in_one_packet(expiry):
     simulate(scenario, limits=SubscriptionLimits(count_max=len(topics)))
 
 
+def test_subscribe_packets_that_arrive_together_share_their_writes():
+    async def scenario(cluster):
+        hub, catalog = await cluster.resume("hub"), cluster.brokers()[0].catalog
+        await hub.change_many(p.SUBSCRIBE, [f"old/{number}" for number in range(50)])
+        version = catalog.version
+        codes = await asyncio.gather(*(hub.subscribe(f"new/{n}", n % 3) for n in range(90)))
+        assert codes == [0, 1, 2] * 30
+        assert catalog.version - version <= 3
+        await hub.publish("new/89", b"on")
+        assert await hub.payloads(1) == [b"on"]
+
+    simulate(scenario)
+
+
 @pytest.mark.longer
 def test_a_message_of_megabytes_reaches_every_kind_of_subscriber():
     async def scenario(cluster):
