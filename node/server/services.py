@@ -199,6 +199,12 @@ class Services:
         self._build_admin()
         self._build_messaging(spill_files)
         self._build_mqtt()
+        self._build_mirrors()
+        self.api = self._new_api()
+        self.mirrors.drivers |= source_drivers(self.api)
+
+    def _build_mirrors(self) -> None:
+        cluster, router, options = self._cluster, self._router, self._options
         find_queue = self._consuming.dispatchers.queue_leader
         self._estimator = ImpactEstimator(router, self._queues, find_queue)
         self._arrivals = ArrivalEstimator(router.catalog, self._estimator)
@@ -206,7 +212,7 @@ class Services:
             cluster,
             router,
             self._access,
-            disk,
+            self._disk,
             self._tasks,
             self._routing.barrier.spread,
             self._arrivals,
@@ -219,8 +225,6 @@ class Services:
         )
         if options.mirror_secrets_dir is not None:
             SecretFiles(self._mirror_context, options.mirror_secrets_dir)
-        self.api = self._new_api()
-        self.mirrors.drivers |= source_drivers(self.api)
 
     def _build_dead_letters(self) -> None:
         """A dead letter leaves one queue and is published to others, which is a real cycle. The two

@@ -52,7 +52,8 @@ async def test_a_topic_from_its_creation_to_its_end(cluster: LocalCluster, topic
     assert (deleted.code, deleted.out, deleted.err) == (failures.OK, "", "")
     gone = await quorumq(cluster, "topic", "describe", topic)
     assert gone.code == failures.NOT_FOUND
-    assert gone.err == f"error: TOPIC_NOT_FOUND: there is no topic default/{topic}\n"
+    assert gone.err.startswith(f"error: TOPIC_NOT_FOUND: there is no topic default/{topic}; ")
+    assert "anonymous deleted it at" in gone.err
 
 
 async def test_lines_in_and_records_out(cluster: LocalCluster, topic: str, tmp_path: Path) -> None:

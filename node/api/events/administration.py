@@ -58,7 +58,7 @@ def administrative_events(
             yield StoredEvent(operation, topic_resource(response.operation.topic), detail=detail)
         case admin_pb2.RecoverPartitionRequest():
             detail = f"partition {request.partition} may have lost its latest records"
-            topic = topic_resource(context.qualify(request.topic))
+            topic = topic_resource(context.qualify(request.topic)) if request.topic else _CLUSTER
             yield StoredEvent(operation, topic, detail=detail)
         case admin_pb2.DeleteTopicRequest() if request.name == SHARED_TOPIC:
             yield StoredEvent(operation, _CLUSTER, detail="all topics of the lost shared groups")

@@ -4,7 +4,9 @@ import asyncio
 
 import pytest
 
+from node.protocols.amqp import methods as m
 from quorumq.v1 import routing_pb2 as pb
+from tests.simulation.amqp import harness as amqp
 from tests.simulation.api.adapters import api_of, simulated
 from tests.simulation.api.declared import declared
 from tests.simulation.api.secured import refused
@@ -68,3 +70,18 @@ def test_mqtt_counts_what_no_node_has_a_receiver_for():
         assert (event.messages, event.recent_keys) == (6, ["lost/2", "lost/1", "lost/0"])
 
     simulate(scenario, nodes=3)
+
+
+def test_amqp_counts_only_committed_messages():
+    async def scenario(cluster):
+        channel = await cluster.channel()
+        await channel.call(m.TxSelect())
+        for key, ending in (("undone", m.TxRollback), ("kept", m.TxCommit)):
+            channel.publish(key, b"job", exchange="amq.direct")
+            await channel.call(ending())
+        (event,) = await events(api_of(cluster))
+        assert (event.name, event.messages, event.recent_keys) == ("amq.direct", 1, ["kept"])
+        counters = cluster.brokers()[0].counters
+        assert counters.unroutable_by_exchange == {"default/amq.direct": 1}
+
+    amqp.simulate(scenario, nodes=1)
