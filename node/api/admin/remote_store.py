@@ -31,7 +31,7 @@ class AdminRemoteStore:
                 self._cluster.node_id, TAKE_OWNERSHIP, request, HOLD_S
             )
         except PeerError as error:
-            raise RequestRefused("OPERATION_CONFLICT", error.message) from error
+            raise RequestRefused(error.code, error.message) from error
         # A health check right after the call must not show the former state.
         await ask_each(
             self._cluster.catalog.members(),

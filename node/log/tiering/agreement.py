@@ -64,10 +64,14 @@ class StoreAgreement:
                 await self._cluster.controller.refresh()
             except ControllerUnavailable as error:
                 raise StoreFailed(f"the first upload needs the controller: {error}") from error
+        await self.require_marker()
+        await self._require_found(group, self._marker)
+
+    async def require_marker(self) -> None:
+        """Checks that this node's store has the marker and accepts writes."""
         await self.check_own()
         async with self._probing:
             await self._probe()
-        await self._require_found(group, self._marker)
 
     async def _probe(self) -> None:
         """Writes the marker if it is missing, and otherwise a file that only this node writes."""

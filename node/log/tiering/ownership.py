@@ -113,11 +113,13 @@ class StoreOwnership:
     async def require_no_later(self, unexplained: dict[str, StoredFile]) -> None:
         """Takes objects that this cluster's history cannot have written. They end its ownership,
         unless they were stored or on their way when an operator gave it."""
+        state = self._state()
+        accepted_until_s = state.taken_at_s + UPLOAD_TIMEOUT_S if state.epoch else -inf
         for name, file in unexplained.items():
-            state = self._state()
-            if not state.epoch or file.modified_at_s > state.taken_at_s + UPLOAD_TIMEOUT_S:
+            if file.modified_at_s > accepted_until_s:
                 await self._note_later(name, state.epoch)
                 await self.require()
+                return  # An operator has given ownership since the listing.
 
     async def _note_later(self, name: str, epoch: int) -> None:
         def change(state: RemoteOwner) -> None:
@@ -313,7 +315,7 @@ class StoreOwnership:
         with suppress(NotOwner):
             await self.require()
             return False
-        await self._agreement.check_own()
+        await self._agreement.require_marker()
         epochs = [claim.epoch for claim in names.claims_in(await self._list_claims()).values()]
         claim = Claim(max([self.epoch, *epochs]) + 1, 1, self._new_token())
         name = await self._put_claim(claim)

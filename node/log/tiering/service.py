@@ -181,12 +181,12 @@ class TieringService:
 
     async def _take_ownership(self, _request: OwnRemoteStoreRequest) -> OwnRemoteStoreResponse:
         if not self._has_store:
-            raise PeerError("REFUSED", NO_STORE)
+            raise PeerError("BAD_CONFIG", NO_STORE)
         try:
             return OwnRemoteStoreResponse(changed=await self._ownership.take())
         except (NotOwner, StoreFailed, ControllerUnavailable) as error:
             raise PeerError(
-                "REFUSED", f"the store has not become this cluster's: {error}"
+                "OPERATION_CONFLICT", f"the store has not become this cluster's: {error}"
             ) from error
 
     async def _check_ownership(self, _request: Empty) -> Empty:
