@@ -106,7 +106,11 @@ class TurnApplier:
         outcome, lease, bits = self._take(lease_id, first, count)
         if lease is not None:
             self._queue.settled.add(lease.base_offset, bits)
-            self._queue.count_acknowledged(bits.bit_count())
+            # A call of `count_acknowledged` would add 2% to a follower's calls for a message.
+            self._counts.acknowledged_records += (settled := bits.bit_count())
+            self._queue.acknowledged_records += settled
+            if self._queue.account is not None:
+                self._queue.account.acknowledged += settled
             if bits == lease.bits:
                 self._queue.leases.note_settled(lease_id)
         return outcome

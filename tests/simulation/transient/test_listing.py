@@ -29,6 +29,10 @@ async def test_exclusive_queues_are_listed_among_the_others_but_stay_locked(clus
     first = await listed(caller, page_size=2)
     rest = await listed(caller, page_token=first.next_page_token)
     assert [one.name for one in (*first.queues, *rest.queues)] == ["a@host", "b", "c"]
+    since_ms = first.queues[0].account.since_ms
+    counted.account.MergeFrom(
+        pb.MessageAccount(since_ms=since_ms, received=3, waiting=2, in_flight=1)
+    )
     assert first.queues[0] == counted
     assert (await caller.call("get_queue", pb.GetQueueRequest, name="a@host")).queue == counted
     assert not (await listed(RoutingCaller(cluster, namespace="other"))).queues
