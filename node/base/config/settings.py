@@ -321,12 +321,19 @@ class Settings:
     )
     mqtt_packet_bytes_max: int = _bytes(
         16 << 20,
-        "Largest packet from an MQTT client, up to 16 MiB, which is the limit of a record.",
+        "Largest packet from an MQTT client, up to 16 MiB, which is the limit of a record. A"
+        " mapped topic still refuses messages above its own `record_bytes_max`.",
         least=1_024,
     )
-    mqtt_subscriptions_max: int = _number(50_000, "Maximum subscriptions of one MQTT session.")
+    mqtt_subscriptions_max: int = _number(
+        50_000, "Maximum subscriptions of one MQTT session, and wildcards of a persistent one."
+    )
     mqtt_subscription_bytes_max: int = _bytes(
-        128 << 20, "Memory for the MQTT subscriptions of one user on this node.", least=1
+        128 << 20,
+        "Memory for the MQTT subscriptions of one user on this node; all users together have half"
+        " as much again. Each counts 1,000 bytes, its filter, and 600 per level if it has"
+        " wildcards. Beyond it, a subscription is refused, or the CONNECT that resumes it.",
+        least=1,
     )
     mqtt_websocket_listen: str = _listen("Listen address for MQTT over WebSocket.")
     mqtt_websocket_advertise: str = _listed_address("mqtt_websocket", "MQTT's WebSocket")
