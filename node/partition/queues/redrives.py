@@ -133,7 +133,7 @@ class Redrives:
 
     def trim(self, first_offset: int) -> None:
         """Notes a trim, from which `needed_from` has excluded the letters in transit."""
-        self._has_changed |= self._operation > 0
+        self._has_changed |= self._has_segment
         self.departed.raise_to(first_offset)
 
     def needed_from(self, first_offset: int) -> int:
@@ -167,8 +167,12 @@ class Redrives:
 
     # --- checkpoints -----------------------------------------------------------------------------
 
+    @property
+    def _has_segment(self) -> bool:
+        return bool(self._operation or self._returned_to or self._next_number > 1)
+
     def mark_all_changed(self) -> None:
-        self._has_changed |= bool(self._operation or self._returned_to or self._next_number > 1)
+        self._has_changed |= self._has_segment
         self.departed.mark_all_changed()
 
     def freeze(self) -> list[FrozenSegment]:
