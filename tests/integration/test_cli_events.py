@@ -1,9 +1,11 @@
 """Finds lost messages with the CLI on real nodes."""
 
 import pytest
+from prometheus_client.parser import text_string_to_metric_families
 
 from node.cli.framework import failures
 from tests.integration.command import quorumq
+from tests.integration.metrics import get
 
 
 @pytest.mark.longer
@@ -26,3 +28,22 @@ async def test_the_cli_explains_drops_unroutable_messages_and_a_deletion(cluster
     assert found == [("DeleteQueue", 2), ("LengthLimit", 3)]
     table = await quorumq(cluster, "events", "--namespace", topic)
     assert r"recent keys: 'typo\x1b[2J'" in table.out
+
+
+@pytest.mark.longer
+async def test_the_scraped_account_adds_up_over_the_nodes(cluster, client, topic):
+    await client.routing.declare_queue("jobs", namespace=topic)
+    for _ in range(3):
+        await client.routing.publish("", b"job", routing_key="jobs", namespace=topic)
+    await client.routing.purge_queue("jobs", namespace=topic)
+    sums = {}
+    for node in cluster.nodes.values():
+        _, body = await get(node, "/metrics")
+        for family in text_string_to_metric_families(body):
+            for sample in family.samples:
+                if sample.labels.get("topic") == f"{topic}/jobs":
+                    key = sample.name, sample.labels.get("cause")
+                    sums[key] = sums.get(key, 0) + sample.value
+    assert sums["quorumq_subscription_received_records", None] == 3
+    assert sums["quorumq_subscription_removed_records", "purge"] == 3
+    assert sums["quorumq_subscription_unaccounted_records", None] == 0

@@ -56,6 +56,7 @@ _EFFECTS = {
     "CancelRecords": _Effect.REMOVES_MESSAGES,
     "DeleteRecords": _Effect.REMOVES_MESSAGES,
     "Seek": _Effect.SEEKS,
+    "ResetOffsets": _Effect.SEEKS,
     "AlterShareGroupOffsets": _Effect.SEEKS,
     "AlterTopic": _Effect.ALTERS,
     "AlterSubscription": _Effect.ALTERS,
@@ -170,7 +171,8 @@ def _queue_deletion(before: _Before, response: queues_pb2.DeleteQueueResponse) -
         return replace(event, resource_id="", messages=0)
     if before.target is not None and before.count is None and not response.deleted_messages:
         return event  # The reply also says 0 if the leaders are silent.
-    return replace(event, messages=response.deleted_messages)
+    # The reply is more recent, but leaves out the messages that consumers hold.
+    return replace(event, messages=max(event.messages, response.deleted_messages))
 
 
 def _in_doubt(before: _Before) -> StoredEvent | None:

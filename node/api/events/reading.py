@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 
 from google.protobuf.message import Message
@@ -132,7 +133,8 @@ def _wanted(
         case "queue":
             named = queue_resource(f"{namespace}/{escape(request.queue)}")
             target = find_target(catalog, named)
-            return named if target is None else target.resource()
+            # Without such a queue, the name may be that of a topic.
+            return replace(named, subscription="") if target is None else target.resource()
         case "topic":
             name = request.topic if "/" in request.topic else f"{namespace}/{request.topic}"
             return part_of_topic(full_name(name), request.subscription)

@@ -20,7 +20,7 @@ from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
 from node.api.redis_streams.arrivals import TopicArrivals
 from node.api.redis_streams.keys import key_of_stream
-from node.api.redis_streams.removal import authorize_removal, remove, report_removal
+from node.api.redis_streams.removal import authorize_removal, remove, report_deletions, report_trim
 from node.api.transactions.calls import TransactionApi
 from node.base.records.batches import batch_of
 from node.base.rpc.call import Deadline
@@ -288,7 +288,10 @@ class StreamEntriesApi:
             await authorize_removal(self._admission, ticket, topic)
             found, group_id = await self._find(ticket, topic, partition, (_QUALIFY,))
             result = await remove(self._admission, ticket, found, partial(send, found, group_id))
-            report_removal(self._admission, context, found, change, result)
+            if change.HasField("trim"):
+                report_trim(self._admission, context, found, result.removed)
+            else:
+                report_deletions(self._admission, context, found, result.outcomes)
             return result
 
     def deleted_at_once(self, topic: str) -> int:

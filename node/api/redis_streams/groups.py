@@ -15,7 +15,12 @@ from node.api.admin.calls import AdminApi
 from node.api.auth.permissions import Action, Permission
 from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
-from node.api.redis_streams.removal import authorize_removal, remove
+from node.api.redis_streams.removal import (
+    authorize_removal,
+    remove,
+    report_deletions,
+    report_removal,
+)
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.delivery.redis_groups.early_read import PageEncoder
@@ -31,6 +36,7 @@ from node.log.redis_streams.pages import UNRESERVED_BYTES_MAX, ReplyRoom
 from node.partition.redis_groups.group import PENDING_LEASE_ID
 from node.partition.redis_groups.ids import add_ids, columns_of, id_message, id_of, ids_of
 from node.partition.redis_streams.ids import ID_MAX
+from node.store.metadata.events.resources import Target
 from node.store.metadata.partition_router import full_name
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.subscription_settings import LEASED_RECORDS_MAX
@@ -226,6 +232,9 @@ class StreamGroupApi:
             if step.kind == _Step.KIND_ACK_DELETE:
                 await authorize_removal(self._admission, ticket, ref.topic)
                 return await self._in_group(ref, context, partial(self._remove, ticket, ref, run))
+            if step.kind == _Step.KIND_DELETE_CONSUMER:
+                delete = partial(self._delete_consumer, context, run)
+                return await self._in_group(ref, context, delete)
             if is_claim := step.kind in _CLAIMS:
                 await self._await_quota(ticket)
             outcome = await self._in_group(ref, context, run)
@@ -243,7 +252,18 @@ class StreamGroupApi:
         topic = self._access.catalog.topic_by_name(full_name(ticket.context.qualify(ref.topic)))
         if topic is None or group.group_id not in topic.group_ids:
             raise RequestRefused("TOPIC_NOT_FOUND", f"{ref.topic} was deleted")
-        return await remove(self._admission, ticket, topic, partial(run, group))
+        reply = await remove(self._admission, ticket, topic, partial(run, group))
+        report_deletions(self._admission, ticket.context, topic, reply.result.outcomes)
+        return reply
+
+    async def _delete_consumer(
+        self, context: RequestContext, run: Callable[[Group], Awaitable[StepReply]], group: Group
+    ) -> StepReply:
+        reply = await run(group)
+        if target := Target.of_subscription(self._access.catalog, group.subscription_id):
+            event = target.event("DeleteConsumer", "they were pending for the deleted consumer")
+            report_removal(self._admission, context, event, reply.result.count)
+        return reply
 
     async def read(
         self, reads: Sequence[StreamRead], context: RequestContext, block_ms: int | None

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import replace
 from typing import TypeVar
 
 from node.api.access.admission import Admission
@@ -16,7 +17,6 @@ from node.store.metadata.events.model import StoredEvent
 from node.store.metadata.events.names import topic_resource
 from node.store.metadata.partition_router import full_name
 from node.store.metadata.topics.model import Topic
-from node.v1.entries_pb2 import EntryChange, EntryResult
 from quorumq.v1.admin_pb2 import DeleteRecordsRequest
 
 T = TypeVar("T")
@@ -56,23 +56,24 @@ async def remove(
 
 
 def report_removal(
-    admission: Admission,
-    context: RequestContext,
-    topic: Topic,
-    change: EntryChange,
-    result: EntryResult,
+    admission: Admission, context: RequestContext, event: StoredEvent, removed: int
 ) -> None:
     """Adds a routine removal to the event log, without making the client wait for that."""
-    is_trim = change.HasField("trim")
-    if removed := result.removed if is_trim else result.outcomes.count(DeleteOutcome.DELETED):
-        event = StoredEvent(
-            "TrimEntries" if is_trim else "DeleteEntries",
-            topic_resource(topic.name),
-            caller=caller_of(context),
-            messages=removed,
-            is_continuous=True,
-        )
+    if removed:
+        event = replace(event, caller=caller_of(context), messages=removed, is_continuous=True)
         admission.changes.log.add(event)
+
+
+def report_deletions(
+    admission: Admission, context: RequestContext, topic: Topic, outcomes: Iterable[int]
+) -> None:
+    event = StoredEvent("DeleteEntries", topic_resource(topic.name))
+    report_removal(admission, context, event, list(outcomes).count(DeleteOutcome.DELETED))
+
+
+def report_trim(admission: Admission, context: RequestContext, topic: Topic, removed: int) -> None:
+    event = StoredEvent("TrimEntries", topic_resource(topic.name))
+    report_removal(admission, context, event, removed)
 
 
 def _rights(name: str, topic: Topic | None) -> list[Permission]:

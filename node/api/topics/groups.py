@@ -7,11 +7,14 @@ group uses. `node.api.access.group_rights` decides which of those topics count.
 from __future__ import annotations
 
 from collections.abc import (
+    Awaitable,
+    Callable,
     Mapping,
     Sequence,
 )
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
 from node.api.access.admission import Admission
 from node.api.access.group_rights import (
@@ -26,6 +29,8 @@ from node.api.access.group_rights import (
 )
 from node.api.auth.permissions import Action
 from node.api.context import RequestContext
+from node.api.events.changes import caller_of
+from node.api.events.requests import find_target, part_of_topic
 from node.api.topics.group_calls import GroupCalls
 from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import PacedItems
@@ -65,6 +70,7 @@ from node.delivery.kafka_groups.model import (
 from node.delivery.kafka_groups.topic_patterns import Spelling
 from node.store.metadata.topics.names import escape
 from node.v1.groups_pb2 import GroupAssignment
+from node.v1.objects_pb2 import AuditedObject
 
 __all__ = [
     "ASSIGNORS",
@@ -232,7 +238,36 @@ class GroupApi(GroupCalls):
             )
             allowed = {key: offset for key, offset in offsets.items() if key not in failures}
             commits, principal = self._coordinator.commits, context.principal.name
-            return failures | await commits.commit(term, group, claim, allowed, principal, enlist)
+            run = partial(commits.commit, term, group, claim, allowed, principal, enlist)
+            had_members = group.machine.protocol_type and not group.machine.members
+            if had_members and claim.generation < 0 and enlist is None:
+                return failures | await self._commit_from_outside(group.key, allowed, context, run)
+            return failures | await run()
+
+    async def _commit_from_outside(
+        self,
+        key: str,
+        offsets: Mapping[PartitionName, CommittedOffset],
+        context: RequestContext,
+        run: Callable[..., Awaitable[Failures]],
+    ) -> Failures:
+        """Records who moves the offsets of a group whose members have left.
+
+        Kafka has no request for a reset, and a consumer that assigns its own partitions sends the
+        same commit. Only the client id tells them apart, as in Java's `adminclient-1`.
+        """
+        changes = self._admission.changes
+        if "admin" in context.client.name.lower():
+            named = AuditedObject(name=key, topics=sorted({topic for topic, _ in offsets}))
+            reset = partial(run, is_reset=True)
+            return await changes.observe("ResetOffsets", named, context, reset)
+        caller = caller_of(context)
+        failures = await run()
+        for topic in sorted({name[0] for name in offsets if name not in failures}):
+            if target := find_target(self._admission.catalog, part_of_topic(topic, key)):
+                event = target.event("OffsetCommit", "a client outside the group set its offsets")
+                changes.log.add(replace(event, caller=caller, is_continuous=True))
+        return failures
 
     async def fetch_offsets(
         self,

@@ -60,7 +60,7 @@ def command(
     """Show what removed messages or changed their limits, newest first.
 
     The log has what operators, clients and the broker did. It includes unroutable messages, and
-    the resources that no longer exist. QUEUE may be NAMESPACE/NAME.
+    the resources that no longer exist. QUEUE may be NAMESPACE/NAME, or the name of a topic.
     """
     if sum(one is not None for one in (queue, filters["topic"], filters["exchange"])) + mqtt > 1:
         raise click.UsageError("give at most one of QUEUE, --topic, --exchange and --mqtt")

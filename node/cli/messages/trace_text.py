@@ -21,7 +21,7 @@ _STATES = {
     pb.TRACE_STATE_FILTERED_OUT: "filtered out",
     pb.TRACE_STATE_NOT_ADDRESSED: "skipped, since it was redriven for another subscription",
     pb.TRACE_STATE_BEFORE_START: "skipped, since the subscription started after it",
-    pb.TRACE_STATE_DELETED: "not known, since the record is deleted",
+    pb.TRACE_STATE_DELETED: "no longer stored",
     pb.TRACE_STATE_ABORTED: "never delivered, since its transaction was aborted",
     pb.TRACE_STATE_PREPARED: "settled by a transaction that is still open",
 }

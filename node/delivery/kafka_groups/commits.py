@@ -48,6 +48,8 @@ class GroupCommits:
         offsets: Mapping[PartitionName, CommittedOffset],
         principal: str,
         enlist: Enlist | None = None,
+        *,
+        is_reset: bool = False,
     ) -> Failures:
         """Returns the partitions that failed. The others have replicated their offsets, which
         with `enlist` take effect when its transaction commits."""
@@ -73,20 +75,24 @@ class GroupCommits:
             if enlist is not None:
                 return failures | await self._stage(term, group, valid, enlist)
             group.committed_topics.update(name[0] for name in valid if valid[name].offset >= 0)
-            return failures | await self.write(term, group, valid)
+            return failures | await self.write(term, group, valid, is_reset=is_reset)
 
     async def write(
         self,
         term: CoordinatorTerm,
         group: HostedGroup,
         offsets: Mapping[PartitionName, CommittedOffset],
+        *,
+        is_reset: bool = False,
     ) -> Failures:
         """Orders the offsets after all earlier writes, however long those take."""
         deadline, sequence = Deadline(STEP_S), term.next_sequence()
         with group.committing():
             await group.save(deadline)
             await term.confirm(deadline)
-            return await self._write_all(term, group, offsets, sequence, deadline)
+            return await self._write_all(
+                term, group, offsets, sequence, deadline, is_reset=is_reset
+            )
 
     async def _stage(
         self,
@@ -115,6 +121,8 @@ class GroupCommits:
         sequence: int,
         deadline: Deadline,
         transaction: bytes = b"",
+        *,
+        is_reset: bool = False,
     ) -> Failures:
         ids = await self._subscription_ids(group, offsets, deadline)
         keeps_epochs = self._router.catalog.counters.machine_version >= features.COMMITTED_EPOCHS
@@ -128,6 +136,7 @@ class GroupCommits:
                 offset=offsets[name].offset,
                 metadata=offsets[name].metadata,
                 transaction=transaction,
+                is_reset=is_reset,
             )
             if keeps_epochs and offsets[name].leader_epoch != NO_LEADER_EPOCH:
                 request.leader_epoch = offsets[name].leader_epoch

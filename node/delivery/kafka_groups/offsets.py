@@ -11,6 +11,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring, of_reply
 from node.delivery.kafka_groups.model import NO_OFFSET, GroupError, GroupRefused
 from node.log.queue_opening import accounts_version
+from node.partition.accounts.account import Cause
 from node.partition.commands import (
     DAY_MS,
     CommandRefused,
@@ -143,6 +144,8 @@ class GroupOffsets:
             local.moves_back()
         mark = GroupMark(request.epoch, request.sequence, request.offset, leader_epoch_of(request))
         commit = PositionCommit(subscription_id, position, None, request.metadata, mark)
+        if request.is_reset and version >= features.ACCOUNTS:
+            commit.cause = Cause.SEEK
         result = await _propose_commit(local, commit, request.transaction)
         if not isinstance(result, CommandRefused):
             return GroupOffset(epoch=request.epoch)

@@ -22,6 +22,7 @@ from node.log.events.drops import partition_drop
 from node.log.events.unroutable import UnroutableMessages
 from node.log.events.writer import WAIT_S, EventLogWriter
 from node.partition.accounts.account import Cause
+from node.partition.accounts.balance import remaining_records
 from node.store.metadata.events.model import NOT_COUNTED, StoredEvent
 from node.store.metadata.events.resources import Target
 from node.store.metadata.partition_router import PartitionRouter
@@ -150,5 +151,4 @@ def _unsettled(local: LocalReplica, subscription_id: str) -> int:
     machine = local.store.machine
     if (queue := machine.queues.get(subscription_id)) is None:
         return machine.count_records(machine.done_below(subscription_id), machine.stable_offset)
-    waiting = queue.backlog_records(machine.stable_offset)
-    return waiting + queue.leased_records + queue.dead_letter_records
+    return remaining_records(machine, queue)

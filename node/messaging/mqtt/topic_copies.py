@@ -124,7 +124,8 @@ def _with_publisher(message: MqttMessage, author: str) -> MqttMessage:
 
 
 def _through(route: Route | None, record: Record) -> Sequence[RoutedMessage]:
-    if route is None or not route.is_routed:
+    """Keeps an unroutable copy for the publisher to count, since routing may be repeated."""
+    if route is None:
         return ()
     return (RoutedMessage(route, record.SerializeToString(), bool(record.dedup_id)),)
 

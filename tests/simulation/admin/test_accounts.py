@@ -64,6 +64,7 @@ async def test_each_cause_is_counted_and_traced(cluster):
 
     await asyncio.sleep(30)  # The topic deletes the settled records.
     ends = [(await traced(cluster, "q", n)).subscriptions[0].deliveries[0] for n in range(10)]
+    assert "retention" not in str(await traced(cluster, "q", 0))
     assert ends.pop(3).notes == ["It was acknowledged."]
     assert [RemovalCause(one.removal_cause).name for one in ends] == [
         *("TTL", "LENGTH_LIMIT", "LENGTH_LIMIT", "DELIVERY_LIMIT", "REJECTION"),
@@ -254,3 +255,13 @@ def test_a_standby_has_the_accounts_of_its_source(placement):
         assert await both_accounts(standby.client) == before
 
     two_sites(scenario, nodes=(1, 1))
+
+
+@simulated(nodes=1)
+async def test_a_cancellation_is_traced_after_a_seek(cluster):
+    await (await declared(cluster)).publish(*numbers(9))
+    async with await ClusterBackend(cluster).connect() as client:
+        await client.admin.cancel_records("q", "queue", [(0, 7)])
+        await client.admin.seek("q", "queue", 3)
+    (delivery,) = (await traced(cluster, "q", 7)).subscriptions[0].deliveries
+    assert delivery.removal_cause == RemovalCause.CANCELLATION

@@ -5,10 +5,12 @@ import logging
 
 import pytest
 
+from node.protocols.activemq.destinations.destination import parse_destination
 from node.protocols.amqp import methods as m
 from quorumq.v1 import admin_pb2 as admin
 from tests.simulation.api.adapters import api_of, simulate, simulated
 from tests.simulation.api.declared import Declared, declared
+from tests.simulation.destinations import harness as destinations
 from tests.simulation.events.harness import events, history, native, why_missing
 from tests.simulation.matrix import clients as matrix
 from tests.simulation.matrix import senders
@@ -109,3 +111,53 @@ def test_exclusive_queues_and_capped_streams_report_their_losses():
         ]
 
     matrix.simulate(scenario)
+
+
+@simulated(nodes=1)
+async def test_failed_and_rejected_messages_have_events_of_their_own(cluster):
+    await set_policy(cluster, "^q", delivery_limit=1)
+    queue = await declared(cluster)
+    await queue.publish(*[b"job"] * 3)
+    await queue.settle(await queue.get(), dead_letter={})
+    for _ in range(2):
+        await queue.settle(await queue.get(2, wait_ms=1_000), retry={})
+    await asyncio.sleep(1)
+    found = await events(api_of(cluster), queue="q")
+    assert sorted((one.operation, one.messages, one.policy) for one in found) == [
+        ("DeliveryLimit", 2, "rules"),
+        ("Rejection", 1, ""),
+    ]
+
+
+def test_an_ended_mqtt_session_counts_what_its_client_had_not_acknowledged():
+    async def scenario(cluster):
+        device = await cluster.resume("device", auto_ack=False)
+        await device.subscribe("news", 2)
+        sender = await cluster.connect("sender")
+        for qos in (1, 2):
+            await sender.publish("news", qos=qos)
+        await device.take(2)
+        await device.disconnect()
+        await cluster.connect("device")
+        await asyncio.sleep(1)
+        assert await history(api_of(cluster)) == [("CleanStart", 2)]
+
+    mqtt.simulate(scenario)
+
+
+@pytest.mark.longer
+@destinations.simulated()
+async def test_a_temporary_jms_queue_reports_damage_and_its_end(cluster):
+    jms, name = cluster.jms(), "temp-queue://ID:a:1"
+    await jms.client.create_temporary(parse_destination(name))
+    for _ in range(56):
+        await jms.send(name, bytes(1 << 20))
+    await asyncio.sleep(1)
+    cluster.nodes[1].spill_files.files.popitem()
+    await jms.subscribe(name)
+    await asyncio.sleep(3)
+    await jms.client.close()
+    await asyncio.sleep(1)
+    counts = dict(await history(cluster.api()))
+    assert list(counts) == ["Damage", "ConnectionClosed"]
+    assert sum(counts.values()) == 56

@@ -5,13 +5,17 @@ from dataclasses import replace
 
 import pytest
 
+from node.api.admin.connections.activity import ClientActivity
 from node.protocols.amqp import methods as m
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2, routing_pb2
+from tests.accounts import terms
+from tests.simulation.admin.test_accounts import account_of
 from tests.simulation.api.adapters import api_of, simulated
 from tests.simulation.api.declared import declared
 from tests.simulation.api.secured import TOPIC, refused, root, secured
 from tests.simulation.events.harness import events, history, native, why_missing
+from tests.simulation.groups import harness as groups
 from tests.simulation.kafka import test_share_admin as kafka
 from tests.simulation.matrix import creators, senders
 from tests.simulation.matrix.clients import simulate
@@ -151,3 +155,59 @@ async def test_a_caller_sees_only_the_events_of_its_resources(setup):
     lookup = queues_pb2.GetQueueRequest(namespace="shop", name="jobs")
     with refused("SUBSCRIPTION_NOT_FOUND", "root deleted it"):
         await api.queues.get_queue(lookup, replace(worker(), is_call=True))
+
+
+@simulated(nodes=1)
+async def test_a_deleted_queue_counts_what_its_consumers_held(cluster):
+    api, queue = api_of(cluster), await declared(cluster)
+    await queue.publish(*[b"job"] * 5)
+    await queue.get(2)
+    await api.queues.delete_queue(queues_pb2.DeleteQueueRequest(name="q"), native())
+    assert await history(api, queue="q") == [("DeleteQueue", 5)]
+
+
+def test_the_removals_of_a_redis_group_are_found_by_the_name_of_the_stream():
+    async def scenario(clients):
+        call = clients.redis.call
+        await creators.redis(clients, "s")
+        ids = [await call("XADD", "s", "*", 1, 1) for _ in range(3)]
+        await call("XREADGROUP", "GROUP", "work", "ann", "STREAMS", "s", ">")
+        await call("XACKDEL", "s", "work", "IDS", 2, ids[0], "1-1")
+        for consumer in ("ann", "nobody"):
+            await call("XGROUP", "DELCONSUMER", "s", "work", consumer)
+        expected = [("DeleteEntries", 1), ("DeleteConsumer", 2)]
+        assert await history(clients.api, queue="s") == expected
+
+    simulate(scenario)
+
+
+@simulated(nodes=1)
+async def test_a_reset_by_a_kafka_tool_is_told_from_the_commits_of_consumers(cluster):
+    await groups.filled_topic(cluster, partitions=1, records=10)
+    member, outsider = groups.SimulatedMember(cluster), groups.SimulatedMember(cluster)
+    await outsider.commit(1)
+    await member.enter()
+    await member.commit(2)
+    await member.leave()
+    tool = replace(native(), client=ClientActivity(name="adminclient-1"))
+    await groups.SimulatedMember(cluster, context=lambda: tool).commit(7)
+    await outsider.commit(8)
+    account = await account_of(cluster, "orders", "billing")
+    assert terms(account) == dict(received=10, acknowledged=3, seek=5, waiting=2)
+    assert await history(api_of(cluster)) == [("ResetOffsets", 5), ("OffsetCommit", 0)]
+
+
+@pytest.mark.longer
+@secured
+async def test_an_account_needs_the_right_to_describe_its_subscription(setup):
+    worker = await setup.user("worker", "consume shop/jobs queue")
+    barred = await setup.user("barred", "admin cluster", "deny describe shop/jobs")
+
+    def describe(name, who):
+        request = admin.DescribeSubscriptionRequest(topic=TOPIC, name=name)
+        return setup.api.admin.describe_subscription(request, who())
+
+    assert (await describe("queue", worker)).account.since_ms
+    for name, who in (("other", worker), ("queue", barred)):
+        with refused("PERMISSION_DENIED"):
+            await describe(name, who)

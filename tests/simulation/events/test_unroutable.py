@@ -6,12 +6,16 @@ import pytest
 
 from node.protocols.amqp import methods as m
 from quorumq.v1 import routing_pb2 as pb
+from quorumq.v1.mqtt_pb2 import SetMqttMappingRequest
 from tests.simulation.amqp import harness as amqp
 from tests.simulation.api.adapters import api_of, simulated
 from tests.simulation.api.declared import declared
-from tests.simulation.api.secured import refused
+from tests.simulation.api.secured import refused, root
 from tests.simulation.events.harness import events, native
 from tests.simulation.mqtt.harness import simulate
+from tests.simulation.mqtt.test_rights import run
+
+__all__ = ["run"]
 
 
 @simulated(nodes=1)
@@ -85,3 +89,18 @@ def test_amqp_counts_only_committed_messages():
         assert counters.unroutable_by_exchange == {"default/amq.direct": 1}
 
     amqp.simulate(scenario, nodes=1)
+
+
+def test_an_exchange_counts_mapped_mqtt_messages_once_and_hides_denied_topics(run):
+    async def scenario(site):
+        ann = await site.user("ann", "admin default/*", "deny consume mqtt-topic:default/dev/#")
+        request = SetMqttMappingRequest(mapping={"topic_filter": "#", "exchange": "amq.topic"})
+        await site.manage.mqtt_admin.set_mqtt_mapping(request, root())
+        device = await site.resume("root", "device")
+        for qos in (0, 1, 2):
+            await device.publish("dev/7", b"1", qos=qos, retain=qos == 1)
+        for who, keys in ((root, ["dev/7"]), (ann, [])):
+            (event,) = await events(site.manage, who, exchange="amq.topic")
+            assert (event.messages, event.recent_keys) == (3, keys)
+
+    run(scenario)

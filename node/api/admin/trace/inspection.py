@@ -48,6 +48,7 @@ from node.store.storage.record_index import RecordRow
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import messaging_pb2, records_pb2
+from quorumq.v1.queues_pb2 import REMOVAL_CAUSE_CANCELLATION
 
 RECORD_BYTES_MAX = 16_384
 _ROWS_PER_TURN = 10_000
@@ -121,15 +122,15 @@ class Inspection:
         row = store.find(offset) if store.machine.live_offset(offset) == offset else None
         if row is None:
             response.presence = pb.RECORD_PRESENCE_DELETED
-            causes = deleter_of(store.machine, offset)
-            response.notes.append(
-                f"The record was deleted by {causes}. The partition now begins at offset"
-                f" {store.machine.first_offset}."
-            )
             topic = self._catalog.topic(self._local.topic)
             is_consumed = topic is not None and settings_of(topic).retention_consumed
+            start = f"The partition now begins at offset {store.machine.first_offset}."
             if is_consumed and store.machine.accounts.deletions.find(offset) is None:
-                response.notes.append(_CONSUMED)
+                # Naming retention here would hide the cause that each subscription gives.
+                response.notes.extend([f"The record is no longer stored. {start}", _CONSUMED])
+            else:
+                causes = deleter_of(store.machine, offset)
+                response.notes.append(f"The record was deleted by {causes}. {start}")
             return None
         place = offset - row.base_offset
         body = records_of(store.batch(row), uncompressed_bytes_max=BYTES_LIMIT)[place]
@@ -208,6 +209,7 @@ class Inspection:
         elif self._offset in queue.cancelled:
             delivery.state = pb.TRACE_STATE_SETTLED
             if explain_removal(delivery, queue.account) is None:
+                delivery.removal_cause = REMOVAL_CAUSE_CANCELLATION
                 delivery.notes.append("It was cancelled before it was ever delivered.")
         elif queue.settled.holds_all(self._offset, 1):
             self._inspect_settled(inspected, row, queue, stored)

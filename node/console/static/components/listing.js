@@ -95,5 +95,5 @@ function rankedBy(order) {
 /** @param {Api.StatisticsTotals} totals */
 function totalsText(totals) {
   const stored = figure(totals, totals.stored_bytes, size);
-  return ` · Size of all topics: ${stored} · Total backlog: ${figure(totals, totals.backlog_records)}`;
+  return ` · Size of all topics: ${stored} · Their backlog: ${figure(totals, totals.backlog_records)}`;
 }

@@ -42,7 +42,7 @@ const STATES = {
     "It was redriven to another subscription.",
   ],
   TRACE_STATE_BEFORE_START: ["neutral", "Before the start", "The subscription started after it."],
-  TRACE_STATE_DELETED: ["neutral", "Deleted", "The record was deleted, and its history with it."],
+  TRACE_STATE_DELETED: ["neutral", "Deleted", "The record is no longer stored."],
   TRACE_STATE_ABORTED: [
     "neutral",
     "Aborted",

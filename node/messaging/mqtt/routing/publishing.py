@@ -250,6 +250,10 @@ class MessagePublisher:
         return failure or count
 
     def _hand_over(self, one: _Publication, copies: Sequence[RoutedMessage]) -> None:
+        for copy in copies:
+            if not copy.route.is_routed:
+                self.unroutable.at_exchange(copy.route.exchange, copy.route.key)
+                copies = [other for other in copies if other is not copy]
         if one.store is None or self._failure is not None:
             self._send(copies, one.result)
             return
