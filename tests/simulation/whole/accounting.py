@@ -206,7 +206,9 @@ class Accounting:
             causes = [cause for cause in causes if _discards(queue, cause)]
         if not causes:
             return ""
-        self._removed[queue][message] = causes
+        # After a purge on its way, the record may never have come here.
+        if not any(self._may_be_purged(message, earlier) for earlier in path[:-1]):
+            self._removed[queue][message] = causes
         cause = causes[0] if len(causes) == 1 else "several possible causes"
         return f"{'dead-lettered' if has_arrived else 'dropped'}, {cause}"
 

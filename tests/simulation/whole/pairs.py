@@ -59,6 +59,8 @@ _RARE = (
     *("added_nodes", "group_shares", "kafka_members", "mirrors", "moving_in", "mqtt"),
     *("mqtt_mappings", "tiering", "upgrades", "workers"),
 )
+# These need a certain layout, so they take every chance to meet the rare ones.
+_COMPANIONS = ("exclusive_queues", "kafka_zones", "placements")
 _RARE_PAIRS = [pair for pair in combinations(_RARE, 2) if pair not in IMPOSSIBLE]
 Random(0).shuffle(_RARE_PAIRS)
 # The periods have no common factor, with each other or with the choice of the event loop.
@@ -71,7 +73,7 @@ def required_features(seed):
     turn, remainder = divmod(seed, _PAIR_EVERY)
     required = set()
     if remainder == _PAIR_EVERY - 1:
-        required.update(_RARE_PAIRS[turn % len(_RARE_PAIRS)])
+        required.update(_RARE_PAIRS[turn % len(_RARE_PAIRS)], _COMPANIONS)
     if seed % _OPERATOR_EVERY == 0:
         required.add("operator")
     return required

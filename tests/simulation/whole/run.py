@@ -172,7 +172,9 @@ def _summarize(world, cluster, report):
     facts, happened = world.facts, getattr(cluster.faults, "happened", [])
     report.steps = asyncio.get_running_loop().hops
     report.context += [*happened, f"ended at {now():.3f}"]
-    facts["several workers"] += any(one.count > 1 for one in cluster.machines.values())
+    facts["several workers"] += cluster.workers > 1 or any(
+        one.count > 1 for one in cluster.machines.values()
+    )
     facts.update(f"fault: {line.split()[1]}" for line in happened)
     facts.update(f"layout: {name}" for queue in world.layout.queues for name in queue.features())
     facts.update(f"layout: {r.exchange_type} exchange" for r in world.layout.routes if r.exchange)

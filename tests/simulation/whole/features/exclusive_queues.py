@@ -12,7 +12,7 @@ from tests.simulation.whole.ledger import now
 async def operate(world, random):
     # A new binding of a consistent-hash exchange could take the route from its queue.
     routes = [route for route in world.layout.routes if route.exchange and not route.weights]
-    if not routes or random.random() < 0.5:
+    if not routes or world.skips("exclusive_queues", random, 0.5):
         return
     route = random.choice(routes)
     await world.some_time(random, latest=0.4)

@@ -20,7 +20,7 @@ def prepare(world, random):
 async def operate(world, random):
     # The other topics remove what their queue has settled, and a redrive removes records.
     kept = [q for q in world.layout.queues if q.kind == "subscription" and q.role == "work"]
-    if not kept or random.random() < 0.5:
+    if not kept or world.skips("kafka_zones", random, 0.5):
         return
     queue, seen = random.choice(kept), {}
     await world.some_time(random)

@@ -12,7 +12,7 @@ def prepare(world, random):
 
 
 async def operate(world, random):
-    if not world.layout.queues or random.random() < 0.5:
+    if not world.layout.queues or world.skips("placements", random, 0.5):
         return
     await world.some_time(random)
     name = random.choice(world.layout.queues).name
