@@ -222,6 +222,11 @@ class MirrorService:
                 )
             phase = MirrorPhase.HALTING if request.force else MirrorPhase.DRAINING
             await self._context.change(row, phase=phase, promotion=report.SerializeToString())
+        elif is_begun and request.allow_data_loss and pb.MirrorConfig.FromString(row.config).drain:
+            report = pb.MirrorPromotion.FromString(row.promotion)
+            if not report.allow_data_loss:  # The end of the drain asks for it.
+                report.allow_data_loss = True
+                await self._context.change(row, promotion=report.SerializeToString())
         return pb.PromoteMirrorResponse(mirror=await describe(self.tools, self._find(row.name)))
 
     async def _obstacle(self, row: StoredMirror, call: Call) -> str:

@@ -64,9 +64,11 @@ class ArrivalEstimator:
         policies = policies_of(self._catalog)
         before = None if expected is None else PolicySet(expected)
         estimate = self._estimator.begin(before, policies, is_passive=True)
-        if expected is not None:
-            others = PolicySet(one for one in policies.policies if one not in expected)
-            if not others.sets(*REMOVING_FIELDS, *DEAD_LETTER_FIELDS):
+        if before is not None:
+            others = PolicySet(one for one in policies.policies if one not in before.policies)
+            # Even a harmless policy can displace the one that keeps a queue's dead letters.
+            may_displace = bool(others) and before.sets(*DEAD_LETTER_FIELDS)
+            if not (may_displace or others.sets(*REMOVING_FIELDS, *DEAD_LETTER_FIELDS)):
                 return estimate.impact
         listing, shared_questions = Deadline(deadline.left_s() / 2), 0
         async for number in PacedItems(numbers, MATCHED_PER_TURN):

@@ -63,10 +63,8 @@ def queue_losses(
         end = store.offset_appended_at(store.stamp().wall_time_ms - limits.message_ttl_ms + 1)
         expired = min(ready, _unleased_below(store, queue, end))
     losses = _losses(asked, ready, expired, size)
-    if asked.drops_dead_letters and queue.dead_letter_records:
-        losses.settings.append("dead_letter_exchange")
-        losses.deleted_messages += queue.dead_letter_records
-        losses.deleted_bytes += round(queue.dead_letter_records * size)
+    if asked.drops_dead_letters:
+        _add_dead_letters(losses, queue, size)
     if limits.HasField("idle_expiry_ms") and not (queue.sessions or leader.supply.watchers):
         _add_expiry(losses, queue.pending_records(store.machine.stable_offset), size)
     return losses
@@ -115,6 +113,8 @@ async def passive_queue_losses(
     ready = max(0, pending - delayed)
     losses = _losses(asked, ready, min(ready, aged + overdue), size)
     losses.is_partial = is_partial
+    if asked.drops_dead_letters:
+        _add_dead_letters(losses, queue, size)
     if overdue and ready:
         losses.settings.append(DEADLINE)
         if not aged:
@@ -170,6 +170,14 @@ def exclusive_losses(info: QueueInfo, asked: PartitionImpactRequest) -> pb.Resou
     if limits.HasField("idle_expiry_ms") and not (info.consumers or losses.is_incomplete):
         _add_expiry(losses, ready + info.delayed_messages, 0)
     return losses
+
+
+def _add_dead_letters(losses: pb.ResourceImpact, queue: Queue, size: float) -> None:
+    """Counts the dead letters that still wait for their target as lost."""
+    if queue.dead_letter_records:
+        losses.settings.append("dead_letter_exchange")
+        losses.deleted_messages += queue.dead_letter_records
+        losses.deleted_bytes += round(queue.dead_letter_records * size)
 
 
 def _add_expiry(

@@ -140,6 +140,37 @@ def test_messages_that_arrive_during_a_promotion_need_the_confirmation_too(monke
     with_backlog(scenario, monkeypatch)
 
 
+def test_a_promotion_that_has_begun_takes_a_confirmation(monkeypatch):
+    async def scenario(_source, site):
+        await site.client.policies.set_policy("idle", "", idle_expiry_ms=6_000)
+        await start_drain(site)
+        await site.client.mirrors.promote_mirror(NAME)
+        assert "deletes 3 messages" in str((await promote_anyway(site)).promotion.notes)
+
+    with_backlog(scenario, monkeypatch)
+
+
+def test_waiting_dead_letters_that_the_standbys_policy_would_drop_need_a_confirmation(monkeypatch):
+    # The source fails before it has moved them.
+    monkeypatch.setattr("node.delivery.dead_letters.mover.DeadLetterMover.move", lambda *_: None)
+
+    async def scenario(source, standby):
+        routing = source.client.routing
+        await routing.declare_queue("dead")
+        await routing.bind("amq.fanout", queue="dead")
+        await routing.declare_queue("jobs", message_ttl_ms=1)
+        await source.client.policies.set_policy("theirs", "jobs", dead_letter_exchange="amq.fanout")
+        await standby.client.policies.set_policy("own", "jobs", priority=1, retry_delay_ms=5)
+        await send(source, "jobs", range(3))
+        await asyncio.sleep(2)
+        await standby.mirror()
+        await standby.caught_up()
+        with pytest.raises(QuorumqError, match="promotion would delete 3 messages"):
+            await standby.client.mirrors.promote_mirror(NAME, force=True)
+
+    two_sites(scenario, nodes=(1, 1))
+
+
 @pytest.mark.longer
 def test_a_drain_into_a_ttl_needs_a_confirmation_whenever_that_appears(monkeypatch):
     async def scenario(source, site):
