@@ -416,10 +416,11 @@ class Services:
             counters=self._counters,
         )
         self._logins = LoginStore(cluster, authenticator.why_invalid)
-        self._router.watch_edits(admission.catalog_changed)
+        self._router.watch_catalog(admission.catalog_changed)
         self._tasks.start(admission.review_tickets(), name="revocation")
         if admission.is_enabled:
             self._tasks.start(self._logins.review(), name="logins")
+            self._tasks.start(admission.index_forwards(), name="deny entries")
             self._tasks.start(admission.maintain(), name="admission")
             limits = SharedLimits(cluster, admission.quotas, authenticator.failed_logins)
             self._tasks.start(limits.follow_workers(), name="workers of this node")

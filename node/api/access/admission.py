@@ -9,12 +9,14 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
+from cluster.interfaces import StorageError
 from node.api.access.reply_topics import ReplyRule
 from node.api.access.rules import AccessRule, Rule, missing_right
 from node.api.access.ticket import Ticket
 from node.api.auth.audit import AuditLog
 from node.api.auth.authenticator import Authenticator, unless_outdated
 from node.api.auth.credentials import Origin, Password, ScramProof, SignedRequest
+from node.api.auth.forwards import forwards_of
 from node.api.auth.mirrored_rights import StandbyAuthorizer
 from node.api.auth.options import AuthMode, SecurityOptions
 from node.api.auth.permissions import ANONYMOUS, AuthMethod, Permission, Principal
@@ -22,7 +24,7 @@ from node.api.auth.quotas import PrincipalQuotas, Traffic
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
 from node.api.events.changes import ChangeEvents
 from node.api.events.reading import EventReader
-from node.base.background.timing import every
+from node.base.background.timing import RETRY_S, every
 from node.base.counters import NodeCounters
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
@@ -42,6 +44,8 @@ ApiCall = Callable[[Q, RequestContext], Coroutine[Any, Any, R]]
 
 REVIEW_EVERY_S = 1.0
 _PAUSE_PER_TICKET_S = 100e-6  # A series of changes must not keep a node busy with reviews.
+_INDEXING_PAUSE_S = 0.002
+_LOADING = "this node has just loaded its catalog, and is still applying the caller's deny entries"
 
 
 class Admission:
@@ -78,6 +82,7 @@ class Admission:
         self._calls = Slots("calls_max", options.calls_max)
         self._tickets: dict[Ticket, None] = {}
         self._review_due = asyncio.Event()
+        self._forwards_due = asyncio.Event()
         self._reviewed_changes = 0
         self.watchers: dict[Callable[[], None], None] = {}  # They learn of changes of rights.
 
@@ -134,11 +139,13 @@ class Admission:
                     rule.qualify(request, context)
         if context.authorizer is None:
             return
+        forwards_of(self.catalog).is_serving = True
         try:
             return self._check(ticket, request, rules)
         except RequestRefused as refused:
             if refused.reason not in ("PERMISSION_DENIED", "PRODUCER_EXPIRED"):
                 raise
+        await self._await_forwards(context)
         # The right may have been granted through another node a moment ago.
         is_fresh = await self._access.fresh(Deadline(FRESH_S))
         try:
@@ -239,7 +246,29 @@ class Admission:
             ticket.stream = found
             self._track(ticket)
 
+    async def _await_forwards(self, context: RequestContext) -> None:
+        """Holds a call whose denial may only be due to the node's recent start."""
+        deadline = Deadline.of(context)
+        while self.authorizer.is_loading(context.principal):
+            if not deadline.left_s():
+                raise RequestRefused("NO_LEADER", _LOADING)
+            self._forwards_due.set()
+            await asyncio.sleep(RETRY_S)
+
+    async def index_forwards(self) -> None:
+        """Does the work for deny entries that is too long for a request."""
+        while True:
+            with suppress(StorageError):  # The next change or call causes another attempt.
+                while (forwards := forwards_of(self.catalog)).has_work:
+                    forwards.take_turn()
+                    self.catalog_changed()
+                    await asyncio.sleep(_INDEXING_PAUSE_S)
+            self._forwards_due.clear()
+            await self._forwards_due.wait()
+
     def catalog_changed(self) -> None:
+        if self.is_enabled and forwards_of(self.catalog).has_work:
+            self._forwards_due.set()
         if self._reviewed_changes != self.catalog.access_changes:
             self._review_due.set()
 
@@ -250,8 +279,9 @@ class Admission:
         while True:
             await self._review_due.wait()
             self._review_due.clear()
-            self._reviewed_changes = self.catalog.access_changes
             has_changed = alterations != self.catalog.alterations
+            has_changed |= self._reviewed_changes != self.catalog.access_changes
+            self._reviewed_changes = self.catalog.access_changes
             alterations = self.catalog.alterations
             for ticket in self._tickets:
                 self._revoke_if_ended(ticket, has_changed)
@@ -339,6 +369,8 @@ class Admission:
         if why := self._authenticator.why_invalid(context.principal):
             return RequestRefused("UNAUTHENTICATED", why)
         if rights_changed and ticket.permissions and not any(map(context.has, ticket.permissions)):
+            if self.authorizer.is_loading(context.principal):
+                return RequestRefused("NO_LEADER", _LOADING)
             return missing_right(context, next(iter(ticket.permissions)))
         return None
 

@@ -111,7 +111,10 @@ def missing_right(context: RequestContext, permission: Permission) -> RequestRef
         return denied(text)
     authorizer = context.authorizer
     if authorizer is not None and authorizer.denies_routed(context.principal, permission):
-        return denied(f"{text}, because of a deny entry on messages that are routed to it")
+        return denied(
+            f"{text}, because of a deny entry on messages that are routed to it"
+            " or dead-lettered there; a grant of 'consume' on its exact name exempts it"
+        )
     return denied(f"{text}, because of a deny entry")
 
 

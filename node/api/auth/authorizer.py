@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from node.api.auth import channel_rules, server_named
 from node.api.auth.deny_rules import DenyRules
+from node.api.auth.forwards import forwards_of
 from node.api.auth.permissions import ALL_TOPICS, Action, Channel, Permission, Principal
 from node.api.auth.routed_denies import RoutedDenies
 from node.api.auth.rule_index import RuleIndex
@@ -72,8 +73,9 @@ class Authorizer:
         denies = self._denies_of(principal)
         if (channel := permission.channel) is not None:
             action, user = permission.action, principal.name
-            return any(rules.refuses_channel(action, channel, user) for rules in denies)
-        if any(rules.refuses(permission) for rules in denies):
+            if any(rules.refuses_channel(action, channel, user) for rules in denies):
+                return True
+        elif any(rules.refuses(permission) for rules in denies):
             return True
         return bool(denies) and self.denies_routed(principal, permission)
 
@@ -81,6 +83,12 @@ class Authorizer:
         """Returns whether the permission would expose what is routed from a denied source."""
         if any(self.denies_routed(principal, effect) for effect in permission.effects):
             return True
+        if (channel := permission.channel) is not None:
+            return permission.action is Action.CONSUME and any(
+                not self._reads_within(principal, channel, topic_filter)
+                for rules in self._denies_of(principal)
+                for topic_filter in self._routed.outbound_filters(rules, channel)
+            )
         topic = permission.topic
         # Whoever alters a queue can send its records on as dead letters.
         may_forward = permission.action is Action.ADMIN and not permission.effects
@@ -96,6 +104,19 @@ class Authorizer:
             for index in self._indexes_of(principal)
             for rule in index.matching(topic)
         )
+
+    def _reads_within(self, principal: Principal, channel: Channel, topic_filter: str) -> bool:
+        """Does the same for an outbound mapping, whose filter stands for its name."""
+        return any(
+            rule.action is Action.CONSUME and channel_rules.is_within(rule, topic_filter)
+            for index in self._indexes_of(principal)
+            for rule in index.channels.covering(channel, principal.name)
+        )
+
+    def is_loading(self, principal: Principal) -> bool:
+        """Returns whether this node cannot tell yet where the principal's deny entries lead."""
+        limiting = (rules for rules in self._denies_of(principal) if rules.unreadable)
+        return any(forwards_of(self._catalog).is_loading(rules) for rules in limiting)
 
     def denies_group(self, principal: Principal, action: Action, key: str) -> bool:
         return any(rules.refuses_group(action, key) for rules in self._denies_of(principal))

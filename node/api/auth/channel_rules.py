@@ -159,6 +159,12 @@ def refuses(rule: AclRule, action: Action) -> bool:
     return is_read or rule.action in (action, Action.ADMIN)
 
 
+def is_within(rule: AclRule, topic_filter: str) -> bool:
+    """Returns whether an entry names MQTT topics, and only such that the filter matches."""
+    prefix, _, pattern = parts_of(rule.topic)
+    return prefix == MQTT_TOPIC_PREFIX and covers(topic_filter, _widened(pattern))
+
+
 def _widened(pattern: str) -> str:
     return "/".join("+" if "${" in level else level for level in pattern.split("/"))
 

@@ -32,13 +32,15 @@ _REFUSING[Action.ADMIN] = set(Action) - {
     Action.CLUSTER_ACTION,
 }
 # A queue and a topic of ActiveMQ can have one name, and one of them is then stored with a suffix.
-_STORAGE_SUFFIX = re.compile(r"__(?:queue|topic|direct)\Z")
+_STORAGE_SUFFIXES = ("__queue", "__topic", "__direct")
+_STORAGE_SUFFIX = re.compile(rf"(?:{'|'.join(_STORAGE_SUFFIXES)})\Z")
 
 
 class DenyRules:
     """Is valid until the catalog changes."""
 
     def __init__(self, catalog: TopicCatalog, rules: Sequence[AclRule]) -> None:
+        self.unreadable = unreadable_patterns(rules)
         rules = [*rules, *dict.fromkeys(channel_rules.on_stored_messages(rules))]
         self._catalog = catalog
         self._on_cluster = {rule.action for rule in rules if not rule.topic}
@@ -47,13 +49,10 @@ class DenyRules:
             (name, rule)
             for rule in rules
             if rule.topic and rule.is_on_topics
-            for name in _spellings(rule.topic)
+            for name in spellings(rule.topic)
         ]
         self._limits_producing = any(
             rule.action in _REFUSING[Action.PRODUCE] for _, rule in self._on_topics
-        )
-        self.limits_consuming = any(
-            rule.action in _REFUSING[Action.CONSUME] for _, rule in self._on_topics
         )
         self._harmless: set[tuple[str, str]] = set()  # These exchanges lead to nothing denied.
 
@@ -104,7 +103,7 @@ class DenyRules:
         row = self._catalog.topic_by_name(topic) if self._on_topics else None
         former = () if row is None else former_names(row.name, row.former_names)
         for resource in filter(None, (topic, alias, *former)):
-            for name in _spellings(resource):
+            for name in spellings(resource):
                 yield from self._index.matching(name)
         if topic.endswith("*"):
             start = "" if topic == ALL_TOPICS else topic[:-1]
@@ -141,13 +140,29 @@ class DenyRules:
         return self.refuses(Permission(Action.PRODUCE, topic.name if topic else key, alias=key))
 
 
-def _spellings(resource: str) -> set[str]:
+def spellings(resource: str) -> set[str]:
     """Returns a stored name together with the forms in which clients know it."""
     namespace, _, stored = resource.partition("/")
     name = readable_start(stored)
-    spellings = {resource, f"{namespace}/{name}"}
+    found = {resource, f"{namespace}/{name}"}
     if (plain := _STORAGE_SUFFIX.sub("", name)) != name and plain:
-        spellings.add(f"{namespace}/{plain}")
+        found.add(f"{namespace}/{plain}")
         if is_short_name(stored):
-            spellings.add(f"{namespace}/{escape(plain)}")
-    return spellings
+            found.add(f"{namespace}/{escape(plain)}")
+    return found
+
+
+def stored_names(resource: str) -> list[str]:
+    """Returns the names of the topics that an entry on this exact name can apply to."""
+    namespace, _, stored = resource.partition("/")
+    names = (readable_start(stored) + suffix for suffix in _STORAGE_SUFFIXES)
+    return [resource, *(f"{namespace}/{escape(name)}" for name in names)]
+
+
+def unreadable_patterns(rules: Sequence[AclRule]) -> list[str]:
+    """Returns the names and patterns of the topics on which deny entries limit consuming."""
+    return [
+        rule.topic
+        for rule in (*rules, *channel_rules.on_stored_messages(rules))
+        if rule.topic and rule.is_on_topics and rule.action in _REFUSING[Action.CONSUME]
+    ]

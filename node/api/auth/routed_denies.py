@@ -1,4 +1,4 @@
-"""Follows a deny of `consume` through bindings and inbound MQTT mappings.
+"""Follows a deny of `consume` through bindings, dead letters, alternate exchanges and mappings.
 
 Routes belong to no user and serve other consumers too, so they keep running. It is the denied
 principal that may not read where they lead.
@@ -6,23 +6,40 @@ principal that may not read where they lead.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import chain, zip_longest
+from typing import NamedTuple
 
 from node.api.auth.deny_rules import FORWARDING_BINDINGS_MAX, DenyRules
-from node.api.auth.permissions import Action, Permission
+from node.api.auth.forwards import Forward, Place, exchange_place, forwards_of, topic_place
+from node.api.auth.permissions import Action, Channel, Permission
 from node.base.filters.topic_filters import overlaps
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.copies import awaits_promotion, is_standing_by
-from node.store.metadata.objects.model import MQTT_INBOUND_KIND
+from node.store.metadata.objects.model import MQTT_INBOUND_KIND, QUEUE_KIND
 from node.store.metadata.objects.mqtt_mappings import MappingDirectory, TargetMappings, translated
 from node.store.metadata.routing.model import ExchangeKind, StoredBinding
-from node.store.metadata.topics.model import Topic, namespace_of
-from node.store.metadata.topics.names import escape, unescape
+from node.store.metadata.security.model import MQTT_TOPIC_PREFIX
+from node.store.metadata.topics.model import (
+    SESSION_QUEUE_PREFIX,
+    SHARE_QUEUE_PREFIX,
+    Topic,
+)
 from node.v1.mqtt_topics_pb2 import MappedFilter
 
 _RESULTS_MAX = 10_000
 
 _Overlap = tuple[MappedFilter, str]  # The second part is a denied filter.
+_Inbound = tuple[TargetMappings, _Overlap]
+
+
+class _Step(NamedTuple):
+    """Names a place that feeds the resource, and the route by which its messages leave it."""
+
+    place: Place
+    route: StoredBinding | Forward | None = None
+    # What has come from MQTT keeps its topic when it returns there, so the entry itself applies.
+    is_outbound: bool = False
 
 
 class RoutedDenies:
@@ -31,85 +48,159 @@ class RoutedDenies:
     def __init__(self, catalog: TopicCatalog) -> None:
         self._catalog = catalog
         self._mappings = MappingDirectory(catalog)
-        self._alterations = -1
-        self._results: dict[tuple[DenyRules, str], bool] = {}
-        self._denied: dict[tuple[DenyRules, str], list[tuple[TargetMappings, _Overlap]]] = {}
+        self._version: object = None
+        self._results: dict[tuple[DenyRules, str, bool], bool] = {}
+        self._denied: dict[tuple[DenyRules, str], dict[Place, list[_Inbound]]] = {}
 
-    def reach(self, rules: DenyRules, resource: str) -> bool:
+    def reach(self, rules: DenyRules, resource: str, *, is_outbound: bool = False) -> bool:
         """Returns whether a route brings the resource messages that the entries withhold."""
-        if not rules.limits_consuming:
+        if not rules.unreadable:
             return False
-        if self._alterations != self._catalog.alterations or len(self._results) >= _RESULTS_MAX:
-            self._alterations = self._catalog.alterations
+        forwards = forwards_of(self._catalog)
+        forwards.refresh()
+        # An MQTT delivery cannot wait, and a session would lose what it is refused.
+        if forwards.is_loading(rules) and not is_outbound:
+            return True
+        version = self._catalog.alterations, forwards, forwards.changes
+        if self._version != version or len(self._results) >= _RESULTS_MAX:
+            self._version = version
             self._results.clear()
             self._denied.clear()
-        if (rules, resource) not in self._results:
-            self._results[rules, resource] = self._search(rules, resource)
-        return self._results[rules, resource]
+        if (key := (rules, resource, is_outbound)) not in self._results:
+            self._results[key] = self._search(*key)
+        return self._results[key]
 
-    def _search(self, rules: DenyRules, resource: str) -> bool:
-        """Walks against the bindings. It assumes the worst of too many exchanges."""
-        catalog = self._catalog
-        namespace = namespace_of(resource)
-        topic = catalog.topic_by_name(resource)
-        is_copy = is_standing_by(catalog, topic)  # Mirrored routes feed nothing else.
-        by_exchange: dict[str, list[_Overlap]] = {}
-        if (rules, namespace) not in self._denied:
-            self._denied[rules, namespace] = list(self._denied_mappings(rules, namespace))
-        for target, overlap in self._denied[rules, namespace]:
-            if topic is not None and target.row.topic_id == topic.topic_id:
-                return True
-            if target.exchange and (is_copy or not awaits_promotion(catalog, target.row)):
-                by_exchange.setdefault(target.exchange, []).append(overlap)
+    def outbound_filters(self, rules: DenyRules, channel: Channel) -> Iterator[str]:
+        """Yields the filters of the mappings that publish withheld messages at all the MQTT topics
+        of the channel, or at any of a shared one."""
+        if not rules.unreadable or channel.prefix != MQTT_TOPIC_PREFIX:
+            return
+        find = self._mappings.overlapping if channel.is_shared else self._mappings.covering
+        for target, topic_filter in find(channel.namespace, channel.name):
+            topic = self._catalog.topic_by_id(target.row.topic_id)
+            if topic is not None and self.reach(rules, topic.name, is_outbound=True):
+                yield topic_filter
 
-        # Exchanges count too, or the principal could bind a queue, unbind it and then read it.
-        stored_name = resource.partition("/")[2]
-        name = unescape(stored_name) or stored_name
-        if name in by_exchange:
-            return True
-        bindings = self._bindings_to(resource, topic)
-        bindings += catalog.bindings_to_exchange(namespace, name).values()
-        seen: set[str] = set()
-        steps = 0
-        for binding in bindings:  # The list grows.
-            found = by_exchange.get(binding.source, ())
-            if binding.source in seen and not found:
+    def _search(self, rules: DenyRules, resource: str, is_outbound: bool) -> bool:
+        """Walks against the routes. It assumes the worst of too many sources."""
+        catalog, forwards = self._catalog, forwards_of(self._catalog)
+        # Mirrored routes feed nothing but copies.
+        is_copy = is_standing_by(catalog, catalog.topic_by_name(resource))
+        first = [_Step(topic_place(resource), None, is_outbound)]
+        if not is_outbound:
+            # Exchanges count too, or the principal could bind a queue, unbind it and then read it.
+            first.append(_Step(exchange_place(resource)))
+        pending: list[Iterable[_Step]] = [first]
+        seen: set[tuple[Place, bool]] = set()
+        seen_keys: set[object] = set()
+        count = -len(first)
+        for step in chain.from_iterable(pending):  # The list grows.
+            place, route = step.place, step.route
+            binding = route if isinstance(route, StoredBinding) else None
+            inbound = () if step.is_outbound else self._inbound(rules, place)
+            is_new = (place, step.is_outbound) not in seen
+            if binding and not (is_new or inbound or forwards.leading_to(place)):
                 continue
-            steps += len(found) or 1
-            if steps > FORWARDING_BINDINGS_MAX:
+            keys = self._routing_keys(place, binding)
+            count += len(inbound) + len(keys) or 1
+            if count > FORWARDING_BINDINGS_MAX:
                 return True
-            if not is_copy and awaits_promotion(catalog, binding):
+            if binding and not is_copy and awaits_promotion(catalog, binding):
                 continue
-            if any(overlaps(denied, self._filter_of(binding, one)) for one, denied in found):
+            if (is_outbound or step not in first) and rules.refuses(_reading(step)):
                 return True
-            if binding.source not in seen:
-                seen.add(binding.source)
-                exchange = f"{namespace}/{escape(binding.source)}"
-                if rules.refuses(Permission(Action.CONSUME, exchange)):
-                    return True
-                bindings += catalog.bindings_to_exchange(namespace, binding.source).values()
+            if forwards.may_lack_sources(rules, place):
+                return True
+            if any(self._lets_in(one, binding, is_copy) for one in inbound):
+                return True
+            pending.append(self._forwarded(step, keys, seen_keys))
+            if is_new:
+                seen.add((place, step.is_outbound))
+                pending.append(self._sources(step))
         return False
 
-    def _denied_mappings(
-        self, rules: DenyRules, namespace: str
-    ) -> Iterator[tuple[TargetMappings, _Overlap]]:
+    def _routing_keys(self, place: Place, binding: StoredBinding | None) -> Collection[str | None]:
+        """Returns the keys of the forwards to a place that the binding might take."""
+        by_key = forwards_of(self._catalog).leading_to(place)
+        if not by_key or binding is None or not self._is_keyed(binding):
+            return by_key.keys()
+        if "*" in binding.routing_key or "#" in binding.routing_key:
+            return by_key.keys()
+        return [key for key in (None, binding.routing_key) if key in by_key]
+
+    def _forwarded(
+        self, step: _Step, keys: Iterable[str | None], seen: set[object]
+    ) -> Iterator[_Step]:
+        by_key = forwards_of(self._catalog).leading_to(step.place)
+        binding = step.route if isinstance(step.route, StoredBinding) else None
+        for key in keys:
+            if key and binding and self._is_keyed(binding) and not _may_match(binding, key):
+                continue
+            if (group := (step.place, step.is_outbound, key)) not in seen:
+                seen.add(group)
+                yield from (_Step(one.source, one, step.is_outbound) for one in by_key[key])
+
+    def _sources(self, step: _Step) -> Iterator[_Step]:
+        """Yields what feeds a place through bindings and outbound mappings."""
+        catalog, place = self._catalog, step.place
+        topic = None if place.is_exchange else catalog.topic_by_name(place.resource)
+        for binding in self._bindings_to(place, topic):
+            yield _Step(Place(binding.namespace, binding.source, True), binding, step.is_outbound)
+        if topic is None:
+            return
+        forwards, outbound = forwards_of(catalog), self._mappings.outbound()
+        for row in catalog.objects_of_topic(topic.topic_id):
+            is_alias = row.kind == QUEUE_KIND and row.name != topic.name
+            if is_alias and forwards.leading_to(alias := topic_place(row.name)):
+                yield _Step(alias, None, step.is_outbound)
+        if (own := outbound.get(topic.topic_id)) is not None and own.exchange:
+            yield _Step(Place(own.namespace, own.exchange, True), None, step.is_outbound)
+        if place.name.startswith((SESSION_QUEUE_PREFIX, SHARE_QUEUE_PREFIX)):
+            for topic_id, target in outbound.items():
+                if target.namespace == place.namespace and (read := catalog.topic_by_id(topic_id)):
+                    yield _Step(topic_place(read.name), None, True)
+
+    def _inbound(self, rules: DenyRules, place: Place) -> Sequence[_Inbound]:
+        """Returns the mappings that bring denied MQTT topics to a place."""
+        if (by_place := self._denied.get((rules, place.namespace))) is None:
+            by_place = {}
+            for target, overlap in self._denied_mappings(rules, place.namespace):
+                topic = self._catalog.topic_by_id(target.row.topic_id)
+                exchange = Place(target.namespace, target.exchange, True)
+                fed = topic_place(topic.name) if topic else exchange
+                by_place.setdefault(fed, []).append((target, overlap))
+            self._denied[rules, place.namespace] = by_place
+        return by_place.get(place, ())
+
+    def _lets_in(self, inbound: _Inbound, binding: StoredBinding | None, is_copy: bool) -> bool:
+        target, (mapped, denied) = inbound
+        if target.exchange and not is_copy and awaits_promotion(self._catalog, target.row):
+            return False
+        return binding is None or overlaps(denied, self._filter_of(binding, mapped))
+
+    def _denied_mappings(self, rules: DenyRules, namespace: str) -> Iterator[_Inbound]:
         for denied in rules.unreadable_filters(namespace):
             for target in self._mappings.all():
                 if target.namespace == namespace and target.row.kind == MQTT_INBOUND_KIND:
                     matching = (one for one in target.filters if overlaps(denied, one.topic_filter))
                     yield from ((target, (one, denied)) for one in matching)
 
-    def _bindings_to(self, resource: str, topic: Topic | None) -> list[StoredBinding]:
+    def _bindings_to(self, place: Place, topic: Topic | None) -> Iterable[StoredBinding]:
         catalog = self._catalog
+        if place.is_exchange:
+            return catalog.bindings_to_exchange(place.namespace, place.name).values()
         if topic is None:  # An exclusive queue has none.
-            return list(catalog.bindings_to_queue(resource).values())
+            return catalog.bindings_to_queue(place.resource).values()
         queues = catalog.queues_of(topic.number)
-        return [one for row in queues for one in catalog.bindings_to(row).values()]
+        return (one for row in queues for one in catalog.bindings_to(row).values())
+
+    def _is_keyed(self, binding: StoredBinding) -> bool:
+        exchange = self._catalog.exchange(binding.namespace, binding.source)
+        return exchange is not None and exchange.kind in (ExchangeKind.DIRECT, ExchangeKind.TOPIC)
 
     def _filter_of(self, binding: StoredBinding, mapped: MappedFilter) -> str:
         """Returns a filter that covers the MQTT topics which the binding takes from a mapping."""
-        exchange = self._catalog.exchange(binding.namespace, binding.source)
-        if exchange is None or exchange.kind not in (ExchangeKind.DIRECT, ExchangeKind.TOPIC):
+        if not self._is_keyed(binding):
             return mapped.topic_filter
         name = translated(binding.routing_key, mapped)
         if "*" not in name and "#" not in name:
@@ -119,3 +210,21 @@ class RoutedDenies:
             return mapped.topic_filter
         levels = ["+" if level == "*" else level for level in name.split("/")]
         return "/".join(levels[: levels.index("#") + 1] if "#" in levels else levels)
+
+
+def _reading(step: _Step) -> Permission:
+    if isinstance(route := step.route, Forward):
+        return Permission(
+            Action.CONSUME, step.place.resource, route.subscription, alias=route.alias
+        )
+    return Permission(Action.CONSUME, step.place.resource)
+
+
+def _may_match(binding: StoredBinding, key: str) -> bool:
+    """Compares the words before the binding's first `#`."""
+    for wanted, word in zip_longest(binding.routing_key.split("."), key.split(".")):
+        if wanted == "#":
+            return True
+        if word is None or wanted not in ("*", word):
+            return False
+    return True

@@ -12,7 +12,7 @@ from node.protocols.amqp import methods as m
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 from tests.simulation.amqp.client import closes
-from tests.simulation.api.secured import caller, root
+from tests.simulation.api.secured import caller, refused, root
 from tests.simulation.api.subscriber import subscribe
 from tests.simulation.kafka.harness import KafkaCluster
 from tests.simulation.kafka.records import fetch, values_in
@@ -263,5 +263,25 @@ def test_a_wildcard_consumer_continues_after_a_grant_and_repeats_nothing(run, ki
         await asyncio.sleep(0.1)
         await boss.publish(f"/{kind}/shop.a", b"after")
         assert [one.body for one in await ann.take_within(2)] == [*kept, b"after"]
+
+    run(scenario)
+
+
+def test_a_deny_follows_the_dead_letters_of_share_groups_and_exclusive_queues(run):
+    async def scenario(world):
+        await world.user("boss", "admin default/*", f"admin consumer-group:{GROUP}")
+        ann = await world.user("ann", "consume default/*", "deny consume pay*")
+        for name in "pay", "failed", "dropped":
+            await declare(world, name)
+        boss = ShareAdmin(world.cluster, client=await kafka(world, "boss"))
+        assert await boss.configure(errors_deadletterqueue_topic_name="failed") == "NONE"
+        await boss.beat("a", "pay")
+        channel = await world.cluster.channel(password=world.tokens["boss"].secret)
+        route = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dropped"}
+        await channel.declare("pay2", exclusive=True, arguments=route)
+        for name in "failed", "dropped":
+            request = pb.PullRequest(topic=name, subscription="queue", request_id="1")
+            with refused("PERMISSION_DENIED", "dead-lettered there"):
+                await world.manage.receive(request, ann())
 
     run(scenario)

@@ -38,6 +38,7 @@ from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.matching import MATCHED_PER_TURN, policies_of
+from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS, values_of
 from node.store.metadata.policies.queues import exclusive_config
 from node.store.metadata.topics.model import namespace_of
 from node.store.metadata.topics.names import escape
@@ -256,7 +257,7 @@ class TransientQueues:
         queue = self._hold(target, config, owner)
         self._declaring += 1
         try:
-            stored = await self._objects.write(partial(self._declaration, target), deadline)
+            stored = await self._objects.write(partial(self._declaration, target, config), deadline)
         except BaseException:  # If the command commits later, a scan deletes its object.
             queue.close()
             raise
@@ -272,7 +273,9 @@ class TransientQueues:
         self._checked_version = 0
         return queue
 
-    def _declaration(self, target: TransientTarget, request_id: int) -> PutObject | None:
+    def _declaration(
+        self, target: TransientTarget, config: QueueConfig, request_id: int
+    ) -> PutObject | None:
         if self.directory.get(target.key) is not None:
             return None
         catalog = self._objects.catalog
@@ -287,6 +290,7 @@ class TransientQueues:
             token=target.token,
             claimant=target.claimant,
             dead_letters_refused=target.dead_letters_refused,
+            config=QueueConfig(**values_of(config, (*DEAD_LETTER_FIELDS, "shows_delivery_count"))),
         )
         return PutObject(
             kind=QUEUE_KIND,

@@ -6,7 +6,7 @@ however many of them match. An outbound object belongs to the subscription that 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
 
@@ -15,9 +15,11 @@ from google.protobuf.message import DecodeError
 from node.base.filters.topic_filters import (
     SHARE_PREFIX,
     FilterTrie,
+    covers,
     filter_fault,
     matches_topic,
     name_fault,
+    overlaps,
 )
 from node.base.work.steps import Steps
 from node.store.metadata.catalog import TopicCatalog
@@ -70,6 +72,7 @@ class TargetMappings:
 
 
 InboundMatch = tuple[TargetMappings, int]  # with the place of a filter
+OutboundMatch = tuple[TargetMappings, str]  # with a filter
 
 
 class MappingDirectory:
@@ -84,6 +87,7 @@ class MappingDirectory:
         self._inbound: dict[str, FilterTrie[int, InboundMatch]] = {}  # by namespace
         self._outbound: dict[str, TargetMappings] = {}  # by topic id
         self._exchanges: dict[tuple[str, str], TargetMappings] = {}  # outbound ones
+        self._published: dict[str, FilterTrie[int, OutboundMatch]] = {}  # by namespace
 
     def all(self) -> Sequence[TargetMappings]:
         self._update()
@@ -97,6 +101,20 @@ class MappingDirectory:
         """Returns the mappings by the id of the topic that they read."""
         self._update()
         return self._outbound
+
+    def covering(self, namespace: str, topic_filter: str) -> Iterator[OutboundMatch]:
+        """Yields the outbound filters that match every topic of this filter or name."""
+        self._update()
+        if (trie := self._published.get(namespace)) is not None:
+            found = trie.match(topic_filter.replace("+", "\0").replace("#", "\0"))
+            yield from ((target, own) for target, own in found if covers(own, topic_filter))
+
+    def overlapping(self, namespace: str, topic_filter: str) -> Iterator[OutboundMatch]:
+        """Yields the outbound filters that match any topic of this filter."""
+        for target in self.outbound().values():
+            for mapped in target.filters if target.namespace == namespace else ():
+                if overlaps(mapped.topic_filter, topic_filter):
+                    yield target, mapped.topic_filter
 
     def outbox(self, namespace: str, exchange: str, keys: Iterable[str]) -> Steps[Topic | None]:
         """Returns the topic that takes a message from an exchange to MQTT, if any."""
@@ -117,7 +135,7 @@ class MappingDirectory:
         waiting = {row.number for row in rows if awaits_promotion(catalog, row)}
         if (rows, waiting) == (self._rows, self._waiting):
             return
-        self._waiting = waiting
+        self._waiting, self._published = waiting, {}
         self._rows, self._inbound, self._outbound, self._exchanges = rows, {}, {}, {}
         self._all = list(filter(None, map(_decoded, sorted(rows, key=attrgetter("number")))))
         for target in self._all:
@@ -129,6 +147,9 @@ class MappingDirectory:
                     trie.add(mapped.topic_filter, target.row.number, (target, place))
             elif target.row.subscription_id:
                 self._outbound[target.row.topic_id] = target
+                published = self._published.setdefault(target.namespace, FilterTrie())
+                for one in target.filters:
+                    published.add(one.topic_filter, target.row.number, (target, one.topic_filter))
                 if target.exchange:
                     self._exchanges[target.namespace, target.exchange] = target
 

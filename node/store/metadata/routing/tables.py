@@ -7,7 +7,12 @@ from typing import Protocol
 
 from cluster import features
 from cluster.controller.table import Table
-from node.store.metadata.objects.model import MQTT_INBOUND_KIND, QUEUE_KIND, StoredObject
+from node.store.metadata.objects.model import (
+    MQTT_INBOUND_KIND,
+    MQTT_OUTBOUND_KIND,
+    QUEUE_KIND,
+    StoredObject,
+)
 from node.store.metadata.routing.filter_index import FilterIndex
 from node.store.metadata.routing.model import (
     PREDECLARED,
@@ -20,6 +25,7 @@ from node.store.metadata.security.tables import SecurityTables
 from node.store.metadata.topics.model import Subscription
 
 _NONE: Mapping[int, StoredBinding] = {}
+_MAPPING_KINDS = MQTT_INBOUND_KIND, MQTT_OUTBOUND_KIND
 
 
 class BindingIndex(Protocol):
@@ -28,6 +34,12 @@ class BindingIndex(Protocol):
     def add(self, binding: StoredBinding) -> None: ...
 
     def remove(self, binding: StoredBinding) -> None: ...
+
+
+class RouteIndex(Protocol):
+    """Learns of each row before the catalog stores or drops it."""
+
+    def note(self, row: object) -> None: ...
 
 
 class RoutingTables(SecurityTables):
@@ -59,6 +71,7 @@ class RoutingTables(SecurityTables):
         # the exchange has no bindings left.
         self.binding_indexes: dict[tuple[str, str], BindingIndex] = {}
         bindings.follow(self._binding_changed)
+        self.route_index: RouteIndex | None = None  # A reader puts it here.
         self.filters = FilterIndex(self.pages)
 
     def _binding_changed(self, old: StoredBinding | None, new: StoredBinding | None) -> None:
@@ -99,7 +112,9 @@ class RoutingTables(SecurityTables):
         return stored is not None and self.filters.has_members(stored.name)
 
     def put(self, row: object) -> None:
-        is_mapping = isinstance(row, StoredObject) and row.kind == MQTT_INBOUND_KIND
+        if self.route_index is not None:
+            self.route_index.note(row)
+        is_mapping = isinstance(row, StoredObject) and row.kind in _MAPPING_KINDS
         if (is_mapping or isinstance(row, StoredBinding)) and self.has_denies:
             self.access_changes += 1  # Deny entries follow the new route.
         if not (isinstance(row, StoredObject) and self._may_have_filters(row)):
@@ -126,6 +141,8 @@ class RoutingTables(SecurityTables):
             row = pending.pop()
             if isinstance(row, StoredBinding) and row.number not in self.bindings:
                 continue  # Both of its ends were dropped.
+            if self.route_index is not None:
+                self.route_index.note(row)
             super().drop(row)
             if isinstance(row, StoredObject) and self._may_have_filters(row):
                 self._filters_changed(row, None)

@@ -1,0 +1,415 @@
+"""Indexes dead-letter targets and alternate exchanges by their destinations, for RoutedDenies.
+
+The catalog has them only by source, and shared queues are on disk. This index is local to a node.
+It covers what deny entries name and what routes lead to from there, and visits no other shared
+queue. Destinations are names, so it does not matter when they are created.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
+from typing import NamedTuple
+
+from node.api.auth.deny_rules import (
+    FORWARDING_BINDINGS_MAX,
+    DenyRules,
+    spellings,
+    stored_names,
+    unreadable_patterns,
+)
+from node.base.rpc.errors import ignoring
+from node.base.work.steps import Steps
+from node.delivery.dead_letters.targets import address_of
+from node.messaging.queues.transient.directory import TransientDirectory
+from node.messaging.routing.router import resource_of
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.copies import former_names, is_inert
+from node.store.metadata.listing import key_prefixes
+from node.store.metadata.objects.model import MQTT_INBOUND_KIND, QUEUE_KIND, StoredObject
+from node.store.metadata.objects.mqtt_mappings import MappingDirectory
+from node.store.metadata.partition_router import full_name
+from node.store.metadata.policies.matching import policies_of
+from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS
+from node.store.metadata.policies.queues import exclusive_config, settings_with_policies
+from node.store.metadata.policies.topics import alternates_of
+from node.store.metadata.routing.model import PREDECLARED, StoredBinding, StoredExchange
+from node.store.metadata.security.model import StoredAcl
+from node.store.metadata.topics.model import Subscription, Topic
+from node.store.metadata.topics.names import NAME_BYTES_MAX, unescape
+from node.v1.transient_pb2 import TransientQueueDefinition
+
+_TURN_US = 10_000
+_MATCH_US, _VISIT_US, _LISTING_US = 10, 60, 500
+_NAMES_PER_LISTING = 256
+_POLICY_FIELDS = (*DEAD_LETTER_FIELDS, "alternate_exchange")
+# The other scans are named by their patterns.
+_ENTRIES, _IN_MEMORY = "entries", "in memory"
+
+
+class Place(NamedTuple):
+    """Names a topic or queue as it is stored, or an exchange as clients know it."""
+
+    namespace: str
+    name: str
+    is_exchange: bool = False
+
+    @property
+    def resource(self) -> str:
+        if self.is_exchange:
+            return resource_of(self.namespace, self.name)
+        return f"{self.namespace}/{self.name}"
+
+
+class Forward(NamedTuple):
+    """Describes where a queue sends its dead letters, or an exchange what it cannot route."""
+
+    source: Place
+    target: Place
+    routing_key: str | None = None  # Without one, messages keep their own.
+    subscription: str | None = None
+    alias: str = ""  # the key of the source queue
+
+
+def topic_place(resource: str) -> Place:
+    namespace, _, name = resource.partition("/")
+    return Place(namespace, name)
+
+
+def exchange_place(resource: str) -> Place:
+    namespace, _, name = resource.partition("/")
+    return Place(namespace, unescape(name) or name, True)
+
+
+class ForwardIndex:
+    """Does its work in short turns. `changes` rises whenever an answer may have changed."""
+
+    def __init__(self, catalog: TopicCatalog) -> None:
+        self.changes = 0
+        self.is_serving = False  # Until then, a new entry may be an old one from the log.
+        self._catalog = catalog
+        self._mappings = MappingDirectory(catalog)
+        self._policies = policies_of(catalog)
+        self._version = -1
+        self._patterns: dict[str, None] = {}
+        self._prefix_lengths: set[int] = set()
+        self._reached: set[Place] = set()
+        self._by_source: dict[Place, tuple[Forward, ...]] = {}
+        self._by_target: dict[Place, dict[str | None, dict[Forward, None]]] = {}
+        self._changed: OrderedDict[Place | StoredBinding, None] = OrderedDict()
+        self._update: Steps[None] | None = None
+        self._scans: OrderedDict[str, Steps[None]] = OrderedDict()
+        self._first_scans: set[str] = set()
+        self._new_targets: set[Place] = set()  # of the policies that scans are still applying
+        if catalog.has_denies:
+            self._start(_ENTRIES, self._scan_entries(), is_first=True)
+
+    def leading_to(self, target: Place) -> Mapping[str | None, Iterable[Forward]]:
+        """Returns the forwards by their routing keys."""
+        return self._by_target.get(target, {})
+
+    def is_loading(self, rules: DenyRules) -> bool:
+        """Returns whether the node has yet to follow these entries after its start."""
+        scans = self._first_scans
+        return bool(scans) and not scans.isdisjoint((_ENTRIES, _IN_MEMORY, *rules.unreadable))
+
+    def may_lack_sources(self, rules: DenyRules, target: Place) -> bool:
+        if target not in self._new_targets:
+            return False
+        return any(name in self._scans for name in (_IN_MEMORY, *rules.unreadable))
+
+    @property
+    def has_work(self) -> bool:
+        if self._scans or self._changed or self._update:
+            return True
+        return bool(self._patterns) and self._policies is not policies_of(self._catalog)
+
+    def note(self, row: object) -> None:
+        """Is called within a command, before a row is stored or dropped."""
+        if isinstance(row, StoredAcl):
+            self._add_entry(row, is_first=not self.is_serving)
+        elif not self._patterns:
+            return
+        elif isinstance(row, StoredBinding):
+            self._changed[row] = None
+            if row.queue_key:
+                self._changed[_destination(row)] = None
+        elif isinstance(row, StoredExchange):
+            self._changed[Place(row.namespace, row.name, True)] = None
+        elif isinstance(row, Topic):
+            self._note_topics(row, self._catalog.topic(row.number))
+        elif isinstance(row, Subscription):
+            self._note_topics(self._catalog.topic(row.topic))
+        elif isinstance(row, StoredObject) and row.kind == QUEUE_KIND:
+            self._changed[topic_place(row.name)] = None
+            self._note_topics(self._catalog.topic_by_id(row.topic_id))
+        elif isinstance(row, StoredObject) and row.kind == MQTT_INBOUND_KIND:
+            self._start(_IN_MEMORY, self._scan_memory())
+
+    def refresh(self) -> None:
+        """Takes one turn for each version of the catalog, which suffices for ordinary changes."""
+        if self._version != self._catalog.version:
+            self._version = self._catalog.version
+            self.take_turn()
+
+    def take_turn(self) -> None:
+        """Raises CorruptRow, after which the catalog gets a new index."""
+        try:
+            self._follow_policies()
+            spent_us = 0
+            while spent_us < _TURN_US and self.has_work:
+                spent_us += self._step_of_update() + self._step_of_scan()
+        except Exception:
+            self._catalog.route_index = None  # A scan cannot continue after an error.
+            raise
+
+    def _step_of_update(self) -> int:
+        if self._update is None and self._changed:
+            self._update = self._follow_change(self._changed.popitem(last=False)[0])
+        if self._update is None:
+            return 0
+        if (cost_us := next(self._update, None)) is None:
+            self._update = None
+        return cost_us or _MATCH_US
+
+    def _step_of_scan(self) -> int:
+        """Scans alternate, so that a long one does not hold up the other principals."""
+        if not self._scans:
+            return 0
+        name, scan = next(iter(self._scans.items()))
+        self._scans.move_to_end(name)
+        if (cost_us := next(scan, None)) is None:
+            del self._scans[name]
+            self._first_scans.discard(name)
+            self.changes += 1
+            if not self._scans:
+                self._new_targets.clear()
+        return cost_us or _MATCH_US
+
+    def _start(self, name: str, scan: Steps[None], *, is_first: bool = False) -> None:
+        self._scans[name] = scan
+        if is_first:
+            self._first_scans.add(name)
+
+    def _note_topics(self, *topics: Topic | None) -> None:
+        for topic in filter(None, topics):
+            self._changed[topic_place(topic.name)] = None
+
+    def _add_entry(self, row: StoredAcl, *, is_first: bool) -> None:
+        for pattern in unreadable_patterns([row.rule]) if row.rule.is_deny else ():
+            if pattern not in self._patterns:
+                self._patterns[pattern] = None
+                if pattern.endswith("*"):
+                    self._prefix_lengths.add(len(pattern) - 1)
+                self._start(pattern, self._scan_pattern(pattern), is_first=is_first)
+                self._start(_IN_MEMORY, self._scan_memory(), is_first=is_first)
+
+    def _follow_policies(self) -> None:
+        old, new = self._policies, policies_of(self._catalog)
+        self._policies = new
+        if old is new or not (old.sets(*_POLICY_FIELDS) or new.sets(*_POLICY_FIELDS)):
+            return
+        self.changes += 1
+        known = {one.SerializeToString() for one in old.policies}
+        for policy in new.policies:
+            if policy.SerializeToString() not in known:
+                given = policy.settings
+                key = given.dead_letter_routing_key
+                targets = self._targets(policy.namespace, given.dead_letter_exchange, key)
+                targets += self._targets(policy.namespace, given.alternate_exchange, None)
+                self._new_targets.update(targets)
+        self._start(_IN_MEMORY, self._scan_memory())
+        for pattern in self._patterns:
+            self._start(pattern, self._scan_pattern(pattern))
+
+    def _scan_entries(self) -> Steps[None]:
+        for row in list(self._catalog.acls.values()):
+            self._add_entry(row, is_first=True)
+            yield _MATCH_US
+
+    def _scan_memory(self) -> Steps[None]:
+        catalog, seen = self._catalog, set[Place]()
+        for mapping in self._mappings.all():
+            if mapping.row.kind != MQTT_INBOUND_KIND:
+                continue
+            if mapping.exchange:
+                yield from self._follow(Place(mapping.namespace, mapping.exchange, True), seen)
+            elif topic := catalog.topic_by_id(mapping.row.topic_id):
+                yield from self._follow(topic_place(topic.name), seen)
+        for place in self._places_in_memory():
+            if self._is_covered(place):
+                yield from self._follow(place, seen)
+            yield _MATCH_US
+
+    def _places_in_memory(self) -> Iterator[Place]:
+        catalog = self._catalog
+        yield from map(topic_place, catalog.sorted_names())
+        yield from (Place(one.namespace, one.name, True) for one in [*catalog.exchanges.values()])
+        for namespace in catalog.routing_namespaces():
+            yield from (Place(namespace, name, True) for name in PREDECLARED if name)
+
+    def _scan_pattern(self, pattern: str) -> Steps[None]:
+        seen: set[Place] = set()
+        if not pattern.endswith("*"):
+            for name in stored_names(pattern):
+                yield from self._follow(topic_place(name), seen)
+            yield from self._follow(exchange_place(pattern), seen)
+            return
+        namespace, _, start = pattern[:-1].partition("/")
+        for prefix in dict.fromkeys((pattern[:-1], *key_prefixes(namespace, start))):
+            after = ""
+            while names := self._shared_names(prefix, after):
+                for place in map(topic_place, names):
+                    if self._is_covered(place):
+                        yield from self._follow(place, seen)
+                    yield _VISIT_US
+                after = names[-1]
+            yield _LISTING_US
+
+    def _shared_names(self, prefix: str, after: str) -> list[str]:
+        return list(islice(self._catalog.shared.queue_keys(prefix, after), _NAMES_PER_LISTING))
+
+    def _follow_change(self, changed: Place | StoredBinding) -> Steps[None]:
+        """What was reached before follows its own changes, and is not visited again."""
+        if isinstance(changed, Place):
+            if self._is_covered(changed):
+                yield from self._follow(changed, self._reached)
+        elif self._is_covered(Place(changed.namespace, changed.source, True)):
+            yield from self._follow(_destination(changed), self._reached)
+            if changed.queue_key and not self._catalog.objects.get((QUEUE_KIND, changed.queue_key)):
+                self._forget(_destination(changed))
+
+    def _forget(self, queue: Place) -> None:
+        """Frees the memory of a deleted queue, since clients keep binding new temporary ones."""
+        if queue not in self._by_target and not self._catalog.topic_by_name(queue.resource):
+            self._reached.discard(queue)
+
+    def _is_covered(self, place: Place) -> bool:
+        if place in self._reached or place in self._by_source:
+            return True
+        topic = None if place.is_exchange else self._catalog.topic_by_name(place.resource)
+        former = former_names(topic.name, topic.former_names) if topic else ()
+        return any(map(self._is_denied, (place.resource, *former)))
+
+    def _is_denied(self, resource: str) -> bool:
+        return any(
+            pattern in self._patterns
+            for name in spellings(resource)
+            for pattern in (name, *(name[:length] + "*" for length in self._prefix_lengths))
+        )
+
+    def _follow(self, first: Place, seen: set[Place]) -> Steps[None]:
+        """Indexes a place, and those behind it that are not in `seen`."""
+        pending = [first]
+        while pending:
+            place = pending.pop()
+            if not self._is_denied(place.resource):
+                self._reached.add(place)
+            for following in (yield from self._visit(place)):
+                if following not in seen:
+                    seen.add(following)
+                    pending.append(following)
+                yield _MATCH_US
+            yield _VISIT_US
+
+    def _visit(self, place: Place) -> Steps[Iterable[Place]]:
+        """Renews the forwards of a place, and returns where its messages can go next."""
+        catalog, forwards, following = self._catalog, list[Forward](), list[Place]()
+        if place.is_exchange:
+            exchange = catalog.exchange(place.namespace, place.name)
+            for name in alternates_of(catalog, exchange) if exchange else ():
+                forwards += (
+                    Forward(place, to) for to in self._targets(place.namespace, name, None)
+                )
+            bindings = catalog.bindings_from(place.namespace, place.name)
+            following += map(_destination, bindings.values())
+        else:
+            queue = catalog.object_by_name(QUEUE_KIND, place.resource)
+            stored_in = catalog.topic_by_id(queue.topic_id) if queue else None
+            if stored_in is not None and stored_in.name != place.resource:
+                following.append(topic_place(stored_in.name))
+            if queue is not None and not queue.topic_id:
+                forwards += self._exclusive_dead_letters(place, queue)
+            rows = self._queues(place)
+            for row in rows:
+                forwards += self._dead_letters(place, row)
+                yield _VISIT_US
+            if rows != self._queues(place):  # This result may replace a newer one.
+                self._changed[place] = None
+        self._store(place, tuple(forwards))
+        return following + [one.target for one in forwards]
+
+    def _queues(self, place: Place) -> list[Subscription]:
+        topic = self._catalog.topic_by_name(place.resource)
+        return [] if topic is None or is_inert(topic) else self._catalog.queues_of(topic.number)
+
+    def _dead_letters(self, source: Place, row: Subscription) -> list[Forward]:
+        settings = settings_with_policies(self._catalog, row)
+        targets, key = [], None
+        if settings.dead_letter_topic:
+            with ignoring("BAD_NAME"):  # Only a restore can store an unchecked name.
+                targets.append(topic_place(full_name(settings.dead_letter_topic)))
+        if settings.rules is not None and settings.rules.dead_letter_exchange is not None:
+            key = settings.rules.dead_letter_routing_key
+            targets += self._targets(source.namespace, settings.rules.dead_letter_exchange, key)
+            if not settings.rules.dead_letter_exchange and key is None:
+                # Each letter goes to the queue that is named like the key with which it came.
+                bindings = self._catalog.bindings_to(row).values()
+                for binding in islice(bindings, FORWARDING_BINDINGS_MAX):
+                    targets += self._targets(source.namespace, "", binding.routing_key)
+        queue = self._catalog.queue_object_of(row.subscription_id) if targets else None
+        return [Forward(source, to, key, row.name, queue.name if queue else "") for to in targets]
+
+    def _exclusive_dead_letters(self, source: Place, row: StoredObject) -> list[Forward]:
+        queue = TransientDirectory(self._catalog).get(row.name)
+        if queue is None or not queue.token:  # A restore has stored an invalid definition.
+            return []
+        declared = TransientQueueDefinition.FromString(row.value).config
+        matched = self._policies.matching(queue.subject(self._catalog, declared))
+        config, _ = exclusive_config(declared, matched)
+        key = config.dead_letter_routing_key if config.HasField("dead_letter_routing_key") else None
+        targets = self._targets(source.namespace, config.dead_letter_exchange, key)
+        return [Forward(source, to, key) for to in targets]
+
+    def _targets(self, namespace: str, exchange: str, key: str | None) -> list[Place]:
+        """Without a key, the default exchange is skipped, because it would lead to all queues."""
+        if len((exchange or key or "").encode()) > NAME_BYTES_MAX:  # Only a restore can store that.
+            return []
+        if exchange:
+            return [Place(namespace, exchange, True)]
+        if not key:
+            return []
+        names = resource_of(namespace, key), address_of(self._catalog, namespace, key).topic
+        return [topic_place(name) for name in dict.fromkeys(names) if name]
+
+    def _store(self, source: Place, forwards: tuple[Forward, ...]) -> None:
+        if forwards == self._by_source.get(source, ()):
+            return
+        for one in dict.fromkeys(self._by_source.pop(source, ())):
+            by_key = self._by_target[one.target]
+            del by_key[one.routing_key][one]
+            if not by_key[one.routing_key]:
+                del by_key[one.routing_key]
+            if not by_key:
+                del self._by_target[one.target]
+        for one in forwards:
+            self._by_target.setdefault(one.target, {}).setdefault(one.routing_key, {})[one] = None
+        if forwards:
+            self._by_source[source] = forwards
+        self.changes += 1
+        self._catalog.access_changes += 1  # Calls that wait are reviewed.
+
+
+def forwards_of(catalog: TopicCatalog) -> ForwardIndex:
+    """Returns the same instance until the catalog is restored from a checkpoint."""
+    index = catalog.route_index
+    if not isinstance(index, ForwardIndex):
+        index = catalog.route_index = ForwardIndex(catalog)
+    return index
+
+
+def _destination(binding: StoredBinding) -> Place:
+    if binding.queue_key:
+        return topic_place(binding.queue_key)
+    return Place(binding.namespace, binding.destination, True)
