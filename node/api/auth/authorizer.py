@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import cached_property
 
 from node.api.auth import channel_rules, server_named
 from node.api.auth.deny_rules import DenyRules
@@ -79,7 +80,7 @@ class Authorizer:
             return True
         return bool(denies) and self.denies_routed(principal, permission)
 
-    def denies_routed(self, principal: Principal, permission: Permission) -> bool:
+    def denies_routed(self, principal: Principal, permission: Permission, /) -> bool:
         """Returns whether the permission would expose what is routed from a denied source."""
         if any(self.denies_routed(principal, effect) for effect in permission.effects):
             return True
@@ -96,6 +97,11 @@ class Authorizer:
             return False
         is_reached = any(self._routed.reach(rules, topic) for rules in self._denies_of(principal))
         return is_reached and not self._reads_by_name(principal, topic)
+
+    @cached_property
+    def without_routes(self) -> Authorizer:
+        """Tells whether a route is the only reason for a denial. It must not admit calls."""
+        return _WithoutRoutes(self._catalog, self._applies)
 
     def _reads_by_name(self, principal: Principal, topic: str) -> bool:
         """Such an entry is how an administrator hands out a part of a denied source."""
@@ -257,6 +263,11 @@ class Authorizer:
         self._denies[name] = DenyRules(self._catalog, denies) if denies else None
         index = self._indexes[name] = RuleIndex([row.rule for row in rows if not row.rule.is_deny])
         return index
+
+
+class _WithoutRoutes(Authorizer):
+    def denies_routed(self, _principal: Principal, _permission: Permission, /) -> bool:
+        return False
 
 
 def _on_served_topic(permission: Permission, topic: str) -> Permission:

@@ -83,6 +83,12 @@ _WITH_HIDDEN_NAMES = {
 DEFECTS |= _WITH_HIDDEN_NAMES
 
 
+@pytest.fixture(autouse=True)
+def _without_threads(monkeypatch):
+    """A random request can have a large answer, and a simulation has no thread to render it."""
+    monkeypatch.setattr("node.protocols.http.exchange._INLINE_BYTES_MAX", 1 << 30)
+
+
 @pytest.mark.longer
 @pytest.mark.parametrize("number", tiered(range(100), longer=1))
 def test_a_restricted_user_gets_what_it_is_granted_and_nothing_else(number):
