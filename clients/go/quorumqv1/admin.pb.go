@@ -975,6 +975,8 @@ type TopicInfo struct {
 	PendingReplicationFactor *uint32                `protobuf:"varint,7,opt,name=pending_replication_factor,json=pendingReplicationFactor,proto3,oneof" json:"pending_replication_factor,omitempty"`
 	ReadOnlyReason           *string                `protobuf:"bytes,8,opt,name=read_only_reason,json=readOnlyReason,proto3,oneof" json:"read_only_reason,omitempty"`
 	UsesAppendTime           *bool                  `protobuf:"varint,9,opt,name=uses_append_time,json=usesAppendTime,proto3,oneof" json:"uses_append_time,omitempty"`
+	IsInert                  *bool                  `protobuf:"varint,10,opt,name=is_inert,json=isInert,proto3,oneof" json:"is_inert,omitempty"`
+	FormerNames              []string               `protobuf:"bytes,11,rep,name=former_names,json=formerNames,proto3" json:"former_names,omitempty"`
 	unknownFields            protoimpl.UnknownFields
 	sizeCache                protoimpl.SizeCache
 }
@@ -1070,6 +1072,20 @@ func (x *TopicInfo) GetUsesAppendTime() bool {
 		return *x.UsesAppendTime
 	}
 	return false
+}
+
+func (x *TopicInfo) GetIsInert() bool {
+	if x != nil && x.IsInert != nil {
+		return *x.IsInert
+	}
+	return false
+}
+
+func (x *TopicInfo) GetFormerNames() []string {
+	if x != nil {
+		return x.FormerNames
+	}
+	return nil
 }
 
 type CreateTopicRequest struct {
@@ -1191,6 +1207,7 @@ type AlterTopicRequest struct {
 	Config        *TopicConfig           `protobuf:"bytes,3,opt,name=config,proto3" json:"config,omitempty"`
 	UpdateMask    *fieldmaskpb.FieldMask `protobuf:"bytes,4,opt,name=update_mask,json=updateMask,proto3" json:"update_mask,omitempty"`
 	ValidateOnly  bool                   `protobuf:"varint,5,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	Activate      bool                   `protobuf:"varint,6,opt,name=activate,proto3" json:"activate,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1256,6 +1273,13 @@ func (x *AlterTopicRequest) GetUpdateMask() *fieldmaskpb.FieldMask {
 func (x *AlterTopicRequest) GetValidateOnly() bool {
 	if x != nil {
 		return x.ValidateOnly
+	}
+	return false
+}
+
+func (x *AlterTopicRequest) GetActivate() bool {
+	if x != nil {
+		return x.Activate
 	}
 	return false
 }
@@ -1908,6 +1932,7 @@ type ListTopicsRequest struct {
 	PageToken     string                 `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	NameContains  string                 `protobuf:"bytes,5,opt,name=name_contains,json=nameContains,proto3" json:"name_contains,omitempty"`
 	Placement     Placement              `protobuf:"varint,6,opt,name=placement,proto3,enum=quorumq.v1.Placement" json:"placement,omitempty"`
+	Order         ListOrder              `protobuf:"varint,7,opt,name=order,proto3,enum=quorumq.v1.ListOrder" json:"order,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1982,6 +2007,13 @@ func (x *ListTopicsRequest) GetPlacement() Placement {
 		return x.Placement
 	}
 	return Placement_PLACEMENT_UNSPECIFIED
+}
+
+func (x *ListTopicsRequest) GetOrder() ListOrder {
+	if x != nil {
+		return x.Order
+	}
+	return ListOrder_LIST_ORDER_UNSPECIFIED
 }
 
 type ListTopicsResponse struct {
@@ -2777,6 +2809,7 @@ type SubscriptionPartition struct {
 	TtlDroppedRecords          uint64                 `protobuf:"varint,13,opt,name=ttl_dropped_records,json=ttlDroppedRecords,proto3" json:"ttl_dropped_records,omitempty"`
 	AttemptLimitDroppedRecords uint64                 `protobuf:"varint,14,opt,name=attempt_limit_dropped_records,json=attemptLimitDroppedRecords,proto3" json:"attempt_limit_dropped_records,omitempty"`
 	BlockingTransaction        *PartitionTransaction  `protobuf:"bytes,15,opt,name=blocking_transaction,json=blockingTransaction,proto3,oneof" json:"blocking_transaction,omitempty"`
+	Account                    *MessageAccount        `protobuf:"bytes,16,opt,name=account,proto3,oneof" json:"account,omitempty"`
 	unknownFields              protoimpl.UnknownFields
 	sizeCache                  protoimpl.SizeCache
 }
@@ -2916,10 +2949,18 @@ func (x *SubscriptionPartition) GetBlockingTransaction() *PartitionTransaction {
 	return nil
 }
 
+func (x *SubscriptionPartition) GetAccount() *MessageAccount {
+	if x != nil {
+		return x.Account
+	}
+	return nil
+}
+
 type DescribeSubscriptionResponse struct {
 	state         protoimpl.MessageState   `protogen:"open.v1"`
 	Subscription  *SubscriptionInfo        `protobuf:"bytes,1,opt,name=subscription,proto3" json:"subscription,omitempty"`
 	Partitions    []*SubscriptionPartition `protobuf:"bytes,2,rep,name=partitions,proto3" json:"partitions,omitempty"`
+	Account       *MessageAccount          `protobuf:"bytes,3,opt,name=account,proto3,oneof" json:"account,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2968,12 +3009,20 @@ func (x *DescribeSubscriptionResponse) GetPartitions() []*SubscriptionPartition 
 	return nil
 }
 
+func (x *DescribeSubscriptionResponse) GetAccount() *MessageAccount {
+	if x != nil {
+		return x.Account
+	}
+	return nil
+}
+
 type ListSubscriptionsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Topic         string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	PageSize      uint32                 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	PageToken     string                 `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	NameContains  string                 `protobuf:"bytes,4,opt,name=name_contains,json=nameContains,proto3" json:"name_contains,omitempty"`
+	Order         ListOrder              `protobuf:"varint,5,opt,name=order,proto3,enum=quorumq.v1.ListOrder" json:"order,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3034,6 +3083,13 @@ func (x *ListSubscriptionsRequest) GetNameContains() string {
 		return x.NameContains
 	}
 	return ""
+}
+
+func (x *ListSubscriptionsRequest) GetOrder() ListOrder {
+	if x != nil {
+		return x.Order
+	}
+	return ListOrder_LIST_ORDER_UNSPECIFIED
 }
 
 type ListSubscriptionsResponse struct {
@@ -6713,6 +6769,7 @@ type NodeInfo struct {
 	HasRemoteStore            bool                   `protobuf:"varint,50,opt,name=has_remote_store,json=hasRemoteStore,proto3" json:"has_remote_store,omitempty"`
 	RemoteStoreProblem        string                 `protobuf:"bytes,51,opt,name=remote_store_problem,json=remoteStoreProblem,proto3" json:"remote_store_problem,omitempty"`
 	DamagedRemoteObjects      []string               `protobuf:"bytes,52,rep,name=damaged_remote_objects,json=damagedRemoteObjects,proto3" json:"damaged_remote_objects,omitempty"`
+	RemoteOwnershipProblem    string                 `protobuf:"bytes,53,opt,name=remote_ownership_problem,json=remoteOwnershipProblem,proto3" json:"remote_ownership_problem,omitempty"`
 	unknownFields             protoimpl.UnknownFields
 	sizeCache                 protoimpl.SizeCache
 }
@@ -6962,6 +7019,13 @@ func (x *NodeInfo) GetDamagedRemoteObjects() []string {
 		return x.DamagedRemoteObjects
 	}
 	return nil
+}
+
+func (x *NodeInfo) GetRemoteOwnershipProblem() string {
+	if x != nil {
+		return x.RemoteOwnershipProblem
+	}
+	return ""
 }
 
 type EncryptionInfo struct {
@@ -7528,6 +7592,86 @@ func (*SetTransferLimitResponse) Descriptor() ([]byte, []int) {
 	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
+type OwnRemoteStoreRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OwnRemoteStoreRequest) Reset() {
+	*x = OwnRemoteStoreRequest{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OwnRemoteStoreRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OwnRemoteStoreRequest) ProtoMessage() {}
+
+func (x *OwnRemoteStoreRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OwnRemoteStoreRequest.ProtoReflect.Descriptor instead.
+func (*OwnRemoteStoreRequest) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{90}
+}
+
+type OwnRemoteStoreResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Changed       bool                   `protobuf:"varint,1,opt,name=changed,proto3" json:"changed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OwnRemoteStoreResponse) Reset() {
+	*x = OwnRemoteStoreResponse{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OwnRemoteStoreResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OwnRemoteStoreResponse) ProtoMessage() {}
+
+func (x *OwnRemoteStoreResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OwnRemoteStoreResponse.ProtoReflect.Descriptor instead.
+func (*OwnRemoteStoreResponse) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{91}
+}
+
+func (x *OwnRemoteStoreResponse) GetChanged() bool {
+	if x != nil {
+		return x.Changed
+	}
+	return false
+}
+
 type WorkerInfo struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
 	Worker            uint32                 `protobuf:"varint,1,opt,name=worker,proto3" json:"worker,omitempty"`
@@ -7544,7 +7688,7 @@ type WorkerInfo struct {
 
 func (x *WorkerInfo) Reset() {
 	*x = WorkerInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7556,7 +7700,7 @@ func (x *WorkerInfo) String() string {
 func (*WorkerInfo) ProtoMessage() {}
 
 func (x *WorkerInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7569,7 +7713,7 @@ func (x *WorkerInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerInfo.ProtoReflect.Descriptor instead.
 func (*WorkerInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *WorkerInfo) GetWorker() uint32 {
@@ -7639,7 +7783,7 @@ type FeatureInfo struct {
 
 func (x *FeatureInfo) Reset() {
 	*x = FeatureInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7651,7 +7795,7 @@ func (x *FeatureInfo) String() string {
 func (*FeatureInfo) ProtoMessage() {}
 
 func (x *FeatureInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7664,7 +7808,7 @@ func (x *FeatureInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FeatureInfo.ProtoReflect.Descriptor instead.
 func (*FeatureInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *FeatureInfo) GetFeature() Feature {
@@ -7701,7 +7845,7 @@ type ClusterCounts struct {
 
 func (x *ClusterCounts) Reset() {
 	*x = ClusterCounts{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7713,7 +7857,7 @@ func (x *ClusterCounts) String() string {
 func (*ClusterCounts) ProtoMessage() {}
 
 func (x *ClusterCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7726,7 +7870,7 @@ func (x *ClusterCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterCounts.ProtoReflect.Descriptor instead.
 func (*ClusterCounts) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{92}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *ClusterCounts) GetTopics() uint32 {
@@ -7787,7 +7931,7 @@ type GetClusterResponse struct {
 
 func (x *GetClusterResponse) Reset() {
 	*x = GetClusterResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7799,7 +7943,7 @@ func (x *GetClusterResponse) String() string {
 func (*GetClusterResponse) ProtoMessage() {}
 
 func (x *GetClusterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7812,7 +7956,7 @@ func (x *GetClusterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{93}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *GetClusterResponse) GetClusterId() string {
@@ -7930,7 +8074,7 @@ type AddNodeRequest struct {
 
 func (x *AddNodeRequest) Reset() {
 	*x = AddNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7942,7 +8086,7 @@ func (x *AddNodeRequest) String() string {
 func (*AddNodeRequest) ProtoMessage() {}
 
 func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7955,7 +8099,7 @@ func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeRequest.ProtoReflect.Descriptor instead.
 func (*AddNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{94}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *AddNodeRequest) GetNodeId() uint64 {
@@ -7981,7 +8125,7 @@ type AddNodeResponse struct {
 
 func (x *AddNodeResponse) Reset() {
 	*x = AddNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7993,7 +8137,7 @@ func (x *AddNodeResponse) String() string {
 func (*AddNodeResponse) ProtoMessage() {}
 
 func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8006,7 +8150,7 @@ func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeResponse.ProtoReflect.Descriptor instead.
 func (*AddNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{95}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *AddNodeResponse) GetOperation() *Operation {
@@ -8026,7 +8170,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8038,7 +8182,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8051,7 +8195,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{96}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *DrainNodeRequest) GetNodeId() uint64 {
@@ -8077,7 +8221,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8089,7 +8233,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8102,7 +8246,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{97}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *DrainNodeResponse) GetOperation() *Operation {
@@ -8122,7 +8266,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8134,7 +8278,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8147,7 +8291,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{98}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *RemoveNodeRequest) GetNodeId() uint64 {
@@ -8173,7 +8317,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8185,7 +8329,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8198,7 +8342,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{99}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *RemoveNodeResponse) GetOperation() *Operation {
@@ -8220,7 +8364,7 @@ type MoveReplicaRequest struct {
 
 func (x *MoveReplicaRequest) Reset() {
 	*x = MoveReplicaRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8232,7 +8376,7 @@ func (x *MoveReplicaRequest) String() string {
 func (*MoveReplicaRequest) ProtoMessage() {}
 
 func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8245,7 +8389,7 @@ func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaRequest.ProtoReflect.Descriptor instead.
 func (*MoveReplicaRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{100}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *MoveReplicaRequest) GetTopic() string {
@@ -8285,7 +8429,7 @@ type MoveReplicaResponse struct {
 
 func (x *MoveReplicaResponse) Reset() {
 	*x = MoveReplicaResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8297,7 +8441,7 @@ func (x *MoveReplicaResponse) String() string {
 func (*MoveReplicaResponse) ProtoMessage() {}
 
 func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8310,7 +8454,7 @@ func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaResponse.ProtoReflect.Descriptor instead.
 func (*MoveReplicaResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{101}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *MoveReplicaResponse) GetOperation() *Operation {
@@ -8331,7 +8475,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8343,7 +8487,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8356,7 +8500,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{102}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *TransferLeaderRequest) GetTopic() string {
@@ -8389,7 +8533,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8401,7 +8545,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8414,7 +8558,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{103}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *TransferLeaderResponse) GetLeader() *Leader {
@@ -8435,7 +8579,7 @@ type RecoverPartitionRequest struct {
 
 func (x *RecoverPartitionRequest) Reset() {
 	*x = RecoverPartitionRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8447,7 +8591,7 @@ func (x *RecoverPartitionRequest) String() string {
 func (*RecoverPartitionRequest) ProtoMessage() {}
 
 func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8460,7 +8604,7 @@ func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionRequest.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{104}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *RecoverPartitionRequest) GetTopic() string {
@@ -8493,7 +8637,7 @@ type RecoverPartitionResponse struct {
 
 func (x *RecoverPartitionResponse) Reset() {
 	*x = RecoverPartitionResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8505,7 +8649,7 @@ func (x *RecoverPartitionResponse) String() string {
 func (*RecoverPartitionResponse) ProtoMessage() {}
 
 func (x *RecoverPartitionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8518,7 +8662,7 @@ func (x *RecoverPartitionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionResponse.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{105}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *RecoverPartitionResponse) GetLeader() *Leader {
@@ -8554,7 +8698,7 @@ type Operation struct {
 
 func (x *Operation) Reset() {
 	*x = Operation{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8566,7 +8710,7 @@ func (x *Operation) String() string {
 func (*Operation) ProtoMessage() {}
 
 func (x *Operation) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8579,7 +8723,7 @@ func (x *Operation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation.ProtoReflect.Descriptor instead.
 func (*Operation) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{106}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *Operation) GetOperationId() string {
@@ -8719,7 +8863,7 @@ type GetOperationRequest struct {
 
 func (x *GetOperationRequest) Reset() {
 	*x = GetOperationRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8731,7 +8875,7 @@ func (x *GetOperationRequest) String() string {
 func (*GetOperationRequest) ProtoMessage() {}
 
 func (x *GetOperationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8744,7 +8888,7 @@ func (x *GetOperationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperationRequest.ProtoReflect.Descriptor instead.
 func (*GetOperationRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{107}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{109}
 }
 
 func (x *GetOperationRequest) GetOperationId() string {
@@ -8777,7 +8921,7 @@ type GetOperationResponse struct {
 
 func (x *GetOperationResponse) Reset() {
 	*x = GetOperationResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8789,7 +8933,7 @@ func (x *GetOperationResponse) String() string {
 func (*GetOperationResponse) ProtoMessage() {}
 
 func (x *GetOperationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8802,7 +8946,7 @@ func (x *GetOperationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperationResponse.ProtoReflect.Descriptor instead.
 func (*GetOperationResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{108}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{110}
 }
 
 func (x *GetOperationResponse) GetOperation() *Operation {
@@ -8821,7 +8965,7 @@ type CancelOperationRequest struct {
 
 func (x *CancelOperationRequest) Reset() {
 	*x = CancelOperationRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8833,7 +8977,7 @@ func (x *CancelOperationRequest) String() string {
 func (*CancelOperationRequest) ProtoMessage() {}
 
 func (x *CancelOperationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8846,7 +8990,7 @@ func (x *CancelOperationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperationRequest.ProtoReflect.Descriptor instead.
 func (*CancelOperationRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{109}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *CancelOperationRequest) GetOperationId() string {
@@ -8865,7 +9009,7 @@ type CancelOperationResponse struct {
 
 func (x *CancelOperationResponse) Reset() {
 	*x = CancelOperationResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8877,7 +9021,7 @@ func (x *CancelOperationResponse) String() string {
 func (*CancelOperationResponse) ProtoMessage() {}
 
 func (x *CancelOperationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8890,7 +9034,7 @@ func (x *CancelOperationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperationResponse.ProtoReflect.Descriptor instead.
 func (*CancelOperationResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{110}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *CancelOperationResponse) GetOperation() *Operation {
@@ -8912,7 +9056,7 @@ type ListOperationsRequest struct {
 
 func (x *ListOperationsRequest) Reset() {
 	*x = ListOperationsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8924,7 +9068,7 @@ func (x *ListOperationsRequest) String() string {
 func (*ListOperationsRequest) ProtoMessage() {}
 
 func (x *ListOperationsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8937,7 +9081,7 @@ func (x *ListOperationsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOperationsRequest.ProtoReflect.Descriptor instead.
 func (*ListOperationsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{111}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{113}
 }
 
 func (x *ListOperationsRequest) GetRunningOnly() bool {
@@ -8978,7 +9122,7 @@ type ListOperationsResponse struct {
 
 func (x *ListOperationsResponse) Reset() {
 	*x = ListOperationsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8990,7 +9134,7 @@ func (x *ListOperationsResponse) String() string {
 func (*ListOperationsResponse) ProtoMessage() {}
 
 func (x *ListOperationsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9003,7 +9147,7 @@ func (x *ListOperationsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOperationsResponse.ProtoReflect.Descriptor instead.
 func (*ListOperationsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{112}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{114}
 }
 
 func (x *ListOperationsResponse) GetOperations() []*Operation {
@@ -9034,7 +9178,7 @@ type ScannedRange struct {
 
 func (x *ScannedRange) Reset() {
 	*x = ScannedRange{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9046,7 +9190,7 @@ func (x *ScannedRange) String() string {
 func (*ScannedRange) ProtoMessage() {}
 
 func (x *ScannedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9059,7 +9203,7 @@ func (x *ScannedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScannedRange.ProtoReflect.Descriptor instead.
 func (*ScannedRange) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{113}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{115}
 }
 
 func (x *ScannedRange) GetPartition() uint32 {
@@ -9115,7 +9259,7 @@ type SummarizeDeadLettersRequest struct {
 
 func (x *SummarizeDeadLettersRequest) Reset() {
 	*x = SummarizeDeadLettersRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9127,7 +9271,7 @@ func (x *SummarizeDeadLettersRequest) String() string {
 func (*SummarizeDeadLettersRequest) ProtoMessage() {}
 
 func (x *SummarizeDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9140,7 +9284,7 @@ func (x *SummarizeDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SummarizeDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*SummarizeDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{114}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{116}
 }
 
 func (x *SummarizeDeadLettersRequest) GetDeadLetterTopic() string {
@@ -9179,7 +9323,7 @@ type DeadLetterGroup struct {
 
 func (x *DeadLetterGroup) Reset() {
 	*x = DeadLetterGroup{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9191,7 +9335,7 @@ func (x *DeadLetterGroup) String() string {
 func (*DeadLetterGroup) ProtoMessage() {}
 
 func (x *DeadLetterGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9204,7 +9348,7 @@ func (x *DeadLetterGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetterGroup.ProtoReflect.Descriptor instead.
 func (*DeadLetterGroup) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{115}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{117}
 }
 
 func (x *DeadLetterGroup) GetSourceTopic() string {
@@ -9270,7 +9414,7 @@ type SummarizeDeadLettersResponse struct {
 
 func (x *SummarizeDeadLettersResponse) Reset() {
 	*x = SummarizeDeadLettersResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9282,7 +9426,7 @@ func (x *SummarizeDeadLettersResponse) String() string {
 func (*SummarizeDeadLettersResponse) ProtoMessage() {}
 
 func (x *SummarizeDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9295,7 +9439,7 @@ func (x *SummarizeDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SummarizeDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*SummarizeDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{116}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{118}
 }
 
 func (x *SummarizeDeadLettersResponse) GetGroups() []*DeadLetterGroup {
@@ -9352,7 +9496,7 @@ type ListedDeadLetter struct {
 
 func (x *ListedDeadLetter) Reset() {
 	*x = ListedDeadLetter{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9364,7 +9508,7 @@ func (x *ListedDeadLetter) String() string {
 func (*ListedDeadLetter) ProtoMessage() {}
 
 func (x *ListedDeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9377,7 +9521,7 @@ func (x *ListedDeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListedDeadLetter.ProtoReflect.Descriptor instead.
 func (*ListedDeadLetter) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{117}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{119}
 }
 
 func (x *ListedDeadLetter) GetPartition() uint32 {
@@ -9427,7 +9571,7 @@ type TraceRecordRequest struct {
 
 func (x *TraceRecordRequest) Reset() {
 	*x = TraceRecordRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9439,7 +9583,7 @@ func (x *TraceRecordRequest) String() string {
 func (*TraceRecordRequest) ProtoMessage() {}
 
 func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9452,7 +9596,7 @@ func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordRequest.ProtoReflect.Descriptor instead.
 func (*TraceRecordRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{118}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{120}
 }
 
 func (x *TraceRecordRequest) GetTopic() string {
@@ -9559,7 +9703,7 @@ type TraceRecordResponse struct {
 
 func (x *TraceRecordResponse) Reset() {
 	*x = TraceRecordResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9571,7 +9715,7 @@ func (x *TraceRecordResponse) String() string {
 func (*TraceRecordResponse) ProtoMessage() {}
 
 func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9584,7 +9728,7 @@ func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordResponse.ProtoReflect.Descriptor instead.
 func (*TraceRecordResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{119}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{121}
 }
 
 func (x *TraceRecordResponse) GetTraces() []*RecordTrace {
@@ -9645,7 +9789,7 @@ type RecordTrace struct {
 
 func (x *RecordTrace) Reset() {
 	*x = RecordTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9657,7 +9801,7 @@ func (x *RecordTrace) String() string {
 func (*RecordTrace) ProtoMessage() {}
 
 func (x *RecordTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9670,7 +9814,7 @@ func (x *RecordTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordTrace.ProtoReflect.Descriptor instead.
 func (*RecordTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{120}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{122}
 }
 
 func (x *RecordTrace) GetTopic() string {
@@ -9790,7 +9934,7 @@ type TracedProducer struct {
 
 func (x *TracedProducer) Reset() {
 	*x = TracedProducer{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9802,7 +9946,7 @@ func (x *TracedProducer) String() string {
 func (*TracedProducer) ProtoMessage() {}
 
 func (x *TracedProducer) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9815,7 +9959,7 @@ func (x *TracedProducer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedProducer.ProtoReflect.Descriptor instead.
 func (*TracedProducer) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{121}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{123}
 }
 
 func (x *TracedProducer) GetProducerId() uint64 {
@@ -9859,7 +10003,7 @@ type RecordOrigin struct {
 
 func (x *RecordOrigin) Reset() {
 	*x = RecordOrigin{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9871,7 +10015,7 @@ func (x *RecordOrigin) String() string {
 func (*RecordOrigin) ProtoMessage() {}
 
 func (x *RecordOrigin) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9884,7 +10028,7 @@ func (x *RecordOrigin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordOrigin.ProtoReflect.Descriptor instead.
 func (*RecordOrigin) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{122}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{124}
 }
 
 func (x *RecordOrigin) GetKind() OriginKind {
@@ -9933,7 +10077,7 @@ type SubscriptionTrace struct {
 
 func (x *SubscriptionTrace) Reset() {
 	*x = SubscriptionTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9945,7 +10089,7 @@ func (x *SubscriptionTrace) String() string {
 func (*SubscriptionTrace) ProtoMessage() {}
 
 func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9958,7 +10102,7 @@ func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionTrace.ProtoReflect.Descriptor instead.
 func (*SubscriptionTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{123}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{125}
 }
 
 func (x *SubscriptionTrace) GetName() string {
@@ -9995,7 +10139,7 @@ type TraceWait struct {
 
 func (x *TraceWait) Reset() {
 	*x = TraceWait{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10007,7 +10151,7 @@ func (x *TraceWait) String() string {
 func (*TraceWait) ProtoMessage() {}
 
 func (x *TraceWait) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10020,7 +10164,7 @@ func (x *TraceWait) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceWait.ProtoReflect.Descriptor instead.
 func (*TraceWait) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{124}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{126}
 }
 
 func (x *TraceWait) GetReason() WaitReason {
@@ -10068,7 +10212,7 @@ type TracedAttempt struct {
 
 func (x *TracedAttempt) Reset() {
 	*x = TracedAttempt{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10080,7 +10224,7 @@ func (x *TracedAttempt) String() string {
 func (*TracedAttempt) ProtoMessage() {}
 
 func (x *TracedAttempt) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10093,7 +10237,7 @@ func (x *TracedAttempt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedAttempt.ProtoReflect.Descriptor instead.
 func (*TracedAttempt) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{125}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{127}
 }
 
 func (x *TracedAttempt) GetAtMs() int64 {
@@ -10122,7 +10266,7 @@ type TracedHolder struct {
 
 func (x *TracedHolder) Reset() {
 	*x = TracedHolder{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10134,7 +10278,7 @@ func (x *TracedHolder) String() string {
 func (*TracedHolder) ProtoMessage() {}
 
 func (x *TracedHolder) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10147,7 +10291,7 @@ func (x *TracedHolder) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedHolder.ProtoReflect.Descriptor instead.
 func (*TracedHolder) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{126}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{128}
 }
 
 func (x *TracedHolder) GetSessionId() string {
@@ -10190,7 +10334,7 @@ type TracedDeadLetter struct {
 
 func (x *TracedDeadLetter) Reset() {
 	*x = TracedDeadLetter{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10202,7 +10346,7 @@ func (x *TracedDeadLetter) String() string {
 func (*TracedDeadLetter) ProtoMessage() {}
 
 func (x *TracedDeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10215,7 +10359,7 @@ func (x *TracedDeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedDeadLetter.ProtoReflect.Descriptor instead.
 func (*TracedDeadLetter) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{127}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{129}
 }
 
 func (x *TracedDeadLetter) GetTopic() string {
@@ -10252,6 +10396,7 @@ type DeliveryTrace struct {
 	AppendTimeMs   int64                  `protobuf:"varint,2,opt,name=append_time_ms,json=appendTimeMs,proto3" json:"append_time_ms,omitempty"`
 	State          TraceState             `protobuf:"varint,3,opt,name=state,proto3,enum=quorumq.v1.TraceState" json:"state,omitempty"`
 	Waits          []*TraceWait           `protobuf:"bytes,4,rep,name=waits,proto3" json:"waits,omitempty"`
+	RemovalCause   *RemovalCause          `protobuf:"varint,20,opt,name=removal_cause,json=removalCause,proto3,enum=quorumq.v1.RemovalCause,oneof" json:"removal_cause,omitempty"`
 	Holder         *TracedHolder          `protobuf:"bytes,5,opt,name=holder,proto3,oneof" json:"holder,omitempty"`
 	DeliveryCount  *uint32                `protobuf:"varint,6,opt,name=delivery_count,json=deliveryCount,proto3,oneof" json:"delivery_count,omitempty"`
 	FailedAttempts *uint32                `protobuf:"varint,7,opt,name=failed_attempts,json=failedAttempts,proto3,oneof" json:"failed_attempts,omitempty"`
@@ -10266,7 +10411,7 @@ type DeliveryTrace struct {
 
 func (x *DeliveryTrace) Reset() {
 	*x = DeliveryTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10278,7 +10423,7 @@ func (x *DeliveryTrace) String() string {
 func (*DeliveryTrace) ProtoMessage() {}
 
 func (x *DeliveryTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10291,7 +10436,7 @@ func (x *DeliveryTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeliveryTrace.ProtoReflect.Descriptor instead.
 func (*DeliveryTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{128}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{130}
 }
 
 func (x *DeliveryTrace) GetOffset() uint64 {
@@ -10320,6 +10465,13 @@ func (x *DeliveryTrace) GetWaits() []*TraceWait {
 		return x.Waits
 	}
 	return nil
+}
+
+func (x *DeliveryTrace) GetRemovalCause() RemovalCause {
+	if x != nil && x.RemovalCause != nil {
+		return *x.RemovalCause
+	}
+	return RemovalCause_REMOVAL_CAUSE_UNSPECIFIED
 }
 
 func (x *DeliveryTrace) GetHolder() *TracedHolder {
@@ -10388,7 +10540,7 @@ type GetStatisticsRequest struct {
 
 func (x *GetStatisticsRequest) Reset() {
 	*x = GetStatisticsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10400,7 +10552,7 @@ func (x *GetStatisticsRequest) String() string {
 func (*GetStatisticsRequest) ProtoMessage() {}
 
 func (x *GetStatisticsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10413,7 +10565,7 @@ func (x *GetStatisticsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsRequest.ProtoReflect.Descriptor instead.
 func (*GetStatisticsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{129}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{131}
 }
 
 func (x *GetStatisticsRequest) GetTopics() []string {
@@ -10441,7 +10593,7 @@ type LatencyHistogram struct {
 
 func (x *LatencyHistogram) Reset() {
 	*x = LatencyHistogram{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10453,7 +10605,7 @@ func (x *LatencyHistogram) String() string {
 func (*LatencyHistogram) ProtoMessage() {}
 
 func (x *LatencyHistogram) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10466,7 +10618,7 @@ func (x *LatencyHistogram) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyHistogram.ProtoReflect.Descriptor instead.
 func (*LatencyHistogram) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{130}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{132}
 }
 
 func (x *LatencyHistogram) GetBoundsSeconds() []float64 {
@@ -10511,7 +10663,7 @@ type NodeStatistics struct {
 
 func (x *NodeStatistics) Reset() {
 	*x = NodeStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10523,7 +10675,7 @@ func (x *NodeStatistics) String() string {
 func (*NodeStatistics) ProtoMessage() {}
 
 func (x *NodeStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10536,7 +10688,7 @@ func (x *NodeStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatistics.ProtoReflect.Descriptor instead.
 func (*NodeStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{131}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{133}
 }
 
 func (x *NodeStatistics) GetNodeId() uint64 {
@@ -10642,7 +10794,7 @@ type ProtocolStatistics struct {
 
 func (x *ProtocolStatistics) Reset() {
 	*x = ProtocolStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10654,7 +10806,7 @@ func (x *ProtocolStatistics) String() string {
 func (*ProtocolStatistics) ProtoMessage() {}
 
 func (x *ProtocolStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10667,7 +10819,7 @@ func (x *ProtocolStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProtocolStatistics.ProtoReflect.Descriptor instead.
 func (*ProtocolStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{132}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{134}
 }
 
 func (x *ProtocolStatistics) GetProtocol() string {
@@ -10708,7 +10860,7 @@ type UnreachableNode struct {
 
 func (x *UnreachableNode) Reset() {
 	*x = UnreachableNode{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[135]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10720,7 +10872,7 @@ func (x *UnreachableNode) String() string {
 func (*UnreachableNode) ProtoMessage() {}
 
 func (x *UnreachableNode) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[135]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10733,7 +10885,7 @@ func (x *UnreachableNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnreachableNode.ProtoReflect.Descriptor instead.
 func (*UnreachableNode) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{133}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{135}
 }
 
 func (x *UnreachableNode) GetNodeId() uint64 {
@@ -10766,13 +10918,14 @@ type TopicStatistics struct {
 	WithheldRecords           uint64                 `protobuf:"varint,12,opt,name=withheld_records,json=withheldRecords,proto3" json:"withheld_records,omitempty"`
 	BlockingTransaction       *PartitionTransaction  `protobuf:"bytes,13,opt,name=blocking_transaction,json=blockingTransaction,proto3,oneof" json:"blocking_transaction,omitempty"`
 	RemoteBytes               uint64                 `protobuf:"varint,14,opt,name=remote_bytes,json=remoteBytes,proto3" json:"remote_bytes,omitempty"`
+	AppendedPerS              *float64               `protobuf:"fixed64,15,opt,name=appended_per_s,json=appendedPerS,proto3,oneof" json:"appended_per_s,omitempty"`
 	unknownFields             protoimpl.UnknownFields
 	sizeCache                 protoimpl.SizeCache
 }
 
 func (x *TopicStatistics) Reset() {
 	*x = TopicStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[136]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10784,7 +10937,7 @@ func (x *TopicStatistics) String() string {
 func (*TopicStatistics) ProtoMessage() {}
 
 func (x *TopicStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[136]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10797,7 +10950,7 @@ func (x *TopicStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicStatistics.ProtoReflect.Descriptor instead.
 func (*TopicStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{134}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{136}
 }
 
 func (x *TopicStatistics) GetName() string {
@@ -10898,6 +11051,13 @@ func (x *TopicStatistics) GetRemoteBytes() uint64 {
 	return 0
 }
 
+func (x *TopicStatistics) GetAppendedPerS() float64 {
+	if x != nil && x.AppendedPerS != nil {
+		return *x.AppendedPerS
+	}
+	return 0
+}
+
 type SubscriptionStatistics struct {
 	state                   protoimpl.MessageState `protogen:"open.v1"`
 	Topic                   string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
@@ -10917,14 +11077,21 @@ type SubscriptionStatistics struct {
 	ExpiredRecords          uint64                 `protobuf:"varint,15,opt,name=expired_records,json=expiredRecords,proto3" json:"expired_records,omitempty"`
 	PolledPartitions        uint32                 `protobuf:"varint,17,opt,name=polled_partitions,json=polledPartitions,proto3" json:"polled_partitions,omitempty"`
 	IsDeadLetterQueue       bool                   `protobuf:"varint,18,opt,name=is_dead_letter_queue,json=isDeadLetterQueue,proto3" json:"is_dead_letter_queue,omitempty"`
+	RemovedRecords          uint64                 `protobuf:"varint,40,opt,name=removed_records,json=removedRecords,proto3" json:"removed_records,omitempty"`
+	LastRemovedAtMs         int64                  `protobuf:"varint,41,opt,name=last_removed_at_ms,json=lastRemovedAtMs,proto3" json:"last_removed_at_ms,omitempty"`
+	ReceivedRecords         uint64                 `protobuf:"varint,42,opt,name=received_records,json=receivedRecords,proto3" json:"received_records,omitempty"`
+	AcknowledgedRecords     uint64                 `protobuf:"varint,43,opt,name=acknowledged_records,json=acknowledgedRecords,proto3" json:"acknowledged_records,omitempty"`
+	DeadLetteredRecords     uint64                 `protobuf:"varint,44,opt,name=dead_lettered_records,json=deadLetteredRecords,proto3" json:"dead_lettered_records,omitempty"`
 	IsUnknown               bool                   `protobuf:"varint,30,opt,name=is_unknown,json=isUnknown,proto3" json:"is_unknown,omitempty"`
+	IsReadOnly              bool                   `protobuf:"varint,31,opt,name=is_read_only,json=isReadOnly,proto3" json:"is_read_only,omitempty"`
+	LacksDeadLetterTarget   bool                   `protobuf:"varint,32,opt,name=lacks_dead_letter_target,json=lacksDeadLetterTarget,proto3" json:"lacks_dead_letter_target,omitempty"`
 	unknownFields           protoimpl.UnknownFields
 	sizeCache               protoimpl.SizeCache
 }
 
 func (x *SubscriptionStatistics) Reset() {
 	*x = SubscriptionStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[135]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[137]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10936,7 +11103,7 @@ func (x *SubscriptionStatistics) String() string {
 func (*SubscriptionStatistics) ProtoMessage() {}
 
 func (x *SubscriptionStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[135]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[137]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10949,7 +11116,7 @@ func (x *SubscriptionStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionStatistics.ProtoReflect.Descriptor instead.
 func (*SubscriptionStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{135}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{137}
 }
 
 func (x *SubscriptionStatistics) GetTopic() string {
@@ -11071,9 +11238,58 @@ func (x *SubscriptionStatistics) GetIsDeadLetterQueue() bool {
 	return false
 }
 
+func (x *SubscriptionStatistics) GetRemovedRecords() uint64 {
+	if x != nil {
+		return x.RemovedRecords
+	}
+	return 0
+}
+
+func (x *SubscriptionStatistics) GetLastRemovedAtMs() int64 {
+	if x != nil {
+		return x.LastRemovedAtMs
+	}
+	return 0
+}
+
+func (x *SubscriptionStatistics) GetReceivedRecords() uint64 {
+	if x != nil {
+		return x.ReceivedRecords
+	}
+	return 0
+}
+
+func (x *SubscriptionStatistics) GetAcknowledgedRecords() uint64 {
+	if x != nil {
+		return x.AcknowledgedRecords
+	}
+	return 0
+}
+
+func (x *SubscriptionStatistics) GetDeadLetteredRecords() uint64 {
+	if x != nil {
+		return x.DeadLetteredRecords
+	}
+	return 0
+}
+
 func (x *SubscriptionStatistics) GetIsUnknown() bool {
 	if x != nil {
 		return x.IsUnknown
+	}
+	return false
+}
+
+func (x *SubscriptionStatistics) GetIsReadOnly() bool {
+	if x != nil {
+		return x.IsReadOnly
+	}
+	return false
+}
+
+func (x *SubscriptionStatistics) GetLacksDeadLetterTarget() bool {
+	if x != nil {
+		return x.LacksDeadLetterTarget
 	}
 	return false
 }
@@ -11098,7 +11314,7 @@ type StatisticsTotals struct {
 
 func (x *StatisticsTotals) Reset() {
 	*x = StatisticsTotals{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[136]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[138]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11110,7 +11326,7 @@ func (x *StatisticsTotals) String() string {
 func (*StatisticsTotals) ProtoMessage() {}
 
 func (x *StatisticsTotals) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[136]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[138]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11123,7 +11339,7 @@ func (x *StatisticsTotals) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatisticsTotals.ProtoReflect.Descriptor instead.
 func (*StatisticsTotals) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{136}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{138}
 }
 
 func (x *StatisticsTotals) GetTopics() uint32 {
@@ -11225,7 +11441,7 @@ type GetStatisticsResponse struct {
 
 func (x *GetStatisticsResponse) Reset() {
 	*x = GetStatisticsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[137]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[139]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11237,7 +11453,7 @@ func (x *GetStatisticsResponse) String() string {
 func (*GetStatisticsResponse) ProtoMessage() {}
 
 func (x *GetStatisticsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[137]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[139]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11250,7 +11466,7 @@ func (x *GetStatisticsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsResponse.ProtoReflect.Descriptor instead.
 func (*GetStatisticsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{137}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{139}
 }
 
 func (x *GetStatisticsResponse) GetNodes() []*NodeStatistics {
@@ -11315,7 +11531,7 @@ type GetStatisticsHistoryRequest struct {
 
 func (x *GetStatisticsHistoryRequest) Reset() {
 	*x = GetStatisticsHistoryRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[138]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[140]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11327,7 +11543,7 @@ func (x *GetStatisticsHistoryRequest) String() string {
 func (*GetStatisticsHistoryRequest) ProtoMessage() {}
 
 func (x *GetStatisticsHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[138]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[140]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11340,7 +11556,7 @@ func (x *GetStatisticsHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsHistoryRequest.ProtoReflect.Descriptor instead.
 func (*GetStatisticsHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{138}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{140}
 }
 
 func (x *GetStatisticsHistoryRequest) GetRangeMs() int64 {
@@ -11391,7 +11607,7 @@ type GetStatisticsHistoryResponse struct {
 
 func (x *GetStatisticsHistoryResponse) Reset() {
 	*x = GetStatisticsHistoryResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[139]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[141]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11403,7 +11619,7 @@ func (x *GetStatisticsHistoryResponse) String() string {
 func (*GetStatisticsHistoryResponse) ProtoMessage() {}
 
 func (x *GetStatisticsHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[139]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[141]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11416,7 +11632,7 @@ func (x *GetStatisticsHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsHistoryResponse.ProtoReflect.Descriptor instead.
 func (*GetStatisticsHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{139}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{141}
 }
 
 func (x *GetStatisticsHistoryResponse) GetStartMs() int64 {
@@ -11464,7 +11680,7 @@ type StatisticsSeries struct {
 
 func (x *StatisticsSeries) Reset() {
 	*x = StatisticsSeries{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[140]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[142]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11476,7 +11692,7 @@ func (x *StatisticsSeries) String() string {
 func (*StatisticsSeries) ProtoMessage() {}
 
 func (x *StatisticsSeries) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[140]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[142]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11489,7 +11705,7 @@ func (x *StatisticsSeries) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatisticsSeries.ProtoReflect.Descriptor instead.
 func (*StatisticsSeries) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{140}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{142}
 }
 
 func (x *StatisticsSeries) GetName() string {
@@ -11511,7 +11727,7 @@ var File_quorumq_v1_admin_proto protoreflect.FileDescriptor
 const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16quorumq/v1/admin.proto\x12\n" +
-	"quorumq.v1\x1a google/protobuf/field_mask.proto\x1a\x1cquorumq/v1/connections.proto\x1a\x17quorumq/v1/errors.proto\x1a\x1aquorumq/v1/messaging.proto\x1a\x17quorumq/v1/queues.proto\x1a\x18quorumq/v1/records.proto\"\xd9\n" +
+	"quorumq.v1\x1a google/protobuf/field_mask.proto\x1a\x1cquorumq/v1/connections.proto\x1a\x17quorumq/v1/errors.proto\x1a\x17quorumq/v1/events.proto\x1a\x1aquorumq/v1/messaging.proto\x1a\x17quorumq/v1/queues.proto\x1a\x18quorumq/v1/records.proto\"\xd9\n" +
 	"\n" +
 	"\vTopicConfig\x12#\n" +
 	"\n" +
@@ -11558,7 +11774,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"_placementB\x18\n" +
 	"\x16_local_retention_bytesB\x15\n" +
-	"\x13_local_retention_msJ\x06\b\xe8\a\x10\xeb\a\"\xc1\x03\n" +
+	"\x13_local_retention_msJ\x06\b\xe8\a\x10\xeb\a\"\x91\x04\n" +
 	"\tTopicInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12/\n" +
@@ -11569,24 +11785,29 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"hash_slots\x18\x06 \x01(\rR\thashSlots\x12A\n" +
 	"\x1apending_replication_factor\x18\a \x01(\rH\x00R\x18pendingReplicationFactor\x88\x01\x01\x12-\n" +
 	"\x10read_only_reason\x18\b \x01(\tH\x01R\x0ereadOnlyReason\x88\x01\x01\x12-\n" +
-	"\x10uses_append_time\x18\t \x01(\bH\x02R\x0eusesAppendTime\x88\x01\x01B\x1d\n" +
+	"\x10uses_append_time\x18\t \x01(\bH\x02R\x0eusesAppendTime\x88\x01\x01\x12\x1e\n" +
+	"\bis_inert\x18\n" +
+	" \x01(\bH\x03R\aisInert\x88\x01\x01\x12!\n" +
+	"\fformer_names\x18\v \x03(\tR\vformerNamesB\x1d\n" +
 	"\x1b_pending_replication_factorB\x13\n" +
 	"\x11_read_only_reasonB\x13\n" +
-	"\x11_uses_append_time\"~\n" +
+	"\x11_uses_append_timeB\v\n" +
+	"\t_is_inert\"~\n" +
 	"\x12CreateTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12/\n" +
 	"\x06config\x18\x02 \x01(\v2\x17.quorumq.v1.TopicConfigR\x06config\x12#\n" +
 	"\rvalidate_only\x18\x03 \x01(\bR\fvalidateOnly\"k\n" +
 	"\x13CreateTopicResponse\x12+\n" +
 	"\x05topic\x18\x01 \x01(\v2\x15.quorumq.v1.TopicInfoR\x05topic\x12'\n" +
-	"\x0falready_existed\x18\x02 \x01(\bR\x0ealreadyExisted\"\xe7\x01\n" +
+	"\x0falready_existed\x18\x02 \x01(\bR\x0ealreadyExisted\"\x83\x02\n" +
 	"\x11AlterTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
 	"\btopic_id\x18\x02 \x01(\tH\x00R\atopicId\x88\x01\x01\x12/\n" +
 	"\x06config\x18\x03 \x01(\v2\x17.quorumq.v1.TopicConfigR\x06config\x12;\n" +
 	"\vupdate_mask\x18\x04 \x01(\v2\x1a.google.protobuf.FieldMaskR\n" +
 	"updateMask\x12#\n" +
-	"\rvalidate_only\x18\x05 \x01(\bR\fvalidateOnlyB\v\n" +
+	"\rvalidate_only\x18\x05 \x01(\bR\fvalidateOnly\x12\x1a\n" +
+	"\bactivate\x18\x06 \x01(\bR\bactivateB\v\n" +
 	"\t_topic_id\"z\n" +
 	"\x12AlterTopicResponse\x12+\n" +
 	"\x05topic\x18\x01 \x01(\v2\x15.quorumq.v1.TopicInfoR\x05topic\x12&\n" +
@@ -11657,7 +11878,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"partitions\x18\x02 \x03(\v2 .quorumq.v1.PartitionDescriptionR\n" +
 	"partitions\x12$\n" +
-	"\rsubscriptions\x18\x03 \x03(\tR\rsubscriptions\"\xfb\x01\n" +
+	"\rsubscriptions\x18\x03 \x03(\tR\rsubscriptions\"\xa8\x02\n" +
 	"\x11ListTopicsRequest\x12!\n" +
 	"\tnamespace\x18\x01 \x01(\tH\x00R\tnamespace\x88\x01\x01\x12\x1f\n" +
 	"\vname_prefix\x18\x02 \x01(\tR\n" +
@@ -11666,7 +11887,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"page_token\x18\x04 \x01(\tR\tpageToken\x12#\n" +
 	"\rname_contains\x18\x05 \x01(\tR\fnameContains\x123\n" +
-	"\tplacement\x18\x06 \x01(\x0e2\x15.quorumq.v1.PlacementR\tplacementB\f\n" +
+	"\tplacement\x18\x06 \x01(\x0e2\x15.quorumq.v1.PlacementR\tplacement\x12+\n" +
+	"\x05order\x18\a \x01(\x0e2\x15.quorumq.v1.ListOrderR\x05orderB\f\n" +
 	"\n" +
 	"_namespace\"k\n" +
 	"\x12ListTopicsResponse\x12-\n" +
@@ -11761,7 +11983,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"partitions\x12\x18\n" +
 	"\arefresh\x18\x05 \x01(\bR\arefresh\x12!\n" +
 	"\faccept_stale\x18\x06 \x01(\bR\vacceptStaleB\x12\n" +
-	"\x10_subscription_id\"\xeb\x05\n" +
+	"\x10_subscription_id\"\xb2\x06\n" +
 	"\x15SubscriptionPartition\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1b\n" +
 	"\tack_floor\x18\x02 \x01(\x04R\backFloor\x12'\n" +
@@ -11782,20 +12004,27 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x19retention_dropped_records\x18\f \x01(\x04R\x17retentionDroppedRecords\x12.\n" +
 	"\x13ttl_dropped_records\x18\r \x01(\x04R\x11ttlDroppedRecords\x12A\n" +
 	"\x1dattempt_limit_dropped_records\x18\x0e \x01(\x04R\x1aattemptLimitDroppedRecords\x12X\n" +
-	"\x14blocking_transaction\x18\x0f \x01(\v2 .quorumq.v1.PartitionTransactionH\x01R\x13blockingTransaction\x88\x01\x01B\b\n" +
+	"\x14blocking_transaction\x18\x0f \x01(\v2 .quorumq.v1.PartitionTransactionH\x01R\x13blockingTransaction\x88\x01\x01\x129\n" +
+	"\aaccount\x18\x10 \x01(\v2\x1a.quorumq.v1.MessageAccountH\x02R\aaccount\x88\x01\x01B\b\n" +
 	"\x06_errorB\x17\n" +
-	"\x15_blocking_transaction\"\xa3\x01\n" +
+	"\x15_blocking_transactionB\n" +
+	"\n" +
+	"\b_account\"\xea\x01\n" +
 	"\x1cDescribeSubscriptionResponse\x12@\n" +
 	"\fsubscription\x18\x01 \x01(\v2\x1c.quorumq.v1.SubscriptionInfoR\fsubscription\x12A\n" +
 	"\n" +
 	"partitions\x18\x02 \x03(\v2!.quorumq.v1.SubscriptionPartitionR\n" +
-	"partitions\"\x91\x01\n" +
+	"partitions\x129\n" +
+	"\aaccount\x18\x03 \x01(\v2\x1a.quorumq.v1.MessageAccountH\x00R\aaccount\x88\x01\x01B\n" +
+	"\n" +
+	"\b_account\"\xbe\x01\n" +
 	"\x18ListSubscriptionsRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\x12#\n" +
-	"\rname_contains\x18\x04 \x01(\tR\fnameContains\"\x87\x01\n" +
+	"\rname_contains\x18\x04 \x01(\tR\fnameContains\x12+\n" +
+	"\x05order\x18\x05 \x01(\x0e2\x15.quorumq.v1.ListOrderR\x05order\"\x87\x01\n" +
 	"\x19ListSubscriptionsResponse\x12B\n" +
 	"\rsubscriptions\x18\x01 \x03(\v2\x1c.quorumq.v1.SubscriptionInfoR\rsubscriptions\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xdd\x02\n" +
@@ -12156,7 +12385,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\a_reason\"F\n" +
 	"\x0fRedriveResponse\x123\n" +
 	"\toperation\x18\x01 \x01(\v2\x15.quorumq.v1.OperationR\toperation\"\x13\n" +
-	"\x11GetClusterRequest\"\xfa\v\n" +
+	"\x11GetClusterRequest\"\xb4\f\n" +
 	"\bNodeInfo\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\tR\vincarnation\x12+\n" +
@@ -12191,7 +12420,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\ttransfers\x18. \x01(\v2\x19.quorumq.v1.NodeTransfersH\x02R\ttransfers\x88\x01\x01\x12(\n" +
 	"\x10has_remote_store\x182 \x01(\bR\x0ehasRemoteStore\x120\n" +
 	"\x14remote_store_problem\x183 \x01(\tR\x12remoteStoreProblem\x124\n" +
-	"\x16damaged_remote_objects\x184 \x03(\tR\x14damagedRemoteObjects\x1aD\n" +
+	"\x16damaged_remote_objects\x184 \x03(\tR\x14damagedRemoteObjects\x128\n" +
+	"\x18remote_ownership_problem\x185 \x01(\tR\x16remoteOwnershipProblem\x1aD\n" +
 	"\x16ProtocolEndpointsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x1e\n" +
@@ -12249,7 +12479,10 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x17SetTransferLimitRequest\x12#\n" +
 	"\vbytes_per_s\x18\x01 \x01(\x04H\x00R\tbytesPerS\x88\x01\x01B\x0e\n" +
 	"\f_bytes_per_s\"\x1a\n" +
-	"\x18SetTransferLimitResponse\"\xa3\x02\n" +
+	"\x18SetTransferLimitResponse\"\x17\n" +
+	"\x15OwnRemoteStoreRequest\"2\n" +
+	"\x16OwnRemoteStoreResponse\x12\x18\n" +
+	"\achanged\x18\x01 \x01(\bR\achanged\"\xa3\x02\n" +
 	"\n" +
 	"WorkerInfo\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\rR\x06worker\x12\x1b\n" +
@@ -12502,22 +12735,24 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\bposition\x18\x02 \x01(\v2\x1b.quorumq.v1.PartitionOffsetH\x00R\bposition\x88\x01\x01\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x13\n" +
 	"\x05at_ms\x18\x04 \x01(\x03R\x04atMsB\v\n" +
-	"\t_position\"\xeb\x04\n" +
+	"\t_position\"\xc1\x05\n" +
 	"\rDeliveryTrace\x12\x16\n" +
 	"\x06offset\x18\x01 \x01(\x04R\x06offset\x12$\n" +
 	"\x0eappend_time_ms\x18\x02 \x01(\x03R\fappendTimeMs\x12,\n" +
 	"\x05state\x18\x03 \x01(\x0e2\x16.quorumq.v1.TraceStateR\x05state\x12+\n" +
-	"\x05waits\x18\x04 \x03(\v2\x15.quorumq.v1.TraceWaitR\x05waits\x125\n" +
-	"\x06holder\x18\x05 \x01(\v2\x18.quorumq.v1.TracedHolderH\x00R\x06holder\x88\x01\x01\x12*\n" +
-	"\x0edelivery_count\x18\x06 \x01(\rH\x01R\rdeliveryCount\x88\x01\x01\x12,\n" +
-	"\x0ffailed_attempts\x18\a \x01(\rH\x02R\x0efailedAttempts\x88\x01\x01\x125\n" +
+	"\x05waits\x18\x04 \x03(\v2\x15.quorumq.v1.TraceWaitR\x05waits\x12B\n" +
+	"\rremoval_cause\x18\x14 \x01(\x0e2\x18.quorumq.v1.RemovalCauseH\x00R\fremovalCause\x88\x01\x01\x125\n" +
+	"\x06holder\x18\x05 \x01(\v2\x18.quorumq.v1.TracedHolderH\x01R\x06holder\x88\x01\x01\x12*\n" +
+	"\x0edelivery_count\x18\x06 \x01(\rH\x02R\rdeliveryCount\x88\x01\x01\x12,\n" +
+	"\x0ffailed_attempts\x18\a \x01(\rH\x03R\x0efailedAttempts\x88\x01\x01\x125\n" +
 	"\battempts\x18\b \x03(\v2\x19.quorumq.v1.TracedAttemptR\battempts\x12B\n" +
-	"\vdead_letter\x18\t \x01(\v2\x1c.quorumq.v1.TracedDeadLetterH\x03R\n" +
+	"\vdead_letter\x18\t \x01(\v2\x1c.quorumq.v1.TracedDeadLetterH\x04R\n" +
 	"deadLetter\x88\x01\x01\x12\x1f\n" +
 	"\bposition\x18\n" +
-	" \x01(\x04H\x04R\bposition\x88\x01\x01\x12\x14\n" +
+	" \x01(\x04H\x05R\bposition\x88\x01\x01\x12\x14\n" +
 	"\x05notes\x18\v \x03(\tR\x05notes\x12!\n" +
-	"\tpartition\x18\f \x01(\rH\x05R\tpartition\x88\x01\x01B\t\n" +
+	"\tpartition\x18\f \x01(\rH\x06R\tpartition\x88\x01\x01B\x10\n" +
+	"\x0e_removal_causeB\t\n" +
 	"\a_holderB\x11\n" +
 	"\x0f_delivery_countB\x12\n" +
 	"\x10_failed_attemptsB\x0e\n" +
@@ -12568,7 +12803,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"D\n" +
 	"\x0fUnreachableNode\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
-	"\amessage\x18\x02 \x01(\tR\amessage\"\xa6\x05\n" +
+	"\amessage\x18\x02 \x01(\tR\amessage\"\xe4\x05\n" +
 	"\x0fTopicStatistics\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
 	"\n" +
@@ -12586,8 +12821,10 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x0fis_delay_target\x18\v \x01(\bR\risDelayTarget\x12)\n" +
 	"\x10withheld_records\x18\f \x01(\x04R\x0fwithheldRecords\x12X\n" +
 	"\x14blocking_transaction\x18\r \x01(\v2 .quorumq.v1.PartitionTransactionH\x00R\x13blockingTransaction\x88\x01\x01\x12!\n" +
-	"\fremote_bytes\x18\x0e \x01(\x04R\vremoteBytesB\x17\n" +
-	"\x15_blocking_transaction\"\xf1\x05\n" +
+	"\fremote_bytes\x18\x0e \x01(\x04R\vremoteBytes\x12)\n" +
+	"\x0eappended_per_s\x18\x0f \x01(\x01H\x01R\fappendedPerS\x88\x01\x01B\x17\n" +
+	"\x15_blocking_transactionB\x11\n" +
+	"\x0f_appended_per_s\"\xb4\b\n" +
 	"\x16SubscriptionStatistics\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x120\n" +
@@ -12607,9 +12844,17 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x19retention_dropped_records\x18\x0e \x01(\x04R\x17retentionDroppedRecords\x12'\n" +
 	"\x0fexpired_records\x18\x0f \x01(\x04R\x0eexpiredRecords\x12+\n" +
 	"\x11polled_partitions\x18\x11 \x01(\rR\x10polledPartitions\x12/\n" +
-	"\x14is_dead_letter_queue\x18\x12 \x01(\bR\x11isDeadLetterQueue\x12\x1d\n" +
+	"\x14is_dead_letter_queue\x18\x12 \x01(\bR\x11isDeadLetterQueue\x12'\n" +
+	"\x0fremoved_records\x18( \x01(\x04R\x0eremovedRecords\x12+\n" +
+	"\x12last_removed_at_ms\x18) \x01(\x03R\x0flastRemovedAtMs\x12)\n" +
+	"\x10received_records\x18* \x01(\x04R\x0freceivedRecords\x121\n" +
+	"\x14acknowledged_records\x18+ \x01(\x04R\x13acknowledgedRecords\x122\n" +
+	"\x15dead_lettered_records\x18, \x01(\x04R\x13deadLetteredRecords\x12\x1d\n" +
 	"\n" +
-	"is_unknown\x18\x1e \x01(\bR\tisUnknown\"\x89\x04\n" +
+	"is_unknown\x18\x1e \x01(\bR\tisUnknown\x12 \n" +
+	"\fis_read_only\x18\x1f \x01(\bR\n" +
+	"isReadOnly\x127\n" +
+	"\x18lacks_dead_letter_target\x18  \x01(\bR\x15lacksDeadLetterTarget\"\x89\x04\n" +
 	"\x10StatisticsTotals\x12\x16\n" +
 	"\x06topics\x18\x01 \x01(\rR\x06topics\x12$\n" +
 	"\rsubscriptions\x18\x02 \x01(\rR\rsubscriptions\x12\x1e\n" +
@@ -12745,7 +12990,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x1eWAIT_REASON_BEHIND_TRANSACTION\x10\x0e\x12\x18\n" +
 	"\x14WAIT_REASON_PREPARED\x10\x0f\x12\x1c\n" +
 	"\x18WAIT_REASON_NOT_SELECTED\x10\x10\x12\x1a\n" +
-	"\x16WAIT_REASON_GROUP_BUSY\x10\x112\x8e\x1f\n" +
+	"\x16WAIT_REASON_GROUP_BUSY\x10\x112\xb4 \n" +
 	"\fAdminService\x12N\n" +
 	"\vCreateTopic\x12\x1e.quorumq.v1.CreateTopicRequest\x1a\x1f.quorumq.v1.CreateTopicResponse\x12K\n" +
 	"\n" +
@@ -12794,10 +13039,13 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x0eTransferLeader\x12!.quorumq.v1.TransferLeaderRequest\x1a\".quorumq.v1.TransferLeaderResponse\x12]\n" +
 	"\x10RecoverPartition\x12#.quorumq.v1.RecoverPartitionRequest\x1a$.quorumq.v1.RecoverPartitionResponse\x12W\n" +
 	"\x0eDeleteSetAside\x12!.quorumq.v1.DeleteSetAsideRequest\x1a\".quorumq.v1.DeleteSetAsideResponse\x12]\n" +
-	"\x10SetTransferLimit\x12#.quorumq.v1.SetTransferLimitRequest\x1a$.quorumq.v1.SetTransferLimitResponse\x12Q\n" +
+	"\x10SetTransferLimit\x12#.quorumq.v1.SetTransferLimitRequest\x1a$.quorumq.v1.SetTransferLimitResponse\x12W\n" +
+	"\x0eOwnRemoteStore\x12!.quorumq.v1.OwnRemoteStoreRequest\x1a\".quorumq.v1.OwnRemoteStoreResponse\x12Q\n" +
 	"\fGetOperation\x12\x1f.quorumq.v1.GetOperationRequest\x1a .quorumq.v1.GetOperationResponse\x12Z\n" +
 	"\x0fCancelOperation\x12\".quorumq.v1.CancelOperationRequest\x1a#.quorumq.v1.CancelOperationResponse\x12W\n" +
-	"\x0eListOperations\x12!.quorumq.v1.ListOperationsRequest\x1a\".quorumq.v1.ListOperationsResponseB\x8c\x01\n" +
+	"\x0eListOperations\x12!.quorumq.v1.ListOperationsRequest\x1a\".quorumq.v1.ListOperationsResponse\x12K\n" +
+	"\n" +
+	"ListEvents\x12\x1d.quorumq.v1.ListEventsRequest\x1a\x1e.quorumq.v1.ListEventsResponseB\x8c\x01\n" +
 	"\x0ecom.quorumq.v1B\n" +
 	"AdminProtoP\x01Z%quorumq.io/client/quorumqv1;quorumqv1\xa2\x02\x03QXX\xaa\x02\n" +
 	"Quorumq.V1\xca\x02\n" +
@@ -12816,7 +13064,7 @@ func file_quorumq_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_quorumq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 13)
-var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 146)
+var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 148)
 var file_quorumq_v1_admin_proto_goTypes = []any{
 	(DedupOverflow)(0),                    // 0: quorumq.v1.DedupOverflow
 	(Placement)(0),                        // 1: quorumq.v1.Placement
@@ -12921,84 +13169,91 @@ var file_quorumq_v1_admin_proto_goTypes = []any{
 	(*NodeTransfers)(nil),                 // 100: quorumq.v1.NodeTransfers
 	(*SetTransferLimitRequest)(nil),       // 101: quorumq.v1.SetTransferLimitRequest
 	(*SetTransferLimitResponse)(nil),      // 102: quorumq.v1.SetTransferLimitResponse
-	(*WorkerInfo)(nil),                    // 103: quorumq.v1.WorkerInfo
-	(*FeatureInfo)(nil),                   // 104: quorumq.v1.FeatureInfo
-	(*ClusterCounts)(nil),                 // 105: quorumq.v1.ClusterCounts
-	(*GetClusterResponse)(nil),            // 106: quorumq.v1.GetClusterResponse
-	(*AddNodeRequest)(nil),                // 107: quorumq.v1.AddNodeRequest
-	(*AddNodeResponse)(nil),               // 108: quorumq.v1.AddNodeResponse
-	(*DrainNodeRequest)(nil),              // 109: quorumq.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),             // 110: quorumq.v1.DrainNodeResponse
-	(*RemoveNodeRequest)(nil),             // 111: quorumq.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),            // 112: quorumq.v1.RemoveNodeResponse
-	(*MoveReplicaRequest)(nil),            // 113: quorumq.v1.MoveReplicaRequest
-	(*MoveReplicaResponse)(nil),           // 114: quorumq.v1.MoveReplicaResponse
-	(*TransferLeaderRequest)(nil),         // 115: quorumq.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),        // 116: quorumq.v1.TransferLeaderResponse
-	(*RecoverPartitionRequest)(nil),       // 117: quorumq.v1.RecoverPartitionRequest
-	(*RecoverPartitionResponse)(nil),      // 118: quorumq.v1.RecoverPartitionResponse
-	(*Operation)(nil),                     // 119: quorumq.v1.Operation
-	(*GetOperationRequest)(nil),           // 120: quorumq.v1.GetOperationRequest
-	(*GetOperationResponse)(nil),          // 121: quorumq.v1.GetOperationResponse
-	(*CancelOperationRequest)(nil),        // 122: quorumq.v1.CancelOperationRequest
-	(*CancelOperationResponse)(nil),       // 123: quorumq.v1.CancelOperationResponse
-	(*ListOperationsRequest)(nil),         // 124: quorumq.v1.ListOperationsRequest
-	(*ListOperationsResponse)(nil),        // 125: quorumq.v1.ListOperationsResponse
-	(*ScannedRange)(nil),                  // 126: quorumq.v1.ScannedRange
-	(*SummarizeDeadLettersRequest)(nil),   // 127: quorumq.v1.SummarizeDeadLettersRequest
-	(*DeadLetterGroup)(nil),               // 128: quorumq.v1.DeadLetterGroup
-	(*SummarizeDeadLettersResponse)(nil),  // 129: quorumq.v1.SummarizeDeadLettersResponse
-	(*ListedDeadLetter)(nil),              // 130: quorumq.v1.ListedDeadLetter
-	(*TraceRecordRequest)(nil),            // 131: quorumq.v1.TraceRecordRequest
-	(*TraceRecordResponse)(nil),           // 132: quorumq.v1.TraceRecordResponse
-	(*RecordTrace)(nil),                   // 133: quorumq.v1.RecordTrace
-	(*TracedProducer)(nil),                // 134: quorumq.v1.TracedProducer
-	(*RecordOrigin)(nil),                  // 135: quorumq.v1.RecordOrigin
-	(*SubscriptionTrace)(nil),             // 136: quorumq.v1.SubscriptionTrace
-	(*TraceWait)(nil),                     // 137: quorumq.v1.TraceWait
-	(*TracedAttempt)(nil),                 // 138: quorumq.v1.TracedAttempt
-	(*TracedHolder)(nil),                  // 139: quorumq.v1.TracedHolder
-	(*TracedDeadLetter)(nil),              // 140: quorumq.v1.TracedDeadLetter
-	(*DeliveryTrace)(nil),                 // 141: quorumq.v1.DeliveryTrace
-	(*GetStatisticsRequest)(nil),          // 142: quorumq.v1.GetStatisticsRequest
-	(*LatencyHistogram)(nil),              // 143: quorumq.v1.LatencyHistogram
-	(*NodeStatistics)(nil),                // 144: quorumq.v1.NodeStatistics
-	(*ProtocolStatistics)(nil),            // 145: quorumq.v1.ProtocolStatistics
-	(*UnreachableNode)(nil),               // 146: quorumq.v1.UnreachableNode
-	(*TopicStatistics)(nil),               // 147: quorumq.v1.TopicStatistics
-	(*SubscriptionStatistics)(nil),        // 148: quorumq.v1.SubscriptionStatistics
-	(*StatisticsTotals)(nil),              // 149: quorumq.v1.StatisticsTotals
-	(*GetStatisticsResponse)(nil),         // 150: quorumq.v1.GetStatisticsResponse
-	(*GetStatisticsHistoryRequest)(nil),   // 151: quorumq.v1.GetStatisticsHistoryRequest
-	(*GetStatisticsHistoryResponse)(nil),  // 152: quorumq.v1.GetStatisticsHistoryResponse
-	(*StatisticsSeries)(nil),              // 153: quorumq.v1.StatisticsSeries
-	nil,                                   // 154: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	nil,                                   // 155: quorumq.v1.NodeStatistics.CountersEntry
-	nil,                                   // 156: quorumq.v1.NodeStatistics.ErrorsEntry
-	nil,                                   // 157: quorumq.v1.ProtocolStatistics.RequestsEntry
-	nil,                                   // 158: quorumq.v1.ProtocolStatistics.ErrorsEntry
-	(*fieldmaskpb.FieldMask)(nil),         // 159: google.protobuf.FieldMask
-	(*Leader)(nil),                        // 160: quorumq.v1.Leader
-	(*Error)(nil),                         // 161: quorumq.v1.Error
-	(*QueueConfig)(nil),                   // 162: quorumq.v1.QueueConfig
-	(*StartPosition)(nil),                 // 163: quorumq.v1.StartPosition
-	(*PartitionGrowth)(nil),               // 164: quorumq.v1.PartitionGrowth
-	(TimeBy)(0),                           // 165: quorumq.v1.TimeBy
-	(*Record)(nil),                        // 166: quorumq.v1.Record
-	(*DeliveryRange)(nil),                 // 167: quorumq.v1.DeliveryRange
-	(*PartitionPosition)(nil),             // 168: quorumq.v1.PartitionPosition
-	(SettlementOutcome)(0),                // 169: quorumq.v1.SettlementOutcome
-	(Feature)(0),                          // 170: quorumq.v1.Feature
-	(Codec)(0),                            // 171: quorumq.v1.Codec
-	(*Limit)(nil),                         // 172: quorumq.v1.Limit
-	(*ListConnectionsRequest)(nil),        // 173: quorumq.v1.ListConnectionsRequest
-	(*ListConsumersRequest)(nil),          // 174: quorumq.v1.ListConsumersRequest
-	(*DescribeConnectionRequest)(nil),     // 175: quorumq.v1.DescribeConnectionRequest
-	(*CloseConnectionRequest)(nil),        // 176: quorumq.v1.CloseConnectionRequest
-	(*ListConnectionsResponse)(nil),       // 177: quorumq.v1.ListConnectionsResponse
-	(*ListConsumersResponse)(nil),         // 178: quorumq.v1.ListConsumersResponse
-	(*DescribeConnectionResponse)(nil),    // 179: quorumq.v1.DescribeConnectionResponse
-	(*CloseConnectionResponse)(nil),       // 180: quorumq.v1.CloseConnectionResponse
+	(*OwnRemoteStoreRequest)(nil),         // 103: quorumq.v1.OwnRemoteStoreRequest
+	(*OwnRemoteStoreResponse)(nil),        // 104: quorumq.v1.OwnRemoteStoreResponse
+	(*WorkerInfo)(nil),                    // 105: quorumq.v1.WorkerInfo
+	(*FeatureInfo)(nil),                   // 106: quorumq.v1.FeatureInfo
+	(*ClusterCounts)(nil),                 // 107: quorumq.v1.ClusterCounts
+	(*GetClusterResponse)(nil),            // 108: quorumq.v1.GetClusterResponse
+	(*AddNodeRequest)(nil),                // 109: quorumq.v1.AddNodeRequest
+	(*AddNodeResponse)(nil),               // 110: quorumq.v1.AddNodeResponse
+	(*DrainNodeRequest)(nil),              // 111: quorumq.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),             // 112: quorumq.v1.DrainNodeResponse
+	(*RemoveNodeRequest)(nil),             // 113: quorumq.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),            // 114: quorumq.v1.RemoveNodeResponse
+	(*MoveReplicaRequest)(nil),            // 115: quorumq.v1.MoveReplicaRequest
+	(*MoveReplicaResponse)(nil),           // 116: quorumq.v1.MoveReplicaResponse
+	(*TransferLeaderRequest)(nil),         // 117: quorumq.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),        // 118: quorumq.v1.TransferLeaderResponse
+	(*RecoverPartitionRequest)(nil),       // 119: quorumq.v1.RecoverPartitionRequest
+	(*RecoverPartitionResponse)(nil),      // 120: quorumq.v1.RecoverPartitionResponse
+	(*Operation)(nil),                     // 121: quorumq.v1.Operation
+	(*GetOperationRequest)(nil),           // 122: quorumq.v1.GetOperationRequest
+	(*GetOperationResponse)(nil),          // 123: quorumq.v1.GetOperationResponse
+	(*CancelOperationRequest)(nil),        // 124: quorumq.v1.CancelOperationRequest
+	(*CancelOperationResponse)(nil),       // 125: quorumq.v1.CancelOperationResponse
+	(*ListOperationsRequest)(nil),         // 126: quorumq.v1.ListOperationsRequest
+	(*ListOperationsResponse)(nil),        // 127: quorumq.v1.ListOperationsResponse
+	(*ScannedRange)(nil),                  // 128: quorumq.v1.ScannedRange
+	(*SummarizeDeadLettersRequest)(nil),   // 129: quorumq.v1.SummarizeDeadLettersRequest
+	(*DeadLetterGroup)(nil),               // 130: quorumq.v1.DeadLetterGroup
+	(*SummarizeDeadLettersResponse)(nil),  // 131: quorumq.v1.SummarizeDeadLettersResponse
+	(*ListedDeadLetter)(nil),              // 132: quorumq.v1.ListedDeadLetter
+	(*TraceRecordRequest)(nil),            // 133: quorumq.v1.TraceRecordRequest
+	(*TraceRecordResponse)(nil),           // 134: quorumq.v1.TraceRecordResponse
+	(*RecordTrace)(nil),                   // 135: quorumq.v1.RecordTrace
+	(*TracedProducer)(nil),                // 136: quorumq.v1.TracedProducer
+	(*RecordOrigin)(nil),                  // 137: quorumq.v1.RecordOrigin
+	(*SubscriptionTrace)(nil),             // 138: quorumq.v1.SubscriptionTrace
+	(*TraceWait)(nil),                     // 139: quorumq.v1.TraceWait
+	(*TracedAttempt)(nil),                 // 140: quorumq.v1.TracedAttempt
+	(*TracedHolder)(nil),                  // 141: quorumq.v1.TracedHolder
+	(*TracedDeadLetter)(nil),              // 142: quorumq.v1.TracedDeadLetter
+	(*DeliveryTrace)(nil),                 // 143: quorumq.v1.DeliveryTrace
+	(*GetStatisticsRequest)(nil),          // 144: quorumq.v1.GetStatisticsRequest
+	(*LatencyHistogram)(nil),              // 145: quorumq.v1.LatencyHistogram
+	(*NodeStatistics)(nil),                // 146: quorumq.v1.NodeStatistics
+	(*ProtocolStatistics)(nil),            // 147: quorumq.v1.ProtocolStatistics
+	(*UnreachableNode)(nil),               // 148: quorumq.v1.UnreachableNode
+	(*TopicStatistics)(nil),               // 149: quorumq.v1.TopicStatistics
+	(*SubscriptionStatistics)(nil),        // 150: quorumq.v1.SubscriptionStatistics
+	(*StatisticsTotals)(nil),              // 151: quorumq.v1.StatisticsTotals
+	(*GetStatisticsResponse)(nil),         // 152: quorumq.v1.GetStatisticsResponse
+	(*GetStatisticsHistoryRequest)(nil),   // 153: quorumq.v1.GetStatisticsHistoryRequest
+	(*GetStatisticsHistoryResponse)(nil),  // 154: quorumq.v1.GetStatisticsHistoryResponse
+	(*StatisticsSeries)(nil),              // 155: quorumq.v1.StatisticsSeries
+	nil,                                   // 156: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	nil,                                   // 157: quorumq.v1.NodeStatistics.CountersEntry
+	nil,                                   // 158: quorumq.v1.NodeStatistics.ErrorsEntry
+	nil,                                   // 159: quorumq.v1.ProtocolStatistics.RequestsEntry
+	nil,                                   // 160: quorumq.v1.ProtocolStatistics.ErrorsEntry
+	(*fieldmaskpb.FieldMask)(nil),         // 161: google.protobuf.FieldMask
+	(*Leader)(nil),                        // 162: quorumq.v1.Leader
+	(*Error)(nil),                         // 163: quorumq.v1.Error
+	(ListOrder)(0),                        // 164: quorumq.v1.ListOrder
+	(*QueueConfig)(nil),                   // 165: quorumq.v1.QueueConfig
+	(*StartPosition)(nil),                 // 166: quorumq.v1.StartPosition
+	(*MessageAccount)(nil),                // 167: quorumq.v1.MessageAccount
+	(*PartitionGrowth)(nil),               // 168: quorumq.v1.PartitionGrowth
+	(TimeBy)(0),                           // 169: quorumq.v1.TimeBy
+	(*Record)(nil),                        // 170: quorumq.v1.Record
+	(*DeliveryRange)(nil),                 // 171: quorumq.v1.DeliveryRange
+	(*PartitionPosition)(nil),             // 172: quorumq.v1.PartitionPosition
+	(SettlementOutcome)(0),                // 173: quorumq.v1.SettlementOutcome
+	(Feature)(0),                          // 174: quorumq.v1.Feature
+	(Codec)(0),                            // 175: quorumq.v1.Codec
+	(*Limit)(nil),                         // 176: quorumq.v1.Limit
+	(RemovalCause)(0),                     // 177: quorumq.v1.RemovalCause
+	(*ListConnectionsRequest)(nil),        // 178: quorumq.v1.ListConnectionsRequest
+	(*ListConsumersRequest)(nil),          // 179: quorumq.v1.ListConsumersRequest
+	(*DescribeConnectionRequest)(nil),     // 180: quorumq.v1.DescribeConnectionRequest
+	(*CloseConnectionRequest)(nil),        // 181: quorumq.v1.CloseConnectionRequest
+	(*ListEventsRequest)(nil),             // 182: quorumq.v1.ListEventsRequest
+	(*ListConnectionsResponse)(nil),       // 183: quorumq.v1.ListConnectionsResponse
+	(*ListConsumersResponse)(nil),         // 184: quorumq.v1.ListConsumersResponse
+	(*DescribeConnectionResponse)(nil),    // 185: quorumq.v1.DescribeConnectionResponse
+	(*CloseConnectionResponse)(nil),       // 186: quorumq.v1.CloseConnectionResponse
+	(*ListEventsResponse)(nil),            // 187: quorumq.v1.ListEventsResponse
 }
 var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	0,   // 0: quorumq.v1.TopicConfig.dedup_overflow:type_name -> quorumq.v1.DedupOverflow
@@ -13007,245 +13262,254 @@ var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	13,  // 3: quorumq.v1.CreateTopicRequest.config:type_name -> quorumq.v1.TopicConfig
 	14,  // 4: quorumq.v1.CreateTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	13,  // 5: quorumq.v1.AlterTopicRequest.config:type_name -> quorumq.v1.TopicConfig
-	159, // 6: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
+	161, // 6: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
 	14,  // 7: quorumq.v1.AlterTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	2,   // 8: quorumq.v1.ReplicaInfo.role:type_name -> quorumq.v1.ReplicaRole
-	160, // 9: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
+	162, // 9: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
 	22,  // 10: quorumq.v1.PartitionDescription.replicas:type_name -> quorumq.v1.ReplicaInfo
-	161, // 11: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
+	163, // 11: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
 	24,  // 12: quorumq.v1.PartitionDescription.open_transactions:type_name -> quorumq.v1.PartitionTransaction
 	14,  // 13: quorumq.v1.DescribeTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	23,  // 14: quorumq.v1.DescribeTopicResponse.partitions:type_name -> quorumq.v1.PartitionDescription
 	1,   // 15: quorumq.v1.ListTopicsRequest.placement:type_name -> quorumq.v1.Placement
-	14,  // 16: quorumq.v1.ListTopicsResponse.topics:type_name -> quorumq.v1.TopicInfo
-	3,   // 17: quorumq.v1.SubscriptionConfig.kind:type_name -> quorumq.v1.SubscriptionKind
-	162, // 18: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
-	162, // 19: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
-	28,  // 20: quorumq.v1.SubscriptionInfo.config:type_name -> quorumq.v1.SubscriptionConfig
-	28,  // 21: quorumq.v1.CreateSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	163, // 22: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
-	29,  // 23: quorumq.v1.CreateSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	28,  // 24: quorumq.v1.AlterSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	159, // 25: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
-	29,  // 26: quorumq.v1.AlterSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	161, // 27: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
-	24,  // 28: quorumq.v1.SubscriptionPartition.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
-	29,  // 29: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	37,  // 30: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	29,  // 31: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
-	43,  // 32: quorumq.v1.ConsumerGroupMember.assignment:type_name -> quorumq.v1.ConsumerGroupAssignment
-	37,  // 33: quorumq.v1.ConsumerGroupTopic.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	161, // 34: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
-	41,  // 35: quorumq.v1.ListConsumerGroupsResponse.groups:type_name -> quorumq.v1.ConsumerGroupInfo
-	41,  // 36: quorumq.v1.DescribeConsumerGroupResponse.group:type_name -> quorumq.v1.ConsumerGroupInfo
-	42,  // 37: quorumq.v1.DescribeConsumerGroupResponse.members:type_name -> quorumq.v1.ConsumerGroupMember
-	44,  // 38: quorumq.v1.DescribeConsumerGroupResponse.topics:type_name -> quorumq.v1.ConsumerGroupTopic
-	160, // 39: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
-	51,  // 40: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
-	161, // 41: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
-	164, // 42: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
-	50,  // 43: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
-	52,  // 44: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
-	160, // 45: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
-	163, // 46: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
-	54,  // 47: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
-	165, // 48: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
-	161, // 49: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
-	56,  // 50: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
-	166, // 51: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
-	60,  // 52: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
-	60,  // 53: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
-	64,  // 54: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
-	167, // 55: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
-	67,  // 56: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
-	69,  // 57: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
-	73,  // 58: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
-	163, // 59: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
-	163, // 60: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
-	77,  // 61: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
-	168, // 62: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
-	4,   // 63: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
-	163, // 64: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
-	4,   // 65: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
-	166, // 66: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
-	83,  // 67: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
-	85,  // 68: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
-	169, // 69: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
-	87,  // 70: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
-	90,  // 71: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
-	60,  // 72: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
-	119, // 73: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
-	5,   // 74: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
-	154, // 75: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	103, // 76: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
-	95,  // 77: quorumq.v1.NodeInfo.set_aside:type_name -> quorumq.v1.SetAsideDirectory
-	94,  // 78: quorumq.v1.NodeInfo.encryption:type_name -> quorumq.v1.EncryptionInfo
-	100, // 79: quorumq.v1.NodeInfo.transfers:type_name -> quorumq.v1.NodeTransfers
-	95,  // 80: quorumq.v1.DeleteSetAsideResponse.deleted:type_name -> quorumq.v1.SetAsideDirectory
-	6,   // 81: quorumq.v1.TransferInfo.kind:type_name -> quorumq.v1.TransferKind
-	98,  // 82: quorumq.v1.TransferInfo.progress:type_name -> quorumq.v1.TransferProgress
-	98,  // 83: quorumq.v1.NodeTransfers.catch_ups:type_name -> quorumq.v1.TransferProgress
-	98,  // 84: quorumq.v1.NodeTransfers.uploads:type_name -> quorumq.v1.TransferProgress
-	99,  // 85: quorumq.v1.NodeTransfers.running:type_name -> quorumq.v1.TransferInfo
-	98,  // 86: quorumq.v1.NodeTransfers.pending_moves:type_name -> quorumq.v1.TransferProgress
-	5,   // 87: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
-	170, // 88: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
-	160, // 89: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
-	93,  // 90: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
-	105, // 91: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
-	104, // 92: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
-	171, // 93: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
-	172, // 94: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
-	98,  // 95: quorumq.v1.GetClusterResponse.catch_ups:type_name -> quorumq.v1.TransferProgress
-	119, // 96: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
-	119, // 97: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
-	119, // 98: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
-	119, // 99: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
-	160, // 100: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
-	160, // 101: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
-	7,   // 102: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
-	8,   // 103: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
-	161, // 104: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
-	119, // 105: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
-	119, // 106: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
-	119, // 107: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
-	161, // 108: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
-	60,  // 109: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
-	128, // 110: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
-	126, // 111: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	130, // 112: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
-	133, // 113: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
-	133, // 114: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
-	126, // 115: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	9,   // 116: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
-	166, // 117: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
-	134, // 118: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
-	135, // 119: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
-	136, // 120: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
-	137, // 121: quorumq.v1.RecordTrace.waits:type_name -> quorumq.v1.TraceWait
-	10,  // 122: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
-	3,   // 123: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
-	141, // 124: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
-	12,  // 125: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
-	60,  // 126: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
-	11,  // 127: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
-	137, // 128: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
-	139, // 129: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
-	138, // 130: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
-	140, // 131: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
-	155, // 132: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
-	156, // 133: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
-	143, // 134: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
-	143, // 135: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
-	143, // 136: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
-	145, // 137: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
-	157, // 138: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
-	158, // 139: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
-	24,  // 140: quorumq.v1.TopicStatistics.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
-	3,   // 141: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
-	144, // 142: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
-	146, // 143: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
-	147, // 144: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
-	148, // 145: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
-	149, // 146: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
-	153, // 147: quorumq.v1.GetStatisticsHistoryResponse.series:type_name -> quorumq.v1.StatisticsSeries
-	15,  // 148: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
-	17,  // 149: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
-	19,  // 150: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
-	21,  // 151: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
-	26,  // 152: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
-	30,  // 153: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
-	32,  // 154: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
-	34,  // 155: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
-	36,  // 156: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
-	39,  // 157: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
-	45,  // 158: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
-	47,  // 159: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
-	49,  // 160: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
-	55,  // 161: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
-	58,  // 162: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
-	61,  // 163: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
-	63,  // 164: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
-	66,  // 165: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
-	70,  // 166: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
-	72,  // 167: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
-	75,  // 168: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
-	78,  // 169: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
-	80,  // 170: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
-	82,  // 171: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
-	86,  // 172: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
-	89,  // 173: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
-	127, // 174: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
-	131, // 175: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
-	142, // 176: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
-	151, // 177: quorumq.v1.AdminService.GetStatisticsHistory:input_type -> quorumq.v1.GetStatisticsHistoryRequest
-	173, // 178: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
-	174, // 179: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
-	175, // 180: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
-	176, // 181: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
-	92,  // 182: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
-	107, // 183: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
-	109, // 184: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
-	111, // 185: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
-	113, // 186: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
-	115, // 187: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
-	117, // 188: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
-	96,  // 189: quorumq.v1.AdminService.DeleteSetAside:input_type -> quorumq.v1.DeleteSetAsideRequest
-	101, // 190: quorumq.v1.AdminService.SetTransferLimit:input_type -> quorumq.v1.SetTransferLimitRequest
-	120, // 191: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
-	122, // 192: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
-	124, // 193: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
-	16,  // 194: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
-	18,  // 195: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
-	20,  // 196: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
-	25,  // 197: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
-	27,  // 198: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
-	31,  // 199: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
-	33,  // 200: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
-	35,  // 201: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
-	38,  // 202: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
-	40,  // 203: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
-	46,  // 204: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
-	48,  // 205: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
-	53,  // 206: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
-	57,  // 207: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
-	59,  // 208: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
-	62,  // 209: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
-	65,  // 210: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
-	68,  // 211: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
-	71,  // 212: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
-	74,  // 213: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
-	76,  // 214: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
-	79,  // 215: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
-	81,  // 216: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
-	84,  // 217: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
-	88,  // 218: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
-	91,  // 219: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
-	129, // 220: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
-	132, // 221: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
-	150, // 222: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
-	152, // 223: quorumq.v1.AdminService.GetStatisticsHistory:output_type -> quorumq.v1.GetStatisticsHistoryResponse
-	177, // 224: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
-	178, // 225: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
-	179, // 226: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
-	180, // 227: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
-	106, // 228: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
-	108, // 229: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
-	110, // 230: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
-	112, // 231: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
-	114, // 232: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
-	116, // 233: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
-	118, // 234: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
-	97,  // 235: quorumq.v1.AdminService.DeleteSetAside:output_type -> quorumq.v1.DeleteSetAsideResponse
-	102, // 236: quorumq.v1.AdminService.SetTransferLimit:output_type -> quorumq.v1.SetTransferLimitResponse
-	121, // 237: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
-	123, // 238: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
-	125, // 239: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
-	194, // [194:240] is the sub-list for method output_type
-	148, // [148:194] is the sub-list for method input_type
-	148, // [148:148] is the sub-list for extension type_name
-	148, // [148:148] is the sub-list for extension extendee
-	0,   // [0:148] is the sub-list for field type_name
+	164, // 16: quorumq.v1.ListTopicsRequest.order:type_name -> quorumq.v1.ListOrder
+	14,  // 17: quorumq.v1.ListTopicsResponse.topics:type_name -> quorumq.v1.TopicInfo
+	3,   // 18: quorumq.v1.SubscriptionConfig.kind:type_name -> quorumq.v1.SubscriptionKind
+	165, // 19: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
+	165, // 20: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
+	28,  // 21: quorumq.v1.SubscriptionInfo.config:type_name -> quorumq.v1.SubscriptionConfig
+	28,  // 22: quorumq.v1.CreateSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
+	166, // 23: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
+	29,  // 24: quorumq.v1.CreateSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	28,  // 25: quorumq.v1.AlterSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
+	161, // 26: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
+	29,  // 27: quorumq.v1.AlterSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	163, // 28: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
+	24,  // 29: quorumq.v1.SubscriptionPartition.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
+	167, // 30: quorumq.v1.SubscriptionPartition.account:type_name -> quorumq.v1.MessageAccount
+	29,  // 31: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	37,  // 32: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
+	167, // 33: quorumq.v1.DescribeSubscriptionResponse.account:type_name -> quorumq.v1.MessageAccount
+	164, // 34: quorumq.v1.ListSubscriptionsRequest.order:type_name -> quorumq.v1.ListOrder
+	29,  // 35: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
+	43,  // 36: quorumq.v1.ConsumerGroupMember.assignment:type_name -> quorumq.v1.ConsumerGroupAssignment
+	37,  // 37: quorumq.v1.ConsumerGroupTopic.partitions:type_name -> quorumq.v1.SubscriptionPartition
+	163, // 38: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
+	41,  // 39: quorumq.v1.ListConsumerGroupsResponse.groups:type_name -> quorumq.v1.ConsumerGroupInfo
+	41,  // 40: quorumq.v1.DescribeConsumerGroupResponse.group:type_name -> quorumq.v1.ConsumerGroupInfo
+	42,  // 41: quorumq.v1.DescribeConsumerGroupResponse.members:type_name -> quorumq.v1.ConsumerGroupMember
+	44,  // 42: quorumq.v1.DescribeConsumerGroupResponse.topics:type_name -> quorumq.v1.ConsumerGroupTopic
+	162, // 43: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
+	51,  // 44: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
+	163, // 45: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
+	168, // 46: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
+	50,  // 47: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
+	52,  // 48: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
+	162, // 49: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
+	166, // 50: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
+	54,  // 51: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
+	169, // 52: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
+	163, // 53: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
+	56,  // 54: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
+	170, // 55: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
+	60,  // 56: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
+	60,  // 57: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
+	64,  // 58: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
+	171, // 59: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
+	67,  // 60: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
+	69,  // 61: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
+	73,  // 62: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
+	166, // 63: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
+	166, // 64: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
+	77,  // 65: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
+	172, // 66: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
+	4,   // 67: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
+	166, // 68: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
+	4,   // 69: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
+	170, // 70: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
+	83,  // 71: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
+	85,  // 72: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
+	173, // 73: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
+	87,  // 74: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
+	90,  // 75: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
+	60,  // 76: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
+	121, // 77: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
+	5,   // 78: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
+	156, // 79: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	105, // 80: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
+	95,  // 81: quorumq.v1.NodeInfo.set_aside:type_name -> quorumq.v1.SetAsideDirectory
+	94,  // 82: quorumq.v1.NodeInfo.encryption:type_name -> quorumq.v1.EncryptionInfo
+	100, // 83: quorumq.v1.NodeInfo.transfers:type_name -> quorumq.v1.NodeTransfers
+	95,  // 84: quorumq.v1.DeleteSetAsideResponse.deleted:type_name -> quorumq.v1.SetAsideDirectory
+	6,   // 85: quorumq.v1.TransferInfo.kind:type_name -> quorumq.v1.TransferKind
+	98,  // 86: quorumq.v1.TransferInfo.progress:type_name -> quorumq.v1.TransferProgress
+	98,  // 87: quorumq.v1.NodeTransfers.catch_ups:type_name -> quorumq.v1.TransferProgress
+	98,  // 88: quorumq.v1.NodeTransfers.uploads:type_name -> quorumq.v1.TransferProgress
+	99,  // 89: quorumq.v1.NodeTransfers.running:type_name -> quorumq.v1.TransferInfo
+	98,  // 90: quorumq.v1.NodeTransfers.pending_moves:type_name -> quorumq.v1.TransferProgress
+	5,   // 91: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
+	174, // 92: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
+	162, // 93: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
+	93,  // 94: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
+	107, // 95: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
+	106, // 96: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
+	175, // 97: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
+	176, // 98: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
+	98,  // 99: quorumq.v1.GetClusterResponse.catch_ups:type_name -> quorumq.v1.TransferProgress
+	121, // 100: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
+	121, // 101: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
+	121, // 102: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
+	121, // 103: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
+	162, // 104: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
+	162, // 105: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
+	7,   // 106: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
+	8,   // 107: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
+	163, // 108: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
+	121, // 109: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
+	121, // 110: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
+	121, // 111: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
+	163, // 112: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
+	60,  // 113: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
+	130, // 114: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
+	128, // 115: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	132, // 116: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
+	135, // 117: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
+	135, // 118: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
+	128, // 119: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	9,   // 120: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
+	170, // 121: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
+	136, // 122: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
+	137, // 123: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
+	138, // 124: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
+	139, // 125: quorumq.v1.RecordTrace.waits:type_name -> quorumq.v1.TraceWait
+	10,  // 126: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
+	3,   // 127: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
+	143, // 128: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
+	12,  // 129: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
+	60,  // 130: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
+	11,  // 131: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
+	139, // 132: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
+	177, // 133: quorumq.v1.DeliveryTrace.removal_cause:type_name -> quorumq.v1.RemovalCause
+	141, // 134: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
+	140, // 135: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
+	142, // 136: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
+	157, // 137: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
+	158, // 138: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
+	145, // 139: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
+	145, // 140: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
+	145, // 141: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
+	147, // 142: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
+	159, // 143: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
+	160, // 144: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
+	24,  // 145: quorumq.v1.TopicStatistics.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
+	3,   // 146: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
+	146, // 147: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
+	148, // 148: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
+	149, // 149: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
+	150, // 150: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
+	151, // 151: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
+	155, // 152: quorumq.v1.GetStatisticsHistoryResponse.series:type_name -> quorumq.v1.StatisticsSeries
+	15,  // 153: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
+	17,  // 154: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
+	19,  // 155: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
+	21,  // 156: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
+	26,  // 157: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
+	30,  // 158: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
+	32,  // 159: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
+	34,  // 160: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
+	36,  // 161: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
+	39,  // 162: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
+	45,  // 163: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
+	47,  // 164: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
+	49,  // 165: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
+	55,  // 166: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
+	58,  // 167: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
+	61,  // 168: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
+	63,  // 169: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
+	66,  // 170: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
+	70,  // 171: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
+	72,  // 172: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
+	75,  // 173: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
+	78,  // 174: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
+	80,  // 175: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
+	82,  // 176: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
+	86,  // 177: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
+	89,  // 178: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
+	129, // 179: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
+	133, // 180: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
+	144, // 181: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
+	153, // 182: quorumq.v1.AdminService.GetStatisticsHistory:input_type -> quorumq.v1.GetStatisticsHistoryRequest
+	178, // 183: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
+	179, // 184: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
+	180, // 185: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
+	181, // 186: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
+	92,  // 187: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
+	109, // 188: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
+	111, // 189: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
+	113, // 190: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
+	115, // 191: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
+	117, // 192: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
+	119, // 193: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
+	96,  // 194: quorumq.v1.AdminService.DeleteSetAside:input_type -> quorumq.v1.DeleteSetAsideRequest
+	101, // 195: quorumq.v1.AdminService.SetTransferLimit:input_type -> quorumq.v1.SetTransferLimitRequest
+	103, // 196: quorumq.v1.AdminService.OwnRemoteStore:input_type -> quorumq.v1.OwnRemoteStoreRequest
+	122, // 197: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
+	124, // 198: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
+	126, // 199: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
+	182, // 200: quorumq.v1.AdminService.ListEvents:input_type -> quorumq.v1.ListEventsRequest
+	16,  // 201: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
+	18,  // 202: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
+	20,  // 203: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
+	25,  // 204: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
+	27,  // 205: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
+	31,  // 206: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
+	33,  // 207: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
+	35,  // 208: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
+	38,  // 209: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
+	40,  // 210: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
+	46,  // 211: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
+	48,  // 212: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
+	53,  // 213: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
+	57,  // 214: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
+	59,  // 215: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
+	62,  // 216: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
+	65,  // 217: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
+	68,  // 218: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
+	71,  // 219: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
+	74,  // 220: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
+	76,  // 221: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
+	79,  // 222: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
+	81,  // 223: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
+	84,  // 224: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
+	88,  // 225: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
+	91,  // 226: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
+	131, // 227: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
+	134, // 228: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
+	152, // 229: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
+	154, // 230: quorumq.v1.AdminService.GetStatisticsHistory:output_type -> quorumq.v1.GetStatisticsHistoryResponse
+	183, // 231: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
+	184, // 232: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
+	185, // 233: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
+	186, // 234: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
+	108, // 235: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
+	110, // 236: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
+	112, // 237: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
+	114, // 238: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
+	116, // 239: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
+	118, // 240: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
+	120, // 241: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
+	97,  // 242: quorumq.v1.AdminService.DeleteSetAside:output_type -> quorumq.v1.DeleteSetAsideResponse
+	102, // 243: quorumq.v1.AdminService.SetTransferLimit:output_type -> quorumq.v1.SetTransferLimitResponse
+	104, // 244: quorumq.v1.AdminService.OwnRemoteStore:output_type -> quorumq.v1.OwnRemoteStoreResponse
+	123, // 245: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
+	125, // 246: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
+	127, // 247: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
+	187, // 248: quorumq.v1.AdminService.ListEvents:output_type -> quorumq.v1.ListEventsResponse
+	201, // [201:249] is the sub-list for method output_type
+	153, // [153:201] is the sub-list for method input_type
+	153, // [153:153] is the sub-list for extension type_name
+	153, // [153:153] is the sub-list for extension extendee
+	0,   // [0:153] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_admin_proto_init() }
@@ -13255,6 +13519,7 @@ func file_quorumq_v1_admin_proto_init() {
 	}
 	file_quorumq_v1_connections_proto_init()
 	file_quorumq_v1_errors_proto_init()
+	file_quorumq_v1_events_proto_init()
 	file_quorumq_v1_messaging_proto_init()
 	file_quorumq_v1_queues_proto_init()
 	file_quorumq_v1_records_proto_init()
@@ -13273,6 +13538,7 @@ func file_quorumq_v1_admin_proto_init() {
 	file_quorumq_v1_admin_proto_msgTypes[21].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[23].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[24].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[25].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[28].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[31].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[38].OneofWrappers = []any{}
@@ -13303,30 +13569,30 @@ func file_quorumq_v1_admin_proto_init() {
 	file_quorumq_v1_admin_proto_msgTypes[85].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[87].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[88].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[93].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[102].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[106].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[107].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[113].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[118].OneofWrappers = []any{
+	file_quorumq_v1_admin_proto_msgTypes[95].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[104].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[108].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[109].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[115].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[120].OneofWrappers = []any{
 		(*TraceRecordRequest_Offset)(nil),
 		(*TraceRecordRequest_Key)(nil),
 		(*TraceRecordRequest_DedupId)(nil),
 	}
-	file_quorumq_v1_admin_proto_msgTypes[120].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[122].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[124].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[126].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[127].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[128].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[134].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[129].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[130].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[136].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_admin_proto_rawDesc), len(file_quorumq_v1_admin_proto_rawDesc)),
 			NumEnums:      13,
-			NumMessages:   146,
+			NumMessages:   148,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -62,9 +62,11 @@ const (
 	AdminService_RecoverPartition_FullMethodName      = "/quorumq.v1.AdminService/RecoverPartition"
 	AdminService_DeleteSetAside_FullMethodName        = "/quorumq.v1.AdminService/DeleteSetAside"
 	AdminService_SetTransferLimit_FullMethodName      = "/quorumq.v1.AdminService/SetTransferLimit"
+	AdminService_OwnRemoteStore_FullMethodName        = "/quorumq.v1.AdminService/OwnRemoteStore"
 	AdminService_GetOperation_FullMethodName          = "/quorumq.v1.AdminService/GetOperation"
 	AdminService_CancelOperation_FullMethodName       = "/quorumq.v1.AdminService/CancelOperation"
 	AdminService_ListOperations_FullMethodName        = "/quorumq.v1.AdminService/ListOperations"
+	AdminService_ListEvents_FullMethodName            = "/quorumq.v1.AdminService/ListEvents"
 )
 
 // AdminServiceClient is the client API for AdminService service.
@@ -114,9 +116,11 @@ type AdminServiceClient interface {
 	RecoverPartition(ctx context.Context, in *RecoverPartitionRequest, opts ...grpc.CallOption) (*RecoverPartitionResponse, error)
 	DeleteSetAside(ctx context.Context, in *DeleteSetAsideRequest, opts ...grpc.CallOption) (*DeleteSetAsideResponse, error)
 	SetTransferLimit(ctx context.Context, in *SetTransferLimitRequest, opts ...grpc.CallOption) (*SetTransferLimitResponse, error)
+	OwnRemoteStore(ctx context.Context, in *OwnRemoteStoreRequest, opts ...grpc.CallOption) (*OwnRemoteStoreResponse, error)
 	GetOperation(ctx context.Context, in *GetOperationRequest, opts ...grpc.CallOption) (*GetOperationResponse, error)
 	CancelOperation(ctx context.Context, in *CancelOperationRequest, opts ...grpc.CallOption) (*CancelOperationResponse, error)
 	ListOperations(ctx context.Context, in *ListOperationsRequest, opts ...grpc.CallOption) (*ListOperationsResponse, error)
+	ListEvents(ctx context.Context, in *ListEventsRequest, opts ...grpc.CallOption) (*ListEventsResponse, error)
 }
 
 type adminServiceClient struct {
@@ -557,6 +561,16 @@ func (c *adminServiceClient) SetTransferLimit(ctx context.Context, in *SetTransf
 	return out, nil
 }
 
+func (c *adminServiceClient) OwnRemoteStore(ctx context.Context, in *OwnRemoteStoreRequest, opts ...grpc.CallOption) (*OwnRemoteStoreResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(OwnRemoteStoreResponse)
+	err := c.cc.Invoke(ctx, AdminService_OwnRemoteStore_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminServiceClient) GetOperation(ctx context.Context, in *GetOperationRequest, opts ...grpc.CallOption) (*GetOperationResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetOperationResponse)
@@ -581,6 +595,16 @@ func (c *adminServiceClient) ListOperations(ctx context.Context, in *ListOperati
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListOperationsResponse)
 	err := c.cc.Invoke(ctx, AdminService_ListOperations_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) ListEvents(ctx context.Context, in *ListEventsRequest, opts ...grpc.CallOption) (*ListEventsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListEventsResponse)
+	err := c.cc.Invoke(ctx, AdminService_ListEvents_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -634,9 +658,11 @@ type AdminServiceServer interface {
 	RecoverPartition(context.Context, *RecoverPartitionRequest) (*RecoverPartitionResponse, error)
 	DeleteSetAside(context.Context, *DeleteSetAsideRequest) (*DeleteSetAsideResponse, error)
 	SetTransferLimit(context.Context, *SetTransferLimitRequest) (*SetTransferLimitResponse, error)
+	OwnRemoteStore(context.Context, *OwnRemoteStoreRequest) (*OwnRemoteStoreResponse, error)
 	GetOperation(context.Context, *GetOperationRequest) (*GetOperationResponse, error)
 	CancelOperation(context.Context, *CancelOperationRequest) (*CancelOperationResponse, error)
 	ListOperations(context.Context, *ListOperationsRequest) (*ListOperationsResponse, error)
+	ListEvents(context.Context, *ListEventsRequest) (*ListEventsResponse, error)
 	mustEmbedUnimplementedAdminServiceServer()
 }
 
@@ -776,6 +802,9 @@ func (UnimplementedAdminServiceServer) DeleteSetAside(context.Context, *DeleteSe
 func (UnimplementedAdminServiceServer) SetTransferLimit(context.Context, *SetTransferLimitRequest) (*SetTransferLimitResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetTransferLimit not implemented")
 }
+func (UnimplementedAdminServiceServer) OwnRemoteStore(context.Context, *OwnRemoteStoreRequest) (*OwnRemoteStoreResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method OwnRemoteStore not implemented")
+}
 func (UnimplementedAdminServiceServer) GetOperation(context.Context, *GetOperationRequest) (*GetOperationResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetOperation not implemented")
 }
@@ -784,6 +813,9 @@ func (UnimplementedAdminServiceServer) CancelOperation(context.Context, *CancelO
 }
 func (UnimplementedAdminServiceServer) ListOperations(context.Context, *ListOperationsRequest) (*ListOperationsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListOperations not implemented")
+}
+func (UnimplementedAdminServiceServer) ListEvents(context.Context, *ListEventsRequest) (*ListEventsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListEvents not implemented")
 }
 func (UnimplementedAdminServiceServer) mustEmbedUnimplementedAdminServiceServer() {}
 func (UnimplementedAdminServiceServer) testEmbeddedByValue()                      {}
@@ -1580,6 +1612,24 @@ func _AdminService_SetTransferLimit_Handler(srv interface{}, ctx context.Context
 	return interceptor(ctx, in, info, handler)
 }
 
+func _AdminService_OwnRemoteStore_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(OwnRemoteStoreRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).OwnRemoteStore(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_OwnRemoteStore_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).OwnRemoteStore(ctx, req.(*OwnRemoteStoreRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _AdminService_GetOperation_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(GetOperationRequest)
 	if err := dec(in); err != nil {
@@ -1630,6 +1680,24 @@ func _AdminService_ListOperations_Handler(srv interface{}, ctx context.Context, 
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServiceServer).ListOperations(ctx, req.(*ListOperationsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_ListEvents_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListEventsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).ListEvents(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_ListEvents_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).ListEvents(ctx, req.(*ListEventsRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1814,6 +1882,10 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _AdminService_SetTransferLimit_Handler,
 		},
 		{
+			MethodName: "OwnRemoteStore",
+			Handler:    _AdminService_OwnRemoteStore_Handler,
+		},
+		{
 			MethodName: "GetOperation",
 			Handler:    _AdminService_GetOperation_Handler,
 		},
@@ -1824,6 +1896,10 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListOperations",
 			Handler:    _AdminService_ListOperations_Handler,
+		},
+		{
+			MethodName: "ListEvents",
+			Handler:    _AdminService_ListEvents_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

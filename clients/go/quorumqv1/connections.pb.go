@@ -98,6 +98,7 @@ type ConnectionInfo struct {
 	Rates         *ConnectionRates       `protobuf:"bytes,18,opt,name=rates,proto3" json:"rates,omitempty"`
 	HeartbeatMs   int64                  `protobuf:"varint,19,opt,name=heartbeat_ms,json=heartbeatMs,proto3" json:"heartbeat_ms,omitempty"`
 	Worker        uint32                 `protobuf:"varint,20,opt,name=worker,proto3" json:"worker,omitempty"`
+	WaitReason    string                 `protobuf:"bytes,21,opt,name=wait_reason,json=waitReason,proto3" json:"wait_reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -270,6 +271,13 @@ func (x *ConnectionInfo) GetWorker() uint32 {
 		return x.Worker
 	}
 	return 0
+}
+
+func (x *ConnectionInfo) GetWaitReason() string {
+	if x != nil {
+		return x.WaitReason
+	}
+	return ""
 }
 
 type ConnectionTraffic struct {
@@ -1309,7 +1317,7 @@ var File_quorumq_v1_connections_proto protoreflect.FileDescriptor
 const file_quorumq_v1_connections_proto_rawDesc = "" +
 	"\n" +
 	"\x1cquorumq/v1/connections.proto\x12\n" +
-	"quorumq.v1\"\x9d\x05\n" +
+	"quorumq.v1\"\xbe\x05\n" +
 	"\x0eConnectionInfo\x12#\n" +
 	"\rconnection_id\x18\x01 \x01(\tR\fconnectionId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12\x1a\n" +
@@ -1332,7 +1340,9 @@ const file_quorumq_v1_connections_proto_rawDesc = "" +
 	"\x06totals\x18\x11 \x01(\v2\x1d.quorumq.v1.ConnectionTrafficR\x06totals\x121\n" +
 	"\x05rates\x18\x12 \x01(\v2\x1b.quorumq.v1.ConnectionRatesR\x05rates\x12!\n" +
 	"\fheartbeat_ms\x18\x13 \x01(\x03R\vheartbeatMs\x12\x16\n" +
-	"\x06worker\x18\x14 \x01(\rR\x06worker\"\xb7\x01\n" +
+	"\x06worker\x18\x14 \x01(\rR\x06worker\x12\x1f\n" +
+	"\vwait_reason\x18\x15 \x01(\tR\n" +
+	"waitReason\"\xb7\x01\n" +
 	"\x11ConnectionTraffic\x12-\n" +
 	"\x12published_messages\x18\x01 \x01(\x04R\x11publishedMessages\x12-\n" +
 	"\x12delivered_messages\x18\x02 \x01(\x04R\x11deliveredMessages\x12%\n" +

@@ -104,6 +104,7 @@ type MirrorConfig struct {
 	CaPem             string                 `protobuf:"bytes,12,opt,name=ca_pem,json=caPem,proto3" json:"ca_pem,omitempty"`
 	CertificatePem    string                 `protobuf:"bytes,13,opt,name=certificate_pem,json=certificatePem,proto3" json:"certificate_pem,omitempty"`
 	Options           map[string]string      `protobuf:"bytes,14,rep,name=options,proto3" json:"options,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	AllowDataLoss     *bool                  `protobuf:"varint,15,opt,name=allow_data_loss,json=allowDataLoss,proto3,oneof" json:"allow_data_loss,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -234,6 +235,13 @@ func (x *MirrorConfig) GetOptions() map[string]string {
 		return x.Options
 	}
 	return nil
+}
+
+func (x *MirrorConfig) GetAllowDataLoss() bool {
+	if x != nil && x.AllowDataLoss != nil {
+		return *x.AllowDataLoss
+	}
+	return false
 }
 
 type MirrorSecrets struct {
@@ -573,6 +581,8 @@ type MirrorPromotion struct {
 	MissingRecords  uint64                 `protobuf:"varint,5,opt,name=missing_records,json=missingRecords,proto3" json:"missing_records,omitempty"`
 	Parts           []*MirrorPart          `protobuf:"bytes,6,rep,name=parts,proto3" json:"parts,omitempty"`
 	Notes           []*MirrorNote          `protobuf:"bytes,7,rep,name=notes,proto3" json:"notes,omitempty"`
+	MachineVersion  uint32                 `protobuf:"varint,8,opt,name=machine_version,json=machineVersion,proto3" json:"machine_version,omitempty"`
+	AllowDataLoss   bool                   `protobuf:"varint,9,opt,name=allow_data_loss,json=allowDataLoss,proto3" json:"allow_data_loss,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -654,6 +664,20 @@ func (x *MirrorPromotion) GetNotes() []*MirrorNote {
 		return x.Notes
 	}
 	return nil
+}
+
+func (x *MirrorPromotion) GetMachineVersion() uint32 {
+	if x != nil {
+		return x.MachineVersion
+	}
+	return 0
+}
+
+func (x *MirrorPromotion) GetAllowDataLoss() bool {
+	if x != nil {
+		return x.AllowDataLoss
+	}
+	return false
 }
 
 type MirrorPlanItem struct {
@@ -797,6 +821,7 @@ type CreateMirrorResponse struct {
 	Mirror        *Mirror                `protobuf:"bytes,1,opt,name=mirror,proto3" json:"mirror,omitempty"`
 	Plan          []*MirrorPlanItem      `protobuf:"bytes,2,rep,name=plan,proto3" json:"plan,omitempty"`
 	IsPlanPartial bool                   `protobuf:"varint,3,opt,name=is_plan_partial,json=isPlanPartial,proto3" json:"is_plan_partial,omitempty"`
+	Impact        *PolicyImpact          `protobuf:"bytes,4,opt,name=impact,proto3,oneof" json:"impact,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -852,11 +877,19 @@ func (x *CreateMirrorResponse) GetIsPlanPartial() bool {
 	return false
 }
 
+func (x *CreateMirrorResponse) GetImpact() *PolicyImpact {
+	if x != nil {
+		return x.Impact
+	}
+	return nil
+}
+
 type GetMirrorRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	Name              string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	EstimatePromotion bool                   `protobuf:"varint,2,opt,name=estimate_promotion,json=estimatePromotion,proto3" json:"estimate_promotion,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *GetMirrorRequest) Reset() {
@@ -896,9 +929,17 @@ func (x *GetMirrorRequest) GetName() string {
 	return ""
 }
 
+func (x *GetMirrorRequest) GetEstimatePromotion() bool {
+	if x != nil {
+		return x.EstimatePromotion
+	}
+	return false
+}
+
 type GetMirrorResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Mirror        *Mirror                `protobuf:"bytes,1,opt,name=mirror,proto3" json:"mirror,omitempty"`
+	Impact        *PolicyImpact          `protobuf:"bytes,2,opt,name=impact,proto3,oneof" json:"impact,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -936,6 +977,13 @@ func (*GetMirrorResponse) Descriptor() ([]byte, []int) {
 func (x *GetMirrorResponse) GetMirror() *Mirror {
 	if x != nil {
 		return x.Mirror
+	}
+	return nil
+}
+
+func (x *GetMirrorResponse) GetImpact() *PolicyImpact {
+	if x != nil {
+		return x.Impact
 	}
 	return nil
 }
@@ -1027,6 +1075,7 @@ type AlterMirrorRequest struct {
 	BytesPerS        *uint64                `protobuf:"varint,3,opt,name=bytes_per_s,json=bytesPerS,proto3,oneof" json:"bytes_per_s,omitempty"`
 	Secrets          *MirrorSecrets         `protobuf:"bytes,4,opt,name=secrets,proto3" json:"secrets,omitempty"`
 	ReplaceConflicts bool                   `protobuf:"varint,5,opt,name=replace_conflicts,json=replaceConflicts,proto3" json:"replace_conflicts,omitempty"`
+	AllowDataLoss    *bool                  `protobuf:"varint,6,opt,name=allow_data_loss,json=allowDataLoss,proto3,oneof" json:"allow_data_loss,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -1096,6 +1145,13 @@ func (x *AlterMirrorRequest) GetReplaceConflicts() bool {
 	return false
 }
 
+func (x *AlterMirrorRequest) GetAllowDataLoss() bool {
+	if x != nil && x.AllowDataLoss != nil {
+		return *x.AllowDataLoss
+	}
+	return false
+}
+
 type AlterMirrorResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Mirror        *Mirror                `protobuf:"bytes,1,opt,name=mirror,proto3" json:"mirror,omitempty"`
@@ -1144,6 +1200,7 @@ type PromoteMirrorRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Force         bool                   `protobuf:"varint,2,opt,name=force,proto3" json:"force,omitempty"`
+	AllowDataLoss bool                   `protobuf:"varint,3,opt,name=allow_data_loss,json=allowDataLoss,proto3" json:"allow_data_loss,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1188,6 +1245,13 @@ func (x *PromoteMirrorRequest) GetName() string {
 func (x *PromoteMirrorRequest) GetForce() bool {
 	if x != nil {
 		return x.Force
+	}
+	return false
+}
+
+func (x *PromoteMirrorRequest) GetAllowDataLoss() bool {
+	if x != nil {
+		return x.AllowDataLoss
 	}
 	return false
 }
@@ -1329,7 +1393,7 @@ var File_quorumq_v1_mirrors_proto protoreflect.FileDescriptor
 const file_quorumq_v1_mirrors_proto_rawDesc = "" +
 	"\n" +
 	"\x18quorumq/v1/mirrors.proto\x12\n" +
-	"quorumq.v1\"\xc9\x04\n" +
+	"quorumq.v1\x1a\x19quorumq/v1/policies.proto\"\x8a\x05\n" +
 	"\fMirrorConfig\x12\x16\n" +
 	"\x06source\x18\x01 \x01(\tR\x06source\x12\x1e\n" +
 	"\n" +
@@ -1347,11 +1411,13 @@ const file_quorumq_v1_mirrors_proto_rawDesc = "" +
 	"\x03tls\x18\v \x01(\bR\x03tls\x12\x1a\n" +
 	"\x06ca_pem\x18\f \x01(\tB\x03\x80\x01\x01R\x05caPem\x12,\n" +
 	"\x0fcertificate_pem\x18\r \x01(\tB\x03\x80\x01\x01R\x0ecertificatePem\x12?\n" +
-	"\aoptions\x18\x0e \x03(\v2%.quorumq.v1.MirrorConfig.OptionsEntryR\aoptions\x1a:\n" +
+	"\aoptions\x18\x0e \x03(\v2%.quorumq.v1.MirrorConfig.OptionsEntryR\aoptions\x12+\n" +
+	"\x0fallow_data_loss\x18\x0f \x01(\bH\x01R\rallowDataLoss\x88\x01\x01\x1a:\n" +
 	"\fOptionsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x12\n" +
-	"\x10_keep_deleted_ms\"i\n" +
+	"\x10_keep_deleted_msB\x12\n" +
+	"\x10_allow_data_loss\"i\n" +
 	"\rMirrorSecrets\x12\x1f\n" +
 	"\bpassword\x18\x01 \x01(\tB\x03\x80\x01\x01R\bpassword\x12\x19\n" +
 	"\x05token\x18\x02 \x01(\tB\x03\x80\x01\x01R\x05token\x12\x1c\n" +
@@ -1385,7 +1451,7 @@ const file_quorumq_v1_mirrors_proto_rawDesc = "" +
 	"lagRecords\x12\x15\n" +
 	"\x06lag_ms\x18\x03 \x01(\x03R\x05lagMs\x12\x1f\n" +
 	"\vnext_offset\x18\x04 \x01(\x04R\n" +
-	"nextOffset\"\x9f\x02\n" +
+	"nextOffset\"\xf0\x02\n" +
 	"\x0fMirrorPromotion\x12\x1b\n" +
 	"\tis_forced\x18\x01 \x01(\bR\bisForced\x12\x1e\n" +
 	"\vbegan_at_ms\x18\x02 \x01(\x03R\tbeganAtMs\x12\x1e\n" +
@@ -1393,7 +1459,9 @@ const file_quorumq_v1_mirrors_proto_rawDesc = "" +
 	"\x11complete_until_ms\x18\x04 \x01(\x03R\x0fcompleteUntilMs\x12'\n" +
 	"\x0fmissing_records\x18\x05 \x01(\x04R\x0emissingRecords\x12,\n" +
 	"\x05parts\x18\x06 \x03(\v2\x16.quorumq.v1.MirrorPartR\x05parts\x12,\n" +
-	"\x05notes\x18\a \x03(\v2\x16.quorumq.v1.MirrorNoteR\x05notes\"l\n" +
+	"\x05notes\x18\a \x03(\v2\x16.quorumq.v1.MirrorNoteR\x05notes\x12'\n" +
+	"\x0fmachine_version\x18\b \x01(\rR\x0emachineVersion\x12&\n" +
+	"\x0fallow_data_loss\x18\t \x01(\bR\rallowDataLoss\"l\n" +
 	"\x0eMirrorPlanItem\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
@@ -1403,31 +1471,39 @@ const file_quorumq_v1_mirrors_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x120\n" +
 	"\x06config\x18\x02 \x01(\v2\x18.quorumq.v1.MirrorConfigR\x06config\x123\n" +
 	"\asecrets\x18\x03 \x01(\v2\x19.quorumq.v1.MirrorSecretsR\asecrets\x12\x17\n" +
-	"\adry_run\x18\x04 \x01(\bR\x06dryRun\"\x9a\x01\n" +
+	"\adry_run\x18\x04 \x01(\bR\x06dryRun\"\xdc\x01\n" +
 	"\x14CreateMirrorResponse\x12*\n" +
 	"\x06mirror\x18\x01 \x01(\v2\x12.quorumq.v1.MirrorR\x06mirror\x12.\n" +
 	"\x04plan\x18\x02 \x03(\v2\x1a.quorumq.v1.MirrorPlanItemR\x04plan\x12&\n" +
-	"\x0fis_plan_partial\x18\x03 \x01(\bR\risPlanPartial\"&\n" +
+	"\x0fis_plan_partial\x18\x03 \x01(\bR\risPlanPartial\x125\n" +
+	"\x06impact\x18\x04 \x01(\v2\x18.quorumq.v1.PolicyImpactH\x00R\x06impact\x88\x01\x01B\t\n" +
+	"\a_impact\"U\n" +
 	"\x10GetMirrorRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\"?\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12-\n" +
+	"\x12estimate_promotion\x18\x02 \x01(\bR\x11estimatePromotion\"\x81\x01\n" +
 	"\x11GetMirrorResponse\x12*\n" +
-	"\x06mirror\x18\x01 \x01(\v2\x12.quorumq.v1.MirrorR\x06mirror\"\x14\n" +
+	"\x06mirror\x18\x01 \x01(\v2\x12.quorumq.v1.MirrorR\x06mirror\x125\n" +
+	"\x06impact\x18\x02 \x01(\v2\x18.quorumq.v1.PolicyImpactH\x00R\x06impact\x88\x01\x01B\t\n" +
+	"\a_impact\"\x14\n" +
 	"\x12ListMirrorsRequest\"C\n" +
 	"\x13ListMirrorsResponse\x12,\n" +
-	"\amirrors\x18\x01 \x03(\v2\x12.quorumq.v1.MirrorR\amirrors\"\xe7\x01\n" +
+	"\amirrors\x18\x01 \x03(\v2\x12.quorumq.v1.MirrorR\amirrors\"\xa8\x02\n" +
 	"\x12AlterMirrorRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1b\n" +
 	"\x06paused\x18\x02 \x01(\bH\x00R\x06paused\x88\x01\x01\x12#\n" +
 	"\vbytes_per_s\x18\x03 \x01(\x04H\x01R\tbytesPerS\x88\x01\x01\x123\n" +
 	"\asecrets\x18\x04 \x01(\v2\x19.quorumq.v1.MirrorSecretsR\asecrets\x12+\n" +
-	"\x11replace_conflicts\x18\x05 \x01(\bR\x10replaceConflictsB\t\n" +
+	"\x11replace_conflicts\x18\x05 \x01(\bR\x10replaceConflicts\x12+\n" +
+	"\x0fallow_data_loss\x18\x06 \x01(\bH\x02R\rallowDataLoss\x88\x01\x01B\t\n" +
 	"\a_pausedB\x0e\n" +
-	"\f_bytes_per_s\"A\n" +
+	"\f_bytes_per_sB\x12\n" +
+	"\x10_allow_data_loss\"A\n" +
 	"\x13AlterMirrorResponse\x12*\n" +
-	"\x06mirror\x18\x01 \x01(\v2\x12.quorumq.v1.MirrorR\x06mirror\"@\n" +
+	"\x06mirror\x18\x01 \x01(\v2\x12.quorumq.v1.MirrorR\x06mirror\"h\n" +
 	"\x14PromoteMirrorRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05force\x18\x02 \x01(\bR\x05force\"C\n" +
+	"\x05force\x18\x02 \x01(\bR\x05force\x12&\n" +
+	"\x0fallow_data_loss\x18\x03 \x01(\bR\rallowDataLoss\"C\n" +
 	"\x15PromoteMirrorResponse\x12*\n" +
 	"\x06mirror\x18\x01 \x01(\v2\x12.quorumq.v1.MirrorR\x06mirror\"N\n" +
 	"\x13DeleteMirrorRequest\x12\x12\n" +
@@ -1491,6 +1567,7 @@ var file_quorumq_v1_mirrors_proto_goTypes = []any{
 	(*DeleteMirrorRequest)(nil),   // 18: quorumq.v1.DeleteMirrorRequest
 	(*DeleteMirrorResponse)(nil),  // 19: quorumq.v1.DeleteMirrorResponse
 	nil,                           // 20: quorumq.v1.MirrorConfig.OptionsEntry
+	(*PolicyImpact)(nil),          // 21: quorumq.v1.PolicyImpact
 }
 var file_quorumq_v1_mirrors_proto_depIdxs = []int32{
 	20, // 0: quorumq.v1.MirrorConfig.options:type_name -> quorumq.v1.MirrorConfig.OptionsEntry
@@ -1506,28 +1583,30 @@ var file_quorumq_v1_mirrors_proto_depIdxs = []int32{
 	2,  // 10: quorumq.v1.CreateMirrorRequest.secrets:type_name -> quorumq.v1.MirrorSecrets
 	3,  // 11: quorumq.v1.CreateMirrorResponse.mirror:type_name -> quorumq.v1.Mirror
 	7,  // 12: quorumq.v1.CreateMirrorResponse.plan:type_name -> quorumq.v1.MirrorPlanItem
-	3,  // 13: quorumq.v1.GetMirrorResponse.mirror:type_name -> quorumq.v1.Mirror
-	3,  // 14: quorumq.v1.ListMirrorsResponse.mirrors:type_name -> quorumq.v1.Mirror
-	2,  // 15: quorumq.v1.AlterMirrorRequest.secrets:type_name -> quorumq.v1.MirrorSecrets
-	3,  // 16: quorumq.v1.AlterMirrorResponse.mirror:type_name -> quorumq.v1.Mirror
-	3,  // 17: quorumq.v1.PromoteMirrorResponse.mirror:type_name -> quorumq.v1.Mirror
-	8,  // 18: quorumq.v1.MirrorService.CreateMirror:input_type -> quorumq.v1.CreateMirrorRequest
-	10, // 19: quorumq.v1.MirrorService.GetMirror:input_type -> quorumq.v1.GetMirrorRequest
-	12, // 20: quorumq.v1.MirrorService.ListMirrors:input_type -> quorumq.v1.ListMirrorsRequest
-	14, // 21: quorumq.v1.MirrorService.AlterMirror:input_type -> quorumq.v1.AlterMirrorRequest
-	16, // 22: quorumq.v1.MirrorService.PromoteMirror:input_type -> quorumq.v1.PromoteMirrorRequest
-	18, // 23: quorumq.v1.MirrorService.DeleteMirror:input_type -> quorumq.v1.DeleteMirrorRequest
-	9,  // 24: quorumq.v1.MirrorService.CreateMirror:output_type -> quorumq.v1.CreateMirrorResponse
-	11, // 25: quorumq.v1.MirrorService.GetMirror:output_type -> quorumq.v1.GetMirrorResponse
-	13, // 26: quorumq.v1.MirrorService.ListMirrors:output_type -> quorumq.v1.ListMirrorsResponse
-	15, // 27: quorumq.v1.MirrorService.AlterMirror:output_type -> quorumq.v1.AlterMirrorResponse
-	17, // 28: quorumq.v1.MirrorService.PromoteMirror:output_type -> quorumq.v1.PromoteMirrorResponse
-	19, // 29: quorumq.v1.MirrorService.DeleteMirror:output_type -> quorumq.v1.DeleteMirrorResponse
-	24, // [24:30] is the sub-list for method output_type
-	18, // [18:24] is the sub-list for method input_type
-	18, // [18:18] is the sub-list for extension type_name
-	18, // [18:18] is the sub-list for extension extendee
-	0,  // [0:18] is the sub-list for field type_name
+	21, // 13: quorumq.v1.CreateMirrorResponse.impact:type_name -> quorumq.v1.PolicyImpact
+	3,  // 14: quorumq.v1.GetMirrorResponse.mirror:type_name -> quorumq.v1.Mirror
+	21, // 15: quorumq.v1.GetMirrorResponse.impact:type_name -> quorumq.v1.PolicyImpact
+	3,  // 16: quorumq.v1.ListMirrorsResponse.mirrors:type_name -> quorumq.v1.Mirror
+	2,  // 17: quorumq.v1.AlterMirrorRequest.secrets:type_name -> quorumq.v1.MirrorSecrets
+	3,  // 18: quorumq.v1.AlterMirrorResponse.mirror:type_name -> quorumq.v1.Mirror
+	3,  // 19: quorumq.v1.PromoteMirrorResponse.mirror:type_name -> quorumq.v1.Mirror
+	8,  // 20: quorumq.v1.MirrorService.CreateMirror:input_type -> quorumq.v1.CreateMirrorRequest
+	10, // 21: quorumq.v1.MirrorService.GetMirror:input_type -> quorumq.v1.GetMirrorRequest
+	12, // 22: quorumq.v1.MirrorService.ListMirrors:input_type -> quorumq.v1.ListMirrorsRequest
+	14, // 23: quorumq.v1.MirrorService.AlterMirror:input_type -> quorumq.v1.AlterMirrorRequest
+	16, // 24: quorumq.v1.MirrorService.PromoteMirror:input_type -> quorumq.v1.PromoteMirrorRequest
+	18, // 25: quorumq.v1.MirrorService.DeleteMirror:input_type -> quorumq.v1.DeleteMirrorRequest
+	9,  // 26: quorumq.v1.MirrorService.CreateMirror:output_type -> quorumq.v1.CreateMirrorResponse
+	11, // 27: quorumq.v1.MirrorService.GetMirror:output_type -> quorumq.v1.GetMirrorResponse
+	13, // 28: quorumq.v1.MirrorService.ListMirrors:output_type -> quorumq.v1.ListMirrorsResponse
+	15, // 29: quorumq.v1.MirrorService.AlterMirror:output_type -> quorumq.v1.AlterMirrorResponse
+	17, // 30: quorumq.v1.MirrorService.PromoteMirror:output_type -> quorumq.v1.PromoteMirrorResponse
+	19, // 31: quorumq.v1.MirrorService.DeleteMirror:output_type -> quorumq.v1.DeleteMirrorResponse
+	26, // [26:32] is the sub-list for method output_type
+	20, // [20:26] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_mirrors_proto_init() }
@@ -1535,7 +1614,10 @@ func file_quorumq_v1_mirrors_proto_init() {
 	if File_quorumq_v1_mirrors_proto != nil {
 		return
 	}
+	file_quorumq_v1_policies_proto_init()
 	file_quorumq_v1_mirrors_proto_msgTypes[0].OneofWrappers = []any{}
+	file_quorumq_v1_mirrors_proto_msgTypes[8].OneofWrappers = []any{}
+	file_quorumq_v1_mirrors_proto_msgTypes[10].OneofWrappers = []any{}
 	file_quorumq_v1_mirrors_proto_msgTypes[13].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

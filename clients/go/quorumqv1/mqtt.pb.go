@@ -971,6 +971,7 @@ type MqttMapping struct {
 	Qos             *uint32              `protobuf:"varint,7,opt,name=qos,proto3,oneof" json:"qos,omitempty"`
 	IsTargetMissing bool                 `protobuf:"varint,8,opt,name=is_target_missing,json=isTargetMissing,proto3" json:"is_target_missing,omitempty"`
 	OutboundTopic   string               `protobuf:"bytes,9,opt,name=outbound_topic,json=outboundTopic,proto3" json:"outbound_topic,omitempty"`
+	KafkaKeyHash    bool                 `protobuf:"varint,10,opt,name=kafka_key_hash,json=kafkaKeyHash,proto3" json:"kafka_key_hash,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -1077,6 +1078,13 @@ func (x *MqttMapping) GetOutboundTopic() string {
 		return x.OutboundTopic
 	}
 	return ""
+}
+
+func (x *MqttMapping) GetKafkaKeyHash() bool {
+	if x != nil {
+		return x.KafkaKeyHash
+	}
+	return false
 }
 
 type isMqttMapping_Target interface {
@@ -1472,7 +1480,7 @@ const file_quorumq_v1_mqtt_proto_rawDesc = "" +
 	"page_token\x18\x04 \x01(\tR\tpageToken\"m\n" +
 	"\x1eDeleteRetainedMessagesResponse\x12#\n" +
 	"\rdeleted_count\x18\x01 \x01(\rR\fdeletedCount\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xd6\x02\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xfc\x02\n" +
 	"\vMqttMapping\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12!\n" +
 	"\ftopic_filter\x18\x02 \x01(\tR\vtopicFilter\x12\x16\n" +
@@ -1482,7 +1490,9 @@ const file_quorumq_v1_mqtt_proto_rawDesc = "" +
 	"\tswap_dots\x18\x06 \x01(\bR\bswapDots\x12\x15\n" +
 	"\x03qos\x18\a \x01(\rH\x01R\x03qos\x88\x01\x01\x12*\n" +
 	"\x11is_target_missing\x18\b \x01(\bR\x0fisTargetMissing\x12%\n" +
-	"\x0eoutbound_topic\x18\t \x01(\tR\routboundTopicB\b\n" +
+	"\x0eoutbound_topic\x18\t \x01(\tR\routboundTopic\x12$\n" +
+	"\x0ekafka_key_hash\x18\n" +
+	" \x01(\bR\fkafkaKeyHashB\b\n" +
 	"\x06targetB\x06\n" +
 	"\x04_qos\"J\n" +
 	"\x15SetMqttMappingRequest\x121\n" +

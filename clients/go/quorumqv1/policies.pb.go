@@ -327,6 +327,8 @@ type Policy struct {
 	IsOperator      bool                   `protobuf:"varint,6,opt,name=is_operator,json=isOperator,proto3" json:"is_operator,omitempty"`
 	Settings        *PolicySettings        `protobuf:"bytes,7,opt,name=settings,proto3" json:"settings,omitempty"`
 	IgnoredKeysJson string                 `protobuf:"bytes,8,opt,name=ignored_keys_json,json=ignoredKeysJson,proto3" json:"ignored_keys_json,omitempty"`
+	Mirrors         []string               `protobuf:"bytes,9,rep,name=mirrors,proto3" json:"mirrors,omitempty"`
+	PromotionsMs    []int64                `protobuf:"varint,10,rep,packed,name=promotions_ms,json=promotionsMs,proto3" json:"promotions_ms,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -417,6 +419,20 @@ func (x *Policy) GetIgnoredKeysJson() string {
 	return ""
 }
 
+func (x *Policy) GetMirrors() []string {
+	if x != nil {
+		return x.Mirrors
+	}
+	return nil
+}
+
+func (x *Policy) GetPromotionsMs() []int64 {
+	if x != nil {
+		return x.PromotionsMs
+	}
+	return nil
+}
+
 type ResourceImpact struct {
 	state                protoimpl.MessageState `protogen:"open.v1"`
 	Queue                string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
@@ -428,6 +444,7 @@ type ResourceImpact struct {
 	DeadLetteredMessages uint64                 `protobuf:"varint,7,opt,name=dead_lettered_messages,json=deadLetteredMessages,proto3" json:"dead_lettered_messages,omitempty"`
 	Expires              bool                   `protobuf:"varint,8,opt,name=expires,proto3" json:"expires,omitempty"`
 	IsIncomplete         bool                   `protobuf:"varint,9,opt,name=is_incomplete,json=isIncomplete,proto3" json:"is_incomplete,omitempty"`
+	IsPartial            bool                   `protobuf:"varint,10,opt,name=is_partial,json=isPartial,proto3" json:"is_partial,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -525,6 +542,13 @@ func (x *ResourceImpact) GetIsIncomplete() bool {
 	return false
 }
 
+func (x *ResourceImpact) GetIsPartial() bool {
+	if x != nil {
+		return x.IsPartial
+	}
+	return false
+}
+
 type PolicyImpact struct {
 	state                protoimpl.MessageState `protogen:"open.v1"`
 	ChangedQueues        uint32                 `protobuf:"varint,1,opt,name=changed_queues,json=changedQueues,proto3" json:"changed_queues,omitempty"`
@@ -538,6 +562,7 @@ type PolicyImpact struct {
 	MayDeleteData        bool                   `protobuf:"varint,9,opt,name=may_delete_data,json=mayDeleteData,proto3" json:"may_delete_data,omitempty"`
 	Resources            []*ResourceImpact      `protobuf:"bytes,10,rep,name=resources,proto3" json:"resources,omitempty"`
 	Warnings             []string               `protobuf:"bytes,11,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	UnexaminedResources  uint32                 `protobuf:"varint,12,opt,name=unexamined_resources,json=unexaminedResources,proto3" json:"unexamined_resources,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -647,6 +672,13 @@ func (x *PolicyImpact) GetWarnings() []string {
 		return x.Warnings
 	}
 	return nil
+}
+
+func (x *PolicyImpact) GetUnexaminedResources() uint32 {
+	if x != nil {
+		return x.UnexaminedResources
+	}
+	return 0
 }
 
 type SetPolicyRequest struct {
@@ -1137,6 +1169,7 @@ type GetEffectiveSettingsResponse struct {
 	Sources            map[string]SettingSource `protobuf:"bytes,2,rep,name=sources,proto3" json:"sources,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value,enum=quorumq.v1.SettingSource"`
 	PolicyName         string                   `protobuf:"bytes,3,opt,name=policy_name,json=policyName,proto3" json:"policy_name,omitempty"`
 	OperatorPolicyName string                   `protobuf:"bytes,4,opt,name=operator_policy_name,json=operatorPolicyName,proto3" json:"operator_policy_name,omitempty"`
+	Warnings           []string                 `protobuf:"bytes,5,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -1199,6 +1232,13 @@ func (x *GetEffectiveSettingsResponse) GetOperatorPolicyName() string {
 	return ""
 }
 
+func (x *GetEffectiveSettingsResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
+}
+
 var File_quorumq_v1_policies_proto protoreflect.FileDescriptor
 
 const file_quorumq_v1_policies_proto_rawDesc = "" +
@@ -1245,7 +1285,7 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\n" +
 	"_placementB\x18\n" +
 	"\x16_local_retention_bytesB\x15\n" +
-	"\x13_local_retention_ms\"\xa7\x02\n" +
+	"\x13_local_retention_ms\"\xe6\x02\n" +
 	"\x06Policy\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
@@ -1255,7 +1295,10 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\vis_operator\x18\x06 \x01(\bR\n" +
 	"isOperator\x126\n" +
 	"\bsettings\x18\a \x01(\v2\x1a.quorumq.v1.PolicySettingsR\bsettings\x12*\n" +
-	"\x11ignored_keys_json\x18\b \x01(\tR\x0fignoredKeysJson\"\xc1\x02\n" +
+	"\x11ignored_keys_json\x18\b \x01(\tR\x0fignoredKeysJson\x12\x18\n" +
+	"\amirrors\x18\t \x03(\tR\amirrors\x12#\n" +
+	"\rpromotions_ms\x18\n" +
+	" \x03(\x03R\fpromotionsMs\"\xe0\x02\n" +
 	"\x0eResourceImpact\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x14\n" +
 	"\x05topic\x18\x02 \x01(\tR\x05topic\x12\"\n" +
@@ -1265,7 +1308,10 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\rdeleted_bytes\x18\x06 \x01(\x04R\fdeletedBytes\x124\n" +
 	"\x16dead_lettered_messages\x18\a \x01(\x04R\x14deadLetteredMessages\x12\x18\n" +
 	"\aexpires\x18\b \x01(\bR\aexpires\x12#\n" +
-	"\ris_incomplete\x18\t \x01(\bR\fisIncomplete\"\xe9\x03\n" +
+	"\ris_incomplete\x18\t \x01(\bR\fisIncomplete\x12\x1d\n" +
+	"\n" +
+	"is_partial\x18\n" +
+	" \x01(\bR\tisPartial\"\x9c\x04\n" +
 	"\fPolicyImpact\x12%\n" +
 	"\x0echanged_queues\x18\x01 \x01(\rR\rchangedQueues\x12%\n" +
 	"\x0echanged_topics\x18\x02 \x01(\rR\rchangedTopics\x12+\n" +
@@ -1278,7 +1324,8 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\x0fmay_delete_data\x18\t \x01(\bR\rmayDeleteData\x128\n" +
 	"\tresources\x18\n" +
 	" \x03(\v2\x1a.quorumq.v1.ResourceImpactR\tresources\x12\x1a\n" +
-	"\bwarnings\x18\v \x03(\tR\bwarnings\"\x8b\x01\n" +
+	"\bwarnings\x18\v \x03(\tR\bwarnings\x121\n" +
+	"\x14unexamined_resources\x18\f \x01(\rR\x13unexaminedResources\"\x8b\x01\n" +
 	"\x10SetPolicyRequest\x12*\n" +
 	"\x06policy\x18\x01 \x01(\v2\x12.quorumq.v1.PolicyR\x06policy\x12#\n" +
 	"\rvalidate_only\x18\x02 \x01(\bR\fvalidateOnly\x12&\n" +
@@ -1315,13 +1362,14 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\bexchange\x18\x04 \x01(\tH\x00R\bexchange\x12\"\n" +
 	"\fsubscription\x18\x05 \x01(\tR\fsubscriptionB\n" +
 	"\n" +
-	"\bresource\"\xd1\x02\n" +
+	"\bresource\"\xed\x02\n" +
 	"\x1cGetEffectiveSettingsResponse\x126\n" +
 	"\bsettings\x18\x01 \x01(\v2\x1a.quorumq.v1.PolicySettingsR\bsettings\x12O\n" +
 	"\asources\x18\x02 \x03(\v25.quorumq.v1.GetEffectiveSettingsResponse.SourcesEntryR\asources\x12\x1f\n" +
 	"\vpolicy_name\x18\x03 \x01(\tR\n" +
 	"policyName\x120\n" +
-	"\x14operator_policy_name\x18\x04 \x01(\tR\x12operatorPolicyName\x1aU\n" +
+	"\x14operator_policy_name\x18\x04 \x01(\tR\x12operatorPolicyName\x12\x1a\n" +
+	"\bwarnings\x18\x05 \x03(\tR\bwarnings\x1aU\n" +
 	"\fSourcesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12/\n" +
 	"\x05value\x18\x02 \x01(\x0e2\x19.quorumq.v1.SettingSourceR\x05value:\x028\x01*\xd8\x01\n" +

@@ -128,6 +128,134 @@ func (DeathReason) EnumDescriptor() ([]byte, []int) {
 	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{1}
 }
 
+type RemovalCause int32
+
+const (
+	RemovalCause_REMOVAL_CAUSE_UNSPECIFIED    RemovalCause = 0
+	RemovalCause_REMOVAL_CAUSE_TTL            RemovalCause = 1
+	RemovalCause_REMOVAL_CAUSE_LENGTH_LIMIT   RemovalCause = 2
+	RemovalCause_REMOVAL_CAUSE_DELIVERY_LIMIT RemovalCause = 3
+	RemovalCause_REMOVAL_CAUSE_REJECTION      RemovalCause = 4
+	RemovalCause_REMOVAL_CAUSE_RETENTION      RemovalCause = 5
+	RemovalCause_REMOVAL_CAUSE_PURGE          RemovalCause = 6
+	RemovalCause_REMOVAL_CAUSE_SEEK           RemovalCause = 7
+	RemovalCause_REMOVAL_CAUSE_CANCELLATION   RemovalCause = 8
+	RemovalCause_REMOVAL_CAUSE_DAMAGE         RemovalCause = 9
+	RemovalCause_REMOVAL_CAUSE_COMPACTION     RemovalCause = 10
+	RemovalCause_REMOVAL_CAUSE_REDRIVE        RemovalCause = 11
+)
+
+// Enum value maps for RemovalCause.
+var (
+	RemovalCause_name = map[int32]string{
+		0:  "REMOVAL_CAUSE_UNSPECIFIED",
+		1:  "REMOVAL_CAUSE_TTL",
+		2:  "REMOVAL_CAUSE_LENGTH_LIMIT",
+		3:  "REMOVAL_CAUSE_DELIVERY_LIMIT",
+		4:  "REMOVAL_CAUSE_REJECTION",
+		5:  "REMOVAL_CAUSE_RETENTION",
+		6:  "REMOVAL_CAUSE_PURGE",
+		7:  "REMOVAL_CAUSE_SEEK",
+		8:  "REMOVAL_CAUSE_CANCELLATION",
+		9:  "REMOVAL_CAUSE_DAMAGE",
+		10: "REMOVAL_CAUSE_COMPACTION",
+		11: "REMOVAL_CAUSE_REDRIVE",
+	}
+	RemovalCause_value = map[string]int32{
+		"REMOVAL_CAUSE_UNSPECIFIED":    0,
+		"REMOVAL_CAUSE_TTL":            1,
+		"REMOVAL_CAUSE_LENGTH_LIMIT":   2,
+		"REMOVAL_CAUSE_DELIVERY_LIMIT": 3,
+		"REMOVAL_CAUSE_REJECTION":      4,
+		"REMOVAL_CAUSE_RETENTION":      5,
+		"REMOVAL_CAUSE_PURGE":          6,
+		"REMOVAL_CAUSE_SEEK":           7,
+		"REMOVAL_CAUSE_CANCELLATION":   8,
+		"REMOVAL_CAUSE_DAMAGE":         9,
+		"REMOVAL_CAUSE_COMPACTION":     10,
+		"REMOVAL_CAUSE_REDRIVE":        11,
+	}
+)
+
+func (x RemovalCause) Enum() *RemovalCause {
+	p := new(RemovalCause)
+	*p = x
+	return p
+}
+
+func (x RemovalCause) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (RemovalCause) Descriptor() protoreflect.EnumDescriptor {
+	return file_quorumq_v1_queues_proto_enumTypes[2].Descriptor()
+}
+
+func (RemovalCause) Type() protoreflect.EnumType {
+	return &file_quorumq_v1_queues_proto_enumTypes[2]
+}
+
+func (x RemovalCause) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use RemovalCause.Descriptor instead.
+func (RemovalCause) EnumDescriptor() ([]byte, []int) {
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{2}
+}
+
+type ListOrder int32
+
+const (
+	ListOrder_LIST_ORDER_UNSPECIFIED ListOrder = 0
+	ListOrder_LIST_ORDER_SIZE        ListOrder = 1
+	ListOrder_LIST_ORDER_BACKLOG     ListOrder = 2
+	ListOrder_LIST_ORDER_RATE        ListOrder = 3
+)
+
+// Enum value maps for ListOrder.
+var (
+	ListOrder_name = map[int32]string{
+		0: "LIST_ORDER_UNSPECIFIED",
+		1: "LIST_ORDER_SIZE",
+		2: "LIST_ORDER_BACKLOG",
+		3: "LIST_ORDER_RATE",
+	}
+	ListOrder_value = map[string]int32{
+		"LIST_ORDER_UNSPECIFIED": 0,
+		"LIST_ORDER_SIZE":        1,
+		"LIST_ORDER_BACKLOG":     2,
+		"LIST_ORDER_RATE":        3,
+	}
+)
+
+func (x ListOrder) Enum() *ListOrder {
+	p := new(ListOrder)
+	*p = x
+	return p
+}
+
+func (x ListOrder) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ListOrder) Descriptor() protoreflect.EnumDescriptor {
+	return file_quorumq_v1_queues_proto_enumTypes[3].Descriptor()
+}
+
+func (ListOrder) Type() protoreflect.EnumType {
+	return &file_quorumq_v1_queues_proto_enumTypes[3]
+}
+
+func (x ListOrder) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ListOrder.Descriptor instead.
+func (ListOrder) EnumDescriptor() ([]byte, []int) {
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{3}
+}
+
 type QueueConfig struct {
 	state                protoimpl.MessageState `protogen:"open.v1"`
 	Durable              bool                   `protobuf:"varint,1,opt,name=durable,proto3" json:"durable,omitempty"`
@@ -576,6 +704,7 @@ type QueueInfo struct {
 	OperatorPolicyName     string                 `protobuf:"bytes,20,opt,name=operator_policy_name,json=operatorPolicyName,proto3" json:"operator_policy_name,omitempty"`
 	Shared                 bool                   `protobuf:"varint,21,opt,name=shared,proto3" json:"shared,omitempty"`
 	ReadOnlyReason         *string                `protobuf:"bytes,22,opt,name=read_only_reason,json=readOnlyReason,proto3,oneof" json:"read_only_reason,omitempty"`
+	Account                *MessageAccount        `protobuf:"bytes,30,opt,name=account,proto3,oneof" json:"account,omitempty"`
 	unknownFields          protoimpl.UnknownFields
 	sizeCache              protoimpl.SizeCache
 }
@@ -764,6 +893,213 @@ func (x *QueueInfo) GetReadOnlyReason() string {
 	return ""
 }
 
+func (x *QueueInfo) GetAccount() *MessageAccount {
+	if x != nil {
+		return x.Account
+	}
+	return nil
+}
+
+type RemovalCount struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Cause         RemovalCause           `protobuf:"varint,1,opt,name=cause,proto3,enum=quorumq.v1.RemovalCause" json:"cause,omitempty"`
+	Messages      uint64                 `protobuf:"varint,2,opt,name=messages,proto3" json:"messages,omitempty"`
+	LastAtMs      int64                  `protobuf:"varint,3,opt,name=last_at_ms,json=lastAtMs,proto3" json:"last_at_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RemovalCount) Reset() {
+	*x = RemovalCount{}
+	mi := &file_quorumq_v1_queues_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RemovalCount) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RemovalCount) ProtoMessage() {}
+
+func (x *RemovalCount) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_queues_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RemovalCount.ProtoReflect.Descriptor instead.
+func (*RemovalCount) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *RemovalCount) GetCause() RemovalCause {
+	if x != nil {
+		return x.Cause
+	}
+	return RemovalCause_REMOVAL_CAUSE_UNSPECIFIED
+}
+
+func (x *RemovalCount) GetMessages() uint64 {
+	if x != nil {
+		return x.Messages
+	}
+	return 0
+}
+
+func (x *RemovalCount) GetLastAtMs() int64 {
+	if x != nil {
+		return x.LastAtMs
+	}
+	return 0
+}
+
+type MessageAccount struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	SinceMs       int64                  `protobuf:"varint,1,opt,name=since_ms,json=sinceMs,proto3" json:"since_ms,omitempty"`
+	BeganLate     bool                   `protobuf:"varint,2,opt,name=began_late,json=beganLate,proto3" json:"began_late,omitempty"`
+	Received      uint64                 `protobuf:"varint,3,opt,name=received,proto3" json:"received,omitempty"`
+	Acknowledged  uint64                 `protobuf:"varint,4,opt,name=acknowledged,proto3" json:"acknowledged,omitempty"`
+	Waiting       uint64                 `protobuf:"varint,5,opt,name=waiting,proto3" json:"waiting,omitempty"`
+	InFlight      uint64                 `protobuf:"varint,6,opt,name=in_flight,json=inFlight,proto3" json:"in_flight,omitempty"`
+	DeadLettered  uint64                 `protobuf:"varint,7,opt,name=dead_lettered,json=deadLettered,proto3" json:"dead_lettered,omitempty"`
+	Removed       uint64                 `protobuf:"varint,8,opt,name=removed,proto3" json:"removed,omitempty"`
+	Removals      []*RemovalCount        `protobuf:"bytes,9,rep,name=removals,proto3" json:"removals,omitempty"`
+	DeadLetters   []*RemovalCount        `protobuf:"bytes,10,rep,name=dead_letters,json=deadLetters,proto3" json:"dead_letters,omitempty"`
+	Replayed      uint64                 `protobuf:"varint,11,opt,name=replayed,proto3" json:"replayed,omitempty"`
+	Filtered      uint64                 `protobuf:"varint,12,opt,name=filtered,proto3" json:"filtered,omitempty"`
+	Unaccounted   uint64                 `protobuf:"varint,13,opt,name=unaccounted,proto3" json:"unaccounted,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MessageAccount) Reset() {
+	*x = MessageAccount{}
+	mi := &file_quorumq_v1_queues_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MessageAccount) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MessageAccount) ProtoMessage() {}
+
+func (x *MessageAccount) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_queues_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MessageAccount.ProtoReflect.Descriptor instead.
+func (*MessageAccount) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *MessageAccount) GetSinceMs() int64 {
+	if x != nil {
+		return x.SinceMs
+	}
+	return 0
+}
+
+func (x *MessageAccount) GetBeganLate() bool {
+	if x != nil {
+		return x.BeganLate
+	}
+	return false
+}
+
+func (x *MessageAccount) GetReceived() uint64 {
+	if x != nil {
+		return x.Received
+	}
+	return 0
+}
+
+func (x *MessageAccount) GetAcknowledged() uint64 {
+	if x != nil {
+		return x.Acknowledged
+	}
+	return 0
+}
+
+func (x *MessageAccount) GetWaiting() uint64 {
+	if x != nil {
+		return x.Waiting
+	}
+	return 0
+}
+
+func (x *MessageAccount) GetInFlight() uint64 {
+	if x != nil {
+		return x.InFlight
+	}
+	return 0
+}
+
+func (x *MessageAccount) GetDeadLettered() uint64 {
+	if x != nil {
+		return x.DeadLettered
+	}
+	return 0
+}
+
+func (x *MessageAccount) GetRemoved() uint64 {
+	if x != nil {
+		return x.Removed
+	}
+	return 0
+}
+
+func (x *MessageAccount) GetRemovals() []*RemovalCount {
+	if x != nil {
+		return x.Removals
+	}
+	return nil
+}
+
+func (x *MessageAccount) GetDeadLetters() []*RemovalCount {
+	if x != nil {
+		return x.DeadLetters
+	}
+	return nil
+}
+
+func (x *MessageAccount) GetReplayed() uint64 {
+	if x != nil {
+		return x.Replayed
+	}
+	return 0
+}
+
+func (x *MessageAccount) GetFiltered() uint64 {
+	if x != nil {
+		return x.Filtered
+	}
+	return 0
+}
+
+func (x *MessageAccount) GetUnaccounted() uint64 {
+	if x != nil {
+		return x.Unaccounted
+	}
+	return 0
+}
+
 type QueueActivity struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Published     *MessageMeter          `protobuf:"bytes,1,opt,name=published,proto3" json:"published,omitempty"`
@@ -775,7 +1111,7 @@ type QueueActivity struct {
 
 func (x *QueueActivity) Reset() {
 	*x = QueueActivity{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[5]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -787,7 +1123,7 @@ func (x *QueueActivity) String() string {
 func (*QueueActivity) ProtoMessage() {}
 
 func (x *QueueActivity) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[5]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -800,7 +1136,7 @@ func (x *QueueActivity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueueActivity.ProtoReflect.Descriptor instead.
 func (*QueueActivity) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{5}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *QueueActivity) GetPublished() *MessageMeter {
@@ -834,7 +1170,7 @@ type MessageMeter struct {
 
 func (x *MessageMeter) Reset() {
 	*x = MessageMeter{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[6]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -846,7 +1182,7 @@ func (x *MessageMeter) String() string {
 func (*MessageMeter) ProtoMessage() {}
 
 func (x *MessageMeter) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[6]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -859,7 +1195,7 @@ func (x *MessageMeter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MessageMeter.ProtoReflect.Descriptor instead.
 func (*MessageMeter) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{6}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *MessageMeter) GetTotal() uint64 {
@@ -892,7 +1228,7 @@ type DeclareQueueRequest struct {
 
 func (x *DeclareQueueRequest) Reset() {
 	*x = DeclareQueueRequest{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[7]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -904,7 +1240,7 @@ func (x *DeclareQueueRequest) String() string {
 func (*DeclareQueueRequest) ProtoMessage() {}
 
 func (x *DeclareQueueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[7]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -917,7 +1253,7 @@ func (x *DeclareQueueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeclareQueueRequest.ProtoReflect.Descriptor instead.
 func (*DeclareQueueRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{7}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *DeclareQueueRequest) GetName() string {
@@ -986,7 +1322,7 @@ type DeclareQueueResponse struct {
 
 func (x *DeclareQueueResponse) Reset() {
 	*x = DeclareQueueResponse{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[8]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -998,7 +1334,7 @@ func (x *DeclareQueueResponse) String() string {
 func (*DeclareQueueResponse) ProtoMessage() {}
 
 func (x *DeclareQueueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[8]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1011,7 +1347,7 @@ func (x *DeclareQueueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeclareQueueResponse.ProtoReflect.Descriptor instead.
 func (*DeclareQueueResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{8}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *DeclareQueueResponse) GetQueue() *QueueInfo {
@@ -1039,7 +1375,7 @@ type GetQueueRequest struct {
 
 func (x *GetQueueRequest) Reset() {
 	*x = GetQueueRequest{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[9]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1051,7 +1387,7 @@ func (x *GetQueueRequest) String() string {
 func (*GetQueueRequest) ProtoMessage() {}
 
 func (x *GetQueueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[9]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1064,7 +1400,7 @@ func (x *GetQueueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetQueueRequest.ProtoReflect.Descriptor instead.
 func (*GetQueueRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{9}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GetQueueRequest) GetName() string {
@@ -1097,7 +1433,7 @@ type GetQueueResponse struct {
 
 func (x *GetQueueResponse) Reset() {
 	*x = GetQueueResponse{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[10]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1109,7 +1445,7 @@ func (x *GetQueueResponse) String() string {
 func (*GetQueueResponse) ProtoMessage() {}
 
 func (x *GetQueueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[10]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1122,7 +1458,7 @@ func (x *GetQueueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetQueueResponse.ProtoReflect.Descriptor instead.
 func (*GetQueueResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{10}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *GetQueueResponse) GetQueue() *QueueInfo {
@@ -1142,13 +1478,14 @@ type ListQueuesRequest struct {
 	AllNamespaces bool                   `protobuf:"varint,6,opt,name=all_namespaces,json=allNamespaces,proto3" json:"all_namespaces,omitempty"`
 	Names         []string               `protobuf:"bytes,7,rep,name=names,proto3" json:"names,omitempty"`
 	NameContains  string                 `protobuf:"bytes,8,opt,name=name_contains,json=nameContains,proto3" json:"name_contains,omitempty"`
+	Order         ListOrder              `protobuf:"varint,9,opt,name=order,proto3,enum=quorumq.v1.ListOrder" json:"order,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListQueuesRequest) Reset() {
 	*x = ListQueuesRequest{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[11]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1160,7 +1497,7 @@ func (x *ListQueuesRequest) String() string {
 func (*ListQueuesRequest) ProtoMessage() {}
 
 func (x *ListQueuesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[11]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1173,7 +1510,7 @@ func (x *ListQueuesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQueuesRequest.ProtoReflect.Descriptor instead.
 func (*ListQueuesRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{11}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListQueuesRequest) GetNamespace() string {
@@ -1232,6 +1569,13 @@ func (x *ListQueuesRequest) GetNameContains() string {
 	return ""
 }
 
+func (x *ListQueuesRequest) GetOrder() ListOrder {
+	if x != nil {
+		return x.Order
+	}
+	return ListOrder_LIST_ORDER_UNSPECIFIED
+}
+
 type ListQueuesResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Queues        []*QueueInfo           `protobuf:"bytes,1,rep,name=queues,proto3" json:"queues,omitempty"`
@@ -1242,7 +1586,7 @@ type ListQueuesResponse struct {
 
 func (x *ListQueuesResponse) Reset() {
 	*x = ListQueuesResponse{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[12]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1254,7 +1598,7 @@ func (x *ListQueuesResponse) String() string {
 func (*ListQueuesResponse) ProtoMessage() {}
 
 func (x *ListQueuesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[12]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1267,7 +1611,7 @@ func (x *ListQueuesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQueuesResponse.ProtoReflect.Descriptor instead.
 func (*ListQueuesResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{12}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListQueuesResponse) GetQueues() []*QueueInfo {
@@ -1297,7 +1641,7 @@ type DeleteQueueRequest struct {
 
 func (x *DeleteQueueRequest) Reset() {
 	*x = DeleteQueueRequest{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[13]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1309,7 +1653,7 @@ func (x *DeleteQueueRequest) String() string {
 func (*DeleteQueueRequest) ProtoMessage() {}
 
 func (x *DeleteQueueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[13]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1322,7 +1666,7 @@ func (x *DeleteQueueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteQueueRequest.ProtoReflect.Descriptor instead.
 func (*DeleteQueueRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{13}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DeleteQueueRequest) GetName() string {
@@ -1370,7 +1714,7 @@ type DeleteQueueResponse struct {
 
 func (x *DeleteQueueResponse) Reset() {
 	*x = DeleteQueueResponse{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[14]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1382,7 +1726,7 @@ func (x *DeleteQueueResponse) String() string {
 func (*DeleteQueueResponse) ProtoMessage() {}
 
 func (x *DeleteQueueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[14]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1395,7 +1739,7 @@ func (x *DeleteQueueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteQueueResponse.ProtoReflect.Descriptor instead.
 func (*DeleteQueueResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{14}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DeleteQueueResponse) GetExisted() bool {
@@ -1423,7 +1767,7 @@ type PurgeQueueRequest struct {
 
 func (x *PurgeQueueRequest) Reset() {
 	*x = PurgeQueueRequest{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[15]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1435,7 +1779,7 @@ func (x *PurgeQueueRequest) String() string {
 func (*PurgeQueueRequest) ProtoMessage() {}
 
 func (x *PurgeQueueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[15]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1448,7 +1792,7 @@ func (x *PurgeQueueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeQueueRequest.ProtoReflect.Descriptor instead.
 func (*PurgeQueueRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{15}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *PurgeQueueRequest) GetName() string {
@@ -1481,7 +1825,7 @@ type PurgeQueueResponse struct {
 
 func (x *PurgeQueueResponse) Reset() {
 	*x = PurgeQueueResponse{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[16]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1493,7 +1837,7 @@ func (x *PurgeQueueResponse) String() string {
 func (*PurgeQueueResponse) ProtoMessage() {}
 
 func (x *PurgeQueueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[16]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1506,7 +1850,7 @@ func (x *PurgeQueueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeQueueResponse.ProtoReflect.Descriptor instead.
 func (*PurgeQueueResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{16}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *PurgeQueueResponse) GetPurgedMessages() uint64 {
@@ -1575,7 +1919,8 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x06reason\x18\a \x01(\tR\x06reason\x12\x1a\n" +
 	"\bexchange\x18\b \x01(\tR\bexchange\x12\x1f\n" +
 	"\vrouting_key\x18\t \x01(\tR\n" +
-	"routingKey\"\xc4\t\n" +
+	"routingKey\"\x8b\n" +
+	"\n" +
 	"\tQueueInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12/\n" +
@@ -1601,7 +1946,8 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"policyName\x120\n" +
 	"\x14operator_policy_name\x18\x14 \x01(\tR\x12operatorPolicyName\x12\x16\n" +
 	"\x06shared\x18\x15 \x01(\bR\x06shared\x12-\n" +
-	"\x10read_only_reason\x18\x16 \x01(\tH\fR\x0ereadOnlyReason\x88\x01\x01B\x11\n" +
+	"\x10read_only_reason\x18\x16 \x01(\tH\fR\x0ereadOnlyReason\x88\x01\x01\x129\n" +
+	"\aaccount\x18\x1e \x01(\v2\x1a.quorumq.v1.MessageAccountH\rR\aaccount\x88\x01\x01B\x11\n" +
 	"\x0f_ready_messagesB\x1a\n" +
 	"\x18_unacknowledged_messagesB\f\n" +
 	"\n" +
@@ -1615,7 +1961,30 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\t_activityB\x14\n" +
 	"\x12_withheld_messagesB\x1a\n" +
 	"\x18_blocking_transaction_idB\x13\n" +
-	"\x11_read_only_reason\"\xbd\x01\n" +
+	"\x11_read_only_reasonB\n" +
+	"\n" +
+	"\b_account\"x\n" +
+	"\fRemovalCount\x12.\n" +
+	"\x05cause\x18\x01 \x01(\x0e2\x18.quorumq.v1.RemovalCauseR\x05cause\x12\x1a\n" +
+	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x1c\n" +
+	"\n" +
+	"last_at_ms\x18\x03 \x01(\x03R\blastAtMs\"\xcd\x03\n" +
+	"\x0eMessageAccount\x12\x19\n" +
+	"\bsince_ms\x18\x01 \x01(\x03R\asinceMs\x12\x1d\n" +
+	"\n" +
+	"began_late\x18\x02 \x01(\bR\tbeganLate\x12\x1a\n" +
+	"\breceived\x18\x03 \x01(\x04R\breceived\x12\"\n" +
+	"\facknowledged\x18\x04 \x01(\x04R\facknowledged\x12\x18\n" +
+	"\awaiting\x18\x05 \x01(\x04R\awaiting\x12\x1b\n" +
+	"\tin_flight\x18\x06 \x01(\x04R\binFlight\x12#\n" +
+	"\rdead_lettered\x18\a \x01(\x04R\fdeadLettered\x12\x18\n" +
+	"\aremoved\x18\b \x01(\x04R\aremoved\x124\n" +
+	"\bremovals\x18\t \x03(\v2\x18.quorumq.v1.RemovalCountR\bremovals\x12;\n" +
+	"\fdead_letters\x18\n" +
+	" \x03(\v2\x18.quorumq.v1.RemovalCountR\vdeadLetters\x12\x1a\n" +
+	"\breplayed\x18\v \x01(\x04R\breplayed\x12\x1a\n" +
+	"\bfiltered\x18\f \x01(\x04R\bfiltered\x12 \n" +
+	"\vunaccounted\x18\r \x01(\x04R\vunaccounted\"\xbd\x01\n" +
 	"\rQueueActivity\x126\n" +
 	"\tpublished\x18\x01 \x01(\v2\x18.quorumq.v1.MessageMeterR\tpublished\x126\n" +
 	"\tdelivered\x18\x02 \x01(\v2\x18.quorumq.v1.MessageMeterR\tdelivered\x12<\n" +
@@ -1647,7 +2016,7 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12\x14\n" +
 	"\x05renew\x18\x03 \x01(\bR\x05renew\"?\n" +
 	"\x10GetQueueResponse\x12+\n" +
-	"\x05queue\x18\x01 \x01(\v2\x15.quorumq.v1.QueueInfoR\x05queue\"\x88\x02\n" +
+	"\x05queue\x18\x01 \x01(\v2\x15.quorumq.v1.QueueInfoR\x05queue\"\xb5\x02\n" +
 	"\x11ListQueuesRequest\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\tR\x06prefix\x12\x1b\n" +
@@ -1658,7 +2027,8 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"withCounts\x12%\n" +
 	"\x0eall_namespaces\x18\x06 \x01(\bR\rallNamespaces\x12\x14\n" +
 	"\x05names\x18\a \x03(\tR\x05names\x12#\n" +
-	"\rname_contains\x18\b \x01(\tR\fnameContains\"k\n" +
+	"\rname_contains\x18\b \x01(\tR\fnameContains\x12+\n" +
+	"\x05order\x18\t \x01(\x0e2\x15.quorumq.v1.ListOrderR\x05order\"k\n" +
 	"\x12ListQueuesResponse\x12-\n" +
 	"\x06queues\x18\x01 \x03(\v2\x15.quorumq.v1.QueueInfoR\x06queues\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x94\x01\n" +
@@ -1687,7 +2057,26 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x15DEATH_REASON_REJECTED\x10\x01\x12\x18\n" +
 	"\x14DEATH_REASON_EXPIRED\x10\x02\x12\x17\n" +
 	"\x13DEATH_REASON_MAXLEN\x10\x03\x12\x1f\n" +
-	"\x1bDEATH_REASON_DELIVERY_LIMIT\x10\x04B\x8d\x01\n" +
+	"\x1bDEATH_REASON_DELIVERY_LIMIT\x10\x04*\xe4\x02\n" +
+	"\fRemovalCause\x12\x1d\n" +
+	"\x19REMOVAL_CAUSE_UNSPECIFIED\x10\x00\x12\x15\n" +
+	"\x11REMOVAL_CAUSE_TTL\x10\x01\x12\x1e\n" +
+	"\x1aREMOVAL_CAUSE_LENGTH_LIMIT\x10\x02\x12 \n" +
+	"\x1cREMOVAL_CAUSE_DELIVERY_LIMIT\x10\x03\x12\x1b\n" +
+	"\x17REMOVAL_CAUSE_REJECTION\x10\x04\x12\x1b\n" +
+	"\x17REMOVAL_CAUSE_RETENTION\x10\x05\x12\x17\n" +
+	"\x13REMOVAL_CAUSE_PURGE\x10\x06\x12\x16\n" +
+	"\x12REMOVAL_CAUSE_SEEK\x10\a\x12\x1e\n" +
+	"\x1aREMOVAL_CAUSE_CANCELLATION\x10\b\x12\x18\n" +
+	"\x14REMOVAL_CAUSE_DAMAGE\x10\t\x12\x1c\n" +
+	"\x18REMOVAL_CAUSE_COMPACTION\x10\n" +
+	"\x12\x19\n" +
+	"\x15REMOVAL_CAUSE_REDRIVE\x10\v*i\n" +
+	"\tListOrder\x12\x1a\n" +
+	"\x16LIST_ORDER_UNSPECIFIED\x10\x00\x12\x13\n" +
+	"\x0fLIST_ORDER_SIZE\x10\x01\x12\x16\n" +
+	"\x12LIST_ORDER_BACKLOG\x10\x02\x12\x13\n" +
+	"\x0fLIST_ORDER_RATE\x10\x03B\x8d\x01\n" +
 	"\x0ecom.quorumq.v1B\vQueuesProtoP\x01Z%quorumq.io/client/quorumqv1;quorumqv1\xa2\x02\x03QXX\xaa\x02\n" +
 	"Quorumq.V1\xca\x02\n" +
 	"Quorumq\\V1\xe2\x02\x16Quorumq\\V1\\GPBMetadata\xea\x02\vQuorumq::V1b\x06proto3"
@@ -1704,51 +2093,60 @@ func file_quorumq_v1_queues_proto_rawDescGZIP() []byte {
 	return file_quorumq_v1_queues_proto_rawDescData
 }
 
-var file_quorumq_v1_queues_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_quorumq_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_quorumq_v1_queues_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
+var file_quorumq_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_quorumq_v1_queues_proto_goTypes = []any{
 	(QueueOverflow)(0),           // 0: quorumq.v1.QueueOverflow
 	(DeathReason)(0),             // 1: quorumq.v1.DeathReason
-	(*QueueConfig)(nil),          // 2: quorumq.v1.QueueConfig
-	(*Death)(nil),                // 3: quorumq.v1.Death
-	(*DeathHistory)(nil),         // 4: quorumq.v1.DeathHistory
-	(*DeathOrigin)(nil),          // 5: quorumq.v1.DeathOrigin
-	(*QueueInfo)(nil),            // 6: quorumq.v1.QueueInfo
-	(*QueueActivity)(nil),        // 7: quorumq.v1.QueueActivity
-	(*MessageMeter)(nil),         // 8: quorumq.v1.MessageMeter
-	(*DeclareQueueRequest)(nil),  // 9: quorumq.v1.DeclareQueueRequest
-	(*DeclareQueueResponse)(nil), // 10: quorumq.v1.DeclareQueueResponse
-	(*GetQueueRequest)(nil),      // 11: quorumq.v1.GetQueueRequest
-	(*GetQueueResponse)(nil),     // 12: quorumq.v1.GetQueueResponse
-	(*ListQueuesRequest)(nil),    // 13: quorumq.v1.ListQueuesRequest
-	(*ListQueuesResponse)(nil),   // 14: quorumq.v1.ListQueuesResponse
-	(*DeleteQueueRequest)(nil),   // 15: quorumq.v1.DeleteQueueRequest
-	(*DeleteQueueResponse)(nil),  // 16: quorumq.v1.DeleteQueueResponse
-	(*PurgeQueueRequest)(nil),    // 17: quorumq.v1.PurgeQueueRequest
-	(*PurgeQueueResponse)(nil),   // 18: quorumq.v1.PurgeQueueResponse
+	(RemovalCause)(0),            // 2: quorumq.v1.RemovalCause
+	(ListOrder)(0),               // 3: quorumq.v1.ListOrder
+	(*QueueConfig)(nil),          // 4: quorumq.v1.QueueConfig
+	(*Death)(nil),                // 5: quorumq.v1.Death
+	(*DeathHistory)(nil),         // 6: quorumq.v1.DeathHistory
+	(*DeathOrigin)(nil),          // 7: quorumq.v1.DeathOrigin
+	(*QueueInfo)(nil),            // 8: quorumq.v1.QueueInfo
+	(*RemovalCount)(nil),         // 9: quorumq.v1.RemovalCount
+	(*MessageAccount)(nil),       // 10: quorumq.v1.MessageAccount
+	(*QueueActivity)(nil),        // 11: quorumq.v1.QueueActivity
+	(*MessageMeter)(nil),         // 12: quorumq.v1.MessageMeter
+	(*DeclareQueueRequest)(nil),  // 13: quorumq.v1.DeclareQueueRequest
+	(*DeclareQueueResponse)(nil), // 14: quorumq.v1.DeclareQueueResponse
+	(*GetQueueRequest)(nil),      // 15: quorumq.v1.GetQueueRequest
+	(*GetQueueResponse)(nil),     // 16: quorumq.v1.GetQueueResponse
+	(*ListQueuesRequest)(nil),    // 17: quorumq.v1.ListQueuesRequest
+	(*ListQueuesResponse)(nil),   // 18: quorumq.v1.ListQueuesResponse
+	(*DeleteQueueRequest)(nil),   // 19: quorumq.v1.DeleteQueueRequest
+	(*DeleteQueueResponse)(nil),  // 20: quorumq.v1.DeleteQueueResponse
+	(*PurgeQueueRequest)(nil),    // 21: quorumq.v1.PurgeQueueRequest
+	(*PurgeQueueResponse)(nil),   // 22: quorumq.v1.PurgeQueueResponse
 }
 var file_quorumq_v1_queues_proto_depIdxs = []int32{
 	0,  // 0: quorumq.v1.QueueConfig.overflow:type_name -> quorumq.v1.QueueOverflow
 	1,  // 1: quorumq.v1.Death.reason:type_name -> quorumq.v1.DeathReason
-	3,  // 2: quorumq.v1.DeathHistory.deaths:type_name -> quorumq.v1.Death
-	3,  // 3: quorumq.v1.DeathHistory.first:type_name -> quorumq.v1.Death
-	5,  // 4: quorumq.v1.DeathHistory.origin:type_name -> quorumq.v1.DeathOrigin
-	2,  // 5: quorumq.v1.QueueInfo.config:type_name -> quorumq.v1.QueueConfig
-	2,  // 6: quorumq.v1.QueueInfo.policy:type_name -> quorumq.v1.QueueConfig
-	7,  // 7: quorumq.v1.QueueInfo.activity:type_name -> quorumq.v1.QueueActivity
-	8,  // 8: quorumq.v1.QueueActivity.published:type_name -> quorumq.v1.MessageMeter
-	8,  // 9: quorumq.v1.QueueActivity.delivered:type_name -> quorumq.v1.MessageMeter
-	8,  // 10: quorumq.v1.QueueActivity.acknowledged:type_name -> quorumq.v1.MessageMeter
-	2,  // 11: quorumq.v1.DeclareQueueRequest.config:type_name -> quorumq.v1.QueueConfig
-	2,  // 12: quorumq.v1.DeclareQueueRequest.policy:type_name -> quorumq.v1.QueueConfig
-	6,  // 13: quorumq.v1.DeclareQueueResponse.queue:type_name -> quorumq.v1.QueueInfo
-	6,  // 14: quorumq.v1.GetQueueResponse.queue:type_name -> quorumq.v1.QueueInfo
-	6,  // 15: quorumq.v1.ListQueuesResponse.queues:type_name -> quorumq.v1.QueueInfo
-	16, // [16:16] is the sub-list for method output_type
-	16, // [16:16] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	5,  // 2: quorumq.v1.DeathHistory.deaths:type_name -> quorumq.v1.Death
+	5,  // 3: quorumq.v1.DeathHistory.first:type_name -> quorumq.v1.Death
+	7,  // 4: quorumq.v1.DeathHistory.origin:type_name -> quorumq.v1.DeathOrigin
+	4,  // 5: quorumq.v1.QueueInfo.config:type_name -> quorumq.v1.QueueConfig
+	4,  // 6: quorumq.v1.QueueInfo.policy:type_name -> quorumq.v1.QueueConfig
+	11, // 7: quorumq.v1.QueueInfo.activity:type_name -> quorumq.v1.QueueActivity
+	10, // 8: quorumq.v1.QueueInfo.account:type_name -> quorumq.v1.MessageAccount
+	2,  // 9: quorumq.v1.RemovalCount.cause:type_name -> quorumq.v1.RemovalCause
+	9,  // 10: quorumq.v1.MessageAccount.removals:type_name -> quorumq.v1.RemovalCount
+	9,  // 11: quorumq.v1.MessageAccount.dead_letters:type_name -> quorumq.v1.RemovalCount
+	12, // 12: quorumq.v1.QueueActivity.published:type_name -> quorumq.v1.MessageMeter
+	12, // 13: quorumq.v1.QueueActivity.delivered:type_name -> quorumq.v1.MessageMeter
+	12, // 14: quorumq.v1.QueueActivity.acknowledged:type_name -> quorumq.v1.MessageMeter
+	4,  // 15: quorumq.v1.DeclareQueueRequest.config:type_name -> quorumq.v1.QueueConfig
+	4,  // 16: quorumq.v1.DeclareQueueRequest.policy:type_name -> quorumq.v1.QueueConfig
+	8,  // 17: quorumq.v1.DeclareQueueResponse.queue:type_name -> quorumq.v1.QueueInfo
+	8,  // 18: quorumq.v1.GetQueueResponse.queue:type_name -> quorumq.v1.QueueInfo
+	3,  // 19: quorumq.v1.ListQueuesRequest.order:type_name -> quorumq.v1.ListOrder
+	8,  // 20: quorumq.v1.ListQueuesResponse.queues:type_name -> quorumq.v1.QueueInfo
+	21, // [21:21] is the sub-list for method output_type
+	21, // [21:21] is the sub-list for method input_type
+	21, // [21:21] is the sub-list for extension type_name
+	21, // [21:21] is the sub-list for extension extendee
+	0,  // [0:21] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_queues_proto_init() }
@@ -1760,14 +2158,14 @@ func file_quorumq_v1_queues_proto_init() {
 	file_quorumq_v1_queues_proto_msgTypes[1].OneofWrappers = []any{}
 	file_quorumq_v1_queues_proto_msgTypes[2].OneofWrappers = []any{}
 	file_quorumq_v1_queues_proto_msgTypes[4].OneofWrappers = []any{}
-	file_quorumq_v1_queues_proto_msgTypes[7].OneofWrappers = []any{}
+	file_quorumq_v1_queues_proto_msgTypes[9].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_queues_proto_rawDesc), len(file_quorumq_v1_queues_proto_rawDesc)),
-			NumEnums:      2,
-			NumMessages:   17,
+			NumEnums:      4,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -194,6 +194,7 @@ type ExchangeInfo struct {
 	Config        *ExchangeConfig        `protobuf:"bytes,3,opt,name=config,proto3" json:"config,omitempty"`
 	Predeclared   bool                   `protobuf:"varint,4,opt,name=predeclared,proto3" json:"predeclared,omitempty"`
 	BindingCount  uint32                 `protobuf:"varint,5,opt,name=binding_count,json=bindingCount,proto3" json:"binding_count,omitempty"`
+	Unroutable    *Event                 `protobuf:"bytes,6,opt,name=unroutable,proto3,oneof" json:"unroutable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -261,6 +262,13 @@ func (x *ExchangeInfo) GetBindingCount() uint32 {
 		return x.BindingCount
 	}
 	return 0
+}
+
+func (x *ExchangeInfo) GetUnroutable() *Event {
+	if x != nil {
+		return x.Unroutable
+	}
+	return nil
 }
 
 type Binding struct {
@@ -1428,7 +1436,7 @@ var File_quorumq_v1_routing_proto protoreflect.FileDescriptor
 const file_quorumq_v1_routing_proto_rawDesc = "" +
 	"\n" +
 	"\x18quorumq/v1/routing.proto\x12\n" +
-	"quorumq.v1\x1a\x17quorumq/v1/errors.proto\x1a\x17quorumq/v1/queues.proto\x1a\x18quorumq/v1/records.proto\"\xa2\x03\n" +
+	"quorumq.v1\x1a\x17quorumq/v1/errors.proto\x1a\x17quorumq/v1/events.proto\x1a\x17quorumq/v1/queues.proto\x1a\x18quorumq/v1/records.proto\"\xa2\x03\n" +
 	"\x0eExchangeConfig\x12,\n" +
 	"\x04type\x18\x01 \x01(\x0e2\x18.quorumq.v1.ExchangeTypeR\x04type\x12\x18\n" +
 	"\adurable\x18\x02 \x01(\bR\adurable\x12\x1f\n" +
@@ -1442,13 +1450,17 @@ const file_quorumq_v1_routing_proto_rawDesc = "" +
 	"hashHeader\x12#\n" +
 	"\rhash_property\x18\t \x01(\tR\fhashPropertyB\x15\n" +
 	"\x13_alternate_exchangeB\x1d\n" +
-	"\x1b_default_alternate_exchange\"\xbb\x01\n" +
+	"\x1b_default_alternate_exchange\"\x82\x02\n" +
 	"\fExchangeInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x122\n" +
 	"\x06config\x18\x03 \x01(\v2\x1a.quorumq.v1.ExchangeConfigR\x06config\x12 \n" +
 	"\vpredeclared\x18\x04 \x01(\bR\vpredeclared\x12#\n" +
-	"\rbinding_count\x18\x05 \x01(\rR\fbindingCount\"\xd7\x01\n" +
+	"\rbinding_count\x18\x05 \x01(\rR\fbindingCount\x126\n" +
+	"\n" +
+	"unroutable\x18\x06 \x01(\v2\x11.quorumq.v1.EventH\x00R\n" +
+	"unroutable\x88\x01\x01B\r\n" +
+	"\v_unroutable\"\xd7\x01\n" +
 	"\aBinding\x12\x16\n" +
 	"\x06source\x18\x01 \x01(\tR\x06source\x12\x16\n" +
 	"\x05queue\x18\x02 \x01(\tH\x00R\x05queue\x12\x1c\n" +
@@ -1591,68 +1603,70 @@ var file_quorumq_v1_routing_proto_goTypes = []any{
 	(*PublishResult)(nil),           // 19: quorumq.v1.PublishResult
 	(*QueueRefusal)(nil),            // 20: quorumq.v1.QueueRefusal
 	(*PublishResponse)(nil),         // 21: quorumq.v1.PublishResponse
-	(*Header)(nil),                  // 22: quorumq.v1.Header
-	(*Record)(nil),                  // 23: quorumq.v1.Record
-	(*Error)(nil),                   // 24: quorumq.v1.Error
-	(Reason)(0),                     // 25: quorumq.v1.Reason
-	(*DeclareQueueRequest)(nil),     // 26: quorumq.v1.DeclareQueueRequest
-	(*GetQueueRequest)(nil),         // 27: quorumq.v1.GetQueueRequest
-	(*ListQueuesRequest)(nil),       // 28: quorumq.v1.ListQueuesRequest
-	(*DeleteQueueRequest)(nil),      // 29: quorumq.v1.DeleteQueueRequest
-	(*PurgeQueueRequest)(nil),       // 30: quorumq.v1.PurgeQueueRequest
-	(*DeclareQueueResponse)(nil),    // 31: quorumq.v1.DeclareQueueResponse
-	(*GetQueueResponse)(nil),        // 32: quorumq.v1.GetQueueResponse
-	(*ListQueuesResponse)(nil),      // 33: quorumq.v1.ListQueuesResponse
-	(*DeleteQueueResponse)(nil),     // 34: quorumq.v1.DeleteQueueResponse
-	(*PurgeQueueResponse)(nil),      // 35: quorumq.v1.PurgeQueueResponse
+	(*Event)(nil),                   // 22: quorumq.v1.Event
+	(*Header)(nil),                  // 23: quorumq.v1.Header
+	(*Record)(nil),                  // 24: quorumq.v1.Record
+	(*Error)(nil),                   // 25: quorumq.v1.Error
+	(Reason)(0),                     // 26: quorumq.v1.Reason
+	(*DeclareQueueRequest)(nil),     // 27: quorumq.v1.DeclareQueueRequest
+	(*GetQueueRequest)(nil),         // 28: quorumq.v1.GetQueueRequest
+	(*ListQueuesRequest)(nil),       // 29: quorumq.v1.ListQueuesRequest
+	(*DeleteQueueRequest)(nil),      // 30: quorumq.v1.DeleteQueueRequest
+	(*PurgeQueueRequest)(nil),       // 31: quorumq.v1.PurgeQueueRequest
+	(*DeclareQueueResponse)(nil),    // 32: quorumq.v1.DeclareQueueResponse
+	(*GetQueueResponse)(nil),        // 33: quorumq.v1.GetQueueResponse
+	(*ListQueuesResponse)(nil),      // 34: quorumq.v1.ListQueuesResponse
+	(*DeleteQueueResponse)(nil),     // 35: quorumq.v1.DeleteQueueResponse
+	(*PurgeQueueResponse)(nil),      // 36: quorumq.v1.PurgeQueueResponse
 }
 var file_quorumq_v1_routing_proto_depIdxs = []int32{
 	0,  // 0: quorumq.v1.ExchangeConfig.type:type_name -> quorumq.v1.ExchangeType
 	1,  // 1: quorumq.v1.ExchangeInfo.config:type_name -> quorumq.v1.ExchangeConfig
-	22, // 2: quorumq.v1.Binding.arguments:type_name -> quorumq.v1.Header
-	1,  // 3: quorumq.v1.DeclareExchangeRequest.config:type_name -> quorumq.v1.ExchangeConfig
-	2,  // 4: quorumq.v1.DeclareExchangeResponse.exchange:type_name -> quorumq.v1.ExchangeInfo
-	2,  // 5: quorumq.v1.GetExchangeResponse.exchange:type_name -> quorumq.v1.ExchangeInfo
-	2,  // 6: quorumq.v1.ListExchangesResponse.exchanges:type_name -> quorumq.v1.ExchangeInfo
-	3,  // 7: quorumq.v1.BindRequest.bindings:type_name -> quorumq.v1.Binding
-	3,  // 8: quorumq.v1.UnbindRequest.bindings:type_name -> quorumq.v1.Binding
-	3,  // 9: quorumq.v1.ListBindingsResponse.bindings:type_name -> quorumq.v1.Binding
-	23, // 10: quorumq.v1.PublishRequest.records:type_name -> quorumq.v1.Record
-	24, // 11: quorumq.v1.PublishResult.error:type_name -> quorumq.v1.Error
-	20, // 12: quorumq.v1.PublishResult.refusals:type_name -> quorumq.v1.QueueRefusal
-	25, // 13: quorumq.v1.QueueRefusal.reason:type_name -> quorumq.v1.Reason
-	19, // 14: quorumq.v1.PublishResponse.results:type_name -> quorumq.v1.PublishResult
-	4,  // 15: quorumq.v1.RoutingService.DeclareExchange:input_type -> quorumq.v1.DeclareExchangeRequest
-	6,  // 16: quorumq.v1.RoutingService.GetExchange:input_type -> quorumq.v1.GetExchangeRequest
-	8,  // 17: quorumq.v1.RoutingService.ListExchanges:input_type -> quorumq.v1.ListExchangesRequest
-	10, // 18: quorumq.v1.RoutingService.DeleteExchange:input_type -> quorumq.v1.DeleteExchangeRequest
-	26, // 19: quorumq.v1.RoutingService.DeclareQueue:input_type -> quorumq.v1.DeclareQueueRequest
-	27, // 20: quorumq.v1.RoutingService.GetQueue:input_type -> quorumq.v1.GetQueueRequest
-	28, // 21: quorumq.v1.RoutingService.ListQueues:input_type -> quorumq.v1.ListQueuesRequest
-	29, // 22: quorumq.v1.RoutingService.DeleteQueue:input_type -> quorumq.v1.DeleteQueueRequest
-	30, // 23: quorumq.v1.RoutingService.PurgeQueue:input_type -> quorumq.v1.PurgeQueueRequest
-	12, // 24: quorumq.v1.RoutingService.Bind:input_type -> quorumq.v1.BindRequest
-	14, // 25: quorumq.v1.RoutingService.Unbind:input_type -> quorumq.v1.UnbindRequest
-	16, // 26: quorumq.v1.RoutingService.ListBindings:input_type -> quorumq.v1.ListBindingsRequest
-	18, // 27: quorumq.v1.RoutingService.Publish:input_type -> quorumq.v1.PublishRequest
-	5,  // 28: quorumq.v1.RoutingService.DeclareExchange:output_type -> quorumq.v1.DeclareExchangeResponse
-	7,  // 29: quorumq.v1.RoutingService.GetExchange:output_type -> quorumq.v1.GetExchangeResponse
-	9,  // 30: quorumq.v1.RoutingService.ListExchanges:output_type -> quorumq.v1.ListExchangesResponse
-	11, // 31: quorumq.v1.RoutingService.DeleteExchange:output_type -> quorumq.v1.DeleteExchangeResponse
-	31, // 32: quorumq.v1.RoutingService.DeclareQueue:output_type -> quorumq.v1.DeclareQueueResponse
-	32, // 33: quorumq.v1.RoutingService.GetQueue:output_type -> quorumq.v1.GetQueueResponse
-	33, // 34: quorumq.v1.RoutingService.ListQueues:output_type -> quorumq.v1.ListQueuesResponse
-	34, // 35: quorumq.v1.RoutingService.DeleteQueue:output_type -> quorumq.v1.DeleteQueueResponse
-	35, // 36: quorumq.v1.RoutingService.PurgeQueue:output_type -> quorumq.v1.PurgeQueueResponse
-	13, // 37: quorumq.v1.RoutingService.Bind:output_type -> quorumq.v1.BindResponse
-	15, // 38: quorumq.v1.RoutingService.Unbind:output_type -> quorumq.v1.UnbindResponse
-	17, // 39: quorumq.v1.RoutingService.ListBindings:output_type -> quorumq.v1.ListBindingsResponse
-	21, // 40: quorumq.v1.RoutingService.Publish:output_type -> quorumq.v1.PublishResponse
-	28, // [28:41] is the sub-list for method output_type
-	15, // [15:28] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	22, // 2: quorumq.v1.ExchangeInfo.unroutable:type_name -> quorumq.v1.Event
+	23, // 3: quorumq.v1.Binding.arguments:type_name -> quorumq.v1.Header
+	1,  // 4: quorumq.v1.DeclareExchangeRequest.config:type_name -> quorumq.v1.ExchangeConfig
+	2,  // 5: quorumq.v1.DeclareExchangeResponse.exchange:type_name -> quorumq.v1.ExchangeInfo
+	2,  // 6: quorumq.v1.GetExchangeResponse.exchange:type_name -> quorumq.v1.ExchangeInfo
+	2,  // 7: quorumq.v1.ListExchangesResponse.exchanges:type_name -> quorumq.v1.ExchangeInfo
+	3,  // 8: quorumq.v1.BindRequest.bindings:type_name -> quorumq.v1.Binding
+	3,  // 9: quorumq.v1.UnbindRequest.bindings:type_name -> quorumq.v1.Binding
+	3,  // 10: quorumq.v1.ListBindingsResponse.bindings:type_name -> quorumq.v1.Binding
+	24, // 11: quorumq.v1.PublishRequest.records:type_name -> quorumq.v1.Record
+	25, // 12: quorumq.v1.PublishResult.error:type_name -> quorumq.v1.Error
+	20, // 13: quorumq.v1.PublishResult.refusals:type_name -> quorumq.v1.QueueRefusal
+	26, // 14: quorumq.v1.QueueRefusal.reason:type_name -> quorumq.v1.Reason
+	19, // 15: quorumq.v1.PublishResponse.results:type_name -> quorumq.v1.PublishResult
+	4,  // 16: quorumq.v1.RoutingService.DeclareExchange:input_type -> quorumq.v1.DeclareExchangeRequest
+	6,  // 17: quorumq.v1.RoutingService.GetExchange:input_type -> quorumq.v1.GetExchangeRequest
+	8,  // 18: quorumq.v1.RoutingService.ListExchanges:input_type -> quorumq.v1.ListExchangesRequest
+	10, // 19: quorumq.v1.RoutingService.DeleteExchange:input_type -> quorumq.v1.DeleteExchangeRequest
+	27, // 20: quorumq.v1.RoutingService.DeclareQueue:input_type -> quorumq.v1.DeclareQueueRequest
+	28, // 21: quorumq.v1.RoutingService.GetQueue:input_type -> quorumq.v1.GetQueueRequest
+	29, // 22: quorumq.v1.RoutingService.ListQueues:input_type -> quorumq.v1.ListQueuesRequest
+	30, // 23: quorumq.v1.RoutingService.DeleteQueue:input_type -> quorumq.v1.DeleteQueueRequest
+	31, // 24: quorumq.v1.RoutingService.PurgeQueue:input_type -> quorumq.v1.PurgeQueueRequest
+	12, // 25: quorumq.v1.RoutingService.Bind:input_type -> quorumq.v1.BindRequest
+	14, // 26: quorumq.v1.RoutingService.Unbind:input_type -> quorumq.v1.UnbindRequest
+	16, // 27: quorumq.v1.RoutingService.ListBindings:input_type -> quorumq.v1.ListBindingsRequest
+	18, // 28: quorumq.v1.RoutingService.Publish:input_type -> quorumq.v1.PublishRequest
+	5,  // 29: quorumq.v1.RoutingService.DeclareExchange:output_type -> quorumq.v1.DeclareExchangeResponse
+	7,  // 30: quorumq.v1.RoutingService.GetExchange:output_type -> quorumq.v1.GetExchangeResponse
+	9,  // 31: quorumq.v1.RoutingService.ListExchanges:output_type -> quorumq.v1.ListExchangesResponse
+	11, // 32: quorumq.v1.RoutingService.DeleteExchange:output_type -> quorumq.v1.DeleteExchangeResponse
+	32, // 33: quorumq.v1.RoutingService.DeclareQueue:output_type -> quorumq.v1.DeclareQueueResponse
+	33, // 34: quorumq.v1.RoutingService.GetQueue:output_type -> quorumq.v1.GetQueueResponse
+	34, // 35: quorumq.v1.RoutingService.ListQueues:output_type -> quorumq.v1.ListQueuesResponse
+	35, // 36: quorumq.v1.RoutingService.DeleteQueue:output_type -> quorumq.v1.DeleteQueueResponse
+	36, // 37: quorumq.v1.RoutingService.PurgeQueue:output_type -> quorumq.v1.PurgeQueueResponse
+	13, // 38: quorumq.v1.RoutingService.Bind:output_type -> quorumq.v1.BindResponse
+	15, // 39: quorumq.v1.RoutingService.Unbind:output_type -> quorumq.v1.UnbindResponse
+	17, // 40: quorumq.v1.RoutingService.ListBindings:output_type -> quorumq.v1.ListBindingsResponse
+	21, // 41: quorumq.v1.RoutingService.Publish:output_type -> quorumq.v1.PublishResponse
+	29, // [29:42] is the sub-list for method output_type
+	16, // [16:29] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_routing_proto_init() }
@@ -1661,9 +1675,11 @@ func file_quorumq_v1_routing_proto_init() {
 		return
 	}
 	file_quorumq_v1_errors_proto_init()
+	file_quorumq_v1_events_proto_init()
 	file_quorumq_v1_queues_proto_init()
 	file_quorumq_v1_records_proto_init()
 	file_quorumq_v1_routing_proto_msgTypes[0].OneofWrappers = []any{}
+	file_quorumq_v1_routing_proto_msgTypes[1].OneofWrappers = []any{}
 	file_quorumq_v1_routing_proto_msgTypes[2].OneofWrappers = []any{
 		(*Binding_Queue)(nil),
 		(*Binding_Exchange)(nil),

@@ -565,9 +565,10 @@ func (x *DeleteUserRequest) GetName() string {
 }
 
 type DeleteUserResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state               protoimpl.MessageState `protogen:"open.v1"`
+	DeletedMqttSessions uint32                 `protobuf:"varint,1,opt,name=deleted_mqtt_sessions,json=deletedMqttSessions,proto3" json:"deleted_mqtt_sessions,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *DeleteUserResponse) Reset() {
@@ -598,6 +599,13 @@ func (x *DeleteUserResponse) ProtoReflect() protoreflect.Message {
 // Deprecated: Use DeleteUserResponse.ProtoReflect.Descriptor instead.
 func (*DeleteUserResponse) Descriptor() ([]byte, []int) {
 	return file_quorumq_v1_security_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *DeleteUserResponse) GetDeletedMqttSessions() uint32 {
+	if x != nil {
+		return x.DeletedMqttSessions
+	}
+	return 0
 }
 
 type ListUsersRequest struct {
@@ -1489,6 +1497,7 @@ type Quota struct {
 	ConnectionsMax   *uint32                `protobuf:"varint,5,opt,name=connections_max,json=connectionsMax,proto3,oneof" json:"connections_max,omitempty"`
 	PartitionsMax    *uint32                `protobuf:"varint,6,opt,name=partitions_max,json=partitionsMax,proto3,oneof" json:"partitions_max,omitempty"`
 	StoredBytesMax   *uint64                `protobuf:"varint,7,opt,name=stored_bytes_max,json=storedBytesMax,proto3,oneof" json:"stored_bytes_max,omitempty"`
+	MqttSessionsMax  *uint32                `protobuf:"varint,8,opt,name=mqtt_sessions_max,json=mqttSessionsMax,proto3,oneof" json:"mqtt_sessions_max,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -1568,6 +1577,13 @@ func (x *Quota) GetPartitionsMax() uint32 {
 func (x *Quota) GetStoredBytesMax() uint64 {
 	if x != nil && x.StoredBytesMax != nil {
 		return *x.StoredBytesMax
+	}
+	return 0
+}
+
+func (x *Quota) GetMqttSessionsMax() uint32 {
+	if x != nil && x.MqttSessionsMax != nil {
+		return *x.MqttSessionsMax
 	}
 	return 0
 }
@@ -1863,8 +1879,9 @@ const file_quorumq_v1_security_proto_rawDesc = "" +
 	"\x11AlterUserResponse\x12(\n" +
 	"\x04user\x18\x01 \x01(\v2\x14.quorumq.v1.UserInfoR\x04user\"'\n" +
 	"\x11DeleteUserRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\"\x14\n" +
-	"\x12DeleteUserResponse\"N\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\"H\n" +
+	"\x12DeleteUserResponse\x122\n" +
+	"\x15deleted_mqtt_sessions\x18\x01 \x01(\rR\x13deletedMqttSessions\"N\n" +
 	"\x10ListUsersRequest\x12\x1b\n" +
 	"\tpage_size\x18\x01 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
@@ -1924,7 +1941,7 @@ const file_quorumq_v1_security_proto_rawDesc = "" +
 	"\x10ListAclsResponse\x12.\n" +
 	"\aentries\x18\x01 \x03(\v2\x14.quorumq.v1.AclEntryR\aentries\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12,\n" +
-	"\x06denies\x18\x03 \x03(\v2\x14.quorumq.v1.AclEntryR\x06denies\"\xa0\x03\n" +
+	"\x06denies\x18\x03 \x03(\v2\x14.quorumq.v1.AclEntryR\x06denies\"\xe7\x03\n" +
 	"\x05Quota\x12\x1c\n" +
 	"\tprincipal\x18\x01 \x01(\tR\tprincipal\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x122\n" +
@@ -1932,12 +1949,14 @@ const file_quorumq_v1_security_proto_rawDesc = "" +
 	"\x13consume_bytes_per_s\x18\x04 \x01(\x04H\x01R\x10consumeBytesPerS\x88\x01\x01\x12,\n" +
 	"\x0fconnections_max\x18\x05 \x01(\rH\x02R\x0econnectionsMax\x88\x01\x01\x12*\n" +
 	"\x0epartitions_max\x18\x06 \x01(\rH\x03R\rpartitionsMax\x88\x01\x01\x12-\n" +
-	"\x10stored_bytes_max\x18\a \x01(\x04H\x04R\x0estoredBytesMax\x88\x01\x01B\x16\n" +
+	"\x10stored_bytes_max\x18\a \x01(\x04H\x04R\x0estoredBytesMax\x88\x01\x01\x12/\n" +
+	"\x11mqtt_sessions_max\x18\b \x01(\rH\x05R\x0fmqttSessionsMax\x88\x01\x01B\x16\n" +
 	"\x14_produce_bytes_per_sB\x16\n" +
 	"\x14_consume_bytes_per_sB\x12\n" +
 	"\x10_connections_maxB\x11\n" +
 	"\x0f_partitions_maxB\x13\n" +
-	"\x11_stored_bytes_max\":\n" +
+	"\x11_stored_bytes_maxB\x14\n" +
+	"\x12_mqtt_sessions_max\":\n" +
 	"\x0fSetQuotaRequest\x12'\n" +
 	"\x05quota\x18\x01 \x01(\v2\x11.quorumq.v1.QuotaR\x05quota\";\n" +
 	"\x10SetQuotaResponse\x12'\n" +
