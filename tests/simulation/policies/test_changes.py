@@ -34,6 +34,19 @@ async def test_waiting_messages_follow_a_lower_a_higher_and_a_deleted_ttl(cluste
 
 
 @simulated(nodes=1)
+async def test_a_leased_message_outlives_a_ttl_that_was_deleted_meanwhile(cluster):
+    queue = await declared(cluster)
+    await set_policy(cluster, message_ttl_ms=2_000)
+    await queue.publish(b"kept")
+    await queue.publish(b"own ttl", ttl_ms=3_000)
+    held = await queue.get(2)
+    await delete_policy(cluster)
+    await asyncio.sleep(5)
+    await queue.settle(held, release={})
+    assert await queue.values() == [b"kept"]
+
+
+@simulated(nodes=1)
 async def test_a_reviewed_message_keeps_its_attempts(cluster):
     queue = await declared(cluster)
     await queue.publish(b"job")

@@ -46,6 +46,7 @@ class TtlReview:
         self._planned: list[tuple[Sorting, bool]] = []
         self._is_urgent = self._has_waited = True
         self._unloaded_below = queue.next_id if isinstance(reader.store, InstanceStore) else 0
+        self._changed_at_offset = 0  # Records below it may be leased with an outdated expiry.
         if self._is_by_policy:
             self._add_all(is_exact=False)
         elif self._unloaded_below:
@@ -59,11 +60,16 @@ class TtlReview:
         is_by_policy = "message_ttl_ms" in settings.by_policy
         if settings.message_ttl_ms != self._ttl_ms and (is_by_policy or self._is_by_policy):
             self._add_all(is_exact=True)
+            self._changed_at_offset = self._reader.store.machine.next_offset
         self._ttl_ms, self._is_by_policy = settings.message_ttl_ms, is_by_policy
 
     def track(self, row_id: int, row: Waiting, now_ms: int) -> None:
         """Notes a new row, whose records may have been leased or in a turn when the TTL changed."""
-        if self._is_by_policy and not _is_deferred(row) and self._outlives(row, now_ms):
+        has_returned = row.history.delivery_count and row.base_offset < self._changed_at_offset
+        if has_returned and row.history.expires_at_ms:
+            self._pending[row_id] = _ALL_BITS, True
+            self._is_urgent = True
+        elif self._is_by_policy and not _is_deferred(row) and self._outlives(row, now_ms):
             self._pending.setdefault(row_id, (_ALL_BITS, False))
             self._is_urgent = True
 
