@@ -34,7 +34,7 @@ class UnroutableMessages:
         self._on_first = on_first
         self._tallies: dict[tuple[Scope, str, str, int], _Tally] = {}
 
-    def at_exchange(self, exchange: StoredExchange, key: str) -> None:
+    def at_exchange(self, exchange: StoredExchange, key: str | None) -> None:
         self._counters.unroutable_messages += 1
         self._add((Scope.EXCHANGE, exchange.namespace, exchange.name, exchange.number), key)
 
@@ -42,13 +42,14 @@ class UnroutableMessages:
         self._counters.mqtt_unroutable_messages += 1
         self._add((Scope.MQTT, namespace, "", 0), topic)
 
-    def _add(self, place: tuple[Scope, str, str, int], key: str) -> None:
+    def _add(self, place: tuple[Scope, str, str, int], key: str | None) -> None:
         if place not in self._tallies:
             self._tallies[place] = _Tally()
             self._on_first()
         tally = self._tallies[place]
         tally.messages += 1
-        tally.keys.append(key)
+        if key is not None:
+            tally.keys.append(key)
 
     def take(self) -> Iterator[StoredEvent]:
         tallies, self._tallies = self._tallies, {}

@@ -252,7 +252,8 @@ class MessagePublisher:
     def _hand_over(self, one: _Publication, copies: Sequence[RoutedMessage]) -> None:
         for copy in copies:
             if not copy.route.is_routed:
-                self.unroutable.at_exchange(copy.route.exchange, copy.route.key)
+                # A deny entry on the MQTT topic would hide the key only while the mapping exists.
+                self.unroutable.at_exchange(copy.route.exchange, key=None)
                 copies = [other for other in copies if other is not copy]
         if one.store is None or self._failure is not None:
             self._send(copies, one.result)
