@@ -86,6 +86,7 @@ class ChangeEvents:
     def __init__(self, access: CatalogAccess, log: EventLog) -> None:
         self.log = log
         self._access = access
+        self.count_exclusive: Callable[[str], Awaitable[int | None]] | None = None
 
     async def observe(
         self,
@@ -118,7 +119,11 @@ class ChangeEvents:
         if not is_known and operation != "DeclareQueue":
             await self._access.fresh(Deadline(WAIT_S))  # Another node may just have created it.
         if (target := find_target(catalog, named)) is None:
-            return _Before(StoredEvent(operation, named))
+            held = None
+            if self.count_exclusive and _EFFECTS[operation] is _Effect.DELETES:
+                held = await self.count_exclusive(named.topic)
+            count = None if held is None else MessageCount(remaining=held)
+            return _Before(StoredEvent(operation, named), count=count)
         event = target.event(operation)
         if _EFFECTS[operation] in (_Effect.DELETES, _Effect.SEEKS):
             return _Before(event, target, await self.log.count(target))

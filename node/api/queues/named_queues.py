@@ -43,6 +43,7 @@ class NamedQueueApi:
     def __init__(self, service: NamedQueues, admission: Admission) -> None:
         self._service = service
         self._admission = admission
+        admission.changes.count_exclusive = service.count_exclusive
         self._members = MemberQueues(service, admission.catalog)
         self.is_surveyed = partial(is_surveyed, admission.catalog)
         self.review_exchange = service.review_exchange

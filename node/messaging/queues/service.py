@@ -145,6 +145,13 @@ class NamedQueues:
         check(queue)
         return await queue.delete(request, call)
 
+    async def count_exclusive(self, key: str) -> int | None:
+        """Returns the messages that would end with an exclusive queue, if there is one."""
+        if (target := self.transient.directory.get(key)) is None:
+            return None
+        (info,) = await self._inspector.describe([target])
+        return info.ready_messages + info.delayed_messages + info.unacknowledged_messages
+
     async def describe_all(
         self, queues: Sequence[QueueHandle], call: Call, *, with_counts: bool
     ) -> Sequence[pb.QueueInfo]:

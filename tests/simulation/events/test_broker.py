@@ -101,7 +101,8 @@ def test_exclusive_queues_and_capped_streams_report_their_losses():
                 await senders.amqp(clients, Queue(name, name), "job")
             await clients.redis.call("XADD", "s", "MAXLEN", 1, "*", 1, 1)
         await asyncio.sleep(3)
-        await owner.call(m.QueueDelete(queue="c"))
+        await owner.get("c")
+        assert (await owner.call(m.QueueDelete(queue="c"))).message_count == 2
         await owner.client.close()
         assert [await history(clients.api, queue=name) for name in "abcs"] == [
             [("LengthLimit", 1), ("ConnectionClosed", 2)],
