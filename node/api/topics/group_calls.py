@@ -83,6 +83,8 @@ class GroupCalls:
                     if is_beat or commits:
                         stays = may_stay(group, claims[0].member_id, context)
                         self._require_member(operation, context, group, (), stays)
+                    elif claims:
+                        self._require_member(operation, context, group, (), False)
                     else:
                         self._require(operation, context, False)
                 yield term, group

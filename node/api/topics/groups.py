@@ -140,7 +140,8 @@ class GroupApi(GroupCalls):
         their partitions, whose offsets and records are then refused one by one.
         """
         async with self._open("JoinGroup", name, context, None) as (term, group):
-            self._require("JoinGroup", context, may_join(group, request, context))
+            is_allowed = may_join(group, request, context)
+            self._require_member("JoinGroup", context, group, request.topics, is_allowed)
             request = replace(request, topics=consumable(group, request.topics, context))
             principal = context.principal.name
             return await self._coordinator.membership.join(term, group, request, principal)

@@ -110,3 +110,24 @@ async def test_a_topic_that_a_member_may_not_read_does_not_become_the_groups(set
     assert catalog.subscription_by_name(catalog.topic_by_name(OTHER).number, "billing") is None
     await setup.grant("alice", f"consume {OTHER}")
     await member.commit(0, topic=OTHER)
+
+
+@secured
+async def test_a_denied_topic_is_no_error_of_a_classic_group(setup):
+    denial = f"deny read {TOPIC}"
+    alice = await setup.user("alice", "consume shop/*", denial)
+    member = SimulatedMember(setup.cluster, "billing", TOPIC, context=alice)
+    with fails("TOPIC_AUTHORIZATION_FAILED"):
+        await member.join()
+    await setup.revoke("alice", denial)
+    await member.enter()
+    await setup.grant("alice", denial)
+    for call in (member.join, member.heartbeat, member.leave):  # A join updates the catalog.
+        with fails("TOPIC_AUTHORIZATION_FAILED"):
+            await call()
+    await setup.revoke("alice", denial)
+    await member.enter()
+    await setup.grant("alice", denial, "deny consume consumer-group:billing")
+    for call in (member.join, member.heartbeat):
+        with refused("PERMISSION_DENIED"):
+            await call()
