@@ -124,6 +124,7 @@ class SimRemoteStore:
 
     def _check_name(self, name: str) -> None:
         assert "//" not in f"/{name}", f"MinIO refuses the empty part in {name}"
+        assert max(map(len, name.split("/"))) <= 255, f"MinIO refuses the long part in {name}"
 
     async def _request(self, kind: str, effect: Callable[[], T]) -> T:
         self.requests[kind] += 1

@@ -45,17 +45,20 @@ class StoreAgreement:
     def _marker(self) -> str:
         return marker_name(self._catalog.cluster_id)
 
-    async def check_own(self) -> None:
-        """Checks that this node's store answers, and is the one in use."""
+    async def check_own(self) -> bool:
+        """Checks that this node's store answers, and is the one in use. Returns whether it has
+        the marker yet."""
         if self._store is None:
             raise StoreFailed(NO_STORE)
         is_expected = self.is_in_use
-        if await self._store.get(self._marker, 0, 1) is None and is_expected:
+        has_marker = await self._store.get(self._marker, 0, 1) is not None
+        if is_expected and not has_marker:
             raise StoreFailed(
                 f"{self._store.location} lacks {self._marker}, so it is not mounted or is not the"
                 " store that this cluster has used. If that store is lost, note the first local"
                 " offsets, then create the file, and purge the records before those offsets"
             )
+        return has_marker
 
     async def prepare(self, group: Group) -> None:
         """Checks with small requests that an upload of the group can succeed."""
@@ -64,8 +67,12 @@ class StoreAgreement:
                 await self._cluster.controller.refresh()
             except ControllerUnavailable as error:
                 raise StoreFailed(f"the first upload needs the controller: {error}") from error
-        await self.require_marker()
+        if not await self.check_own():
+            await self.require_marker()
         await self._require_found(group, self._marker)
+        # The write comes last, since retries would use up MinIO's 10,000 versions of a name.
+        async with self._probing:
+            await self._probe()
 
     async def require_marker(self) -> None:
         """Checks that this node's store has the marker and accepts writes."""

@@ -61,7 +61,7 @@ class RemoteCache:
         self.on_fetch: Callable[[PieceRef, RemoteFailure | None], None] = lambda _ref, _failure: (
             None
         )
-        self.check_store: Callable[[], Awaitable[None]] | None = None
+        self.check_store: Callable[[], Awaitable[object]] | None = None
         self.requests = self.fetched_bytes = self.failures = 0
         self.ahead_bytes = min(_AHEAD_BYTES_MAX, bytes_max // 4)
         self._store = store

@@ -113,6 +113,24 @@ def test_many_partitions_write_no_name_twice_in_a_second():
     play(scenario, nodes=1)
 
 
+@pytest.mark.longer
+@pytest.mark.parametrize("is_in_use", [False, True])
+def test_a_node_without_the_store_makes_no_other_rewrite_its_probe(is_in_use):
+    async def scenario(scene):
+        await scene.create()
+        if is_in_use:
+            await scene.send(20)
+            await scene.offloaded()
+        await scene.restart(scene.follower_node(), None)
+        await scene.send(20)
+        await scene.reports("cannot read a new object")
+        with patch.object(scene.store, "put", wraps=scene.store.put) as put:
+            await asyncio.sleep(20)
+        assert not [call for call in put.call_args_list if "/probes/" in call.args[0]]
+
+    play(scenario)
+
+
 def test_an_upload_that_outlasts_tiering_does_not_keep_a_topic_from_being_compacted():
     async def scenario(scene):
         put, is_held, may_end = scene.store.put, asyncio.Event(), asyncio.Event()
