@@ -119,5 +119,4 @@ SESSION_USERS: Final = 23  # The catalog knows the user of an MQTT session, and 
 AUTHORS: Final = 23  # A share group's dead-letter topic depends on the rights of whoever set it.
 REMOTE_OWNERS: Final = 23  # The catalog tells the owner of the remote store from its copies.
 REDRIVE_ROOM: Final = 23  # A redrive asks how much a queue can take without discarding.
-
 PARKED_BACKLOGS: Final = 23  # A shared group knows the backlogs of its parked instances.

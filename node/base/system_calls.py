@@ -51,6 +51,7 @@ def on_exit(process: subprocess.Popen[bytes], callback: Callable[[], object]) ->
     """Calls back on the event loop if the child process has ended, or ends within the block."""
     loop = asyncio.get_running_loop()
     descriptor: int | None = None
+    timer: asyncio.Handle
 
     def check() -> None:
         nonlocal timer

@@ -217,7 +217,7 @@ class Services:
             self._routing.barrier.spread,
             self._arrivals,
         )
-        self.mirrors = MirrorService(
+        self.mirrors: MirrorService = MirrorService(
             self._mirror_context,
             self._transactions.inspector,
             self._channels,

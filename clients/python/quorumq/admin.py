@@ -860,7 +860,7 @@ class Admin(ServiceCalls):
         return [found async for page in pages for found in page.operations]
 
     async def list_events(
-        self, *, limit: int | None = None, **filters: str | int
+        self, /, *, limit: int | None = None, **filters: str | int
     ) -> list[events_pb2.Event]:
         """Returns what removed data or changed its limits, newest first. The filters are fields of
         ListEventsRequest, such as `queue`, `topic`, `exchange`, `operation` and `since_ms`."""

@@ -17,7 +17,7 @@ from node.api.context import RequestContext
 from node.api.exchanges import topology_listing as forms
 from node.api.exchanges.publish_report import PublishReport
 from node.api.exchanges.publishing import ExchangePublisher
-from node.api.queues.named_queues import NamedQueueApi
+from node.api.queues.calls import QueueApi
 from node.base.records.ingest import HEADERS_MAX
 from node.base.records.origin import remove_exchange
 from node.base.rpc.call import HOLD_S, Deadline
@@ -46,7 +46,7 @@ class RoutingApi:
     def __init__(
         self,
         core: RoutingCore,
-        queues: NamedQueueApi,
+        queues: QueueApi,
         admission: Admission,
         usage: NamespaceUsage,
         disk: DiskRoom,

@@ -7,17 +7,17 @@ from dataclasses import replace
 
 from google.protobuf.message import DecodeError
 
+from node.store.metadata.mirrors.tables import MirrorTables
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.topics.model import Subscription
 from node.store.metadata.topics.subscription_settings import QueueSettings
-from node.store.metadata.topics.tables import TopicTables
 from node.v1.objects_pb2 import QueueDefinition
 
 _SQS_ATTRIBUTES = "sqs"
 
 
-def settings_in_force(catalog: TopicTables, row: Subscription) -> QueueSettings:
+def settings_in_force(catalog: MirrorTables, row: Subscription) -> QueueSettings:
     """Applies policies, and suspends the attempt limit of an SQS queue without dead-letter queue.
 
     SQS goes on delivering such messages. As dead letters they would pile up and stop the queue.
@@ -29,7 +29,7 @@ def settings_in_force(catalog: TopicTables, row: Subscription) -> QueueSettings:
     return replace(settings, failed_attempts_max=0) if _is_sqs_queue(catalog, row) else settings
 
 
-def _is_sqs_queue(catalog: TopicTables, row: Subscription) -> bool:
+def _is_sqs_queue(catalog: MirrorTables, row: Subscription) -> bool:
     topic = catalog.topic(row.topic)
     for stored in catalog.objects_of_topic(topic.topic_id) if topic is not None else ():
         if stored.kind == QUEUE_KIND and stored.subscription_id == row.subscription_id:

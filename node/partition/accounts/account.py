@@ -52,7 +52,7 @@ def with_total(
     totals: Totals | None, cause: Cause, is_dead_letter: bool, records: int, at_ms: int
 ) -> Totals:
     """Returns the totals with more records, or with fewer if their number is negative."""
-    changed = dict(totals or ())
+    changed = dict(totals or {})
     before, _ = changed.pop((cause, is_dead_letter), (0, 0))
     if before + records > 0:
         changed[cause, is_dead_letter] = before + records, at_ms

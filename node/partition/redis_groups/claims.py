@@ -51,6 +51,7 @@ def _skip_unread(queue: Queue, position: int) -> None:
     """Settles the entries below `position` that were never delivered."""
 
     def unread(row: Row) -> int:
+        assert isinstance(row, Waiting)
         return 0 if row.history.delivery_count or row.due_at_ms else below(row, position)
 
     if queue.waiting and queue.context.machine_version >= features.CLASSIFIED_GROUPS:

@@ -12,12 +12,12 @@ from node.base.rpc.fan_out import ask_each
 from node.base.work.runners import PacedItems
 from node.delivery.dead_letters.provenance import former_id, is_from
 from node.delivery.dead_letters.targets import TargetFinder
+from node.store.metadata.mirrors.tables import MirrorTables
 from node.store.metadata.partition_router import full_name
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.survey import is_surveyed, surveyed_shared
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.subscription_settings import queue_settings
-from node.store.metadata.topics.tables import TopicTables
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
 
@@ -349,7 +349,7 @@ class Tracer:
 
 
 def _link_request(
-    catalog: TopicTables,
+    catalog: MirrorTables,
     topic: Topic,
     partition: int,
     row: Subscription,

@@ -299,7 +299,8 @@ class QueueFetcher:
             deliveries[:] = [delivery for delivery in deliveries if delivery.ranges]
             source.was_left_out = not deliveries
             if cut:
-                unsent[source] = await in_turns(source.held.take(sorted(cut))) or []
+                taken = await in_turns(source.held.take(sorted(cut)))
+                unsent[source] = taken or []
         if unsent:
             await ask_all(list(unsent), lambda source: self._forward(source, unsent[source]))
 

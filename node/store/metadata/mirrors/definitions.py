@@ -100,7 +100,7 @@ def _is_own_binding(tables: MirrorTables, mirror: StoredMirror, row: StoredBindi
     if not row.queue_key:
         return tables.origin(mirror, row) in (None, Origin.LOCAL)
     queue = tables.subscription_by_id(row.subscription_id)
-    topic = queue and tables.topic(queue.topic)
+    topic = None if queue is None else tables.topic(queue.topic)
     return topic is None or not topic.mirror
 
 
