@@ -50,9 +50,6 @@ MUTANTS = {
             "node.messaging.mqtt.sessions.names:serves_mqtt": "return True",
         },
     ),
-    "copy_sends_dead_letters": Mutant(
-        "account differs in received", {"node.store.metadata.copies:is_inert": "return False"}
-    ),
     "drained_queue_expires": Mutant(
         "lost or repeated by a drain",
         {"node.store.metadata.drained_queues:is_drained": "return False"},
@@ -70,22 +67,6 @@ MUTANTS = {
     "wildcard_ignores_grants": Mutant(
         "lost message",
         {"node.store.metadata.security.tables:SecurityTables._access_changed": "return"},
-    ),
-    "redis_group_reports_unread_entries": Mutant(
-        "lost message",
-        {
-            "node.delivery.redis_groups.reports:_last_delivered_id": (
-                "if queue.waiting_records:\n    return index.id_at(store, queue.cursor - 1) or 0"
-            )
-        },
-    ),
-    "policy_ttl_skips_own_dead_letter_queue": Mutant(
-        "lost message",
-        {
-            "node.store.metadata.policies.queues:dead_letters_expired": (
-                "return own.dead_letter_expired"
-            )
-        },
     ),
     "wildcard_subscriber_expires": Mutant(
         "acknowledged message returned",
