@@ -9,6 +9,7 @@ from tests.simulation.api.adapters import ANYONE, api_of, simulated
 from tests.simulation.api.declared import Declared, declared, numbers
 from tests.simulation.api.test_routed_letters import create
 from tests.simulation.policies.harness import delete_policy, set_policy
+from tests.simulation.shared.harness import restart_all
 
 
 @simulated(nodes=1)
@@ -31,6 +32,19 @@ async def test_waiting_messages_follow_a_lower_a_higher_and_a_deleted_ttl(cluste
     await delete_policy(cluster)
     await asyncio.sleep(20)
     assert await queue.values() == [b"delayed", b"new", b"newer"]
+
+
+@simulated(nodes=1)
+async def test_a_new_leader_reviews_the_ttl_of_an_inherited_lease(cluster):
+    queue = await declared(cluster)
+    await set_policy(cluster, message_ttl_ms=2_000)
+    await queue.publish(b"kept")
+    held = await queue.get(1)
+    await delete_policy(cluster)
+    await restart_all(cluster)
+    await asyncio.sleep(5)
+    await queue.settle(held, release={})
+    assert await queue.values() == [b"kept"]
 
 
 @simulated(nodes=1)

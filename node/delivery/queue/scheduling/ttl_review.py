@@ -46,7 +46,8 @@ class TtlReview:
         self._planned: list[tuple[Sorting, bool]] = []
         self._is_urgent = self._has_waited = True
         self._unloaded_below = queue.next_id if isinstance(reader.store, InstanceStore) else 0
-        self._changed_at_offset = 0  # Records below it may be leased with an outdated expiry.
+        # Records below it may be leased with an outdated expiry, also by an earlier leader.
+        self._changed_at_offset = queue.cursor if queue.leases else 0
         if self._is_by_policy:
             self._add_all(is_exact=False)
         elif self._unloaded_below:
