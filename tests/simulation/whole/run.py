@@ -6,6 +6,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from random import Random
 
+from cluster.interfaces import StorageError
 from cluster.tasks import TaskGroup
 from tests.node_exceptions import logged_exceptions
 from tests.simulation.loop import MillisecondLoop, VirtualTimeLoop, run_simulation
@@ -100,7 +101,21 @@ def _draw_world(random, report, focus, patch):
     return world, alone
 
 
+def _ignore_crashed_processes():
+    """A crashed node still ends its drains and consumers, whose callbacks then read its disk."""
+    loop = asyncio.get_running_loop()
+    report = loop.get_exception_handler()
+
+    def handle(loop, context):
+        error = context.get("exception")
+        if not (isinstance(error, StorageError) and str(error).endswith("the engine has crashed")):
+            report(loop, context)
+
+    loop.set_exception_handler(handle)
+
+
 async def _run(random, report, focus, patch):
+    _ignore_crashed_processes()
     world, alone = _draw_world(random, report, focus, patch)
     cluster, layout = world.cluster, world.layout
     try:

@@ -7,7 +7,6 @@ its clients have stopped, and then the copies must equal what it has.
 import asyncio
 from contextlib import asynccontextmanager
 
-from cluster.interfaces import StorageError
 from cluster.tasks import TaskGroup
 from quorumq import methods
 from quorumq.v1 import mirrors_pb2 as pb
@@ -23,7 +22,6 @@ _PROMOTION_FAULTS_S, _CATCH_UP_S_MAX = 4.0, 60.0
 
 
 async def operate_required(world, random):
-    _ignore_crashed_processes()
     cluster = WholeCluster(world.fork_random(), nodes=1)
     link = SocketLink(cluster.nodes[1], world.patch)
     world.resources.push_async_callback(cluster.close)
@@ -36,19 +34,6 @@ async def operate_required(world, random):
     move = _Move(world, source, link, random)
     world.after_traffic.append(move.finish)
     await move.copy()
-
-
-def _ignore_crashed_processes():
-    """A crashed node still ends its drains and consumers, whose callbacks then read its disk."""
-    loop = asyncio.get_running_loop()
-    report = loop.get_exception_handler()
-
-    def handle(loop, context):
-        error = context.get("exception")
-        if not (isinstance(error, StorageError) and str(error).endswith("the engine has crashed")):
-            report(loop, context)
-
-    loop.set_exception_handler(handle)
 
 
 class _Move:
