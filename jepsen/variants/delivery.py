@@ -51,8 +51,8 @@ DELIVERY = (
         (
             Change(
                 _TURNS,
-                "        queue.waiting.remove(source, row, bits)\n        history = row.history",
-                "        history = row.history",
+                "        queue.waiting.remove(source, row, bits)\n        queue.bypass_group",
+                "        queue.bypass_group",
             ),
         ),
     ),

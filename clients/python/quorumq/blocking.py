@@ -227,6 +227,7 @@ class BlockingMirrors(_BlockingService[Mirrors]):
     pause_mirror = waiting(Mirrors.pause_mirror)
     resume_mirror = waiting(Mirrors.resume_mirror)
     alter_mirror = waiting(Mirrors.alter_mirror)
+    estimate_promotion = waiting(Mirrors.estimate_promotion)
     promote_mirror = waiting(Mirrors.promote_mirror)
     delete_mirror = waiting(Mirrors.delete_mirror)
 

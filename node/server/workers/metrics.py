@@ -24,7 +24,7 @@ LARGEST = frozenset(
         *("transaction_oldest_open_seconds", "topic_oldest_transaction_seconds"),
         *("rocksdb_immutable_memtables", "schedule_overdue_seconds"),
         *("mirror_state", "mirror_lag_seconds", "mirror_stopped", "remote_store_failing"),
-        "remote_store_unowned",
+        *("remote_store_unowned", "subscription_last_removal_timestamp_seconds"),
         *("encryption_clear_text", "encryption_problems", "encryption_key_info"),
         "transfer_remaining_seconds",
     )

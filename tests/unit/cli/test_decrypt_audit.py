@@ -23,6 +23,7 @@ async def test_lines_follow_the_current_key_and_unreadable_ones_are_reported(tmp
     assert "secret" not in path.read_text()
 
     def decrypt(*held):
+        keys.touch(mode=0o600)
         keys.write_text("\n".join(key.text for key in held))
         code = run(["key", "decrypt-audit", str(path), f"--encryption-key-file={keys}"])
         out, err = capsys.readouterr()
