@@ -28,7 +28,8 @@ async def test_the_upgraded_cluster_owns_its_store(release: Releases, tmp_path: 
         await until_none(excess)
 
     async def unmarked() -> int:
-        return len(list(tmp_path.rglob("0*"))) - len(list(tmp_path.rglob("unused-*")))
+        objects = [path for path in tmp_path.rglob("0*") if path.is_file()]
+        return len(objects) - len(list(tmp_path.rglob("unused-*")))
 
     async with (
         LocalCluster(environment=release("5d78f39d").environment, settings=settings) as cluster,
