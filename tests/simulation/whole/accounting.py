@@ -206,8 +206,8 @@ class Accounting:
             causes = [cause for cause in causes if _discards(queue, cause)]
         if not causes:
             return ""
-        # After a purge on its way, the record may never have come here.
-        if not any(self._may_be_purged(message, earlier) for earlier in path[:-1]):
+        # A record that was discarded on its way has never come here.
+        if not any(self._may_be_discarded(message, earlier) for earlier in path[:-1]):
             self._removed[queue][message] = causes
         cause = causes[0] if len(causes) == 1 else "several possible causes"
         return f"{'dead-lettered' if has_arrived else 'dropped'}, {cause}"
@@ -243,6 +243,9 @@ class Accounting:
     def _expires_at(self, message, queue):
         own_ms = message.ttl_ms if queue in message.route.queues else 0
         return message.sent_at + min(own_ms or NEVER, queue.ttl_ms or NEVER) / 1000
+
+    def _may_be_discarded(self, message, queue):
+        return any(_discards(queue, cause) for cause in self._causes(message, queue, now()))
 
     def _may_be_purged(self, message, queue):
         return message.sent_at <= self._ledger.purged_at.get(queue, -NEVER)

@@ -85,6 +85,15 @@ def test_a_drop_must_be_counted():
     assert history.broken_rules() == []
 
 
+@pytest.mark.parametrize(("forwards", "rules"), [(True, ["uncounted drop"]), (False, [])])
+def test_a_target_counts_only_the_drops_of_what_has_reached_it(forwards, rules):
+    dead = QueuePlan("dead", "declared", "dead", ttl_ms=1_000)
+    history = _History(ttl_ms=1_000, targets=[dead], dead_letters_expired=forwards)
+    history.send(-9)
+    history.state.totals[history.work]["expired"] = 1
+    assert history.broken_rules() == rules
+
+
 def test_only_ready_records_justify_an_eviction():
     history = _History(length_max=1)
     history.send(-9, delay_ms=LONG_DELAY_MS)
