@@ -13,6 +13,10 @@ _NAME, _TRANSACTION = "JMS", "JMS transaction"
 _PORTS_FROM = 30_000  # Other features identify their connections by lower numbers.
 
 
+class _Disconnected(Exception):
+    """The node closes a connection after it has refused a commit with acknowledgements."""
+
+
 def _is_served(world):
     versions = (broker.catalog.counters.machine_version for broker in world.cluster.brokers())
     return min(versions, default=0) >= features.SELECTORS
@@ -78,7 +82,7 @@ async def _enter_answer(world, message, answer):
 async def consume(world, random, queue):
     if not _is_served(world):
         return
-    with world.tolerating(*_FAILURES):
+    with world.tolerating(*_FAILURES), suppress(_Disconnected):
         async with _connected(world, random) as client:
             name, opened_at = world.name(_NAME), now()
             try:
@@ -148,6 +152,8 @@ async def _transact(world, random, client, route, inputs=None):
         was_redriven = any(world.ledger.was_redriven(one.queue) for one in entry.inputs)
         if not (route.may_refuse or was_redriven):
             raise
+        if inputs is not None:
+            raise _Disconnected from thrown
         return False
     entry.committed()
     world.facts["JMS transaction committed"] += 1
