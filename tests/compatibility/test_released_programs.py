@@ -34,11 +34,13 @@ COMMANDS = (
 )
 
 
-@pytest.mark.parametrize("commit", ["5c4ed57", "a23290fc", "df9194ee", "5d78f39d"])
-async def test_no_public_name_flag_or_setting_was_removed(release: Releases, commit: str) -> None:
-    before = set(await release(commit).program("public_names"))
-    assert {"quorumq.Client.producer takes name", "quorumq read --from", "setting peers"} <= before
-    assert sorted(before - set(await CURRENT.program("public_names"))) == []
+async def test_no_public_name_flag_or_setting_was_removed(release: Releases) -> None:
+    now = set(await CURRENT.program("public_names"))
+    examples = {"quorumq.Client.producer takes name", "quorumq read --from", "setting peers"}
+    for commit in ("5c4ed57", "a23290fc", "df9194ee", "5d78f39d"):
+        before = set(await release(commit).program("public_names"))
+        assert examples <= before, commit
+        assert sorted(before - now) == [], commit
 
 
 @pytest.mark.parametrize("library", ["current", "released"])
