@@ -98,4 +98,4 @@ async def test_the_command_line_lists_and_deletes_sessions_and_retained_messages
         quorumq(cluster, "mqtt", "delete-session", name, "--yes"),
     )
     assert (shown.code, deleted.code) == (failures.NOT_FOUND, failures.NOT_FOUND)
-    assert shown.err == deleted.err
+    assert shown.err.startswith(f"{deleted.err.rstrip()}; anonymous deleted it at ")
