@@ -118,7 +118,9 @@ class Moves:
         return self._engine.pressure >= 1.0 or not self._cluster.has_room(self._cluster.node_id)
 
     def _leader_changed(self, group_id: int) -> None:
-        if (local := self._replicas.get(group_id)) is not None and self._moving(local.topic):
+        local = self._replicas.get(group_id)
+        # A mirror can add partitions during a move. Their leaders say nothing about the copy.
+        if local is not None and local.partition == 0 and self._moving(local.topic):
             self._finishing.start(group_id, self._finish, local)
 
     async def _finish(self, local: LocalReplica) -> None:

@@ -236,6 +236,22 @@ def test_a_moved_and_grown_topic_is_followed_and_fails_back():
     two_sites(scenario)
 
 
+def test_an_added_partition_does_not_finish_the_move_of_a_copy():
+    async def scenario(source, standby):
+        await create_queue(source, "jobs", "shared")
+        await send(source, "jobs", range(2))
+        await standby.mirror()
+        await standby.caught_up()
+        await standby.alter(paused=True)  # The move and the growth then arrive together.
+        await source.client.admin.alter_topic("jobs", partitions=2)
+        await source.client.send("jobs", b"2", partition=1)
+        await standby.alter(paused=False)
+        await standby.caught_up()
+        assert await standby.read("jobs") == [(0, 0, b"0"), (0, 1, b"1"), (1, 0, b"2")]
+
+    two_sites(scenario, nodes=(1, 1))
+
+
 def test_a_copy_has_a_replication_factor_of_its_own():
     async def scenario(source, standby):
         await create_queue(source, "jobs", "dedicated")
