@@ -9,6 +9,7 @@ from collections import Counter
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from tests.simulation.redis.harness import ErrorReply
 from tests.simulation.whole import account_rules
 from tests.simulation.whole.ledger import NEVER, now
 from tests.simulation.whole.operations import senders, subscribers
@@ -57,9 +58,17 @@ class Shop:
             await site.client.routing.declare_queue(name)
         placement = random.choice(["shared", "dedicated"])
         await site.client.admin.create_topic(ORDERS, placement=placement)
-        await site.insist(site.redis, "XGROUP", "CREATE", PARCELS, "packers", "$", "MKSTREAM")
+        await site.insist(self._create_packers)
         self.clerk.token = (await create_user(site, CLERK, "consume", CLERKS_TOPICS)).secret
         await asyncio.gather(*(site.insist(one.visit) for one in self.subscribers))
+
+    async def _create_packers(self):
+        try:
+            await self.site.redis("XGROUP", "CREATE", PARCELS, "packers", "$", "MKSTREAM")
+        except ErrorReply as error:
+            # An attempt without an answer may have created the group.
+            if not (self.site.world.has_faults and str(error).startswith("BUSYGROUP")):
+                raise
 
     async def publish(self, random, destination):
         for _ in range(random.choice([1, 1, 4])):
