@@ -133,10 +133,12 @@ class DeadLetterMover:
                 failures += 1
             if failures:
                 await asyncio.sleep(retry_after_s(failures))
+                # An operator can remove an exchange to free a queue whose dead letters are stuck.
+                leader.dead_letters.forget_former_exchange()
 
     async def _move_batch(self, local: LocalReplica, leader: QueueLeader) -> _Moved | None:
         """Moves one batch, if there is any. Raises RequestRefused."""
-        settings, queue, target = leader.settings(), leader.queue, None
+        settings, queue, target = leader.dead_letters.settings_for_next(), leader.queue, None
         is_routed = settings.rules is not None and settings.rules.dead_letter_exchange is not None
         if is_routed or settings.dead_letter_topic:
             self._refuse_if_inert(local)
@@ -196,7 +198,7 @@ class DeadLetterMover:
         origin: DeadLetterOrigin,
         batch: Sequence[_GivenUp],
     ) -> _Moved:
-        settings, machine = leader.settings(), local.store.machine
+        settings, machine = leader.dead_letters.settings_for_next(), local.store.machine
         rules, names = settings.rules, self._exchanges.names_of(origin.subscription_id)
         subscription = self._router.catalog.subscription_by_id(origin.subscription_id)
         if names is None or subscription is None or not rules or rules.dead_letter_exchange is None:

@@ -6,6 +6,7 @@ import asyncio
 
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.partition.queues.turn import QueueTurn
+from node.store.metadata.topics.subscription_settings import QueueSettings
 
 
 class DeadLetterProgress(LeaderPart):
@@ -20,6 +21,8 @@ class DeadLetterProgress(LeaderPart):
         self._discarded: tuple[int, ...] = ()
         self._waiters: list[asyncio.Future[None]] = []
         self._has_ended = False
+        self._routed_by: QueueSettings | None = None  # the last ones with a dead-letter exchange
+        self._routed_below: int | None = None  # the number of the first dead letter after those
 
     @property
     def has_callers(self) -> bool:
@@ -47,7 +50,24 @@ class DeadLetterProgress(LeaderPart):
         while self._has_any(below) and not self._has_ended:
             await self._new_waiter()
 
-    def add_to(self, turn: QueueTurn) -> None:
+    def settings_for_next(self) -> QueueSettings:
+        """Returns the settings by which the next dead letters move. Those that were given up for an
+        exchange still go there if the queue has no target now, as after a policy's deletion."""
+        current = self._settings()
+        if self._routed_by is None or current.keeps_dead_letters:
+            return current
+        is_earlier = self._routed_below is None or self._has_any(self._routed_below)
+        return self._routed_by if is_earlier else current
+
+    def forget_former_exchange(self) -> None:
+        self._routed_by = None
+
+    def add_to(self, turn: QueueTurn, settings: QueueSettings) -> None:
+        if settings.rules is not None and settings.rules.dead_letter_exchange is not None:
+            self._routed_by = settings
+            self._routed_below = None
+        elif self._routed_below is None:
+            self._routed_below = self._queue.next_dead_letter
         turn.dead_lettered_below = self._moved_below
         turn.discarded_letters = self._discarded
 

@@ -292,7 +292,7 @@ class QueueLeader:
             self._wake_later()
         self.sessions.add_to(turn, batch)
         self.settlements.add_to(turn, settings, batch, requeues=requeues)
-        self.dead_letters.add_to(turn)
+        self.dead_letters.add_to(turn, settings)
         # Fields that an older machine version lacks would make an empty turn an entry.
         version = self.reader.store.machine.machine_version
         if version < features.DECLARED_QUEUES:
