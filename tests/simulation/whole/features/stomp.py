@@ -94,7 +94,7 @@ async def consume(world, random, queue):
 async def _settle(world, random, client, got, handlings):
     """Asks for one receipt, which must cover all of the settlements."""
     await world.work_on(random, handlings, "ack", "reject", "retry")
-    if client.is_closed or client.port in world.evicted_ports:
+    if client.is_closed or client.errors or client.port in world.evicted_ports:
         for one in handlings:
             one.leased_until = one.received_at
     for message, one in zip(got, handlings, strict=True):
