@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import suppress
 
+from cluster.tasks import TaskGroupClosing
 from node.api.topics.groups import GroupRefused
 from node.base.rpc.errors import RequestRefused
 from node.delivery.dead_letters.targets import partition_of_key
@@ -104,10 +105,16 @@ async def _as_member(world, member, call):
     member.node_id = coordinator_of(world.cluster, member.group)
     if not member.node_id or not world.cluster.nodes[member.node_id].is_listening:
         raise _GaveUp
+    node = world.cluster.nodes[member.node_id]
+    run = node.runs
     try:
         async with asyncio.timeout(3):  # A node that crashes never answers.
             await call()
     except (GroupRefused, RequestRefused, TimeoutError):
+        raise _GaveUp from None
+    except TaskGroupClosing:  # Unlike a request on a connection, a direct call outlives its node.
+        if node.is_listening and node.runs == run:
+            raise
         raise _GaveUp from None
 
 
