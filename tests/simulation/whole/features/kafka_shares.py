@@ -65,6 +65,9 @@ async def consume(world, random, queue):
             values = [one.value for one in found]
             handlings = world.received(queue, name, values, asked_at=asked_at, lease_s=_LOCK_S)
             await world.work_on(random, handlings, *_TYPES)
+            if handlings and _has_lost_its_locks(world, member.client):
+                for handling in handlings:
+                    handling.leased_until = handling.received_at
             types = {one: _TYPES[h.action] for one, h in zip(found, handlings, strict=True)}
             if types:
                 await member.acknowledge(acks_by_partition=batches_of(types))
@@ -74,6 +77,11 @@ async def consume(world, random, queue):
                 else:
                     world.lost_lease(handling, outcome)
     member.client.close()
+
+
+def _has_lost_its_locks(world, client):
+    _, port = client.socket.get_extra_info("peername")
+    return client.is_closed or port in world.evicted_ports
 
 
 class _History:
