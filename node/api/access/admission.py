@@ -146,14 +146,18 @@ class Admission:
             if refused.reason not in ("PERMISSION_DENIED", "PRODUCER_EXPIRED"):
                 raise
         await self._await_forwards(context)
-        # The right may have been granted through another node a moment ago.
-        is_fresh = await self._access.fresh(Deadline(FRESH_S))
+        is_fresh = await self.refresh_rights()
         try:
             with unless_outdated(is_fresh):
                 self._check(ticket, request, rules)
         except RequestRefused as refused:
             self._audit.denial(ticket.operation, context.principal, ticket.origin.host, refused)
             raise
+
+    async def refresh_rights(self) -> bool:
+        """Catches up with a right that another node may have granted a moment ago. Returns whether
+        the controller has answered."""
+        return await self._access.fresh(Deadline(FRESH_S))
 
     async def authorize_replies(
         self, ticket: Ticket, topic: str, batch: bytes | memoryview

@@ -242,7 +242,15 @@ class TransactionApi:
     ) -> pb.OpenTransactionalProducerResponse:
         caller = named_caller(request.namespace, request.transactional_id, context)
         with auditing_denial(self._admission, Ticket("OpenTransactionalProducer", context)):
-            opened = await self.fenced.new_epoch(caller, TIMEOUT_MS, None, Deadline.of(context))
+            deadline = Deadline.of(context)
+            try:
+                opened = await self.fenced.new_epoch(caller, TIMEOUT_MS, None, deadline)
+            except RequestRefused as refused:
+                if refused.reason != "PERMISSION_DENIED":
+                    raise
+                await self._admission.refresh_rights()
+                caller = named_caller(request.namespace, request.transactional_id, context)
+                opened = await self.fenced.new_epoch(caller, TIMEOUT_MS, None, deadline)
         producer = pb.TransactionalProducer(
             transactional_id=request.transactional_id,
             namespace=caller.key.partition("/")[0],
