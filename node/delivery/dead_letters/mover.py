@@ -62,6 +62,7 @@ _BATCHES_READ_MAX, _READ_BYTES_MAX = 256, 4 << 20  # for one batch of dead lette
 _RECORD_COST_BYTES = 64  # decoding takes time even for an empty record
 _DEATH_US, _DEATHS_PER_STEP = 25, 50  # to add a death to a record
 _ASK_S = 10.0
+_STUCK_FAILURES = 10  # in a row, which take about a minute
 _REJECTED = "rejected"  # the reason that protocol adapters give
 
 
@@ -133,7 +134,8 @@ class DeadLetterMover:
                 failures += 1
             if failures:
                 await asyncio.sleep(retry_after_s(failures))
-                # An operator can remove an exchange to free a queue whose dead letters are stuck.
+            # An operator can remove an exchange to free a queue whose dead letters are stuck.
+            if failures >= _STUCK_FAILURES:
                 leader.dead_letters.forget_former_exchange()
 
     async def _move_batch(self, local: LocalReplica, leader: QueueLeader) -> _Moved | None:
@@ -141,7 +143,7 @@ class DeadLetterMover:
         settings, queue, target = leader.dead_letters.settings_for_next(), leader.queue, None
         is_routed = settings.rules is not None and settings.rules.dead_letter_exchange is not None
         if is_routed or settings.dead_letter_topic:
-            self._refuse_if_inert(local)
+            self._refuse_if_inert(local, leader)
         if settings.dead_letter_topic and not is_routed:
             target = await self._router.topic(settings.dead_letter_topic, None, Deadline(_ASK_S))
         # The row is read after the lookup, during which its records may have been trimmed.
@@ -234,9 +236,10 @@ class DeadLetterMover:
         discarded = ranges_of(origin.number, run_bits(0, len(letters)) & ~plan.stored)
         return _Moved(origin.number + len(letters), tuple(chain.from_iterable(discarded)))
 
-    def _refuse_if_inert(self, local: LocalReplica) -> None:
+    def _refuse_if_inert(self, local: LocalReplica, leader: QueueLeader) -> None:
         topic = self._router.catalog.topic(local.topic)
         if topic is not None and is_inert(topic):
+            leader.dead_letters.forget_former_exchange()  # It may be removed before the activation.
             text = f"{topic.name} is an inert copy; see `quorumq topic activate`"
             raise RequestRefused("OPERATION_CONFLICT", text)
 

@@ -7,7 +7,7 @@ import pytest
 from quorumq.v1 import messaging_pb2 as messaging
 from tests.simulation.api.adapters import ANYONE, api_of, simulated
 from tests.simulation.api.declared import Declared, declared, numbers
-from tests.simulation.api.test_routed_letters import create
+from tests.simulation.api.test_routed_letters import create, hold
 from tests.simulation.policies.harness import delete_policy, set_policy
 from tests.simulation.shared.harness import restart_all
 
@@ -49,6 +49,23 @@ async def test_dead_letters_on_their_way_outlast_their_policy(cluster):
     await queue.settle(await queue.get(), dead_letter={})
     await asyncio.sleep(2)
     assert (await failed.info()).ready_messages == 2_999
+
+
+@simulated(nodes=1)
+async def test_the_exchange_of_a_deleted_policy_is_retried_for_a_while(cluster):
+    failed = await declared(cluster, "failed")
+    target = {"dead_letter_exchange": "", "dead_letter_routing_key": "failed"}
+    for refused_s, arrived in (3, [b"old"]), (60, []):
+        queue = await declared(cluster, f"q{refused_s}")
+        await queue.publish(b"old", b"new")
+        hold(failed)
+        await set_policy(cluster, "^q", length_max=1, **target)
+        await asyncio.sleep(1)
+        await delete_policy(cluster)
+        await asyncio.sleep(refused_s)
+        hold(failed, until=0)
+        await asyncio.sleep(11)
+        assert await failed.values() == arrived
 
 
 @simulated(nodes=1)
