@@ -191,6 +191,16 @@ class QueueChanges:
                 await client.mqtt.delete_session(subscriber.client_id)
 
 
+def _has_open_transaction(world, queue):
+    """A producer that a full queue has refused may leave its transaction to the timeout."""
+    return any(
+        queue in message.route.queues
+        for one in world.ledger.transactions
+        if min(one.committed_at, one.aborted_at) == NEVER
+        for message in one.outputs
+    )
+
+
 async def purge_a_queue_of_the_layout(site, random):
     world = site.world
     if not world.layout.queues or random.random() < 0.4:
@@ -199,8 +209,11 @@ async def purge_a_queue_of_the_layout(site, random):
     queue = random.choice(world.layout.queues)
     world.ledger.purged_at[queue] = NEVER
     with world.tolerating(QuorumqError):
-        world.facts["operator: purged records"] += await site.client.routing.purge_queue(
-            queue.name, force=True
-        )
+        try:
+            purged = await site.client.routing.purge_queue(queue.name, force=True)
+            world.facts["operator: purged records"] += purged
+        except FailedPrecondition as error:
+            if not ("open transaction" in str(error) and _has_open_transaction(world, queue)):
+                raise
         if not world.has_faults:  # Otherwise, an attempt without an answer may still take effect.
             world.ledger.purged_at[queue] = now()
