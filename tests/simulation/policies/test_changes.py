@@ -4,12 +4,13 @@ import asyncio
 
 import pytest
 
+from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as messaging
 from tests.simulation.api.adapters import ANYONE, api_of, simulated
 from tests.simulation.api.declared import Declared, declared, numbers
 from tests.simulation.api.test_routed_letters import create, hold
 from tests.simulation.policies.harness import delete_policy, set_policy
-from tests.simulation.shared.harness import restart_all
+from tests.simulation.shared.harness import restart_all, until_parked
 
 
 @simulated(nodes=1)
@@ -66,6 +67,20 @@ async def test_the_exchange_of_a_deleted_policy_is_retried_for_a_while(cluster):
         hold(failed, until=0)
         await asyncio.sleep(11)
         assert await failed.values() == arrived
+
+
+@simulated(nodes=1)
+async def test_a_moved_queue_forgets_a_ttl_that_was_deleted_while_it_was_parked(cluster):
+    await create(cluster, "q", placement=admin.PLACEMENT_SHARED)
+    queue = Declared(cluster, "q")
+    await set_policy(cluster, message_ttl_ms=100_000)
+    await queue.publish(b"kept")
+    await until_parked(cluster)
+    await delete_policy(cluster)
+    request = admin.AlterTopicRequest(name="q", config={"placement": admin.PLACEMENT_DEDICATED})
+    await api_of(cluster).admin.alter_topic(request, ANYONE)
+    await asyncio.sleep(110)
+    assert await queue.values() == [b"kept"]
 
 
 @simulated(nodes=1)

@@ -13,9 +13,9 @@ from node.partition.offset_bits import first_bit, offsets_of
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting
 from node.partition.queues.turn import RecordGroup, Sorting
+from node.store.metadata.shared.model import FIRST_INSTANCE_ID
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.store.replica.fetching import until_miss
-from node.store.replica.instance import InstanceStore
 from node.store.replica.store import row_features
 from node.store.storage.record_index import RecordRow
 from node.store.tiering.errors import NotCached
@@ -45,7 +45,8 @@ class TtlReview:
         self._pending: OrderedDict[int, tuple[int, bool]] = OrderedDict()
         self._planned: list[tuple[Sorting, bool]] = []
         self._is_urgent = self._has_waited = True
-        self._unloaded_below = queue.next_id if isinstance(reader.store, InstanceStore) else 0
+        # An instance keeps its id when it moves to a group of its own, which it can do unloaded.
+        self._unloaded_below = queue.next_id if reader.store.group_id >= FIRST_INSTANCE_ID else 0
         # Records below it may be leased with an outdated expiry, also by an earlier leader.
         self._changed_at_offset = queue.cursor if queue.leases else 0
         if self._is_by_policy:
