@@ -97,6 +97,19 @@ async def test_a_new_leader_reviews_the_ttl_of_an_inherited_lease(cluster):
 
 
 @simulated(nodes=1)
+async def test_a_dedicated_queue_forgets_a_ttl_that_was_deleted_just_before_a_crash(cluster):
+    await create(cluster, "q", placement=admin.PLACEMENT_DEDICATED)
+    queue = Declared(cluster, "q")
+    await set_policy(cluster, message_ttl_ms=20_000)
+    await queue.publish(b"kept")
+    await asyncio.sleep(5)
+    await delete_policy(cluster)
+    await restart_all(cluster)
+    await asyncio.sleep(30)
+    assert await queue.values() == [b"kept"]
+
+
+@simulated(nodes=1)
 async def test_a_leased_message_outlives_a_ttl_that_was_deleted_meanwhile(cluster):
     queue = await declared(cluster)
     await set_policy(cluster, message_ttl_ms=2_000)

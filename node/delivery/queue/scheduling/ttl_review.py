@@ -13,7 +13,6 @@ from node.partition.offset_bits import first_bit, offsets_of
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting
 from node.partition.queues.turn import RecordGroup, Sorting
-from node.store.metadata.shared.model import FIRST_INSTANCE_ID
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.store.replica.fetching import until_miss
 from node.store.replica.store import row_features
@@ -31,9 +30,8 @@ class TtlReview:
     """Computes the expiry of rows again, and moves the records for which it has changed.
 
     The log does not say whether an earlier leader has finished this. A new one therefore reviews
-    the rows that would outlive the TTL of a policy. An instance may have been parked during any
-    change, so it also reviews those that would expire too soon. Reads raise CorruptRow or
-    CorruptEntry.
+    the rows that would outlive the TTL of a policy, and those that would expire too soon. Reads
+    raise CorruptRow or CorruptEntry.
     """
 
     def __init__(self, queue: Queue, reader: BatchReader, settings: QueueSettings) -> None:
@@ -45,13 +43,12 @@ class TtlReview:
         self._pending: OrderedDict[int, tuple[int, bool]] = OrderedDict()
         self._planned: list[tuple[Sorting, bool]] = []
         self._is_urgent = self._has_waited = True
-        # An instance keeps its id when it moves to a group of its own, which it can do unloaded.
-        self._unloaded_below = queue.next_id if reader.store.group_id >= FIRST_INSTANCE_ID else 0
+        self._inherited_below = queue.next_id
         # Records below it may be leased with an outdated expiry, also by an earlier leader.
         self._changed_at_offset = queue.cursor if queue.leases else 0
         if self._is_by_policy:
             self._add_all(is_exact=False)
-        elif self._unloaded_below:
+        else:
             expiring = (n for n, row in queue.waiting.items() if row.history.expires_at_ms)
             self._pending = OrderedDict.fromkeys(expiring, (_ALL_BITS, False))
 
@@ -103,7 +100,7 @@ class TtlReview:
         self._reader.budget.spend(ROW_US)
         row_id, (bits, is_exact) = next(iter(self._pending.items()))
         groups: dict[int, int] = {}
-        if (row := self._queue.waiting.get(row_id)) and row_id < self._unloaded_below:
+        if (row := self._queue.waiting.get(row_id)) and row_id < self._inherited_below:
             is_exact = is_exact or self._may_expire_early(row)
         if row and (bits := self._reviewed(row, bits, is_exact)):
             for stored, share in until_miss(self._reader.split(row.base_offset, bits)):
