@@ -37,8 +37,8 @@ def move_coordinator(cluster, client, kafka, name):
 
     async def move() -> None:
         old = result(kafka.admin.describe_consumer_groups([name])).coordinator.id
-        home = group_among(tuple(range(COORDINATORS)), escape(name))
-        await client.admin.transfer_leader(GROUPS_TOPIC, home, to_node_id=old % 3 + 1)
+        shard = group_among(tuple(range(COORDINATORS)), escape(name))
+        await client.admin.transfer_leader(GROUPS_TOPIC, shard, to_node_id=old % 3 + 1)
         with WireConnection(cluster.nodes[old].kafka_endpoint) as connection:
             until(
                 lambda: connection.call("OffsetFetch", 7, group_id=name, topics=[]).error_code,

@@ -1,4 +1,4 @@
-"""Coordinates the groups whose home this node leads, and cleans up those that are abandoned."""
+"""Coordinates the groups whose shard this node leads, and cleans up those that are abandoned."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ class GroupCoordinator:
         self._checked_changes = 0
         self._next_sweep = Deadline(_SWEEP_S)
         self._cleaned: dict[str, GroupSummary] = {}  # the groups that a cleanup has spared
-        # Until the catalog or the homes change or this wall time comes, no group needs a cleanup.
+        # Until the catalog or the shards change or this wall time comes, no group needs a cleanup.
         self._clean_state: object = None
         self._clean_until_ms = math.inf
         self.locator = CoordinatorLocator(cluster, router)
@@ -103,17 +103,17 @@ class GroupCoordinator:
         deadline, found = Deadline(FIND_S), dict[int, int | GroupRefused]()
         nodes = []
         async for key in PacedItems(keys, _GROUPS_PER_TURN):
-            if (home := self.locator.home_of(key)) not in found:
+            if (shard := self.locator.shard_of(key)) not in found:
                 try:
-                    found[home] = await self.locator.find(key, deadline)
+                    found[shard] = await self.locator.find(key, deadline)
                 except GroupRefused as refused:
-                    found[home] = refused
-            nodes.append(found[home])
+                    found[shard] = refused
+            nodes.append(found[shard])
         return nodes
 
     async def term_of(self, key: str) -> CoordinatorTerm:
         """Raises GroupRefused unless this node is the group's coordinator."""
-        return await self._terms.at(self.locator.home_of(key))
+        return await self._terms.at(self.locator.shard_of(key))
 
     async def catch_up(self) -> None:
         """Waits until the catalog has the topics, subscriptions and rights that exist now."""
@@ -135,13 +135,15 @@ class GroupCoordinator:
         Raises GroupRefused while any group lacks a coordinator, since a listing would mislead."""
         await self.locator.await_all()
         try:
-            terms = {home: await self._terms.at(home) for home in self._own_homes()}
+            terms = {shard: await self._terms.at(shard) for shard in self._own_shards()}
         except GroupRefused as refused:
             raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS) from refused
         if terms:
             await self.catch_up()
         keys = PacedItems(stored_keys(self._objects.catalog) if terms else [], _GROUPS_PER_TURN)
-        return [(term, key) async for key in keys if (term := terms.get(self.locator.home_of(key)))]
+        return [
+            (term, key) async for key in keys if (term := terms.get(self.locator.shard_of(key)))
+        ]
 
     async def _remove_here(self, request: RemoveGroupMember) -> Empty:
         try:
@@ -153,9 +155,9 @@ class GroupCoordinator:
             raise PeerError("RETRY", str(refused)) from refused
         return Empty()
 
-    def _own_homes(self) -> list[int]:
+    def _own_shards(self) -> list[int]:
         locator, node_id = self.locator, self._cluster.node_id
-        return [home for home in locator.homes if locator.node_at(home) == node_id]
+        return [shard for shard in locator.shards if locator.node_at(shard) == node_id]
 
     @property
     def _is_old(self) -> bool:
@@ -186,13 +188,13 @@ class GroupCoordinator:
     async def _lead_controller(self) -> None:
         """Coordinates all groups until the partitions exist. It creates those for the groups that
         have members, which have no reason to look for a coordinator."""
-        catalog, next_look, ticks = self._objects.catalog, Deadline(0), 0
+        catalog, next_check, ticks = self._objects.catalog, Deadline(0), 0
         async for _ in every(_WATCH_S):
             if self._placement.known is not None or not self.locator.is_enabled:
                 continue
             self._watch()
-            if not self._is_old and not next_look.left_s():
-                next_look = Deadline(_SWEEP_S)
+            if not self._is_old and not next_check.left_s():
+                next_check = Deadline(_SWEEP_S)
                 if any(one.has_members for one in group_summaries(catalog).values()):
                     await self._place()
             is_needed = self._is_old or self._creation_pause.left_s()
@@ -214,13 +216,13 @@ class GroupCoordinator:
                 return
 
     def _watch(self) -> None:
-        """Follows the homes that this node should coordinate, whether or not clients ask."""
-        homes, terms = self._own_homes(), self._terms.current()
-        for home in terms.keys() - set(homes):
-            self._terms.end(home)
-        for home in homes:
-            if (term := terms.get(home)) is None or not term.is_loaded or term.store.is_remote:
-                self._duties.start(home, self._keep, home)
+        """Follows the shards that this node should coordinate, whether or not clients ask."""
+        shards, terms = self._own_shards(), self._terms.current()
+        for shard in terms.keys() - set(shards):
+            self._terms.end(shard)
+        for shard in shards:
+            if (term := terms.get(shard)) is None or not term.is_loaded or term.store.is_remote:
+                self._duties.start(shard, self._keep, shard)
         if self._checked_changes != (changes := self._objects.catalog.object_changes):
             self._checked_changes = changes
             for term in self.terms():
@@ -230,17 +232,17 @@ class GroupCoordinator:
             self._next_sweep = Deadline(_SWEEP_S)
             self._duties.start("cleanup", self._sweep)
 
-    async def _keep(self, home: int) -> None:
+    async def _keep(self, shard: int) -> None:
         """Loads the groups with members, so that those time out even if none of them returns."""
         with suppress(GroupRefused):
-            term = await self._terms.at(home)
+            term = await self._terms.at(shard)
             if term.is_loaded:
                 if term.used_bytes:  # A remote store must find out that it was replaced.
                     await term.confirm(Deadline(STEP_S))
                 return
             groups = group_summaries(self._objects.catalog)
             active = (key for key, summary in groups.items() if summary.has_members)
-            keys = {key for key in active if self.locator.home_of(key) == home}
+            keys = {key for key in active if self.locator.shard_of(key) == shard}
             for key in sorted(keys.union(term.store.keys)):
                 await asyncio.sleep(0)
                 await term.load(key)
@@ -256,7 +258,7 @@ class GroupCoordinator:
         """Cleans up the groups that have been empty for EMPTY_GROUP_MS."""
         catalog, now_ms = self._objects.catalog, self._cluster.time.confirmed_ms()
         terms = self._terms.current()
-        state = catalog.version, [(home, term.epoch) for home, term in terms.items()]
+        state = catalog.version, [(shard, term.epoch) for shard, term in terms.items()]
         if not terms or (state == self._clean_state and now_ms < self._clean_until_ms):
             return
         self._clean_state, self._clean_until_ms = state, math.inf
@@ -265,7 +267,7 @@ class GroupCoordinator:
         for number, (key, summary) in enumerate(group_summaries(catalog).items(), 1):
             if number % _GROUPS_PER_TURN == 0:
                 await asyncio.sleep(0)
-            if (term := terms.get(self.locator.home_of(key))) is None:
+            if (term := terms.get(self.locator.shard_of(key))) is None:
                 continue
             if summary.has_members and not term.has_members(key):
                 term.is_loaded = False  # A restore or an earlier term has written the object.

@@ -28,10 +28,10 @@ _PROTOCOL = "kafka"
 
 
 class CoordinatorLocator:
-    """Hashes a group's key to its home, which is the Raft group that stores its members.
+    """Hashes a group's key to its shard, which is the Raft group that stores its members.
 
-    The homes are the partitions of the internal topic. Until that exists, the controller is the
-    home of all groups.
+    The shards are the partitions of the internal topic. Until that exists, the controller is the
+    shard of all groups.
     """
 
     def __init__(self, cluster: Cluster, router: PartitionRouter) -> None:
@@ -43,39 +43,39 @@ class CoordinatorLocator:
         return self._router.catalog.counters.machine_version >= features.GROUPS
 
     @property
-    def homes(self) -> tuple[int, ...]:
+    def shards(self) -> tuple[int, ...]:
         topic = self._router.catalog.internal_topic(GROUPS_TOPIC)
         return (CONTROLLER_GROUP_ID,) if topic is None else topic.group_ids
 
-    def home_of(self, key: str) -> int:
-        return group_among(self.homes, key)
+    def shard_of(self, key: str) -> int:
+        return group_among(self.shards, key)
 
     def has_port(self, node_id: int) -> bool:
         return _PROTOCOL in endpoints_of(self._router.catalog, node_id)
 
-    def node_at(self, home: int) -> int:
-        """Returns the coordinator's node id, or 0 during an election. It is the home's leader,
+    def node_at(self, shard: int) -> int:
+        """Returns the coordinator's node id, or 0 during an election. It is the shard's leader,
         unless clients can only reach other nodes."""
         router = self._router
-        if (leadership := router.leadership(home)) is None:
+        if (leadership := router.leadership(shard)) is None:
             return 0
-        if home == CONTROLLER_GROUP_ID or self.has_port(leadership[0]):
+        if shard == CONTROLLER_GROUP_ID or self.has_port(leadership[0]):
             return leadership[0]
         nodes = sorted(member.node_id for member in router.catalog.members())
         others = [
             node_id for node_id in nodes if self.has_port(node_id) and router.reaches(node_id)
         ]
-        return others[home % len(others)] if others else leadership[0]
+        return others[shard % len(others)] if others else leadership[0]
 
     async def find(self, key: str, deadline: Deadline) -> int:
         """Returns the coordinator's node id. It waits for an election, which is usually shorter
         than a client's pause before it asks again."""
-        await self._reach(lambda: [self.home_of(key)], deadline)
-        return self.node_at(self.home_of(key))
+        await self._reach(lambda: [self.shard_of(key)], deadline)
+        return self.node_at(self.shard_of(key))
 
     async def await_all(self) -> None:
         """Raises GroupRefused unless every group has a coordinator."""
-        await self._reach(lambda: self.homes, Deadline(FIND_S))
+        await self._reach(lambda: self.shards, Deadline(FIND_S))
 
     async def records(self, keys: Iterable[str], deadline: Deadline) -> dict[str, GroupRecord]:
         """Returns the saved records of the groups that exist; see `saved_records`."""
@@ -93,9 +93,9 @@ class CoordinatorLocator:
             text = f"the group's coordinator did not answer: {error}"
             raise RequestRefused("OUTCOME_UNKNOWN", text, retriable=True) from error
 
-    async def _reach(self, homes: Callable[[], Sequence[int]], deadline: Deadline) -> None:
+    async def _reach(self, shards: Callable[[], Sequence[int]], deadline: Deadline) -> None:
         def is_reachable() -> bool:
-            return self.is_enabled and all(map(self._router.reaches_leader, homes()))
+            return self.is_enabled and all(map(self._router.reaches_leader, shards()))
 
         if not await poll_until(is_reachable, QUICK_RETRY_S, deadline):
             text = "a coordinator is being elected"

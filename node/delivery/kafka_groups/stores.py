@@ -91,7 +91,7 @@ class _Save(NamedTuple):
     done: asyncio.Future[None]
 
 
-class PartitionStore(GroupStore):
+class GroupRowStore(GroupStore):
     """Keeps a copy of a partition's rows, and writes those that differ from it.
 
     A write that fails ends the term, because the copy may then be wrong. The next term, which can

@@ -1,4 +1,4 @@
-"""Holds the groups that a node coordinates for one home during one term."""
+"""Holds the groups that a node coordinates for one shard during one term."""
 
 from __future__ import annotations
 

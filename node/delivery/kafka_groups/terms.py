@@ -17,7 +17,7 @@ from node.delivery.kafka_groups.locator import CoordinatorLocator
 from node.delivery.kafka_groups.model import ALL_GROUPS_BYTES_MAX, GroupError, GroupRefused
 from node.delivery.kafka_groups.offsets import GroupOffsets
 from node.delivery.kafka_groups.partitions import GroupPartitions, PartitionLink
-from node.delivery.kafka_groups.stores import ControllerStore, GroupStore, PartitionStore
+from node.delivery.kafka_groups.stores import ControllerStore, GroupRowStore, GroupStore
 from node.delivery.kafka_groups.term import STEP_S, CoordinatorTerm
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.objects.access import ObjectStore
@@ -27,7 +27,7 @@ _TICK_S = 0.1
 
 
 class CoordinatorTerms:
-    """Has at most one term for each home. The terms share one timer and one memory budget."""
+    """Has at most one term for each shard. The terms share one timer and one memory budget."""
 
     def __init__(
         self,
@@ -52,28 +52,28 @@ class CoordinatorTerms:
         self._is_ticking = False
 
     def current(self) -> dict[int, CoordinatorTerm]:
-        """Returns the terms by home, and drops those that have ended."""
-        for home in [home for home, term in self._terms.items() if not term.is_current]:
-            self.end(home)
+        """Returns the terms by shard, and drops those that have ended."""
+        for shard in [shard for shard, term in self._terms.items() if not term.is_current]:
+            self.end(shard)
         return dict(self._terms)
 
-    def end(self, home: int) -> None:
-        if (term := self._terms.pop(home, None)) is not None:
+    def end(self, shard: int) -> None:
+        if (term := self._terms.pop(shard, None)) is not None:
             term.end()
 
-    async def at(self, home: int) -> CoordinatorTerm:
-        """Raises GroupRefused unless this node coordinates the groups of the home."""
-        if (term := self._terms.get(home)) is not None and term.is_current:
+    async def at(self, shard: int) -> CoordinatorTerm:
+        """Raises GroupRefused unless this node coordinates the groups of the shard."""
+        if (term := self._terms.get(shard)) is not None and term.is_current:
             return term
-        self.end(home)
-        if home == CONTROLLER_GROUP_ID:
-            return self._add(home, self._controller_store())
+        self.end(shard)
+        if shard == CONTROLLER_GROUP_ID:
+            return self._add(shard, self._controller_store())
         deadline = Deadline(STEP_S)
         try:
-            async with asyncio.timeout_at(deadline.at), self._beginning[home]:
-                if (term := self.current().get(home)) is not None:
+            async with asyncio.timeout_at(deadline.at), self._beginning[shard]:
+                if (term := self.current().get(shard)) is not None:
                     return term
-                return self._add(home, await self._partition_store(home, deadline))
+                return self._add(shard, await self._partition_store(shard, deadline))
         except TimeoutError as error:
             raise GroupRefused(GroupError.NOT_COORDINATOR) from error
 
@@ -92,23 +92,23 @@ class CoordinatorTerms:
             raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS)
         return ControllerStore(controller, self._router.catalog)
 
-    async def _partition_store(self, home: int, deadline: Deadline) -> GroupStore:
+    async def _partition_store(self, shard: int, deadline: Deadline) -> GroupStore:
         router = self._router
 
         def is_settled() -> bool:
-            return not router.elected_term(home) or router.led_here(home) is not None
+            return not router.elected_term(shard) or router.led_here(shard) is not None
 
         await poll_until(is_settled, QUICK_RETRY_S, deadline)
-        if self._locator.node_at(home) != router.node_id:
+        if self._locator.node_at(shard) != router.node_id:
             raise GroupRefused(GroupError.NOT_COORDINATOR)
-        store = PartitionStore(PartitionLink(self._partitions, home), self._tasks)
+        store = GroupRowStore(PartitionLink(self._partitions, shard), self._tasks)
         await store.begin(deadline)
         await self.catch_up()  # The earlier terms have also written to the catalog.
         return store
 
-    def _add(self, home: int, store: GroupStore) -> CoordinatorTerm:
+    def _add(self, shard: int, store: GroupStore) -> CoordinatorTerm:
         store.check()
-        term = self._terms[home] = CoordinatorTerm(
+        term = self._terms[shard] = CoordinatorTerm(
             store,
             self._objects,
             self._offsets,

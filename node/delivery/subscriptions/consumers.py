@@ -116,7 +116,7 @@ class AdminConsumers:
             member.member_id: pb.SessionInfo(
                 session_id=member.member_id,
                 consumer_name=member.instance_id or member.client_id,
-                node_id=self.groups.node_at(self.groups.home_of(row.name)),
+                node_id=self.groups.node_at(self.groups.shard_of(row.name)),
                 partitions=partitions,
                 session_timeout_ms=member.session_timeout_ms,
             )

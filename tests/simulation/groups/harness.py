@@ -35,33 +35,33 @@ def fails(name):
     assert caught.value.error is GroupError[name]
 
 
-def home_of(cluster, group="billing"):
+def shard_of(cluster, group="billing"):
     """Returns the Raft group that holds a group's members, according to the newest catalog."""
     nodes = [node for node in cluster.nodes.values() if node.is_up and node.services]
     newest = max(nodes, key=lambda node: node.broker.catalog.version)
-    return _locator(newest).home_of(escape(group))
+    return _locator(newest).shard_of(escape(group))
 
 
 def coordinator_of(cluster, group="billing"):
-    """Returns the node that the leader of the group's home in the highest term names, or 0."""
+    """Returns the node that the leader of the group's shard in the highest term names, or 0."""
     nodes = [node for node in cluster.nodes.values() if node.is_up and node.services]
     if not nodes:
         return 0
-    home = home_of(cluster, group)
+    shard = shard_of(cluster, group)
     terms = {
-        replica.term: _locator(node).node_at(home)
+        replica.term: _locator(node).node_at(shard)
         for node in nodes
         for replica in node.broker.cluster.groups()
-        if replica.group_id == home and replica.is_leader
+        if replica.group_id == shard and replica.is_leader
     }
     return terms[max(terms)] if terms else 0
 
 
 def has_coordinators(cluster):
-    """Returns whether all nodes know the same homes, and a leader for each."""
+    """Returns whether all nodes know the same shards, and a leader for each."""
     locators = [_locator(node) for node in cluster.nodes.values() if node.is_up and node.services]
-    homes = {locator.homes for locator in locators}
-    return len(homes) == 1 and all(one.node_at(home) for one in locators for home in one.homes)
+    shards = {locator.shards for locator in locators}
+    return len(shards) == 1 and all(one.node_at(shard) for one in locators for shard in one.shards)
 
 
 def controller_of(cluster):
@@ -130,7 +130,7 @@ class SimulatedMember:
         return api_of(self.cluster, self.node_id or coordinator_of(self.cluster, self.group)).groups
 
     async def join(self):
-        if not self.node_id and home_of(self.cluster) == CONTROLLER_GROUP_ID:
+        if not self.node_id and shard_of(self.cluster) == CONTROLLER_GROUP_ID:
             await coordinator_for(self.cluster, self.group, controller_of(self.cluster))
         request = GroupJoin(
             member_id=self.claim.member_id,

@@ -21,8 +21,8 @@ from tests.simulation.groups.harness import (
     coordinator_of,
     fails,
     filled_topic,
-    home_of,
     persistently,
+    shard_of,
 )
 from tests.simulation.replication.test_claims import grow
 
@@ -52,7 +52,7 @@ async def set_factor(cluster, name, factor):
 
 
 def voters(cluster):
-    return len(cluster.brokers()[0].catalog.group(home_of(cluster)).observed.voters)
+    return len(cluster.brokers()[0].catalog.group(shard_of(cluster)).observed.voters)
 
 
 @pytest.mark.longer
@@ -71,7 +71,7 @@ async def test_nodes_with_a_kafka_port_coordinate_for_a_leader_without_one(clust
 
     await staying(member, open_ports())
     first = await coordinator_for(cluster, node_id=leader)
-    assert cluster.nodes[leader].broker.router.led_here(home_of(cluster))
+    assert cluster.nodes[leader].broker.router.led_here(shard_of(cluster))
     assert first == coordinator_of(cluster) != leader
     stale = SimulatedMember(cluster)
     stale.node_id, stale.claim = first, member.claim
@@ -170,9 +170,11 @@ async def test_the_members_of_a_lost_partition_join_again_and_keep_their_offsets
 @pytest.mark.parametrize("peers", ["all", "leader"])
 def test_a_coordinator_without_a_replica_stops_when_it_is_cut_off(monkeypatch, peers):
     async def scenario(cluster):
-        member, home = await entered(cluster), home_of(cluster)
+        member, shard = await entered(cluster), shard_of(cluster)
         cut = cluster.nodes if peers == "all" else [coordinator_of(cluster)]
-        (outsider,) = (n for n, node in cluster.nodes.items() if not node.broker.replicas.get(home))
+        (outsider,) = (
+            n for n, node in cluster.nodes.items() if not node.broker.replicas.get(shard)
+        )
         monkeypatch.setattr(CoordinatorLocator, "has_port", lambda _, node_id: node_id == outsider)
         await staying(member, asyncio.sleep(2))
         assert coordinator_of(cluster) == outsider

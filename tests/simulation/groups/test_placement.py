@@ -11,7 +11,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.fan_out import ask_each
 from node.delivery.kafka_groups import terms
 from node.delivery.kafka_groups.hosted import HostedGroup
-from node.delivery.kafka_groups.stores import PartitionStore
+from node.delivery.kafka_groups.stores import GroupRowStore
 from node.server.observability.replica_metrics import replica_metrics
 from node.store.metadata.coordinator_placement import CoordinatorPlacement
 from node.store.metadata.objects.group_records import stored_group
@@ -27,8 +27,8 @@ from tests.simulation.groups.harness import (
     coordinator_of,
     fails,
     filled_topic,
-    home_of,
     persistently,
+    shard_of,
 )
 
 
@@ -78,7 +78,7 @@ def test_active_groups_cause_no_controller_entries(count, nodes):
         may_go.set()
         await groups
         assert controller_index(cluster) == before
-        assert len({home_of(cluster, name) for name in names}) == 8
+        assert len({shard_of(cluster, name) for name in names}) == 8
         assert len({coordinator_of(cluster, name) for name in names}) == nodes
 
     starts = asyncio.Semaphore(200)
@@ -114,8 +114,8 @@ def old_node(node_id):
 
 STEPS = {
     "creation": (CoordinatorPlacement, "create"),
-    "term": (PartitionStore, "begin"),
-    "rows": (PartitionStore, "put"),
+    "term": (GroupRowStore, "begin"),
+    "rows": (GroupRowStore, "put"),
     "object": (HostedGroup, "_put_row"),
 }
 
@@ -135,7 +135,7 @@ def test_a_group_is_carried_over_without_a_rebalance_despite_a_crash(monkeypatch
         await asyncio.gather(*(member.enter() for member in members))
         await members[0].commit(3)
         before = await members[0].describe()
-        assert (len(entry_of(cluster).members), home_of(cluster)) == (2, CONTROLLER_GROUP_ID)
+        assert (len(entry_of(cluster).members), shard_of(cluster)) == (2, CONTROLLER_GROUP_ID)
         has_run = step and stop_after(monkeypatch, *STEPS[step])
         await upgrade(cluster, nodes)
         if has_run:
@@ -204,7 +204,7 @@ def test_the_departure_of_the_last_member_is_completed_after_a_crash(monkeypatch
         await asyncio.sleep(4)
         entry = entry_of(cluster)
         assert (entry.has_members, entry.active_topics, entry.generation) == (False, [], 2)
-        assert cluster.leader(home_of(cluster)).store.machine.group_rows.groups == {}
+        assert cluster.leader(shard_of(cluster)).store.machine.group_rows.groups == {}
 
     simulate(scenario, nodes=1)
 
@@ -239,7 +239,7 @@ async def join_with(cluster, group, metadata):
 async def test_members_beyond_the_size_of_an_object_survive_a_restart(cluster):
     await filled_topic(cluster)
     sizes = [OBJECT_BYTES_MAX, 1 << 20]  # The second group fills a page.
-    names = [name for n in range(99) if home_of(cluster, name := f"g{n}") == home_of(cluster)][:3]
+    names = [name for n in range(99) if shard_of(cluster, name := f"g{n}") == shard_of(cluster)][:3]
     joins = [(name, size) for name in names for size in sizes]
     await ask_each(joins, lambda one: join_with(cluster, one[0], cluster.random.randbytes(one[1])))
     members = [SimulatedMember(cluster, name) for name in names]
@@ -255,7 +255,7 @@ def test_the_partitions_of_a_node_share_its_memory_limit(monkeypatch):
 
     async def scenario(cluster):
         await filled_topic(cluster)
-        assert home_of(cluster, "g") != home_of(cluster, "h")
+        assert shard_of(cluster, "g") != shard_of(cluster, "h")
         await join_with(cluster, "g", bytes(60_000))
         with fails("GROUP_MAX_SIZE_REACHED"):
             await join_with(cluster, "h", bytes(60_000))
