@@ -67,7 +67,7 @@ _EARLY_PRE_VOTES_MAX = 4096
 _ELECTION_BACKLOG_MAX = 200
 _PRIORITIZE_ABOVE_GROUPS = 200  # a turn processes about 250 groups
 _TICK_SLICE_GROUPS = 500  # about 5 ms of work
-_LAGGARD_TICKS, _EXPIRY_TICKS = 5, 20  # between looks for new and for abandoned catch-ups
+_LAGGARD_TICKS, _EXPIRY_TICKS = 5, 20  # between checks for new and for abandoned catch-ups
 _OPEN_BYTES_MAX = 256 << 10  # beyond this, postponing a write saves little and lengthens the next
 _LONG_TURN_BYTES = 8 << 20
 

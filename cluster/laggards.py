@@ -37,7 +37,7 @@ _REPORT_S = 0.25
 _REPORT_S_PER_LAGGARD = 0.0005  # Thousands are reported less often.
 _LAGS_PER_CALL = 200
 _CALL_TIMEOUT_S = 2.0
-_IDLE_S = 0.02  # between looks for a laggard that has used up its allowance
+_IDLE_S = 0.02  # between checks for a laggard that has used up its allowance
 _STUCK_S = 1.0  # without a commit, after which a group is taken to need all its voters
 _SILENCES_MAX = 10  # A shorter outage of its node costs a laggard neither its log nor its limit.
 _PIN_SLACK_BYTES = 64 << 20
@@ -186,7 +186,7 @@ class Laggards:
         self._receivers: dict[int, _Receiver] = {}
 
     def notice(self, group: Group) -> None:
-        """Looks for new laggards. For learners, call it before the group sends anything."""
+        """Checks for new laggards. For learners, call it before the group sends anything."""
         if group.group_id == CONTROLLER_GROUP_ID:
             return
         for replica_id, progress in group.core.progress.items():

@@ -31,7 +31,7 @@ from cluster.v1 import calls_pb2 as pb
 
 logger = logging.getLogger(__name__)
 
-_LOOK = peer_method("recovery.look", pb.RecoveryRequest, pb.LogEnd)
+_PROBE = peer_method("recovery.look", pb.RecoveryRequest, pb.LogEnd)
 _GO_ON = peer_method("recovery.go_on", pb.RecoveryRequest, Empty)
 _TIMEOUT_S = 2.0
 
@@ -46,7 +46,7 @@ class Recovery:
     def __init__(self, host: Host, catalog: Catalog) -> None:
         self._host = host
         self._catalog = catalog
-        host.calls.serve(_LOOK, self._look)
+        host.calls.serve(_PROBE, self._probe)
         host.calls.serve(_GO_ON, self._go_on)
 
     async def choose(self, group_id: int, *, lost_nodes: Collection[int] = ()) -> int:
@@ -96,7 +96,7 @@ class Recovery:
             if is_controller and not {node_id, member.machine_id}.isdisjoint(lost_nodes):
                 continue
             try:
-                end = await self._ask(node_id, _LOOK, request, self._look)
+                end = await self._ask(node_id, _PROBE, request, self._probe)
             except PeerError as error:
                 lost = "name it as lost" if is_controller else "force its removal first"
                 raise RecoveryRefused(
@@ -134,7 +134,7 @@ class Recovery:
             return await here(request)
         return await self._host.calls.ask(node_id, method, request, timeout_s=_TIMEOUT_S)
 
-    async def _look(self, request: pb.RecoveryRequest) -> pb.LogEnd:
+    async def _probe(self, request: pb.RecoveryRequest) -> pb.LogEnd:
         """Reports the end of the local replica's log."""
         group = self._group(request)
         _discard_staged_catch_up(group)  # it may end up following another survivor

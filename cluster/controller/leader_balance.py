@@ -35,12 +35,12 @@ _PAUSE_S = 0.04  # after each transfer, which limits the rate in an idle cluster
 class BalanceOptions:
     """The pace of leader balancing.
 
-    look_s          interval between rounds
+    interval_s      interval between rounds
     moves_max       transfers planned in one round
     under_way_max   concurrent transfers; each takes longer under load, so balancing slows down
     """
 
-    look_s: float = 5.0
+    interval_s: float = 5.0
     moves_max: int = 1_000
     under_way_max: int = 4
 
@@ -93,7 +93,7 @@ class LeaderBalance:
     async def run(self) -> None:
         """Runs until cancelled."""
         while True:
-            await asyncio.sleep(self._options.look_s)
+            await asyncio.sleep(self._options.interval_s)
             while await self._round():
                 pass
 

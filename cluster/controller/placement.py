@@ -344,9 +344,9 @@ def _restore_preferred_leaders(
     # Positions in `groups`, by current and preferred leader.
     away: dict[int, dict[int, list[int]]] = {}
     for at, group in enumerate(groups):
-        home = group.preferred
-        if target[at] == group.leader != home and home in group.candidates:
-            away.setdefault(group.leader, {}).setdefault(home, []).append(at)
+        preferred = group.preferred
+        if target[at] == group.leader != preferred and preferred in group.candidates:
+            away.setdefault(group.leader, {}).setdefault(preferred, []).append(at)
     changes = 0
     while True:
         starts = sorted(away, key=lambda node_id: (-leaders[node_id], node_id))
@@ -355,8 +355,8 @@ def _restore_preferred_leaders(
         )
         if not chain or changes + len(chain) - 1 > changes_max:
             return changes
-        for node_id, home in pairwise(chain):
-            target[away[node_id][home].pop()] = home
+        for node_id, preferred in pairwise(chain):
+            target[away[node_id][preferred].pop()] = preferred
         leaders[chain[0]] -= 1
         leaders[chain[-1]] += 1
         changes += len(chain) - 1
@@ -372,16 +372,16 @@ def _chain_to_preferred(
     predecessors: dict[int, int] = {}
     queue = [start]
     for node_id in queue:  # breadth-first: the queue grows during the loop
-        for home, groups in away.get(node_id, {}).items():
-            if not groups or home in predecessors:
+        for preferred, groups in away.get(node_id, {}).items():
+            if not groups or preferred in predecessors:
                 continue
-            predecessors[home] = node_id
-            if home == start or leaders[home] < leaders[start]:
-                chain = [home, node_id]
+            predecessors[preferred] = node_id
+            if preferred == start or leaders[preferred] < leaders[start]:
+                chain = [preferred, node_id]
                 while chain[-1] != start:
                     chain.append(predecessors[chain[-1]])
                 return chain[::-1]
-            queue.append(home)
+            queue.append(preferred)
     return []
 
 

@@ -61,7 +61,7 @@ class ClusterView:
     full: frozenset[int] = frozenset()
 
     @property
-    def homes(self) -> frozenset[int]:
+    def eligible(self) -> frozenset[int]:
         """The nodes that appear able to receive a replica."""
         return self.alive - self.full
 
@@ -72,16 +72,16 @@ def assign_groups(
     partitions: int,
     replication_factor: int,
     rotation: int,
-    homes: frozenset[int],
+    eligible: frozenset[int],
     alive: frozenset[int],
 ) -> tuple[int, ...]:
     """Returns the `assignment` of new groups for apply_groups.create_groups.
 
-    It uses `homes`, the live nodes with disk space, if there are enough. Otherwise it falls back to
+    It uses `eligible`, the live nodes with disk space, if there are enough. Otherwise it falls back to
     all live nodes and then to all active ones, since a group can start with only a majority. See
     placement.assign for `rotation`. Raises ValueError if there are too few nodes.
     """
-    workers = worker_loads(catalog, homes)
+    workers = worker_loads(catalog, eligible)
     if len(workers) < replication_factor:
         workers = worker_loads(catalog, alive) | workers
     if len(workers) < replication_factor:
@@ -147,7 +147,7 @@ class Moves:
         self._catalog = catalog
         self._view = view
         self._zones = {member.node_id: member.zone for member in catalog.members()}
-        self._workers = worker_loads(catalog, view.homes)
+        self._workers = worker_loads(catalog, view.eligible)
         self._touched: dict[int, None] = {}
         moving = [group for group in catalog.unsettled_groups() if self._is_progressing(group)]
         self._free_slots = MOVES_MAX - len(moving)
@@ -216,11 +216,11 @@ class Moves:
     def even_out_workers(self) -> None:
         """Moves replicas between the workers of each machine. Nothing depends on these moves, so
         they involve only groups whose replicas are all available."""
-        catalog, homes = self._catalog, self._view.homes
+        catalog, eligible = self._catalog, self._view.eligible
 
         def may_move(group: CatalogGroup) -> bool:
             is_led = self._view.leader_of(group.group_id) != 0
-            return self._may_move(group) and is_led and homes.issuperset(group.desired_nodes())
+            return self._may_move(group) and is_led and eligible.issuperset(group.desired_nodes())
 
         if self.commands:
             return  # the catalog does not show their effect on the loads yet
@@ -302,12 +302,12 @@ class Moves:
         )
 
     def _is_progressing(self, group: CatalogGroup) -> bool:
-        """Returns whether a group's move has no visible obstacle. A blocked move does not occupy a
+        """Returns whether a group's move has no visible blocker. A blocked move does not occupy a
         slot, so that a few stuck groups cannot stall a drain."""
         return (
             group.group_id != CONTROLLER_GROUP_ID
             and self._view.leader_of(group.group_id) != 0
-            and all(node_id in self._view.homes for node_id in self._awaited_nodes(group))
+            and all(node_id in self._view.eligible for node_id in self._awaited_nodes(group))
         )
 
     def _awaited_nodes(self, group: CatalogGroup) -> list[int]:
@@ -321,7 +321,7 @@ class Moves:
             for replica_id in group.desired
             if replica_id not in group.observed.voters
         ]
-        lacking = [n for n in group.desired_nodes() if n not in self._view.homes]
+        lacking = [n for n in group.desired_nodes() if n not in self._view.eligible]
         if self._view.leader_of(group.group_id) and 2 * len(lacking) >= len(group.desired):
             coming += lacking
         return coming

@@ -105,30 +105,30 @@ def _replace_removed_replicas(
             for replica in group.replicas
         )
     ]
-    left = _permanent_obstacles(catalog, view, orphaned)
+    left = _permanent_blockers(catalog, view, orphaned)
     if left is None:
         return _progress_of(catalog, view, operation, orphaned)
     return [_succeeded(operation, left)]
 
 
-def _permanent_obstacles(
+def _permanent_blockers(
     catalog: Catalog, view: ClusterView, unfinished: list[CatalogGroup]
 ) -> str | None:
     """Returns None while any of the groups can make progress, and otherwise a message for the
     operator that says what blocks them.
 
-    An operation does not wait for such obstacles, because they can last indefinitely: dead nodes
+    An operation does not wait for such blockers, because they can last indefinitely: dead nodes
     may never return, and are removed one at a time.
     """
     usable = {member.node_id for member in catalog.members()} - view.dead - view.full
-    homes = set(worker_loads(catalog, usable))
+    eligible = set(worker_loads(catalog, usable))
     lost, stopped, crowded = list[CatalogGroup](), list[CatalogGroup](), 0
     for group in unfinished:
         if is_lost(catalog, group):
             lost.append(group)
         elif is_lost(catalog, group, without=view.dead):
             stopped.append(group)
-        elif _lacks_target_node(catalog, group, homes):
+        elif _lacks_target_node(catalog, group, eligible):
             crowded += 1
         else:
             return None
@@ -143,8 +143,8 @@ def _permanent_obstacles(
     return "; ".join(left)
 
 
-def _lacks_target_node(catalog: Catalog, group: CatalogGroup, homes: set[int]) -> bool:
-    """Returns whether the group lacks a replica although each machine in `homes` already has one,
+def _lacks_target_node(catalog: Catalog, group: CatalogGroup, eligible: set[int]) -> bool:
+    """Returns whether the group lacks a replica although each machine in `eligible` already has one,
     and all of those are voters."""
     owner = catalog.owner(group.owner)
     assert owner is not None, f"group {group.group_id} belongs to nobody"
@@ -156,7 +156,7 @@ def _lacks_target_node(catalog: Catalog, group: CatalogGroup, homes: set[int]) -
     ]
     return (
         len(there) < owner.replication_factor
-        and homes.issubset(catalog.machine_of(replica.node_id) for replica in there)
+        and eligible.issubset(catalog.machine_of(replica.node_id) for replica in there)
         and all(replica.replica_id in group.observed.voters for replica in there)
     )
 
@@ -190,7 +190,7 @@ def _alter_replication(
         assert group is not None, f"{owner.name} lacks group {group_id}"
         if len(group.desired) != owner.replication_factor or not group.is_settled():
             unfinished.append(group)
-    left = _permanent_obstacles(catalog, view, unfinished)
+    left = _permanent_blockers(catalog, view, unfinished)
     if left is None:
         text = f"{len(unfinished)} partitions to change"
         return _progress(operation, left=len(unfinished), text=text)
@@ -226,11 +226,11 @@ def _progress_of(
 ) -> list[c.CatalogCommand]:
     """Reports the `groups` that still have a replica on the operation's node, and any that have
     nowhere to move it."""
-    homes = worker_loads(catalog, view.homes)
+    eligible = worker_loads(catalog, view.eligible)
     stuck = 0
     for group in groups:
         nodes = catalog.desired_machines(group)
-        free = any(node_id not in nodes for node_id in homes)
+        free = any(node_id not in nodes for node_id in eligible)
         stuck += operation.node_id in nodes and not free
     text = f"{len(groups)} replicas to move"
     if stuck:
@@ -245,13 +245,13 @@ def _partitions_on(catalog: Catalog, node_id: int) -> list[CatalogGroup]:
 def _unplanned_replicas(catalog: Catalog, view: ClusterView, node_id: int) -> int:
     """Counts the working groups that lack a replica which some node could take. A group that gains
     two replicas may give the first one to the new node, and the second to an older one."""
-    if node_id not in view.homes:
+    if node_id not in view.eligible:
         return 0
-    machines = worker_loads(catalog, view.homes).keys()
+    machines = worker_loads(catalog, view.eligible).keys()
     return sum(
         len(group.desired) < owner.replication_factor
         and not machines <= set(catalog.desired_machines(group))
-        and view.homes.issuperset(group.desired_nodes())
+        and view.eligible.issuperset(group.desired_nodes())
         and view.leader_of(group.group_id) != 0
         for owner in catalog.owners()
         for group in map(catalog.group, owner.group_ids)
@@ -261,7 +261,7 @@ def _unplanned_replicas(catalog: Catalog, view: ClusterView, node_id: int) -> in
 
 def _imbalance(catalog: Catalog, view: ClusterView) -> int:
     """Estimates how many replicas must move for an even load. Returns 0 if no move would help."""
-    workers = worker_loads(catalog, view.homes)
+    workers = worker_loads(catalog, view.eligible)
     zones = {member.node_id: member.zone for member in catalog.machines()}
     lost = [group.group_id for group in catalog.unsettled_groups() if is_lost(catalog, group)]
     if not workers or not rebalance_moves(

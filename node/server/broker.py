@@ -35,8 +35,8 @@ from node.store.replica.tiered import Tiering
 from node.store.replica.time_corrector import TimeCorrector
 from node.store.replica.uptime import Uptime
 from node.store.shared.clock_steps import wake_parked
-from node.store.shared.keeper import SharedKeepers
 from node.store.shared.moves import Moves
+from node.store.shared.reconciler import SharedReconcilers
 from node.store.storage.checkpoints import CheckpointStore
 from node.store.storage.raft_log import RaftLog
 from node.store.storage.reclaim import Reclaimer, ReclaimOptions
@@ -114,7 +114,7 @@ class Broker:
         self.router.instances.rests.append(self.maintenance.time_to_work_ms)
         self.router.instances.led_watchers.append(self.maintenance.upgrade_instance)
         self.router.instances.led_watchers.append(self._corrector.check)
-        SharedKeepers(cluster, catalog, self.replicas, self.router.instances, self._tasks)
+        SharedReconcilers(cluster, catalog, self.replicas, self.router.instances, self._tasks)
         Moves(cluster, catalog, self.replicas, self._tasks)
         self.tiering = self._new_tiering(fingerprint)
 

@@ -134,7 +134,7 @@ from node.protocols.grpc.origins import OriginOf, direct_origin
 from node.server.mirror_sources import source_drivers
 from node.server.mqtt_services import build_mqtt, start_outbound_mappings
 from node.store.metadata.catalog_access import CatalogAccess
-from node.store.metadata.objects.access import ObjectStore
+from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.endpoints import advertise
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.producer_ids import ProducerIds
@@ -189,7 +189,7 @@ class Services:
         self._access = CatalogAccess(
             cluster.controller, router.catalog, self._tasks, is_leased=self._barrier.is_current
         )
-        self._objects = ObjectStore(router, self._access, self._random)
+        self._objects = CatalogObjects(router, self._access, self._random)
         self._events = EventLog(cluster, router, counters, self._tasks)
         self._window = FanOutWindow(lambda group_id: router.leadership(group_id) is not None)
         self._build_access_control()

@@ -48,7 +48,7 @@ class Harness:
             partitions=partitions,
             replication_factor=factor,
             rotation=self.catalog.numbers.next_topic,
-            homes=frozenset(self.up - self.full),
+            eligible=frozenset(self.up - self.full),
             alive=frozenset(self.up),
         )
         self.apply(

@@ -12,7 +12,7 @@ from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import bad_request
 from node.base.work.runners import PacedItems
 from node.store.metadata.catalog_access import CatalogAccess
-from node.store.metadata.objects.access import ObjectStore
+from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.model import ALL_NODES, NODE_KIND
 from node.store.metadata.partition_router import PartitionRouter
@@ -37,7 +37,7 @@ class AdminTransfers:
         self._cluster = cluster
         self._router = router
         self._catalog = access.catalog
-        self._objects = ObjectStore(router, access, cluster.platform.random)
+        self._objects = CatalogObjects(router, access, cluster.platform.random)
         cluster.on_change(lambda _changes: self._apply_limit())
         self._apply_limit()
 

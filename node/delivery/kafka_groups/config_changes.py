@@ -10,7 +10,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.fan_out import ask_each
 from node.delivery.kafka_groups.configs import config_row, stored_configs
 from node.delivery.kafka_groups.share_queues import QUEUE_CONFIGS, ShareQueues
-from node.store.metadata.objects.access import ObjectStore
+from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.group_records import object_name, stored_group
 from node.store.metadata.objects.model import GROUP_CONFIG_KIND, StoredObject
@@ -25,7 +25,9 @@ ConfigEdit = Callable[[GroupConfigs], None]
 class GroupConfigChanges:
     """Works on any node, without the group's coordinator."""
 
-    def __init__(self, router: PartitionRouter, objects: ObjectStore, queues: ShareQueues) -> None:
+    def __init__(
+        self, router: PartitionRouter, objects: CatalogObjects, queues: ShareQueues
+    ) -> None:
         self._router = router
         self._objects = objects
         self._catalog = objects.catalog

@@ -38,7 +38,7 @@ from node.delivery.kafka_groups.terms import CoordinatorTerms
 from node.delivery.unused import expires_in_ms, reap
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.coordinator_placement import CoordinatorPlacement, TopicPlanner
-from node.store.metadata.objects.access import ObjectStore
+from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.group_records import stored_keys
 from node.store.metadata.objects.group_summary import GroupSummary, group_summaries
 from node.store.metadata.partition_router import PartitionRouter
@@ -65,7 +65,7 @@ class GroupCoordinator:
         cluster: Cluster,
         router: PartitionRouter,
         access: CatalogAccess,
-        objects: ObjectStore,
+        objects: CatalogObjects,
         tasks: TaskGroup,
         plan_topic: TopicPlanner,
     ) -> None:

@@ -23,7 +23,7 @@ from node.delivery.kafka_groups.model import (
     GroupType,
 )
 from node.delivery.kafka_groups.stores import GroupStore
-from node.store.metadata.objects.access import ObjectStore
+from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.group_records import (
     directory_entry,
@@ -50,7 +50,7 @@ class HostedGroup:
         key: str,
         record: GroupRecord,
         machine: Machine,
-        objects: ObjectStore,
+        objects: CatalogObjects,
         store: GroupStore,
         *,
         is_kept: Callable[[GroupType, str], bool],

@@ -24,7 +24,7 @@ from node.delivery.kafka_groups.model import (
 )
 from node.delivery.kafka_groups.offsets import GroupOffsets
 from node.delivery.kafka_groups.stores import GroupStore
-from node.store.metadata.objects.access import ObjectStore
+from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.group_records import stored_group
 from node.store.metadata.topics.tables import TopicTables
 from node.v1.groups_pb2 import GroupRecord
@@ -48,7 +48,7 @@ class CoordinatorTerm:
     def __init__(
         self,
         store: GroupStore,
-        objects: ObjectStore,
+        objects: CatalogObjects,
         offsets: GroupOffsets,
         tasks: TaskGroup,
         *,

@@ -20,7 +20,7 @@ from node.delivery.kafka_groups.partitions import GroupPartitions, PartitionLink
 from node.delivery.kafka_groups.stores import ControllerStore, GroupRowStore, GroupStore
 from node.delivery.kafka_groups.term import STEP_S, CoordinatorTerm
 from node.store.metadata.catalog_access import CatalogAccess
-from node.store.metadata.objects.access import ObjectStore
+from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.partition_router import PartitionRouter
 
 _TICK_S = 0.1
@@ -34,7 +34,7 @@ class CoordinatorTerms:
         cluster: Cluster,
         router: PartitionRouter,
         access: CatalogAccess,
-        objects: ObjectStore,
+        objects: CatalogObjects,
         offsets: GroupOffsets,
         locator: CoordinatorLocator,
         tasks: TaskGroup,

@@ -11,7 +11,7 @@ from node.base.rpc.errors import RequestRefused
 from node.log.placement.tiering import TieringChecks
 from node.messaging.policies.advice import policy_warnings
 from node.messaging.policies.impact import ImpactEstimator, refuse_data_loss
-from node.store.metadata.objects.access import ObjectStore
+from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.model import OPERATOR_POLICY_KIND, POLICY_KIND, StoredObject
 from node.store.metadata.partition_router import PartitionRouter
@@ -31,7 +31,7 @@ class PolicyService:
     def __init__(
         self,
         router: PartitionRouter,
-        objects: ObjectStore,
+        objects: CatalogObjects,
         estimator: ImpactEstimator,
         spread: Callable[[], Awaitable[object]],
         tiering: TieringChecks,

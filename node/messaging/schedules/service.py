@@ -16,7 +16,7 @@ from node.messaging.schedules.occurrences import check_accepted, stored_record
 from node.messaging.schedules.pending import outcome_of
 from node.messaging.schedules.timeline import first_progress
 from node.messaging.transactions.service import TransactionService
-from node.store.metadata.objects.access import ObjectStore
+from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.model import OBJECT_BYTES_MAX, SCHEDULE_KIND, StoredObject
 from node.store.metadata.partition_router import PartitionRouter, full_name, require_topic
@@ -45,7 +45,7 @@ class ScheduleService:
     def __init__(
         self,
         router: PartitionRouter,
-        objects: ObjectStore,
+        objects: CatalogObjects,
         transactions: TransactionService,
         random: RandomSource,
         wall_ms: Callable[[], int],

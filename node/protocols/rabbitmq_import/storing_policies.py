@@ -46,7 +46,7 @@ class PolicyImporter:
         self._allow_data_loss = allow_data_loss
         self._ranked: dict[str, list[PlannedPolicy]] = defaultdict(list)  # by namespace
         self._folded: set[ImportItem] = set()
-        self._obstacles: dict[str, str] = {}  # Why the policies of a namespace are folded.
+        self._fold_reasons: dict[str, str] = {}  # Why the policies of a namespace are folded.
         self._pace = WorkPace()
 
     async def store(self) -> None:
@@ -87,14 +87,14 @@ class PolicyImporter:
         """Returns False if the policy is left out."""
         item, namespace = planned.item, planned.policy.namespace
         if planned.pattern_fault:
-            obstacle = f"the pattern of {item.name} {planned.pattern_fault}"
-            self._obstacles.setdefault(namespace, obstacle)
-        if namespace not in self._obstacles:
+            reason = f"the pattern of {item.name} {planned.pattern_fault}"
+            self._fold_reasons.setdefault(namespace, reason)
+        if namespace not in self._fold_reasons:
             try:
                 return await self._store(planned, is_new=is_new)
             except _CANNOT_STORE as error:
                 is_old = isinstance(error, errors.FeatureNotEnabled)
-                self._obstacles[namespace] = (
+                self._fold_reasons[namespace] = (
                     "a node runs an older version" if is_old else str(error)
                 )
         self._folded.add(item)
@@ -103,7 +103,7 @@ class PolicyImporter:
             item,
             "It applies only to the queues and exchanges in the file, without timeouts, retry"
             " delays, retention or replicas, because it cannot be stored:"
-            f" {self._obstacles[namespace]}.",
+            f" {self._fold_reasons[namespace]}.",
             "Import again when this has changed.",
         )
         return True
@@ -143,7 +143,7 @@ class PolicyImporter:
         """Returns the policy and the operator policy whose values the resource itself must hold."""
         found: dict[bool, pb.Policy] = {}  # by whether it is an operator policy
         seen, targets = set(), (pb.POLICY_TARGET_ALL, *kind.value)
-        for one in self._ranked[namespace] if namespace in self._obstacles else ():
+        for one in self._ranked[namespace] if namespace in self._fold_reasons else ():
             await self._pace.spend(_MATCH_US)
             is_operator = one.policy.is_operator
             if is_operator not in seen and one.policy.target in targets and one.matches(item.name):

@@ -18,7 +18,7 @@ def assign_replicas(
             partitions=partitions,
             replication_factor=factor,
             rotation=rotation,
-            homes=frozenset(filter(cluster.has_room, node_ids)),
+            eligible=frozenset(filter(cluster.has_room, node_ids)),
             alive=frozenset(filter(cluster.is_alive, node_ids)),
         )
     except ValueError as error:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from node.base.background.timing import every
 
-LOOK_S = 0.1
+CHECK_INTERVAL_S = 0.1
 _REPLICAS_PER_FREEZE = 200  # collecting this many takes 5 ms
 
 
@@ -28,7 +28,7 @@ def spare() -> None:
 async def spare_replicas(opened: Callable[[], int]) -> None:
     """Calls `spare` as replicas are opened, until cancelled. `opened` returns their total."""
     spared = 0
-    async for _ in every(LOOK_S, at_once=True):
+    async for _ in every(CHECK_INTERVAL_S, at_once=True):
         if opened() - spared >= _REPLICAS_PER_FREEZE:
             spared = opened()
             spare()

@@ -99,7 +99,7 @@ class DiskWatch:
             tasks.start(_poll(self._check_space), name="room")
             tasks.start(_poll(self._check_latency), name="speed")
 
-    async def look(self) -> None:
+    async def check(self) -> None:
         await self._check_space()
         await self._check_latency()
 

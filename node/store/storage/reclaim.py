@@ -138,10 +138,10 @@ class Reclaimer:
     async def compact_due(self) -> None:
         for paged in self._paged.values():
             paged.measure()
-        while await self.look():
+        while await self.run_once():
             pass
 
-    async def look(self) -> bool:
+    async def run_once(self) -> bool:
         """Runs the most urgent compaction, and returns whether there was one."""
         logs = {log.group_id: log for log in self._logs()}
         # What a catch-up has staged may be most of the files, and is no garbage.

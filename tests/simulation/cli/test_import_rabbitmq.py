@@ -146,16 +146,16 @@ def test_a_policy_deletes_existing_messages_only_with_consent(capsys, pattern):
     simulate(scenario, nodes=1)
 
 
-@pytest.mark.parametrize("obstacle", ["version", "limit", "pattern"])
+@pytest.mark.parametrize("blocker", ["version", "limit", "pattern"])
 def test_policies_that_cannot_be_stored_apply_to_the_queues_of_the_file(
-    capsys, monkeypatch, obstacle
+    capsys, monkeypatch, blocker
 ):
     limits = {"x-max-length": 50, "x-message-ttl": 9_000, "x-overflow": "drop-head"}
     arguments = limits | {"x-dead-letter-exchange": "own"}
     chosen = policy("chosen", "^job", 2, max_length=100, message_ttl=1_000, consumer_timeout=1)
     chosen["definition"] |= {"dead-letter-exchange": "other", "dead-letter-routing-key": "key"}
     chosen["definition"] |= {"overflow": "reject-publish"}
-    cap = policy("cap", "|".join(["."] * 600) if obstacle == "pattern" else "", max_length=70)
+    cap = policy("cap", "|".join(["."] * 600) if blocker == "pattern" else "", max_length=70)
     document = {
         "queues": [
             {"name": "job.classic", "arguments": arguments},
@@ -172,9 +172,9 @@ def test_policies_that_cannot_be_stored_apply_to_the_queues_of_the_file(
         ],
         "parameters": [{"component": "operator_policy", "name": "cap", "value": cap}],
     }
-    if obstacle == "version":
+    if blocker == "version":
         monkeypatch.setattr(service, "features", SimpleNamespace(POLICIES=features.POLICIES + 50))
-    elif obstacle == "limit":
+    elif blocker == "limit":
         monkeypatch.setattr(service, "NAMESPACE_POLICIES_MAX", 0)
 
     async def scenario(cluster):

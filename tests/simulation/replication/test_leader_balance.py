@@ -33,7 +33,7 @@ def leaders(cluster: SimCluster) -> Counter[int]:
 def test_a_topic_that_is_being_created_is_no_imbalance() -> None:
     async def scenario(random: Random) -> None:
         cluster = SimCluster(random)
-        cluster.options = replace(cluster.options, balance=BalanceOptions(look_s=0.03))
+        cluster.options = replace(cluster.options, balance=BalanceOptions(interval_s=0.03))
         await cluster.start()
         await asyncio.sleep(0.5)
         broker = cluster.brokers()[0]
@@ -107,7 +107,7 @@ def test_a_leadership_that_went_home_by_itself_is_not_asked_for() -> None:
     that was asked for in vain held up the others for a second."""
 
     async def scenario(random: Random) -> None:
-        cluster = await after_a_crash(random, BalanceOptions(look_s=3_600.0))
+        cluster = await after_a_crash(random, BalanceOptions(interval_s=3_600.0))
         await asyncio.sleep(2.0)
         broker = next(b for b in cluster.brokers() if b.cluster.machine.is_leader)
         asked = 0
@@ -123,7 +123,7 @@ def test_a_leadership_that_went_home_by_itself_is_not_asked_for() -> None:
                     )
             await cluster.until(lambda: leaders(cluster)[3] == SHARE, "its leaderships")
 
-        options = BalanceOptions(look_s=0.1, under_way_max=1)
+        options = BalanceOptions(interval_s=0.1, under_way_max=1)
         balance = LeaderBalance(broker.cluster.host, broker.cluster.machine, ask, options)
         async with TaskGroup("balance") as tasks:
             tasks.start(balance.run(), name="balance")

@@ -461,7 +461,7 @@ def test_a_catch_up_begins_anew_when_a_recovery_looks_at_its_replica() -> None:
         assert broker is not None
         await cluster.until(lambda: local.log.staged_index, "some entries")
         assert list(local.store.index.rows(5)), "rows came with them"
-        await broker.cluster.recovery._look(RecoveryRequest(group_id=group_id))
+        await broker.cluster.recovery._probe(RecoveryRequest(group_id=group_id))
         assert not local.log.staged_index
         assert not list(local.store.index.rows(5))
         await cluster.until(lambda: caught_up(cluster, group_id), "a catch-up")

@@ -3,7 +3,7 @@ import pytest
 from node.store.metadata import instances
 from node.store.metadata.shared import apply, rows
 from node.store.replica import shared_store
-from node.store.shared import keeper
+from node.store.shared import reconciler
 
 
 @pytest.fixture(autouse=True)
@@ -15,4 +15,4 @@ def small_limits(monkeypatch):
     monkeypatch.setattr(shared_store, "LOADS_PER_CHECKPOINT", 4)
     monkeypatch.setattr(shared_store, "SPARE_INSTANCES", 1)
     monkeypatch.setattr(instances, "IDLE_S", 1.0)
-    monkeypatch.setattr(keeper, "FORGET_NOTICES_MIN", 2)
+    monkeypatch.setattr(reconciler, "FORGET_NOTICES_MIN", 2)

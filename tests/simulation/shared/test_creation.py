@@ -10,7 +10,7 @@ from node.messaging.queues.replicated.queue import ReplicatedQueue
 from node.protocols.amqp import methods as m
 from node.store.metadata.shared import apply
 from node.store.metadata.topics.commands import CreateTopic
-from node.store.shared import keeper
+from node.store.shared import reconciler
 from tests.simulation.amqp.harness import simulate as simulate_amqp
 from tests.simulation.redis.harness import simulate as simulate_redis
 
@@ -20,7 +20,7 @@ CLIENTS = 12
 @pytest.fixture(autouse=True)
 def quiet_controller(monkeypatch, small_limits):
     monkeypatch.setattr(apply, "SHARED_GROUPS", 1)
-    monkeypatch.setattr(keeper, "FORGET_NOTICES_MIN", 1_000)
+    monkeypatch.setattr(reconciler, "FORGET_NOTICES_MIN", 1_000)
 
 
 def controller_entries(cluster):

@@ -7,7 +7,7 @@ import pytest
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.cli.nodes import recovery
 from node.store.metadata.shared.commands import BeginMove
-from node.store.shared import keeper, moves
+from node.store.shared import moves, reconciler
 from quorumq.v1.admin_pb2 import PLACEMENT_SHARED
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.api.adapters import simulate
@@ -26,7 +26,7 @@ from tests.simulation.shared.test_cluster_changes import create_filled
 
 @pytest.mark.longer
 def test_they_leave_the_disk_and_the_storage_quota(monkeypatch):
-    monkeypatch.setattr(keeper, "_FORGOTTEN_PER_ENTRY", 1)
+    monkeypatch.setattr(reconciler, "_FORGOTTEN_PER_ENTRY", 1)
 
     async def scenario(cluster):
         await create_filled(cluster, "a", "b")

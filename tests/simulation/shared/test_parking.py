@@ -6,7 +6,7 @@ from cluster.api import ControllerUnavailable
 from node.store.metadata.shared import apply
 from node.store.metadata.topics.commands import DeleteTopic
 from node.store.replica.shared_store import encode_changes
-from node.store.shared import keeper
+from node.store.shared import reconciler
 from node.v1.shared_pb2 import InstanceChanges
 from tests.simulation.redis.harness import simulate
 from tests.simulation.shared.harness import (
@@ -60,7 +60,7 @@ def test_a_deleted_instance_is_not_parked_afterwards():
 def test_a_notice_is_forgotten_only_after_its_instance_is_deleted(monkeypatch):
     """A new leader finds deleted instances among the awake ones, and those may fill an entry."""
     monkeypatch.setattr(apply, "SHARED_GROUPS", 1)
-    monkeypatch.setattr(keeper, "_CHANGES_PER_ENTRY", 2)
+    monkeypatch.setattr(reconciler, "_CHANGES_PER_ENTRY", 2)
 
     async def scenario(cluster):
         client, parked, awake = cluster.connect(), "abcdef", "uvwxyz"
@@ -69,7 +69,7 @@ def test_a_notice_is_forgotten_only_after_its_instance_is_deleted(monkeypatch):
         await until_parked(cluster)
         await asyncio.sleep(1)
         with monkeypatch.context() as patch:
-            patch.setattr(keeper, "_PAUSE_S", 1_000)
+            patch.setattr(reconciler, "_PAUSE_S", 1_000)
             for key in awake:
                 await client.call("XADD", key, "*", "f", "v")
             await asyncio.sleep(2)

@@ -12,7 +12,7 @@ from node.store.metadata.shared.model import slot_of_instance
 from node.store.metadata.topics.model import namespace_of
 from node.store.replica import shared_store
 from node.store.replica.instance import segment_name
-from node.store.shared import keeper
+from node.store.shared import reconciler
 from node.store.storage.log_meta import unseal
 from node.store.storage.record_index import decode_row
 from node.v1.shared_pb2 import InstanceHead, SharedGroupState
@@ -30,7 +30,7 @@ _LIMITS = (
     (instances, "IDLE_S", (0.05, 0.3, 1.0)),
     (instances, "BRIEF_IDLE_S", (0.05, 0.5)),
     (instances, "LOADED_MAX", (1, 500)),
-    (keeper, "FORGET_NOTICES_MIN", (1, 4, 128)),
+    (reconciler, "FORGET_NOTICES_MIN", (1, 4, 128)),
     (small_topics, "LISTED_MAX", (0, 2, 64)),
     (small_topics, "PACK_TOPICS", (2, 512)),
 )

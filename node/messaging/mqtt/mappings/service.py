@@ -21,7 +21,7 @@ from node.log.topics import AdminTopics
 from node.messaging.routing.barrier import TopologyBarrier
 from node.messaging.routing.topology import default_exchange_refusal, no_exchange
 from node.store.metadata.objects import commands as o
-from node.store.metadata.objects.access import ObjectStore
+from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.model import MQTT_INBOUND_KIND, MQTT_OUTBOUND_KIND, StoredObject
 from node.store.metadata.objects.mqtt_mappings import (
     MappingDirectory,
@@ -58,7 +58,7 @@ class MappingService:
     def __init__(
         self,
         router: PartitionRouter,
-        objects: ObjectStore,
+        objects: CatalogObjects,
         topics: AdminTopics,
         subscriptions: AdminSubscriptions,
         barrier: TopologyBarrier,

@@ -15,7 +15,7 @@ from node.messaging.queues.replicated.directory import SUBSCRIPTION, NamedQueue,
 from node.messaging.queues.spec import QueueChange, QueueSpec
 from node.store.metadata.holding_queues import HOLDING_ATTRIBUTE
 from node.store.metadata.objects import commands as o
-from node.store.metadata.objects.access import ObjectStore, not_known
+from node.store.metadata.objects.access import CatalogObjects, not_known
 from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.store.metadata.partition_router import full_name
 from node.store.metadata.policies.matching import ResourceKind, Subject
@@ -52,7 +52,7 @@ class QueueDeclarations:
     """
 
     def __init__(
-        self, objects: ObjectStore, topics: AdminTopics, subscriptions: AdminSubscriptions
+        self, objects: CatalogObjects, topics: AdminTopics, subscriptions: AdminSubscriptions
     ) -> None:
         self.directory = QueueDirectory(objects.catalog)
         self._objects = objects

@@ -33,7 +33,7 @@ from node.messaging.queues.transient.owner import QueueLocked, QueueOwner
 from node.messaging.queues.transient.prepared import PreparedCopies
 from node.messaging.queues.transient.reaper import TransientReaper
 from node.messaging.queues.transient.spill import SpillStore
-from node.store.metadata.objects.access import ObjectStore
+from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.store.metadata.partition_router import PartitionRouter
@@ -68,7 +68,7 @@ class TransientQueues:
         self,
         cluster: Cluster,
         router: PartitionRouter,
-        objects: ObjectStore,
+        objects: CatalogObjects,
         counters: NodeCounters,
         tasks: TaskGroup,
         *,

@@ -21,7 +21,7 @@ class _NothingToDo(Exception):
     """Ends the retries of a catalog command that has become unnecessary."""
 
 
-class ObjectStore:
+class CatalogObjects:
     """Serves reads from this node's catalog, and writes through the controller.
 
     Every method raises RequestRefused FEATURE_NOT_ENABLED while the cluster has older nodes.

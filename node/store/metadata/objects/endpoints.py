@@ -15,7 +15,7 @@ from typing import NoReturn
 from node.base.background.timing import poll_until
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
-from node.store.metadata.objects.access import ObjectStore
+from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.model import ALL_NODES, NODE_KIND, REMOTE_STORE_NOTE, StoredObject
 from node.store.metadata.topics.tables import TopicTables
@@ -33,7 +33,9 @@ def endpoints_of(catalog: TopicTables, node_id: int) -> dict[str, str]:
     return {} if row is None else dict(NodeDefinition.FromString(row.value).protocol_endpoints)
 
 
-async def advertise(objects: ObjectStore, node_id: int, endpoints: Mapping[str, str]) -> NoReturn:
+async def advertise(
+    objects: CatalogObjects, node_id: int, endpoints: Mapping[str, str]
+) -> NoReturn:
     """Keeps this node's entry equal to `endpoints`, and deletes the entries of removed nodes."""
     catalog, starting = objects.catalog, Deadline(_STARTING_S)
     while True:

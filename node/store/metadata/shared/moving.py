@@ -96,18 +96,18 @@ def refuse_replica_change(
 
 def exceeded_limit(tables: TopicTables, topic: Topic) -> tuple[str, int] | None:
     """Returns the name and value of a limit on dedicated topics that a move would exceed."""
-    if (home := tables.shared.numbered(topic.number)) is None:
+    if (shared := tables.shared.numbered(topic.number)) is None:
         return None
     count = tables.count_subscriptions
     queue, stream = SubscriptionKind.QUEUE, SubscriptionKind.STREAM
-    object_bytes = sum(len(row.value) for row in home.objects.values())
+    object_bytes = sum(len(row.value) for row in shared.objects.values())
     limits = (
         ("topics", TOPICS_MAX, tables.topic_count + 1),
         ("partitions", PARTITIONS_MAX, tables.partition_count + 1),
         ("replicas", REPLICAS_MAX, tables.replica_count + topic.replication_factor),
         ("subscriptions", SUBSCRIPTIONS_MAX, count(queue) + count(queue, topic.number)),
         ("streams", STREAMS_MAX, count(stream) + count(stream, topic.number)),
-        ("catalog_objects", OBJECTS_MAX, len(tables.objects) + len(home.objects)),
+        ("catalog_objects", OBJECTS_MAX, len(tables.objects) + len(shared.objects)),
         ("catalog_object_bytes", ALL_OBJECTS_BYTES_MAX, tables.object_bytes + object_bytes),
     )
     return next(((name, value) for name, value, wanted in limits if wanted > value), None)

@@ -187,25 +187,25 @@ class TopicTables(Tables):
         self.note_change(row)
         if isinstance(row, StoredObject) and row.kind == QUEUE_KIND:
             old = self.objects.get((row.kind, row.name))
-            if old is not None and self._home_of(old) is not self._home_of(row):
+            if old is not None and self._shared_topic_of(old) is not self._shared_topic_of(row):
                 TopicTables.drop(self, old)  # Its bindings stay.
         if isinstance(row, Topic) and row.is_shared:
             self.shared.put_topic(row)
             self._shared_changed(row)
-        elif isinstance(row, _SHARED_PARTS) and (home := self._home_of(row)) is not None:
-            self.shared.put(home, row)
-            self._shared_changed(home.topic)
+        elif isinstance(row, _SHARED_PARTS) and (shared := self._shared_topic_of(row)) is not None:
+            self.shared.put(shared, row)
+            self._shared_changed(shared.topic)
         else:
             super().put(row)
 
     def drop(self, row: object) -> None:
         self.note_change(row)
-        if isinstance(row, Topic) and (home := self.shared.numbered(row.number)) is not None:
-            self.shared.drop_topic(home)
+        if isinstance(row, Topic) and (shared := self.shared.numbered(row.number)) is not None:
+            self.shared.drop_topic(shared)
             self._shared_changed(row)
-        elif isinstance(row, _SHARED_PARTS) and (home := self._home_of(row)) is not None:
-            self.shared.drop(home, row)
-            self._shared_changed(home.topic)
+        elif isinstance(row, _SHARED_PARTS) and (shared := self._shared_topic_of(row)) is not None:
+            self.shared.drop(shared, row)
+            self._shared_changed(shared.topic)
         else:
             super().drop(row)
             if isinstance(row, Topic) and row.founders:  # Its instance still exists.
@@ -213,13 +213,13 @@ class TopicTables(Tables):
 
     def unshare(self, topic: Topic) -> None:
         """Replaces a shared topic by this dedicated one, and brings its rows into memory."""
-        home = self.shared.numbered(topic.number)
-        assert home is not None, f"{topic.name} is not shared"
-        rows = home.rows()
+        shared = self.shared.numbered(topic.number)
+        assert shared is not None, f"{topic.name} is not shared"
+        rows = shared.rows()
         parts = rows.subscriptions + rows.objects + rows.idle_marks
         for row in parts:
-            self.shared.drop(home, row)
-        self.shared.drop_topic(home)
+            self.shared.drop(shared, row)
+        self.shared.drop_topic(shared)
         self._shared_changed(topic)
         for moved in (topic, *parts):
             self.put(moved)
@@ -235,7 +235,7 @@ class TopicTables(Tables):
         slots = (slot_of_instance(topic.group_ids[0]) for topic in self.moving_topics())
         return group.partition in slots
 
-    def _home_of(self, row: Subscription | StoredObject | IdleMark) -> SharedTopic | None:
+    def _shared_topic_of(self, row: Subscription | StoredObject | IdleMark) -> SharedTopic | None:
         """Returns the shared topic among whose rows this one is stored, if any."""
         if isinstance(row, Subscription):
             return self.shared.numbered(row.topic)
@@ -351,14 +351,14 @@ class TopicTables(Tables):
     def subscription(self, number: int) -> Subscription | None:
         if (row := self._subscriptions.rows.get(number)) is not None:
             return row
-        home = self.shared.with_subscription(number)
-        return None if home is None else home.subscriptions[number]
+        shared = self.shared.with_subscription(number)
+        return None if shared is None else shared.subscriptions[number]
 
     def idle_mark(self, subscription: int) -> IdleMark | None:
         if subscription in self._subscriptions.rows:
             return self.idle_marks.get(subscription)
-        home = self.shared.with_subscription(subscription)
-        return None if home is None else home.idle_marks.get(subscription)
+        shared = self.shared.with_subscription(subscription)
+        return None if shared is None else shared.idle_marks.get(subscription)
 
     def _shared_topic(self, number: int) -> SharedTopic | None:
         return None if number in self._topics.rows else self.shared.numbered(number)
@@ -369,8 +369,8 @@ class TopicTables(Tables):
         return row if row is not None and row.subscription_id == subscription_id else None
 
     def subscription_by_name(self, topic: int, name: str) -> Subscription | None:
-        if (home := self._shared_topic(topic)) is not None:
-            return home.subscription_by_name.get(name)
+        if (shared := self._shared_topic(topic)) is not None:
+            return shared.subscription_by_name.get(name)
         return self._subscription_by_name.get((topic, name))
 
     def subscriptions(self, *, with_hidden: bool = False) -> Iterable[Subscription]:
@@ -380,8 +380,8 @@ class TopicTables(Tables):
 
     def subscriptions_of(self, topic: int) -> list[Subscription]:
         """Returns the subscriptions of a topic, sorted by name."""
-        if (home := self._shared_topic(topic)) is not None:
-            return home.sorted_subscriptions()
+        if (shared := self._shared_topic(topic)) is not None:
+            return shared.sorted_subscriptions()
         rows = self._subscriptions_by_topic.get(topic)
         if rows is None:
             return []
@@ -391,8 +391,8 @@ class TopicTables(Tables):
 
     def queues_of(self, topic: int) -> list[Subscription]:
         """Returns the queue subscriptions of a topic by name, without visiting its streams."""
-        if (home := self._shared_topic(topic)) is not None:
-            return home.queues()
+        if (shared := self._shared_topic(topic)) is not None:
+            return shared.queues()
         rows = self._subscriptions_by_topic_and_kind.get((topic, SubscriptionKind.QUEUE), {})
         return sorted(rows.values(), key=lambda row: row.name)
 
@@ -400,9 +400,9 @@ class TopicTables(Tables):
         """Counts the subscriptions of a kind in one topic, or in all."""
         if topic is None:
             return len(self._subscriptions_by_kind.get(kind, ()))
-        if (home := self._shared_topic(topic)) is not None:
-            queues = home.queue_count
-            return queues if kind is SubscriptionKind.QUEUE else len(home.subscriptions) - queues
+        if (shared := self._shared_topic(topic)) is not None:
+            queues = shared.queue_count
+            return queues if kind is SubscriptionKind.QUEUE else len(shared.subscriptions) - queues
         return len(self._subscriptions_by_topic_and_kind.get((topic, kind), ()))
 
     def is_deleted(self, subscription_id: str) -> bool:
@@ -435,16 +435,16 @@ class TopicTables(Tables):
     def objects_of_topic(self, topic_id: str) -> list[StoredObject]:
         """Returns the objects of a topic and of its subscriptions, by number."""
         rows = self._objects_by_topic.get(topic_id, {})
-        home = self._shared_topic(number_of(topic_id))
-        if home is not None and home.topic.topic_id == topic_id:
-            rows = rows | {row.number: row for row in home.objects.values()}
+        shared = self._shared_topic(number_of(topic_id))
+        if shared is not None and shared.topic.topic_id == topic_id:
+            rows = rows | {row.number: row for row in shared.objects.values()}
         return [rows[number] for number in sorted(rows)]
 
     def queue_object_of(self, subscription_id: str) -> StoredObject | None:
         """Returns the oldest object that makes a subscription a named queue."""
         if subscription_id not in self._subscription_by_id:
-            home = self.shared.with_subscription(number_of(subscription_id))
-            return None if home is None else home.queue_object_of(subscription_id)
+            shared = self.shared.with_subscription(number_of(subscription_id))
+            return None if shared is None else shared.queue_object_of(subscription_id)
         rows = self._objects_by_subscription.get(subscription_id, {})
         return next((rows[n] for n in sorted(rows) if rows[n].kind == QUEUE_KIND), None)
 

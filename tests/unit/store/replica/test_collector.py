@@ -6,7 +6,7 @@ import asyncio
 import gc
 
 from cluster.tasks import TaskGroup
-from node.store.replica.collector import LOOK_S, spare_replicas
+from node.store.replica.collector import CHECK_INTERVAL_S, spare_replicas
 
 
 async def test_what_came_with_many_replicas_is_spared() -> None:
@@ -19,7 +19,7 @@ async def test_what_came_with_many_replicas_is_spared() -> None:
             assert gc.get_freeze_count() == 0
             replicas = [[number] for number in range(1_000)]
             opened = len(replicas)
-            await asyncio.sleep(2 * LOOK_S)
+            await asyncio.sleep(2 * CHECK_INTERVAL_S)
             assert gc.get_freeze_count() > len(replicas)
             tasks.cancel()
     finally:

@@ -78,7 +78,7 @@ class Harness:
         """One a second, as `run` does."""
         for _ in range(count):
             before_each()
-            await self.watch.look()
+            await self.watch.check()
             await asyncio.sleep(1)
 
 
@@ -86,7 +86,7 @@ def test_a_full_disk_takes_no_appends_and_leads_nothing_until_there_is_room_agai
     async def scenario(_: Random) -> None:
         harness = Harness()
         disk, watch = harness.disk, harness.watch
-        await watch.look()
+        await watch.check()
         assert (watch.full, harness.avoids_leadership, harness.hand_overs) == (False, False, 0)
 
         disk.free = FREE_MIN - 1
@@ -95,11 +95,11 @@ def test_a_full_disk_takes_no_appends_and_leads_nothing_until_there_is_room_agai
         assert harness.disk_full, "the others are to know"
 
         disk.free = FREE_MIN + 1  # not enough to count as room again
-        await watch.look()
+        await watch.check()
         assert watch.full
 
         disk.free = 2 * FREE_MIN
-        await watch.look()
+        await watch.check()
         assert (watch.full, harness.avoids_leadership, disk.ballasts_restored) == (False, False, 1)
         assert not harness.disk_full
 
@@ -182,7 +182,7 @@ def test_the_log_tells_of_a_disk_that_hangs(caplog: pytest.LogCaptureFixture) ->
         harness = Harness()
         for running_s in (0.0, 4.0, 6.0, 7.0, 0.0, 1.0):
             harness.disk.running_s = running_s
-            await harness.watch.look()
+            await harness.watch.check()
 
     run_simulation(scenario, 1)
     assert [record.getMessage() for record in caplog.records] == [

@@ -79,7 +79,7 @@ class FakeFiles:
 
 
 async def exhaust(reclaimer: Reclaimer) -> None:
-    while await reclaimer.look():
+    while await reclaimer.run_once():
         pass
 
 
@@ -87,7 +87,7 @@ async def test_the_group_that_deleted_most_goes_first_until_little_garbage_is_le
     logs = [FakeLog(n, held=MIB, deleted=n * 10 * MIB) for n in (1, 2, 3)]
     files = FakeFiles({n: n * 10 * MIB for n in (1, 2, 3)}, held=3 * MIB)
     reclaimer = Reclaimer(files, logs=lambda: logs, options=OPTIONS)
-    assert await reclaimer.look()
+    assert await reclaimer.run_once()
     assert files.compacted == [3]
     await exhaust(reclaimer)
     assert files.compacted == [3, 2, 1]
@@ -229,7 +229,7 @@ async def test_a_full_disk_is_freed_step_by_step() -> None:
     files.scattered = {1: 60 * MIB}
     files.free = 30 * MIB
     reclaimer = Reclaimer(files, logs=lambda: logs, options=OPTIONS)
-    assert await reclaimer.look()
+    assert await reclaimer.run_once()
     assert files.garbage == {1: 45 * MIB}, "half of the room was there to write values again"
     await exhaust(reclaimer)
     assert files.garbage == {1: 0}
@@ -292,7 +292,7 @@ async def test_trimmed_and_deleted_logs_leave_the_disk(engine: RocksEngine, size
         await fill(engine, log, size=size, total=40 * MIB)
     await fill(engine, other, size=size, total=5 * MIB)
     await settled(engine)
-    assert not await reclaimer.look()
+    assert not await reclaimer.run_once()
     last = trimmed.last_index
     batch = engine.new_batch()
     trimmed.compact(batch, last)
@@ -340,7 +340,7 @@ async def test_what_lives_is_not_written_again_while_there_is_little_garbage(
     log = RaftLog(engine, 1)
     reclaimer = Reclaimer(engine, logs=lambda: [log], options=OPTIONS)
     await fill(engine, log, size=64 << 10, total=120 * MIB)
-    assert not await reclaimer.look()
+    assert not await reclaimer.run_once()
     await settled(engine)
     written = blob_bytes_written(tmp_path)
     assert 100 * MIB < written < 125 * MIB

@@ -51,8 +51,8 @@ _SAME_DUE_MS = 1_000
 FORGET_NOTICES_MIN = 128
 
 
-class SharedKeepers:
-    """Runs a keeper for each shared group that this node leads."""
+class SharedReconcilers:
+    """Runs a reconciler for each shared group that this node leads."""
 
     def __init__(
         self,
@@ -67,33 +67,33 @@ class SharedKeepers:
         self._replicas = replicas
         self._instances = instances
         self._tasks = tasks
-        self._keepers: dict[int, _Keeper] = {}  # by group
+        self._reconcilers: dict[int, _Reconciler] = {}  # by group
         instances.parked = self._park
         cluster.watch_leaders(self._leader_changed)
         cluster.on_change(self._catalog_changed)
 
     def _leader_changed(self, group_id: int) -> None:
-        keeper, host = self._keepers.get(group_id), self._replicas.get(group_id)
-        if keeper is not None and not keeper.leads:
-            self._keepers.pop(group_id).woken.set()
+        reconciler, host = self._reconcilers.get(group_id), self._replicas.get(group_id)
+        if reconciler is not None and not reconciler.leads:
+            self._reconcilers.pop(group_id).woken.set()
         is_led = host and isinstance(host.store, SharedStore) and host.store.leader_term
-        if host and is_led and group_id not in self._keepers:
-            keeper = _Keeper(self._cluster, self._catalog, self._instances, host)
+        if host and is_led and group_id not in self._reconcilers:
+            reconciler = _Reconciler(self._cluster, self._catalog, self._instances, host)
             with suppress(TaskGroupClosing):
-                self._tasks.start(keeper.run(), name=f"keeper-{group_id}")
-                self._keepers[group_id] = keeper
+                self._tasks.start(reconciler.run(), name=f"reconciler-{group_id}")
+                self._reconcilers[group_id] = reconciler
 
     def _catalog_changed(self, _changes: Changes) -> None:
-        for keeper in self._keepers.values():
-            if keeper.has_notices:
-                keeper.woken.set()
+        for reconciler in self._reconcilers.values():
+            if reconciler.has_notices:
+                reconciler.woken.set()
 
     def _park(self, group_id: int, number: int, due_at_ms: int) -> None:
-        if (keeper := self._keepers.get(group_id)) is not None:
-            keeper.park(number, due_at_ms)
+        if (reconciler := self._reconcilers.get(group_id)) is not None:
+            reconciler.park(number, due_at_ms)
 
 
-class _Keeper:
+class _Reconciler:
     """Serves one group for one term. `parking` has the due times of unloaded instances."""
 
     def __init__(
