@@ -46,10 +46,10 @@ _ABORT_REASONS = (
     "LEASE_LOST",
     "NO_LEADER",
 )
-_LOOP_LOOK_S = 0.01
+_LOOP_PROBE_S = 0.01
 # Waking up that often would be a quarter of an idle node's work. The short interval therefore
 # applies only for a while after one in which the loop has used this share of a core.
-_IDLE_LOOK_S, _BUSY_SHARE, _BUSY_FOR_S = 0.05, 0.2, 1.0
+_IDLE_PROBE_S, _BUSY_SHARE, _BUSY_FOR_S = 0.05, 0.2, 1.0
 _TOLD_GAP_S = 1.0  # in less than that, others lead what was led here
 
 
@@ -326,10 +326,10 @@ async def watch_loop(counters: NodeCounters) -> None:
     with _core_waits() as waited_s:
         before_s, busy_until = waited_s(), 0.0
         while True:
-            look_s = _LOOP_LOOK_S if loop.time() < busy_until else _IDLE_LOOK_S
-            due, cpu_s = loop.time() + look_s, time.thread_time()
-            await asyncio.sleep(look_s)
-            if time.thread_time() - cpu_s > _BUSY_SHARE * look_s:
+            interval_s = _LOOP_PROBE_S if loop.time() < busy_until else _IDLE_PROBE_S
+            due, cpu_s = loop.time() + interval_s, time.thread_time()
+            await asyncio.sleep(interval_s)
+            if time.thread_time() - cpu_s > _BUSY_SHARE * interval_s:
                 busy_until = loop.time() + _BUSY_FOR_S
             gap_s, now_s = max(0.0, loop.time() - due), waited_s()
             counters.loop_gap_seconds.observe(gap_s)

@@ -76,7 +76,7 @@ class LeaderMaintenance:
             for number, local in enumerate(led):
                 is_due = local.group.is_leader and not self._is_quiet(local, now)
                 if is_due and not self._catalog.is_passive(local.topic):
-                    self.look_at(local)
+                    self.check(local)
                     await self._finish_trim(local)
                     await self._evict_producers(local)
                 if number % _PARTITIONS_PER_YIELD == _PARTITIONS_PER_YIELD - 1:
@@ -106,7 +106,7 @@ class LeaderMaintenance:
         """Named producers never expire, because the next process of one resumes from its state."""
         return not self._catalog.producer_by_id(producer_id)
 
-    def look_at(self, local: LocalReplica) -> None:
+    def check(self, local: LocalReplica) -> None:
         """Proposes the commands that are due in one partition that this node leads."""
         settings = maintained_settings(self._catalog, local.topic)
         if settings is None:
@@ -161,7 +161,7 @@ class LeaderMaintenance:
             return 0
         if (settings := maintained_settings(self._catalog, local.topic)) is None:
             return inf
-        self.look_at(local)
+        self.check(local)
         found = self._findings[local.group_id]
         while 0 < found.fruitless_drop_scans < _DROP_SCANS:  # Any deletion would restart them.
             self._drop(local)

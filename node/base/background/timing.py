@@ -13,7 +13,7 @@ T = TypeVar("T")
 E = TypeVar("E", bound=Exception)
 
 # These are the pauses between attempts. The quick one is for work that a client waits for, and the
-# slow one for obstacles that usually last.
+# slow one for failures that usually last.
 QUICK_RETRY_S, RETRY_S, SLOW_RETRY_S = 0.05, 0.1, 1.0
 
 

@@ -35,7 +35,7 @@ _UNCHARGED_US_MAX = 10
 
 # Texts are bytes, and None is null: a record without key, a header without value.
 Value = bytes | int | float | None
-Look = Callable[["_Fields"], object]  # a Value, or _ABSENT
+Getter = Callable[["_Fields"], object]  # a Value, or _ABSENT
 Test = Callable[["_Fields"], bool | None]  # None: neither true nor false
 
 _ABSENT = object()
@@ -92,10 +92,10 @@ class RecordFilter:
     def steps(self, record: pb.Record) -> Steps[bool]:
         """Decides in steps, which only a record with long texts or many headers needs."""
         fields = _Fields(record)
-        for look, text in self._searches:
-            value = look(fields)
+        for getter, text in self._searches:
+            value = getter(fields)
             if isinstance(value, bytes) and len(value) > _SHORT_BYTES_MAX:
-                fields.found[look, text] = yield from _search(value, text)
+                fields.found[getter, text] = yield from _search(value, text)
         is_wanted = self._test(fields) is True
         if fields.cost_us > _UNCHARGED_US_MAX:
             yield fields.cost_us
@@ -157,7 +157,7 @@ class _Fields:
 
     def __init__(self, record: pb.Record) -> None:
         self.cost_us = 0
-        self.found: dict[tuple[Look, bytes], bool] = {}  # the searches that were done in advance
+        self.found: dict[tuple[Getter, bytes], bool] = {}  # the searches that were done in advance
         self._record = record
         self._unread = iter(record.headers)
         self._headers: dict[str, pb.Header] = {}
@@ -189,7 +189,7 @@ class _Fields:
         return number.unpack(value)[0] if len(value) == number.size else _ABSENT
 
 
-def _field(name: str | None) -> Look:
+def _field(name: str | None) -> Getter:
     """Reads a header, or the key if there is no name."""
     return lambda record: record.value(name)
 
@@ -240,9 +240,9 @@ def _any(tests: Sequence[Test]) -> Test:
     return _not(_all([_not(test) for test in tests])) if len(tests) > 1 else tests[0]
 
 
-def _of(look: Look, tell: Callable[[Value], bool | None]) -> Test:
+def _of(getter: Getter, tell: Callable[[Value], bool | None]) -> Test:
     def test(record: _Fields) -> bool | None:
-        value = look(record)
+        value = getter(record)
         return None if value is _ABSENT else tell(value)  # type: ignore[arg-type]
 
     return test
@@ -262,7 +262,7 @@ class _Parser:
 
     def __init__(self, expression: str) -> None:
         self.negated_comparisons: list[_NegatedComparison] = []
-        self.searches: list[tuple[Look, bytes]] = []
+        self.searches: list[tuple[Getter, bytes]] = []
         self._expression = expression
         self._tokens: list[_Token] = []
         self._at = 0
@@ -314,24 +314,24 @@ class _Parser:
     def _test(self) -> Test:
         if self._takes("has"):
             self._take("(")
-            look = self._header()
+            getter = self._header()
             self._take(")")
-            return lambda record: look(record) is not _ABSENT
+            return lambda record: getter(record) is not _ABSENT
         first = self._at
-        look = _field(None) if self._takes("key") else self._header()
+        getter = _field(None) if self._takes("key") else self._header()
         sign = self._next
         if sign.text == ".":
-            return self._method(look)
+            return self._method(getter)
         if self._takes("in"):
             values = self._values()
             self._note_negation(first, sign, values)
-            return _of(look, lambda value: any(_is_equal(value, one) for one in values))
+            return _of(getter, lambda value: any(_is_equal(value, one) for one in values))
         if sign.text in ("==", "!=", *ORDERS):
             self._at += 1
             constant = self._constant()
             self._note_negation(first, sign, [constant])
-            return _of(look, lambda value: _compared(sign.text, value, constant))
-        return _of(look, lambda value: value if isinstance(value, bool) else None)
+            return _of(getter, lambda value: _compared(sign.text, value, constant))
+        return _of(getter, lambda value: value if isinstance(value, bool) else None)
 
     def _note_negation(self, first: int, sign: _Token, constants: list[Value]) -> None:
         """Records the comparison that began at token `first` if `!` precedes it."""
@@ -351,7 +351,7 @@ class _Parser:
             )
         )
 
-    def _method(self, look: Look) -> Test:
+    def _method(self, getter: Getter) -> Test:
         self._take(".")
         method = _METHODS.get(self._next.text)
         if method is None:
@@ -360,15 +360,15 @@ class _Parser:
         self._take("(")
         text = self._text("a text")
         self._take(")")
-        test = _of(look, lambda value: method(value, text) if isinstance(value, bytes) else None)
+        test = _of(getter, lambda value: method(value, text) if isinstance(value, bytes) else None)
         if method is not _METHODS["contains"]:
             return test
-        self.searches.append(search := (look, text))
+        self.searches.append(search := (getter, text))
         return lambda record: record.found[search] if search in record.found else test(record)
 
     # --- parts of a test -------------------------------------------------------------------------
 
-    def _header(self) -> Look:
+    def _header(self) -> Getter:
         if not self._takes("headers"):
             self._refuse("key, headers, has, ! or (")
         if self._takes("["):

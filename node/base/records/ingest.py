@@ -36,7 +36,7 @@ BYTES_LIMIT = 16_777_216
 REQUEST_BYTES_MAX = 20 << 20  # the largest batch that a topic may allow, and what is around it
 RECORDS_MAX = 100_000
 HEADERS_MAX = 1_000
-HEADERS_PER_BATCH_MAX = 300_000  # to look at them takes 0.1 s
+HEADERS_PER_BATCH_MAX = 300_000  # checking them takes 0.1 s
 _FRAMING_BYTES_MAX = 6 * RECORDS_MAX  # tag and length around each record
 # Around the records of a batch: also the hash of each key, and what a batch has once.
 ENVELOPE_BYTES_MAX = _FRAMING_BYTES_MAX + 4 * RECORDS_MAX + 1_000
@@ -353,7 +353,7 @@ class _RecordCheck:
 
 
 def _may_name_groups(content: wire.MergedRecords, text: bytes | memoryview) -> bool:
-    """Looks at no single record, and so may return True for records that name none."""
+    """Examines no single record, and so may return True for records that name none."""
     if content.headers and GROUP_HEADER_BYTES in bytes(text):
         return True
     data = content.protocol_data

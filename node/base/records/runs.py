@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 from node.base.records.wire_fields import fields_of
 from node.base.work.steps import Steps
 
-# This much is parsed without a look at its fields. It covers a batch of the default size.
+# This much is parsed without a check of its fields. It covers a batch of the default size.
 QUICK_BYTES = 1_200_000
 _RUN_BYTES = 64 << 10
 _FIELDS_PER_STEP = 2_000

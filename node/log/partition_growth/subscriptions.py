@@ -34,7 +34,7 @@ class AddedSubscriptions:
     ) -> None:
         self._router = router
         self._begin = begin
-        self._elected: dict[int, None] = {}  # the groups to look at
+        self._elected: dict[int, None] = {}  # the groups to check
         self._passive: dict[int, int] = {}  # the topics of groups that are being restored
         self._woken = asyncio.Event()
         self._open = router.offer("partition.open_added", self._open_here)

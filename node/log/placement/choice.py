@@ -59,13 +59,13 @@ def is_placed_shared(
     placement = policy_placement(catalog, subject, config.placement)
     if not (placement == pb.PLACEMENT_SHARED if placement else by_default):
         return False
-    obstacle = _obstacle(catalog, config, policy_factor(catalog, subject))
-    if obstacle is not None and config.placement == pb.PLACEMENT_SHARED:
-        raise obstacle
-    return obstacle is None
+    refusal = _sharing_refusal(catalog, config, policy_factor(catalog, subject))
+    if refusal is not None and config.placement == pb.PLACEMENT_SHARED:
+        raise refusal
+    return refusal is None
 
 
-def _obstacle(
+def _sharing_refusal(
     catalog: TopicCatalog, config: pb.TopicConfig, by_policy: int
 ) -> RequestRefused | None:
     if catalog.counters.machine_version < features.SHARED_GROUPS:

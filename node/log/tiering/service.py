@@ -231,7 +231,7 @@ class TieringService:
             self._follow_ownership()
             async for watch in PacedItems(self._tiered, _PARTITIONS_PER_YIELD):
                 if watch.led.is_current:
-                    self._look_at(watch)
+                    self._check_partition(watch)
 
     async def _survey(self) -> None:
         """Follows elections and changes of the settings."""
@@ -270,7 +270,7 @@ class TieringService:
         watch = self._led.get(group_id)
         return watch.led if watch is not None and watch.led.is_current else None
 
-    def _look_at(self, watch: _Watch) -> None:
+    def _check_partition(self, watch: _Watch) -> None:
         led, store = watch.led, watch.led.local.store
         machine, now_ms = store.machine, self._cluster.time.now_ms()
         if watch.applied_index == machine.applied_index and now_ms < watch.quiet_until_ms:

@@ -13,7 +13,7 @@ from node.partition.coordinator import rows
 from node.v1.transactions_pb2 import FindRowsRequest
 from quorumq.v1 import transactions_pb2 as pb
 
-# The committing node has this long to conclude its schedules before the timer looks at them.
+# The committing node has this long to conclude its schedules before the timer checks them.
 GRACE_MS = 1_000
 # A commit must begin this soon after its first schedule, or the timer aborts it. This is less than
 # the time for which a coordinator remembers an abort.

@@ -37,7 +37,7 @@ ROUNDS_PER_S, _ROUND_BYTES = 200, 8 << 10
 _WORKERS_MAX, _WORKERS_PER_TOPIC_MAX, _ROUNDS_PER_WORKER = 256, 16, 20
 RETRY_S_MAX = 10.0
 # The wall clock can jump without a change of the catalog.
-_LOOK_S = 0.25
+_POLL_S = 0.25
 # Searches for due schedules are spaced, so that they take a bounded share of the event loop.
 _PAUSE_S, _PAUSE_S_PER_SCHEDULE = 0.005, 0.000_02
 
@@ -118,7 +118,7 @@ class ScheduleTimer:
         )
         self._queue([*due, *stranded, *pending, *_expired(schedules, now_ms)])
         later_ms = (one.next_at_ms - now_ms for one in unfinished if one.next_at_ms > now_ms)
-        return min(_LOOK_S, min(later_ms, default=math.inf) / 1000)
+        return min(_POLL_S, min(later_ms, default=math.inf) / 1000)
 
     def _queue(self, due: list[Schedule]) -> None:
         now, retries = self._now(), self._retries

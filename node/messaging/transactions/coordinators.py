@@ -85,7 +85,7 @@ class Coordinators:
             elif reply.verdict != rows.WAIT:
                 break
             elif not deadline.left_s():
-                raise LeaderNotReady(_obstacle(reply.transaction))
+                raise LeaderNotReady(_waiting_reason(reply.transaction))
             elif ending is None or ending.done():
                 await asyncio.sleep(_POLL_S)
             else:
@@ -128,7 +128,7 @@ class Coordinators:
             raise LeaderNotReady(str(error)) from error
 
 
-def _obstacle(transaction: own.CoordinatedTransaction) -> str:
+def _waiting_reason(transaction: own.CoordinatedTransaction) -> str:
     name = rows.transaction_id(transaction.producer_id, transaction.number)
     if transaction.state in rows.ENDING:
         return f"transaction {name} is still ending, because one of its partitions is unavailable"

@@ -240,10 +240,10 @@ class CoordinatorDriver:
 
     async def _forget(self, local: LocalReplica, keys: list[str]) -> None:
         """Spares the sessions that pending schedules name, which a stale catalog may not show."""
-        if doubtful := {key for key in keys if may_be_awaited(key)}:
+        if spared := {key for key in keys if may_be_awaited(key)}:
             if await self._access.fresh(Deadline(_MARKER_S)):
-                doubtful &= awaited_sessions(self._router.catalog)
-            keys = [key for key in keys if key not in doubtful]
+                spared &= awaited_sessions(self._router.catalog)
+            keys = [key for key in keys if key not in spared]
         if keys:
             await self._attempt(local, own.CoordinatorCommand(expire=own.ExpireRows(keys=keys)))
 

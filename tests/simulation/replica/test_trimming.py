@@ -196,7 +196,7 @@ def test_records_stay_for_a_subscription_that_their_leader_has_not_heard_of(kind
         assert local is not None
         assert leader.broker is not None
         assert local is leader.broker.replicas.get(local.group_id)
-        leader.broker.maintenance.look_at(local)
+        leader.broker.maintenance.check(local)
         await asyncio.sleep(1.0)
         assert local.store.machine.first_offset == 0
 
@@ -222,7 +222,7 @@ def test_records_stay_for_a_subscription_that_is_about_to_go_back(kind: str) -> 
         seeking = asyncio.ensure_future(ask(cluster, 1, methods.SEEK, seek))
         while not seeking.done():
             if local.group.last_index > local.store.machine.applied_index:
-                leader.broker.maintenance.look_at(local)
+                leader.broker.maintenance.check(local)
             await asyncio.sleep(0.0001)
         assert [moved.position for moved in seeking.result().positions] == [3]
         await asyncio.sleep(1.0)

@@ -218,7 +218,7 @@ def test_dead_letters_that_left_go_though_older_ones_stay() -> None:
     assert [batch for batch in partition.batches if not partition.is_gone(batch)] == [first, last]
 
 
-def test_batches_that_go_cost_one_look_at_the_rows_and_mostly_none() -> None:
+def test_batches_that_go_cost_one_scan_of_the_rows_and_mostly_none() -> None:
     """A queue may have 200,000 rows, and a command 200 holes. To look at each row for each hole
     took all replicas a minute as soon as one dead letter waited for its topic."""
     machine = PartitionMachine(3)

@@ -169,7 +169,7 @@ class ReplicatedQueue:
         row = self._row
         if spec.config is None and not self._may_be_unwanted():
             return self.settings()
-        # This comes first, because an abandoned queue's settings are no obstacle.
+        # This comes first, because an abandoned queue's settings cause no conflict.
         info = await self._review(self._services.views.claim, call, renew=True)
         if info is None or spec.config is None:
             return info

@@ -435,7 +435,7 @@ RECORDS = st.builds(
 
 @pytest.mark.longer
 @given(st.lists(RECORDS, min_size=1, max_size=6), st.booleans())
-def test_the_merged_view_sees_what_a_look_at_each_record_sees(
+def test_the_merged_view_sees_what_a_check_of_each_record_sees(
     records: list[Record], is_compressed: bool
 ) -> None:
     batch = compressed(*records) if is_compressed else batch_of(*records)
