@@ -19,7 +19,7 @@ from node.base.rpc.errors import RequestRefused
 from node.base.shares import UserShares
 from node.base.work.runners import PacedWork
 from node.base.work.steps import Steps, mapped
-from node.messaging.live.census import LiveCensus
+from node.messaging.live.counts import SubscriptionCounts
 from node.messaging.live.model import LiveMessage, LiveSubscription, Space, SpaceKind
 from node.messaging.live.service import LiveFanOut
 
@@ -35,11 +35,11 @@ class ChannelApi:
     """The coroutines raise RequestRefused."""
 
     def __init__(
-        self, live: LiveFanOut, census: LiveCensus, admission: Admission, work: PacedWork
+        self, live: LiveFanOut, counts: SubscriptionCounts, admission: Admission, work: PacedWork
     ) -> None:
         self.announced = live.announced
         self._live = live
-        self._census = census
+        self._counts = counts
         self._admission = admission
         self._quotas = admission.quotas
         self._work = work
@@ -132,21 +132,21 @@ class ChannelApi:
     async def channels(self, space: Space, glob: str, rights: ChannelRights) -> list[str]:
         """Returns those that have subscribers on any node. Patterns do not count."""
         with AS_REFUSALS:
-            return await self._work.run(_visible(await self._census.topics(space, glob), rights))
+            return await self._work.run(_visible(await self._counts.topics(space, glob), rights))
 
     async def subscriber_counts(
         self, space: Space, names: Sequence[str], rights: ChannelRights
     ) -> list[int]:
         with AS_REFUSALS:
             possible = (name for name in names if len(name) <= CHANNEL_BYTES_MAX)
-            counts = await self._census.named(
+            counts = await self._counts.named(
                 space, await self._work.run(_visible(possible, rights))
             )
             return [counts.get(name, 0) for name in names]
 
     async def pattern_count(self, space: Space, rights: ChannelRights) -> int:
         with AS_REFUSALS:
-            patterns = await self._census.patterns(space)
+            patterns = await self._counts.patterns(space)
             return len(await self._work.run(_visible(patterns, rights, is_glob=True)))
 
 

@@ -102,7 +102,7 @@ from node.log.read.session import ReadContext
 from node.log.redis_streams.leader import RedisStreamLeader
 from node.log.redis_streams.renaming import StreamRenaming
 from node.log.redis_streams.service import RedisStreamService
-from node.messaging.live.census import LiveCensus
+from node.messaging.live.counts import SubscriptionCounts
 from node.messaging.live.service import LiveFanOut
 from node.messaging.mirrors.context import MirrorContext
 from node.messaging.mirrors.secret_files import SecretFiles
@@ -513,7 +513,9 @@ class Services:
 
     def _new_channel_api(self) -> ChannelApi:
         live, work = self._live, self._routing.work
-        return ChannelApi(live, LiveCensus(self._cluster, live, work), self._admission, work)
+        return ChannelApi(
+            live, SubscriptionCounts(self._cluster, live, work), self._admission, work
+        )
 
     def _new_destination_api(self) -> DestinationApi:
         return DestinationApi(

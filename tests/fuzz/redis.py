@@ -24,7 +24,7 @@ from node.base.counters import NodeCounters
 from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import WorkBudget
 from node.base.work.runners import PacedWork
-from node.messaging.live.census import LiveCensus
+from node.messaging.live.counts import SubscriptionCounts
 from node.messaging.live.service import LiveFanOut
 from node.protocols.connection.listener import Port
 from node.protocols.connection.registry import ConnectionRegistry
@@ -133,7 +133,7 @@ def _channels(work: PacedWork, tasks: TaskGroup) -> ChannelApi:
         quotas=PrincipalQuotas(TopicCatalog(), NodeCounters()), authorize=authorize
     )
     live = LiveFanOut(cluster, work, NodeCounters(), tasks)
-    return ChannelApi(live, LiveCensus(cluster, live, work), admission, work)
+    return ChannelApi(live, SubscriptionCounts(cluster, live, work), admission, work)
 
 
 def check_connection(data: bytes) -> bool:

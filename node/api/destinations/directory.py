@@ -241,7 +241,7 @@ class DestinationDirectory:
             self._names, self._beginnings, self._subscribers = {}, {}, {}
 
     def _names_in(self, namespace: str, start: str) -> _Names:
-        """All consumers with a pattern look at these after each change, so they are shared."""
+        """All consumers with a pattern scan these after each change, so they are shared."""
         self._forget_outdated()
         if (names := self._names.get((namespace, start))) is None:
             if self._is_crowded(namespace, start):
@@ -297,7 +297,7 @@ class DestinationDirectory:
 
 
 def _matching(names: list[str], pattern: str) -> Iterator[str]:
-    """Looks only at the sorted names that begin like the pattern."""
+    """Scans only the sorted names that begin like the pattern."""
     start, wanted = _start_of(pattern), pattern.split(".")
     for place in range(bisect_left(names, start), len(names)):
         if not names[place].startswith(start):

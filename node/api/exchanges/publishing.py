@@ -88,7 +88,7 @@ class ExchangePublisher:
         self._barrier = core.barrier
         self._router = core.router
         self._sequence = CopySequence(core.work, ignores_subscribers=True, on_refusal=on_refusal)
-        self._missing: deque[int] = deque(maxlen=_MISSING_MAX)  # See `_look_for`.
+        self._missing: deque[int] = deque(maxlen=_MISSING_MAX)  # See `_refresh_if_unknown`.
         self._transient_bytes = 0
         self._transient_answered = asyncio.Event()
         self._is_closed = False
@@ -143,7 +143,7 @@ class ExchangePublisher:
                 return route
             await self._core.topology.exchange(self._namespace, exchange, deadline)
             if exchange == DEFAULT_EXCHANGE:
-                await self._look_for(keys, deadline)
+                await self._refresh_if_unknown(keys, deadline)
             await self._barrier.catch_up(deadline)
             # All publishers that have waited for the controller continue at the same moment.
             await self._core.copies.link_room()
@@ -296,7 +296,7 @@ class ExchangePublisher:
         require(self._context, self._rights(DEFAULT_EXCHANGE, keys))
         return route and _provisional(route, keys)
 
-    async def _look_for(self, keys: tuple[str, ...], deadline: Deadline) -> None:
+    async def _refresh_if_unknown(self, keys: tuple[str, ...], deadline: Deadline) -> None:
         """Asks the controller once about unknown queues, because CreateSubscription can make one
         without waiting for the other nodes."""
         route = await self._router.resolve(self._namespace, DEFAULT_EXCHANGE, keys, tuple)

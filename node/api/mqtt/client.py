@@ -15,9 +15,9 @@ from node.api.admin.connections.model import ConsumerState
 from node.api.auth.permissions import AuthMethod, Principal
 from node.api.context import RequestContext
 from node.api.mqtt.access import MqttAccess
+from node.api.mqtt.deliveries import OWN_IDS, DeliveryQueue
 from node.api.mqtt.inbox import Inbox
 from node.api.mqtt.model import ConnectRequest, Delivery, MqttMessage, Receiver, SubscribeRequest
-from node.api.mqtt.outbox import OWN_IDS, Outbox
 from node.api.mqtt.parts import MqttParts
 from node.api.mqtt.subscriptions import Subscriptions
 from node.base.filters.topic_filters import SHARE_PREFIX
@@ -54,16 +54,16 @@ def _owner(principal: Principal) -> str:
 class _SessionOutput:
     """Implements `SessionReceiver`."""
 
-    def __init__(self, outbox: Outbox, access: MqttAccess, receiver: Receiver) -> None:
-        self.room, self.pubrel, self.lost = outbox.room, outbox.add_release, receiver.lose
-        self.release_live = outbox.release_live
-        self._outbox = outbox
+    def __init__(self, deliveries: DeliveryQueue, access: MqttAccess, receiver: Receiver) -> None:
+        self.room, self.pubrel, self.lost = deliveries.room, deliveries.add_release, receiver.lose
+        self.release_live = deliveries.release_live
+        self._deliveries = deliveries
         self._access = access
 
     def deliver(self, message: MqttMessage, packet_id: int, is_duplicate: bool) -> bool:
         """Checks the right, because it may have changed since the subscription was made."""
         if is_allowed := self._access.may_receive(message.topic):
-            self._outbox.add_stored(Delivery(message, packet_id, is_duplicate))
+            self._deliveries.add_stored(Delivery(message, packet_id, is_duplicate))
         return is_allowed
 
 
@@ -86,7 +86,7 @@ class MqttClient:
         self._access = access
         self._receiver = receiver
         self._will_delay_s = request.will.delay_s if request.will else 0
-        self._outbox = Outbox(receiver, access, request.receive_max, parts)
+        self._deliveries = DeliveryQueue(receiver, access, request.receive_max, parts)
         self._session: PersistentSession | None = None
         self._counts = parts.system.counts
         self._is_counted = False
@@ -114,7 +114,7 @@ class MqttClient:
             with suppress(TaskGroupClosing):
                 parts.tasks.start(self.close(), name="mqtt refused")
             raise
-        self._outbox.on_room = self._on_room
+        self._deliveries.on_room = self._on_room
         self._counts.connects += 1
         self._count(is_connected=True)
 
@@ -126,11 +126,11 @@ class MqttClient:
             self._counts.persistent_clients += step
 
     async def _open_session(self, clean_start: bool) -> None:
-        parts, access, outbox = self._parts, self._access, self._outbox
+        parts, access, deliveries = self._parts, self._access, self._deliveries
         self._session = session = await parts.sessions.open(
             access.namespace,
             self.client_id,
-            _SessionOutput(outbox, access, self._receiver),
+            _SessionOutput(deliveries, access, self._receiver),
             epoch=self._claim.epoch,
             clean_start=clean_start,
             expiry_s=self.expiry_s,
@@ -139,16 +139,16 @@ class MqttClient:
         )
         if session is not None:
             self.is_present = session.is_present
-            outbox.defer_live = session.defer_live
+            deliveries.defer_live = session.defer_live
             self._subscriptions = self._new_subscriptions()
             await self._subscriptions.resume()
             session.start()
 
     def _new_subscriptions(self) -> Subscriptions:
         session, lose = self._session, self._receiver.lose
-        doubtful_epoch = 0 if session is None else session.doubtful_epoch
-        fence = ChangeFence(partial(_check_held, self._claim), doubtful_epoch)
-        return Subscriptions(self._parts, self._access, self._outbox, session, fence, lose)
+        unclean_epoch = 0 if session is None else session.unclean_epoch
+        fence = ChangeFence(partial(_check_held, self._claim), unclean_epoch)
+        return Subscriptions(self._parts, self._access, self._deliveries, session, fence, lose)
 
     def renew(self, context: RequestContext) -> None:
         """Continues with newer credentials of the same user."""
@@ -231,7 +231,7 @@ class MqttClient:
     # --- messages to the client
 
     def next_delivery(self, now_ms: int) -> Delivery | None:
-        delivery = self._outbox.take(now_ms) if self._claim.is_held else None
+        delivery = self._deliveries.take(now_ms) if self._claim.is_held else None
         if delivery is not None and delivery.message is not None:
             self._access.context.client.delivered += 1
             self._counts.sent_messages += 1
@@ -240,7 +240,7 @@ class MqttClient:
 
     def acknowledge(self, packet_id: int) -> None:
         """Handles PUBACK."""
-        self._outbox.settle(packet_id)
+        self._deliveries.settle(packet_id)
         if self._session is not None and packet_id not in OWN_IDS:
             self._session.puback(packet_id)
 
@@ -248,19 +248,19 @@ class MqttClient:
         """Handles PUBREC, and returns whether the id is known. PUBREL follows as a delivery."""
         if packet_id not in OWN_IDS:
             return self._session is not None and self._session.pubrec(packet_id)
-        if is_known := packet_id in self._outbox.in_flight:
-            self._outbox.add_release(packet_id)
+        if is_known := packet_id in self._deliveries.in_flight:
+            self._deliveries.add_release(packet_id)
         return is_known
 
     def refuse(self, packet_id: int) -> None:
         """Handles a PUBREC that reports an error."""
-        self._outbox.settle(packet_id)
+        self._deliveries.settle(packet_id)
         if self._session is not None and packet_id not in OWN_IDS:
             self._session.pubrec(packet_id, is_refused=True)
 
     def complete(self, packet_id: int) -> None:
         """Handles PUBCOMP."""
-        self._outbox.settle(packet_id)
+        self._deliveries.settle(packet_id)
         if self._session is not None and packet_id not in OWN_IDS:
             self._session.pubcomp(packet_id)
 
@@ -274,13 +274,13 @@ class MqttClient:
 
     @property
     def held_messages(self) -> int:
-        return len(self._outbox.in_flight)
+        return len(self._deliveries.in_flight)
 
     def wait_reason(self) -> str:
         """Returns why messages do not reach the client, or an empty string."""
-        if self._outbox.is_window_full:
+        if self._deliveries.is_window_full:
             return f"its window of {self.held_messages} unacknowledged messages is full"
-        if self._outbox.awaits_retained:
+        if self._deliveries.awaits_retained:
             return "the retained messages of a new subscription are being read"
         if self._access.is_denying or self._subscriptions.has_withheld_share:
             return "its user lacks the right to messages that it has subscribed to"
@@ -304,7 +304,7 @@ class MqttClient:
         if "_inbox" in self.__dict__:
             self._inbox.publisher.withdraw()
         self._subscriptions.stop()
-        self._outbox.close()
+        self._deliveries.close()
 
     async def close(self, *, expiry_s: int | None = None) -> None:
         """`expiry_s` replaces the interval of CONNECT. This never raises."""

@@ -8,8 +8,8 @@ from functools import partial
 from itertools import islice, takewhile
 
 from node.api.mqtt.access import MqttAccess
+from node.api.mqtt.deliveries import DeliveryQueue
 from node.api.mqtt.model import MqttMessage
-from node.api.mqtt.outbox import Outbox
 from node.api.mqtt.parts import MqttParts
 from node.base.background.timing import backoff_s
 from node.base.filters.topic_filters import has_wildcards
@@ -45,13 +45,13 @@ class RetainedFeed:
         self,
         parts: MqttParts,
         access: MqttAccess,
-        outbox: Outbox,
+        deliveries: DeliveryQueue,
         session: PersistentSession | None,
         lose: Callable[[RequestRefused], None],
     ) -> None:
         self._parts = parts
         self._access = access
-        self._outbox = outbox
+        self._deliveries = deliveries
         self._session = session
         self._lose = lose
         self._wanted: dict[str, MqttSubscription] = {}  # by filter; the first is being read
@@ -63,7 +63,7 @@ class RetainedFeed:
         self._wanted.update((one.filter, one) for one in subscriptions)
         if self._task is None:
             self._is_resting.clear()
-            self._outbox.awaits_retained = True
+            self._deliveries.awaits_retained = True
             self._task = self._parts.tasks.start(self._run(), name="mqtt retained")
             self._task.add_done_callback(lambda _: self._is_resting.set())
         await self._is_resting.wait()
@@ -84,8 +84,8 @@ class RetainedFeed:
         except Exception as failure:
             self._lose(refused_of(failure))
         finally:
-            self._task, self._outbox.awaits_retained = None, False
-            self._outbox.wake()
+            self._task, self._deliveries.awaits_retained = None, False
+            self._deliveries.wake()
 
     def _next_selection(self) -> _Selection:
         first = islice(self._wanted.values(), self._parts.retained.names_max)
@@ -103,13 +103,13 @@ class RetainedFeed:
         while page := await anext(pages, None):
             if not any(map(self._is_wanted, wanted.by_filter.values())):
                 return
-            self._outbox.retained_after = after
+            self._deliveries.retained_after = after
             await self._offer(page, wanted, stored_until)
             after = page[-1].topic
             stored_until = max(stored_until, after)
-            del page  # Only the outbox counts what waits for the client.
+            del page  # Only the delivery queue counts what waits for the client.
             if not await self._caught_up():
-                pages = read(after=(after := self._outbox.retained_after))
+                pages = read(after=(after := self._deliveries.retained_after))
 
     async def _offer(self, page: list[MqttMessage], wanted: _Selection, stored_until: str) -> None:
         stored: list[MqttMessage] = []
@@ -121,11 +121,11 @@ class RetainedFeed:
                 if session and (copy.qos or session.has_backlog) and copy.topic > stored_until:
                     stored.append(copy)
                 elif not (session and copy.qos):
-                    self._outbox.add_retained(copy)
+                    self._deliveries.add_retained(copy)
         if stored:
             await self._store(stored, wanted, max(stored_until, stored[0].topic[:-1]))
-            self._outbox.awaits_retained = False  # The session's queue now has the order.
-        self._outbox.wake()
+            self._deliveries.awaits_retained = False  # The session's queue now has the order.
+        self._deliveries.wake()
 
     async def _store(self, messages: list[MqttMessage], wanted: _Selection, after: str) -> None:
         """Stores a page that follows a topic. A newer message may have reached the session's queue
@@ -150,16 +150,16 @@ class RetainedFeed:
     async def _caught_up(self) -> bool:
         """Waits until the client has been sent the last page. That is rarely long. Returns False if
         the node has needed the page's memory, and the client is ready for the rest of it."""
-        polls, outbox, is_shed = 0, self._outbox, False
+        polls, deliveries, is_shed = 0, self._deliveries, False
         while (
-            outbox.retained
-            or (is_shed and not outbox.has_asked)
-            or (self._session and not outbox.spare_room)
+            deliveries.retained
+            or (is_shed and not deliveries.has_asked)
+            or (self._session and not deliveries.spare_room)
         ):
             self._is_resting.set()
             await asyncio.sleep(backoff_s(polls := polls + 1, _FIRST_POLL_S, _LONGEST_POLL_S))
-            if is_shed := is_shed or (polls >= _PATIENT_POLLS and outbox.shed_retained()):
-                outbox.wake()
+            if is_shed := is_shed or (polls >= _PATIENT_POLLS and deliveries.shed_retained()):
+                deliveries.wake()
         return not is_shed
 
 

@@ -8,9 +8,9 @@ from typing import Any
 
 from node.api.access.rules import denied
 from node.api.mqtt.access import MqttAccess
+from node.api.mqtt.deliveries import DeliveryQueue, Lease
 from node.api.mqtt.filter_memory import FilterMemory, memory_of
 from node.api.mqtt.model import MqttMessage, SubscribeRequest
-from node.api.mqtt.outbox import Lease, Outbox
 from node.api.mqtt.parts import MqttParts
 from node.api.mqtt.retained_feed import RetainedFeed
 from node.api.mqtt.system_topics import Figures, matches_figures
@@ -42,7 +42,7 @@ class _Share:
         self._owner = owner
 
     def room(self) -> int:
-        return self._owner.outbox.room() if hasattr(self, "member") else 0
+        return self._owner.deliveries.room() if hasattr(self, "member") else 0
 
     def deliver(self, message: MqttMessage, receipt: Any) -> bool:
         access = self._owner.access
@@ -55,7 +55,9 @@ class _Share:
             loop.call_soon(self.member.requeue, [receipt])
             loop.call_soon(self.lost, denied("the right to a shared subscription has ended"))
             return True
-        self._owner.outbox.add_shared(_copy(message, [self.options]), Lease(self.member, receipt))
+        self._owner.deliveries.add_shared(
+            _copy(message, [self.options]), Lease(self.member, receipt)
+        )
         return True
 
 
@@ -66,13 +68,13 @@ class Subscriptions:
         self,
         parts: MqttParts,
         access: MqttAccess,
-        outbox: Outbox,
+        deliveries: DeliveryQueue,
         session: PersistentSession | None,
         fence: ChangeFence,
         lose: Callable[[RequestRefused], None],
     ) -> None:
         self.access = access
-        self.outbox = outbox
+        self.deliveries = deliveries
         self.fence = fence
         self.lose = lose
         self.by_filter: dict[str, MqttSubscription] = {}
@@ -140,7 +142,7 @@ class Subscriptions:
             is_new = one.filter not in self.by_filter
             if refused is None:
                 if not _is_shared(one) and request.retain_handling < 1 + is_new:
-                    self.outbox.awaits_retained = True
+                    self.deliveries.awaits_retained = True
                     unread.append(one)
                 await self._activate(one)
                 await pace.spend(_LEVEL_US * _levels(one.filter))
@@ -151,7 +153,7 @@ class Subscriptions:
         await self._send_figures([one for one in unread if one.filter in self._of_figures])
         if unread:
             self._feed = self._feed or RetainedFeed(
-                self._parts, self.access, self.outbox, self._session, self.lose
+                self._parts, self.access, self.deliveries, self._session, self.lose
             )
             await self._feed.add(unread)
         return [refused or one.qos for one, refused in zip(wanted, refusals, strict=True)]
@@ -210,7 +212,7 @@ class Subscriptions:
         wanted = [one for one in among if matches_topic(one.filter, message.topic)]
         if wanted and self.access.may_receive(message.topic):
             copy = _copy(message, wanted)
-            if self.outbox.add_live(copy._replace(retain=True) if is_retained else copy):
+            if self.deliveries.add_live(copy._replace(retain=True) if is_retained else copy):
                 self._figures[message.topic] = message.payload
 
     async def _join(self, options: MqttSubscription) -> None:
@@ -268,8 +270,8 @@ class Subscriptions:
 
     async def remove(self, filters: Sequence[str]) -> list[bool]:
         """Returns whether each subscription existed."""
-        # A doubtful connection may have added one since the session was resumed.
-        may_exist = self.fence.doubtful_epoch or any(one in self.by_filter for one in filters)
+        # A connection that ended uncleanly may have added one since the session was resumed.
+        may_exist = self.fence.unclean_epoch or any(one in self.by_filter for one in filters)
         if self._session is not None and may_exist:
             queue, context = self._session.queue, self.access.context
             await self._parts.subscriptions.remove(queue, filters, self.fence, context)
@@ -291,7 +293,7 @@ class Subscriptions:
         if not wanted or not access.may_receive(found.topic):
             return 0
         copy = _copy(found, wanted)
-        return 0 if copy.qos and self._session else self.outbox.add_live(copy)
+        return 0 if copy.qos and self._session else self.deliveries.add_live(copy)
 
     @property
     def has_withheld_share(self) -> bool:
@@ -301,7 +303,7 @@ class Subscriptions:
         return (share.member for share in self._shares.values())
 
     def stop(self) -> None:
-        """Ends the subscriptions. The caller closes the outbox, and makes the members leave."""
+        """Ends the subscriptions. The caller closes `deliveries`, and makes the members leave."""
         self._parts.router.routing.work.start(self._unsubscribing())
         if not self._is_stopped:
             self._parts.system.counts.subscriptions -= len(self.by_filter)

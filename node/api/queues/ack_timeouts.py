@@ -74,7 +74,7 @@ class AckWatch:
             self._found[consumer] = deque(one for one in held if one[1])
 
     def restart(self) -> None:
-        """Looks at all deliveries again, because one without a timeout may have got one."""
+        """Scans all deliveries again, because one without a timeout may have got one."""
         self._last_tag = 0
 
 

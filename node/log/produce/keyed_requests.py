@@ -85,7 +85,7 @@ class _TopicRequests:
     requests: dict[KeyedRequest, None] = field(default_factory=dict)
     epochs: Counter[int] = field(default_factory=Counter)
     changed: asyncio.Event = field(default_factory=asyncio.Event)
-    parked: int = 0
+    suspended: int = 0
 
     def has_older(self, topic: Topic) -> bool:
         return any(count and epoch < topic.partition_epoch for epoch, count in self.epochs.items())
@@ -187,13 +187,13 @@ class KeyedRequests:
         else:
             loop, why = asyncio.get_running_loop(), growth_unfinished(request.topic)
             request.timer = loop.call_at(request.answer_by, self._give_up, request, why)
-            self._topics[request.topic.number].parked += 1
+            self._topics[request.topic.number].suspended += 1
             # This runs inside a send queue, which must not be entered again.
             loop.call_soon(self._reroute, request.topic.number)
 
     def _catalog_changed(self) -> None:
         for number, known in self._topics.items():
-            if known.parked:
+            if known.suspended:
                 asyncio.get_running_loop().call_soon(self._reroute, number)
 
     def _reroute(self, number: int) -> None:
@@ -226,7 +226,7 @@ class KeyedRequests:
         assert request.timer is not None, "the request does not wait for a slot map"
         request.timer.cancel()
         request.timer = None
-        self._topics[request.topic.number].parked -= 1
+        self._topics[request.topic.number].suspended -= 1
 
     def _give_up(self, request: KeyedRequest, why: RequestRefused) -> None:
         self._unpark(request)
@@ -242,7 +242,7 @@ class KeyedRequests:
         known.changed.set()
         if not known.requests:
             del self._topics[number]
-        elif known.parked:
+        elif known.suspended:
             asyncio.get_running_loop().call_soon(self._reroute, number)
         request.shares = []  # They refer to the request, and would wait for the collector.
         if not request.unanswered:

@@ -226,7 +226,15 @@ def test_passwords_tokens_and_sasl_log_a_client_in(tmp_path, monkeypatch):
 @pytest.mark.parametrize("expiry_s", [0, 60])
 def test_an_ended_connection_is_freed_without_the_garbage_collector(expiry_s):
     def parts():
-        kinds = {"MqttConnection", "Claim", "PersistentSession", "Outbox", "RecordFeed", "Login"}
+        kinds = {
+            "MqttConnection",
+            "Claim",
+            "PersistentSession",
+            "InFlightWindow",
+            "DeliveryQueue",
+            "RecordFeed",
+            "Login",
+        }
         return Counter(name for one in gc.get_objects() if (name := type(one).__name__) in kinds)
 
     async def scenario(cluster):

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from jepsen.clients import mqtt_packets as p
-from node.api.mqtt import filter_memory, outbox
+from node.api.mqtt import deliveries, filter_memory
 from node.api.mqtt.parts import SubscriptionLimits
 from node.protocols.mqtt.handshake import RECEIVE_MAX
 from tests.simulation.mqtt.client import MqttFailure
@@ -212,7 +212,7 @@ def test_a_client_that_does_not_read_holds_bounded_memory(monkeypatch):
         assert len(await stored.take(30)) == 30
         assert parts.waiting.total == 0
 
-    monkeypatch.setattr(outbox, "WAITING_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr(deliveries, "WAITING_BYTES_MAX", 1 << 20)
     simulate(scenario)
 
 
@@ -244,7 +244,7 @@ def test_the_subscriptions_of_a_user_share_a_bound(monkeypatch):
 
 @both_sessions
 def test_retained_messages_that_a_client_does_not_read_are_read_again(monkeypatch, expiry):
-    monkeypatch.setattr(outbox, "NODE_WAITING_BYTES_MAX", 700_000)
+    monkeypatch.setattr(deliveries, "NODE_WAITING_BYTES_MAX", 700_000)
 
     async def scenario(cluster):
         waiting, publisher = cluster.nodes[1].services.mqtt.waiting, await cluster.connect("p")

@@ -10,8 +10,8 @@ import pytest
 from cluster import features
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.messaging.mqtt.owners import home as home_module
-from node.messaging.mqtt.owners.home import SUCCESSOR_WAIT_S, WILL_WAIT_S
+from node.messaging.mqtt.owners import coordinator as coordinator_module
+from node.messaging.mqtt.owners.coordinator import SUCCESSOR_WAIT_S, WILL_WAIT_S
 from node.messaging.mqtt.owners.lease import HANDOVER_S, IDLE_S, LEASE_S, Loss
 from node.messaging.mqtt.owners.service import SessionOwners
 from node.store.metadata.coordinator_placement import group_among
@@ -86,21 +86,26 @@ class Owners:
     async def connected(self, *names):
         return await self._services[1].connected("default", names, Deadline(10))
 
-    def homes(self):
+    def coordinators(self):
         return self.cluster.brokers()[0].catalog.internal_topic(MQTT_OWNERS_TOPIC).group_ids
 
     def leader(self, name="a"):
-        home = group_among(self.homes(), f"default/{name}")
-        return next(b.cluster.node_id for b in self.cluster.brokers() if b.router.led_here(home))
+        coordinator = group_among(self.coordinators(), f"default/{name}")
+        return next(
+            b.cluster.node_id for b in self.cluster.brokers() if b.router.led_here(coordinator)
+        )
 
     async def roles(self):
-        """Returns the leader of the home of "a", and the two other nodes."""
+        """Returns the leader of the coordinator of "a", and the two other nodes."""
         (await self.connect()).claim.release(with_will=False)
         await asyncio.sleep(1)
         return self.leader(), *(n for n in self.cluster.nodes if n != self.leader())
 
     def rows(self):
-        tables = (self.cluster.leader(home).store.machine.group_rows for home in self.homes())
+        tables = (
+            self.cluster.leader(coordinator).store.machine.group_rows
+            for coordinator in self.coordinators()
+        )
         return [(key, n) for one in tables for key, rows in one.groups.items() for n in rows if n]
 
 
@@ -192,14 +197,16 @@ def test_a_claim_whose_lease_ends_before_the_grant_does_not_leave_its_will_twice
 
 
 def test_large_wills_share_a_budget(owners, monkeypatch):
-    monkeypatch.setattr(home_module, "LARGE_CLAIMS_BYTES_MAX", 5_000)
+    monkeypatch.setattr(coordinator_module, "LARGE_CLAIMS_BYTES_MAX", 5_000)
 
     async def scenario(_cluster):
         await owners.connect(will=bytes(4_000))
         await owners.connect(will=bytes(4_000))
-        homes, names = owners.homes(), map(str, range(100))
-        home = group_among(homes, "default/a")
-        neighbour = next(one for one in names if group_among(homes, f"default/{one}") == home)
+        coordinators, names = owners.coordinators(), map(str, range(100))
+        coordinator = group_among(coordinators, "default/a")
+        neighbour = next(
+            one for one in names if group_among(coordinators, f"default/{one}") == coordinator
+        )
         with pytest.raises(RequestRefused, match="QUOTA"):
             await owners.connect(1, neighbour, will=bytes(4_000))
         await owners.connect(1, neighbour, will=bytes(1_000))
@@ -210,7 +217,10 @@ def test_large_wills_share_a_budget(owners, monkeypatch):
 @pytest.mark.longer
 def test_claims_share_entries_and_idle_ones_write_nothing(owners):
     def entries():
-        return sum(owners.cluster.leader(home).group.last_index for home in owners.homes())
+        return sum(
+            owners.cluster.leader(coordinator).group.last_index
+            for coordinator in owners.coordinators()
+        )
 
     async def scenario(_cluster):
         await owners.connect()
@@ -224,7 +234,7 @@ def test_claims_share_entries_and_idle_ones_write_nothing(owners):
             assert one.claim.is_held
             one.claim.release(with_will=False)
         await asyncio.sleep(IDLE_S + 2 * LEASE_S)
-        assert len(owners.rows()) == 2  # the first claim and its tenure
+        assert len(owners.rows()) == 2  # the first claim and its lease
 
     owners.run(scenario, nodes=1)
 
@@ -295,7 +305,7 @@ def test_a_new_leader_renews_leases_while_it_loads_the_claims(owners, monkeypatc
     async def scenario(cluster):
         leader, second, _ = await owners.roles()
         kept = await owners.connect(second)
-        monkeypatch.setattr(home_module, "PacedItems", slowly)
+        monkeypatch.setattr(coordinator_module, "PacedItems", slowly)
         await cluster.nodes[leader].crash()
         await asyncio.sleep(3 * LEASE_S)
         assert kept.claim.is_held
@@ -368,7 +378,7 @@ def test_no_id_has_two_owners_and_no_will_is_lost_under_random_faults(owners, se
 
     async def scenario(cluster):
         await owners.roles()
-        faults, ends_at = Faults(cluster, cluster.random, owners.homes()), now() + 20
+        faults, ends_at = Faults(cluster, cluster.random, owners.coordinators()), now() + 20
         rivals = [rival(cluster, name, ends_at) for name in "aabbccdd"]
         await asyncio.gather(faults.storm(20), *rivals)
         await faults.calm()

@@ -7,7 +7,7 @@ import pytest
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from jepsen.clients import mqtt_packets as p
 from node.delivery.queue.leader.dispatcher import Dispatcher
-from node.messaging.mqtt.sessions import feed, keeper, names, receipts
+from node.messaging.mqtt.sessions import feed, leader, names, receipts
 from node.messaging.transactions.participants import Participants
 from node.partition import mqtt_session
 from node.store.metadata import instances
@@ -168,7 +168,7 @@ def test_the_session_of_a_dead_node_expires():
 
 @pytest.mark.longer
 def test_the_leader_notices_a_connection_whose_end_nobody_has_reported(monkeypatch):
-    monkeypatch.setattr(keeper, "CHECK_S", 6.0)
+    monkeypatch.setattr(leader, "CHECK_S", 6.0)
 
     async def scenario(cluster):
         await subscriber(cluster, session_expiry=1)

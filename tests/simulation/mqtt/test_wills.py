@@ -96,13 +96,13 @@ def test_the_will_is_published_and_the_session_expires_after_the_node_has_died()
 
 
 @pytest.mark.exhaustive
-def test_deleting_lost_homes_closes_the_connections_and_keeps_the_sessions():
+def test_deleting_lost_coordinators_closes_the_connections_and_keeps_the_sessions():
     async def scenario(cluster):
         old, api = await cluster.resume("a"), api_of(cluster).admin
         await set_factor(cluster, MQTT_OWNERS_TOPIC, 1)
-        homes = cluster.brokers()[0].catalog.internal_topic(MQTT_OWNERS_TOPIC).group_ids
+        coordinators = cluster.brokers()[0].catalog.internal_topic(MQTT_OWNERS_TOPIC).group_ids
         await cluster.until(
-            lambda: all(len(cluster.replicas(home)) == 1 for home in homes),
+            lambda: all(len(cluster.replicas(coordinator)) == 1 for coordinator in coordinators),
             "shrinking",
             within_s=300,
         )

@@ -47,7 +47,7 @@ _RETRY_S_MAX = 5.0
 # These are the estimated costs of skipping a record, of matching a filter, and of converting one.
 _SKIP_US, _MATCH_US, _MESSAGE_US = 3, 5, 30
 
-_OBSTACLES = RequestRefused, RaftRefused, ProposalLost, ProposalOutcomeUnknown
+_FAILURES = RequestRefused, RaftRefused, ProposalLost, ProposalOutcomeUnknown
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,7 +100,7 @@ class _Forwarder:
                     continue
                 except (CorruptEntry, CorruptRow) as error:
                     await self._context.router.repair(local, error)
-                except _OBSTACLES as error:
+                except _FAILURES as error:
                     if failures == 3:
                         logger.warning("group %d: an MQTT mapping waits: %s", local.group_id, error)
                 failures += 1
@@ -192,7 +192,7 @@ class _Forwarder:
             await asyncio.wait(results)
         finally:
             publisher.withdraw()  # If this term ends, the next leader repeats the batch.
-        self._outgoing, self._needs_commit, obstacle = [], True, None
+        self._outgoing, self._needs_commit, first_refusal = [], True, None
         for item, result in zip(batch, results, strict=True):
             if (refused := result.exception()) is None:
                 counters.mqtt_mapping_published_messages += 1
@@ -200,9 +200,9 @@ class _Forwarder:
                 counters.mqtt_mapping_refused_messages += 1
             else:
                 self._outgoing.append(item)
-                obstacle = obstacle or refused
-        if obstacle is not None:
-            raise obstacle
+                first_refusal = first_refusal or refused
+        if first_refusal is not None:
+            raise first_refusal
 
     async def _commit(self, position: Position) -> None:
         commit = PositionCommit(self._subscription_id, self._offset, None, _era(position))

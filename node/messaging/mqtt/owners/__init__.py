@@ -2,7 +2,7 @@
 
 service.py      what connections call, and the terms of the partitions that are led here
 lease.py        a node's claims in one partition, and the lease under which it holds them
-home.py         a partition's leader: granting leases and deciding the order of claims
+coordinator.py  a partition's leader: granting leases and deciding the order of claims
 duties.py       publishing wills, and closing the sessions of lost connections
 rows.py         writing a leader's decisions to its partition
 """

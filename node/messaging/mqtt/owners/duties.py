@@ -1,4 +1,4 @@
-"""Does what an ended connection has left to its home, and repeats that until it is done."""
+"""Publishes the wills and closes the sessions of ended connections, with retries."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ CloseSession = Callable[[str, str, int], Awaitable[object]]
 
 
 class Duties:
-    """Serves all homes that one node leads. Its methods return when the work is done, or has been
-    refused for good."""
+    """Serves all coordinators that one node leads. Its methods return when the work is done, or has
+    been refused for good."""
 
     def __init__(self, publish_will: PublishWill, close_session: CloseSession) -> None:
         self._publish_will = publish_will

@@ -1,7 +1,7 @@
-"""Holds this node's claims in one home, under a lease that covers all of them.
+"""Holds this node's claims to the client ids of one coordinator partition, under one lease.
 
-A node that cannot renew the lease in time closes those connections by itself. The home's leader
-waits a little longer before it gives their client ids to others.
+A node that cannot renew the lease in time closes those connections by itself. The coordinator waits
+a little longer before it gives their client ids to others.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class _State(enum.Enum):
     UNSENT = enum.auto()
     WAITING = enum.auto()
     HELD = enum.auto()
-    LOST = enum.auto()  # The home still has the claim.
+    LOST = enum.auto()  # The coordinator still has the claim.
     RELEASED = enum.auto()
 
 
@@ -56,7 +56,7 @@ class LeaseEnded(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class HomeOperations:
+class CoordinatorOperations:
     renew: PartitionOperation[pb.MqttLeaseRequest, pb.MqttLeaseResponse]
     change: PartitionOperation[pb.MqttClaimChanges, pb.MqttClaimsChanged]
 
@@ -70,7 +70,7 @@ class Claim:
     )
 
     def __init__(
-        self, lease: HomeLease, serial: int, on_lost: Callable[[Loss], None], will_delay_ms: int
+        self, lease: NodeLease, serial: int, on_lost: Callable[[Loss], None], will_delay_ms: int
     ) -> None:
         self.epoch = 0
         self.has_will = True  # Once this is cleared, no release publishes the will.
@@ -91,7 +91,7 @@ class Claim:
         self, *, with_will: bool, will_delay_ms: int | None = None, is_abandoned: bool = False
     ) -> None:
         """Gives up the client id in the background. Only the first call has an effect. With
-        `is_abandoned`, the home closes the session, because the connection could not."""
+        `is_abandoned`, the coordinator closes the session, because the connection could not."""
         state, self._state = self._state, _State.RELEASED
         if state is not _State.RELEASED:
             delay_ms = self._will_delay_ms if will_delay_ms is None else will_delay_ms
@@ -108,13 +108,14 @@ class Claim:
         self._on_lost(loss)
 
 
-class HomeLease:
-    """Lasts for one tenure. Once it `has_ended`, further claims need a new one."""
+class NodeLease:
+    """Renews the lease, and sends claims and releases. Once it `has_ended`, further claims need a
+    new one."""
 
     def __init__(
         self,
         router: PartitionRouter,
-        operations: HomeOperations,
+        operations: CoordinatorOperations,
         group_id: int,
         incarnation: str,
         tasks: TaskGroup,
@@ -149,7 +150,7 @@ class HomeLease:
         claim = self._claims[serial] = Claim(self, serial, on_lost, change.will_delay_ms)
         grant = self._grants[serial] = self._loop.create_future()
         try:
-            await self._has_begun.wait()  # Nothing piles up while the home is out of reach.
+            await self._has_begun.wait()  # Nothing piles up while the coordinator is out of reach.
             if self.has_ended:
                 raise LeaseEnded
             self._changes[None].append(change)
@@ -162,7 +163,7 @@ class HomeLease:
                 raise LeaseEnded
             claim._state = _State.HELD
         except LeaseEnded:
-            # The home may publish this claim's will, and a second claim would repeat it.
+            # The coordinator may publish this claim's will, and a second claim would repeat it.
             if change.will and claim._state is not _State.UNSENT:
                 raise RequestRefused("NO_LEADER", Loss.CUT_OFF.value) from None
             raise
@@ -180,7 +181,7 @@ class HomeLease:
                 self._changes[None].append(release)
 
     def end(self) -> None:
-        """Closes the connections. The home publishes their wills when it notices."""
+        """Closes the connections. The coordinator publishes their wills when it notices."""
         if self.has_ended:
             return
         self.has_ended, self._valid_until = True, -math.inf

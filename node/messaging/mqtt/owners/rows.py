@@ -1,4 +1,4 @@
-"""Writes the rows of a home during one term of its leader, in the order of the decisions."""
+"""Writes the rows of a coordinator during one term of its leader, in the order of the decisions."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from node.store.replica.local import LocalReplica
 from node.v1.group_rows_pb2 import GroupRow, GroupRowsChange
 from node.v1.mqtt_owners_pb2 import MqttEpochRow
 
-TENURES = ""  # This key has the tenures, and the last epoch as row 0.
+LEASES = ""  # This key has the leases, and the last epoch as row 0.
 
 _STEPS_PER_WRITE = 1024
 _BYTES_PER_WRITE = 1 << 20
@@ -29,7 +29,7 @@ _EPOCHS_PER_MS = 1024
 _Step = GroupRow | Callable[[], None]
 
 
-class HomeRows:
+class CoordinatorRows:
     """The leader decides in memory, ahead of the log. A failover keeps a prefix of its writes, so
     every effect outside the leader must go through `then` or `committed`."""
 
@@ -59,7 +59,7 @@ class HomeRows:
         """Returns the stored rows by key and number. Raises NotLeader."""
         self.term = await self._propose(GroupRowsChange())
         stored = self.local.store.machine.group_rows.groups
-        self._last_epoch = MqttEpochRow.FromString(stored.get(TENURES, {}).get(0, b"")).last
+        self._last_epoch = MqttEpochRow.FromString(stored.get(LEASES, {}).get(0, b"")).last
         return stored
 
     def next_epoch(self) -> int:
@@ -105,7 +105,7 @@ class HomeRows:
             self._sequence += 1
             change = GroupRowsChange(epoch=self.term, sequence=self._sequence, rows=rows)
             last = MqttEpochRow(last=self._last_epoch).SerializeToString()
-            change.rows.add(key=TENURES, number=0, value=last)
+            change.rows.add(key=LEASES, number=0, value=last)
             try:
                 if await self._propose(change) != self.term:
                     self.end()

@@ -1,4 +1,4 @@
-"""Claims client ids for this node's connections, and serves the homes that are led here."""
+"""Claims client ids for this node's connections, and serves the coordinators that are led here."""
 
 from __future__ import annotations
 
@@ -14,10 +14,16 @@ from node.base.background.timing import QUICK_RETRY_S, poll_until, retry
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each
+from node.messaging.mqtt.owners.coordinator import CoordinatorTerm
 from node.messaging.mqtt.owners.duties import CloseSession, Duties, PublishWill
-from node.messaging.mqtt.owners.home import HomeTerm
-from node.messaging.mqtt.owners.lease import Claim, HomeLease, HomeOperations, LeaseEnded, Loss
-from node.messaging.mqtt.owners.rows import TENURES, HomeRows
+from node.messaging.mqtt.owners.lease import (
+    Claim,
+    CoordinatorOperations,
+    LeaseEnded,
+    Loss,
+    NodeLease,
+)
+from node.messaging.mqtt.owners.rows import LEASES, CoordinatorRows
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.coordinator_placement import (
     CoordinatorPlacement,
@@ -51,12 +57,12 @@ class SessionOwners:
         self._router = router
         self._tasks = tasks
         self._placement = CoordinatorPlacement(router, access, plan_topic, MQTT_OWNERS_TOPIC)
-        self._creations = SharedRounds(tasks, "create mqtt homes", self._create)
+        self._creations = SharedRounds(tasks, "create mqtt coordinators", self._create)
         self._duties = Duties(publish_will, on_abandoned)
-        self._leases: dict[int, HomeLease] = {}  # by group id
-        self._terms: dict[int, HomeTerm] = {}  # by group id
-        self._reviews = KeyedTasks(tasks, "review mqtt home")
-        self._operations = HomeOperations(
+        self._leases: dict[int, NodeLease] = {}  # by group id
+        self._terms: dict[int, CoordinatorTerm] = {}  # by group id
+        self._reviews = KeyedTasks(tasks, "review mqtt coordinator")
+        self._operations = CoordinatorOperations(
             router.offer("mqtt.renew_lease", self._renew_here, relays=True),
             router.offer("mqtt.change_claims", self._change_here, changes=True, relays=True),
         )
@@ -108,11 +114,13 @@ class SessionOwners:
         self, namespace: str, client_ids: Iterable[str], deadline: Deadline
     ) -> dict[str, int]:
         """Returns the node of each client that is connected. Raises RequestRefused NO_LEADER."""
-        homes = await self._placement.existing(deadline)
+        coordinators = await self._placement.existing(deadline)
         asked: dict[int, pb.MqttOwnersRequest] = {}
-        for client_id in client_ids if homes else ():
+        for client_id in client_ids if coordinators else ():
             key = f"{namespace}/{client_id}"
-            asked.setdefault(group_among(homes, key), pb.MqttOwnersRequest()).keys.append(key)
+            asked.setdefault(group_among(coordinators, key), pb.MqttOwnersRequest()).keys.append(
+                key
+            )
 
         async def ask(group_id: int) -> pb.MqttOwners:
             return await self._router.ask(group_id, self._read_owners, asked[group_id], deadline)
@@ -131,9 +139,9 @@ class SessionOwners:
 
         await poll_until(is_done, QUICK_RETRY_S, Deadline(within_s))
 
-    def _lease(self, group_id: int) -> HomeLease:
+    def _lease(self, group_id: int) -> NodeLease:
         if (lease := self._leases.get(group_id)) is None or lease.has_ended:
-            lease = self._leases[group_id] = HomeLease(
+            lease = self._leases[group_id] = NodeLease(
                 self._router, self._operations, group_id, self._cluster.me.incarnation, self._tasks
             )
         return lease
@@ -142,7 +150,7 @@ class SessionOwners:
         topic = self._placement.known or await self._placement.create(Deadline(HOLD_S))
         return [topic for _ in callers]
 
-    # On the leader of a home
+    # On the leader of a coordinator
 
     async def _renew_here(
         self, local: LocalReplica, request: pb.MqttLeaseRequest
@@ -165,22 +173,24 @@ class SessionOwners:
             self._reviews.start(group_id, self._review, group_id)
 
     async def _review(self, group_id: int) -> None:
-        """Ends a term that is over, and begins one if the home has tenures or wills to watch."""
+        """Ends a term that is over, and begins one if there are leases or wills to watch."""
         if (term := self._terms.get(group_id)) is not None and not term.rows.is_current:
             self._terms.pop(group_id).end()
         if (local := self._router.led_here(group_id)) is not None:
             rows = local.store.machine.group_rows.groups
-            if len(rows) > 1 or len(rows.get(TENURES, ())) > 1:
+            if len(rows) > 1 or len(rows.get(LEASES, ())) > 1:
                 with suppress(TaskGroupClosing):
                     self._term(local)
 
-    def _term(self, local: LocalReplica) -> HomeTerm:
+    def _term(self, local: LocalReplica) -> CoordinatorTerm:
         if (term := self._terms.get(local.group_id)) is not None:
             if term.rows.is_current:
                 return term
             term.end()
         wall_ms = self._cluster.time.now_ms
-        term = HomeTerm(HomeRows(self._router, local, wall_ms, self._tasks), self._duties, wall_ms)
-        self._tasks.start(term.run(), name="mqtt home")
+        term = CoordinatorTerm(
+            CoordinatorRows(self._router, local, wall_ms, self._tasks), self._duties, wall_ms
+        )
+        self._tasks.start(term.run(), name="mqtt coordinator")
         self._terms[local.group_id] = term
         return term

@@ -46,12 +46,12 @@ class ChangeFence:
 
     A change is derived only while the connection holds its client id, and applies only to the
     revision that it was derived from. Any write of a successor therefore fences it. A successor
-    writes even without a change if a connection has become doubtful since the latest write.
+    writes even without a change if a connection has ended uncleanly since the latest write.
     """
 
     check_held: Callable[[], None]  # raises RequestRefused
-    doubtful_epoch: int
-    is_unsettled: bool = False  # A change may still apply, so the connection must end as doubtful.
+    unclean_epoch: int  # of the latest connection that ended without a closing report
+    is_unsettled: bool = False  # A change may still apply, so the connection must end uncleanly.
 
 
 class SessionSubscriptions:
@@ -130,7 +130,7 @@ class SessionSubscriptions:
             names = [one.filter for one in former.filters]
             filters = dict(zip(names, encoded_filters(former), strict=True))
             change(filters)
-            stored = OpaqueFilters(filters=filters.values(), fenced_epoch=fence.doubtful_epoch)
+            stored = OpaqueFilters(filters=filters.values(), fenced_epoch=fence.unclean_epoch)
             if (value := stored.SerializeToString()) != attribute:
                 fence.is_unsettled = True
             return value

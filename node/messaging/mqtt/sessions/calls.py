@@ -9,7 +9,7 @@ from google.protobuf.empty_pb2 import Empty
 
 from node.base.rpc.errors import RequestRefused, of_reply
 from node.log.queue_opening import due_opening
-from node.messaging.mqtt.sessions.keeper import SessionKeeper, propose_change
+from node.messaging.mqtt.sessions.leader import SessionLeader, propose_change
 from node.messaging.mqtt.sessions.reading import RECORDS_MAX, read_records
 from node.partition.commands import StageInputs
 from node.partition.mqtt_session import CONNECTED, ENDED, FENCED
@@ -23,9 +23,9 @@ from node.v1 import mqtt_sessions_pb2 as pb
 class SessionCalls:
     """Every operation may be repeated."""
 
-    def __init__(self, router: PartitionRouter, keeper: SessionKeeper) -> None:
+    def __init__(self, router: PartitionRouter, leader: SessionLeader) -> None:
         self._router = router
-        self._keeper = keeper
+        self._leader = leader
         self.open = router.offer(
             "mqtt.session.open", self._open, changes=True, relays=True, edits_request=True
         )
@@ -44,17 +44,17 @@ class SessionCalls:
             subscription_id = change.open.subscription_id
             if local.store.machine.queues.get(subscription_id) is None:
                 self._open_queue(local, subscription_id)
-            change.open.offline_ms_max = self._keeper.offline_ms_max(subscription_id)
+            change.open.offline_ms_max = self._leader.offline_ms_max(subscription_id)
             await propose_change(local, change)
         machine = local.store.machine
         if machine.mqtt.state.phase == ENDED:
-            self._keeper.follow(local)
+            self._leader.follow(local)
         elif not machine.mqtt.serves(change.epoch):
             raise of_reply(FENCED)
         status = self._status(local)
         if status.state.phase == CONNECTED:
             has_backlog = bool(status.ready_records or status.state.held)
-            self._keeper.fetched(local, 0, has_more=has_backlog)
+            self._leader.fetched(local, 0, has_more=has_backlog)
         return status
 
     def _open_queue(self, local: LocalReplica, subscription_id: str) -> None:
@@ -72,7 +72,7 @@ class SessionCalls:
         # After a node's death, many clients are back before their old connections are reported.
         if not (change.abandon and change.epoch < local.store.machine.mqtt.state.epoch):
             await propose_change(local, change)
-            self._keeper.follow(local)
+            self._leader.follow(local)
         return Empty()
 
     async def _stage(self, local: LocalReplica, staging: pb.MqttStaging) -> Empty:
@@ -89,7 +89,7 @@ class SessionCalls:
         if not local.store.machine.mqtt.serves(fetch.epoch):
             raise of_reply(FENCED)
         records = read_records(local, fetch.first, min(fetch.records_max, RECORDS_MAX))
-        self._keeper.fetched(local, records.end, has_more=records.has_more)
+        self._leader.fetched(local, records.end, has_more=records.has_more)
         return records
 
     async def _describe(self, local: LocalReplica, _request: Empty) -> pb.MqttSessionStatus:
@@ -103,7 +103,7 @@ class SessionCalls:
             status.ready_records = queue.backlog_records(machine.stable_offset)
             status.expired_records = queue.dropped.ttl
             status.trimmed_records = queue.dropped.retention
-        if (left_ms := self._keeper.expires_in_ms(local)) != inf:
+        if (left_ms := self._leader.expires_in_ms(local)) != inf:
             status.expires_in_ms = int(left_ms)
         return status
 

@@ -22,7 +22,7 @@ from node.log.events.service import EventLog
 from node.log.produce.publisher import Publisher
 from node.messaging.mqtt.sessions.calls import SessionCalls
 from node.messaging.mqtt.sessions.context import SessionContext, is_temporary
-from node.messaging.mqtt.sessions.keeper import PUSH, SessionKeeper
+from node.messaging.mqtt.sessions.leader import PUSH, SessionLeader
 from node.messaging.mqtt.sessions.names import client_id_of, queue_name, session_key, session_spec
 from node.messaging.mqtt.sessions.receipts import ReceiptStore
 from node.messaging.mqtt.sessions.session import PersistentSession, SessionReceiver
@@ -82,8 +82,8 @@ class PersistentSessions:
         self._publisher = publisher
         self._delete_unbound = delete_unbound
         self._events = events
-        self._keeper = SessionKeeper(cluster, router, self._delete_ended, tasks)
-        self._calls = SessionCalls(router, self._keeper)
+        self._leader = SessionLeader(cluster, router, self._delete_ended, tasks)
+        self._calls = SessionCalls(router, self._leader)
         self._context = SessionContext(router, self._calls, tasks, cluster.time.now_ms)
         self._receipts = ReceiptStore(self._context, steps, copies, cluster.platform.random)
         self.users = UserSessions(
@@ -166,7 +166,7 @@ class PersistentSessions:
         )
 
     def stop(self) -> None:
-        self._keeper.stop()
+        self._leader.stop()
         for sessions in list(self._served.values()):
             for session in list(sessions.values()):
                 session.end(RequestRefused("NODE_DRAINING", "the node is shutting down"))
@@ -272,7 +272,7 @@ class PersistentSessions:
     def _expiry(self, target: Target) -> StoredEvent:
         assert target.subscription is not None, "a session is a queue"
         local = self._router.led_here(target.topic.group_ids[0], loads=False)
-        limit_ms = self._keeper.offline_ms_max(target.subscription.subscription_id)
+        limit_ms = self._leader.offline_ms_max(target.subscription.subscription_id)
         if local is not None and 0 < limit_ms < local.store.machine.mqtt.state.expiry_s * 1000:
             return target.idle_expiry(limit_ms)
         return target.event("SessionExpiry", "the client was offline when its session expired")

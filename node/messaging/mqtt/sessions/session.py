@@ -11,8 +11,8 @@ from node.base.rpc.errors import RequestRefused
 from node.log.produce.publisher import Publisher
 from node.messaging.mqtt.message import MqttMessage, record_of
 from node.messaging.mqtt.sessions.context import SessionContext
-from node.messaging.mqtt.sessions.outbox import Outbox
-from node.messaging.mqtt.sessions.outbox import SessionReceiver as SessionReceiver
+from node.messaging.mqtt.sessions.in_flight import InFlightWindow
+from node.messaging.mqtt.sessions.in_flight import SessionReceiver as SessionReceiver
 from node.messaging.mqtt.sessions.receipts import Inbox, ReceiptStore
 from node.messaging.mqtt.sessions.writer import ProgressWriter
 from node.messaging.queues.replicated.directory import NamedQueue
@@ -31,8 +31,8 @@ class PersistentSession:
 
     __slots__ = (
         *("_context", "_ended", "_epoch", "_expiry_s", "_inbox", "_is_closing", "_is_started"),
-        *("_on_end", "_outbox", "_publisher", "_receipts", "_receiver", "_why", "_writer"),
-        *("_state", "doubtful_epoch", "is_present", "queue"),
+        *("_on_end", "_window", "_publisher", "_receipts", "_receiver", "_why", "_writer"),
+        *("_state", "unclean_epoch", "is_present", "queue"),
     )
 
     def __init__(
@@ -49,7 +49,7 @@ class PersistentSession:
     ) -> None:
         self.queue = queue
         self.is_present = False  # It existed before this connection.
-        self.doubtful_epoch = 0  # of the latest connection that has ended without a report
+        self.unclean_epoch = 0  # of the latest connection that has ended without a report
         self._context = context
         self._epoch = epoch
         self._receiver = receiver
@@ -57,7 +57,7 @@ class PersistentSession:
         self._publisher = publisher
         self._on_end = on_end
         self._writer = ProgressWriter(context, group_id, epoch, self._end)
-        self._outbox = Outbox(context, group_id, epoch, receiver, self._writer)
+        self._window = InFlightWindow(context, group_id, epoch, receiver, self._writer)
         self._inbox: Inbox | None = None  # Most clients never publish at QoS 2.
         self._state = b""
         self._expiry_s = 0
@@ -71,31 +71,31 @@ class PersistentSession:
         if self._why is not None:
             asyncio.get_running_loop().call_soon(self._receiver.lost, self._why)
         elif not self._is_closing:
-            self._outbox.start()
+            self._window.start()
 
     def wake(self) -> None:
         """Notes that the receiver's room may have grown."""
-        self._outbox.wake()
+        self._window.wake()
 
     @property
     def has_backlog(self) -> bool:
-        return self._outbox.has_backlog
+        return self._window.has_backlog
 
     def defer_live(self, count: int) -> bool:
         """Returns whether so many new live messages must wait for the receiver's `release_live`."""
-        return self._outbox.defer_live(count)
+        return self._window.defer_live(count)
 
     def wait_reason(self) -> str:
-        return self._outbox.wait_reason()
+        return self._window.wait_reason()
 
     def puback(self, packet_id: int) -> bool:
-        return self._outbox.settle(packet_id)
+        return self._window.settle(packet_id)
 
     def pubrec(self, packet_id: int, is_refused: bool = False) -> bool:
-        return self._outbox.settle(packet_id) if is_refused else self._outbox.pubrec(packet_id)
+        return self._window.settle(packet_id) if is_refused else self._window.pubrec(packet_id)
 
     def pubcomp(self, packet_id: int) -> bool:
-        return self._outbox.pubcomp(packet_id)
+        return self._window.pubcomp(packet_id)
 
     async def enqueue(self, messages: Sequence[MqttMessage]) -> None:
         """Stores messages for this session alone, before later live ones. Raises RequestRefused."""
@@ -107,7 +107,7 @@ class PersistentSession:
         ):
             if isinstance(outcome, RequestRefused):
                 raise outcome
-        self._outbox.catch_up()
+        self._window.catch_up()
 
     def has_received(self, packet_id: int, is_duplicate: bool = True) -> bool:
         """Returns whether a PUBLISH at QoS 2, with this DUP flag, repeats an earlier one."""
@@ -129,7 +129,7 @@ class PersistentSession:
         ended = self._ended = self._ended or asyncio.Event()
         if not self._is_closing:
             self._is_closing = True
-            self._outbox.stop()
+            self._window.stop()
             report = partial(self._writer.close, self._expiry_s if expiry_s is None else expiry_s)
             if self._inbox is None:
                 report()
@@ -144,17 +144,17 @@ class PersistentSession:
         """Continues from the state that the opening has returned."""
         state = status.state
         self.is_present, self._expiry_s = state.is_resumed, state.expiry_s
-        self.doubtful_epoch = state.doubtful_epoch
+        self.unclean_epoch = state.doubtful_epoch
         self._state = pb.MqttSessionState(
             received=state.received,
             received_count=state.received_count,
             is_inherited=state.is_inherited,
         ).SerializeToString()
         if not self._writer.has_ended:
-            self._outbox.resume(status)
+            self._window.resume(status)
 
     def push(self, records: pb.MqttRecords) -> bool:
-        return self._outbox.feed.push(records)
+        return self._window.feed.push(records)
 
     def end(self, why: RequestRefused | None) -> None:
         """Ends the connection's use of the session without telling the leader."""
@@ -173,7 +173,7 @@ class PersistentSession:
 
     def _end(self, why: RequestRefused | None) -> None:
         self._why = why
-        self._outbox.stop()
+        self._window.stop()
         if self._inbox is not None:
             self._inbox.fail(why or _closed())
         self._on_end()

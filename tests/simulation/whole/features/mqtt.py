@@ -64,7 +64,7 @@ async def operate(world, _random):
 
 
 async def _disturb(world, random):
-    """Also aims at the homes of client ids, and lets a fault outlast their leases."""
+    """Also aims at the coordinators of client ids, and lets a fault outlast their leases."""
     cluster, faults = world.cluster, world.cluster.faults
     faults.group_ids += cluster.brokers()[0].catalog.internal_topic(MQTT_OWNERS_TOPIC).group_ids
     if len(cluster.nodes) > 1 and random.random() < 0.4:

@@ -14,20 +14,20 @@ from node.messaging.live.model import Space, SpaceKind
 from node.messaging.live.service import LiveFanOut
 from node.v1 import live_pb2 as pb
 
-_CENSUS = peer_method("live.census", pb.LiveCensusRequest, pb.LiveCensusResponse)
+_COUNT = peer_method("live.census", pb.LiveCensusRequest, pb.LiveCensusResponse)
 
-CENSUS_BYTES_MAX = 4 << 20  # of the names on one node, each with 8 bytes more
+NAMES_BYTES_MAX = 4 << 20  # of the names on one node, each with 8 bytes more
 _ANSWER_S = 2.0
 
 
-class LiveCensus:
+class SubscriptionCounts:
     """Asks each node that is alive. One that does not answer counts as having no subscribers."""
 
     def __init__(self, cluster: Cluster, live: LiveFanOut, work: PacedWork) -> None:
         self._cluster = cluster
         self._live = live
         self._work = work
-        cluster.calls.serve(_CENSUS, self._serve)
+        cluster.calls.serve(_COUNT, self._serve)
 
     async def topics(self, space: Space, glob: str) -> dict[str, int]:
         """Returns the subscriptions of each topic that has some and matches the glob."""
@@ -48,9 +48,9 @@ class LiveCensus:
             totals[counted[0]] = totals.get(counted[0], 0) + counted[1]
 
         async def ask(node_id: int) -> None:
-            if answer := await cluster.calls.try_ask(node_id, _CENSUS, request, _ANSWER_S):
+            if answer := await cluster.calls.try_ask(node_id, _COUNT, request, _ANSWER_S):
                 if answer.is_too_large:
-                    text = f"the names on one node exceed {CENSUS_BYTES_MAX} bytes"
+                    text = f"the names on one node exceed {NAMES_BYTES_MAX} bytes"
                     raise RequestRefused("QUOTA", text, retriable=False)
                 await self._work.run(mapped(add, zip(answer.names, answer.counts, strict=True), 1))
 
@@ -71,7 +71,7 @@ class LiveCensus:
         matches, size, spent_us = compile_pattern(glob).fullmatch, 0, 0
         for name in dict.fromkeys(request.only.names) if is_named else list(table):
             if (found := table.get(name)) and matches(name.encode("latin-1")):
-                if (size := size + len(name) + 8) > CENSUS_BYTES_MAX:
+                if (size := size + len(name) + 8) > NAMES_BYTES_MAX:
                     return pb.LiveCensusResponse(is_too_large=True)
                 response.names.append(name)
                 response.counts.append(len(found))

@@ -62,7 +62,7 @@ class _Led:
     is_queued: bool = False  # for a push
 
 
-class SessionKeeper:
+class SessionLeader:
     """Follows the sessions that are led and loaded here. `delete` deletes the queue of one, by
     its topic's number and its subscription id, and raises RequestRefused."""
 

@@ -64,11 +64,18 @@ class _Flight:
     is_repeat: bool = False  # An earlier connection has held it.
 
 
-class Outbox:
+class InFlightWindow:
     """Delivers in the order of offsets, and never has two messages with one packet id in flight."""
 
     __slots__ = (
-        *("_context", "_doubtful_below", "_flights", "_inherited", "_is_scheduled", "_is_sending"),
+        *(
+            "_context",
+            "_maybe_sent_below",
+            "_flights",
+            "_inherited",
+            "_is_scheduled",
+            "_is_sending",
+        ),
         *("_catch_up", "_group_id", "_receiver", "_waiting", "_writer", "feed"),
     )
 
@@ -89,7 +96,7 @@ class Outbox:
         self._group_id = group_id
         self._catch_up: CatchUp | None = None
         self._waiting: deque[tuple[_Flight, MqttMessage, int]] | None = None  # with their sizes
-        self._doubtful_below = 0
+        self._maybe_sent_below = 0
         self._is_sending = self._is_scheduled = False
 
     def resume(self, status: pb.MqttSessionStatus) -> None:
@@ -99,7 +106,7 @@ class Outbox:
         self._inherited = {offset: held_packet_id(state, offset) for offset in state.held}
         for offset, packet_id in self._inherited.items():
             self._flights[packet_id] = _Flight(offset, packet_id, _Step.INHERITED, is_repeat=True)
-        self._doubtful_below = state.doubtful_below
+        self._maybe_sent_below = state.doubtful_below
         self.feed.open()
         if status.ready_records or state.held:
             self.catch_up()
@@ -305,7 +312,7 @@ class Outbox:
         packet_id = flight.packet_id
         is_expired = not flight.is_repeat and message.has_expired(now_ms)
         is_duplicate = qos > 0 and (
-            flight.is_repeat or (qos == 1 and offset < self._doubtful_below)
+            flight.is_repeat or (qos == 1 and offset < self._maybe_sent_below)
         )
         is_sent = (
             not is_expired

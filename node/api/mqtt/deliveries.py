@@ -12,7 +12,7 @@ from node.api.mqtt.model import Delivery, MqttMessage, Receiver
 from node.api.mqtt.parts import MqttParts
 from node.base.rpc.errors import RequestRefused
 from node.messaging.mqtt.routing.shares import ShareMember
-from node.messaging.mqtt.sessions.outbox import SPARE_IDS
+from node.messaging.mqtt.sessions.in_flight import SPARE_IDS
 
 IN_FLIGHT_MAX = 1_024  # A client that allows more unacknowledged deliveries still gets so many.
 # These bound the live messages that wait for one connection, and for all those of a node. Retained
@@ -41,7 +41,7 @@ def size_of(message: MqttMessage) -> int:
     return size
 
 
-class Outbox:
+class DeliveryQueue:
     """Takes messages from three kinds of sources.
 
     Queues deliver only while there is `room`. Live messages cannot wait anywhere else, so they
