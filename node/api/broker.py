@@ -22,7 +22,7 @@ from node.api.admin.calls import AdminApi
 from node.api.admin.mqtt.calls import MqttAdminApi
 from node.api.admin.security import SecurityApi
 from node.api.auth.quotas import Traffic
-from node.api.backup.calls import BackupApi
+from node.api.backup import BackupApi
 from node.api.channels import ChannelApi
 from node.api.context import RequestContext
 from node.api.destinations.calls import DestinationApi

@@ -40,9 +40,7 @@ from node.api.auth.namespace_usage import NamespaceUsage
 from node.api.auth.options import SecurityOptions
 from node.api.auth.service import SecurityAdmin
 from node.api.auth.shared_limits import SharedLimits
-from node.api.backup.calls import BackupApi
-from node.api.backup.exporter import BackupExporter
-from node.api.backup.importer import BackupImporter
+from node.api.backup import BackupApi
 from node.api.broker import BrokerApi
 from node.api.channels import ChannelApi
 from node.api.destinations.calls import DestinationApi
@@ -102,6 +100,8 @@ from node.log.read.session import ReadContext
 from node.log.redis_streams.leader import RedisStreamLeader
 from node.log.redis_streams.renaming import StreamRenaming
 from node.log.redis_streams.service import RedisStreamService
+from node.messaging.backup.exporter import BackupExporter
+from node.messaging.backup.importer import BackupImporter
 from node.messaging.live.counts import SubscriptionCounts
 from node.messaging.live.service import LiveFanOut
 from node.messaging.mirrors.context import MirrorContext

@@ -8,9 +8,9 @@ from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.rules import ADMIN_CLUSTER, EXPORT_ALL, EXPORT_CATALOG, IMPORT_ALL, AccessRule
 from node.api.auth.permissions import Action
 from node.api.context import RequestContext
-from node.api.mirrors.queue_leader import DrainedQueueLeader
-from node.api.mirrors.stream_leader import StreamCopyLeader
 from node.base.rpc.call import Send
+from node.messaging.mirrors.other_brokers.queue_leader import DrainedQueueLeader
+from node.messaging.mirrors.other_brokers.stream_leader import StreamCopyLeader
 from node.messaging.mirrors.service import MirrorService
 from node.v1.mirror_feed_pb2 import FollowRequest, FollowResponse
 

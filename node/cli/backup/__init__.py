@@ -1,1 +1,1 @@
-"""Implements `quorumq backup`. The calls that it makes are served by `node.api.backup`."""
+"""Implements `quorumq backup`. The calls that it makes are served by `node.messaging.backup`."""

@@ -7,7 +7,6 @@ from random import Random
 
 import pytest
 
-from node.api.backup import exporter, shared_exporter
 from node.cli.backup import cut, manifest, pack_restore, reader, small_topics
 from node.cli.backup.abort import unfinished_topics
 from node.cli.backup.comparison import compare
@@ -15,6 +14,7 @@ from node.cli.backup.errors import BackupDamaged, BackupFailed
 from node.cli.backup.prune import prune
 from node.cli.backup.transfer import TransferProgress
 from node.cli.backup.verify import verify
+from node.messaging.backup import exporter, shared_exporter
 from node.store.replica import transfers
 from node.v1 import backup_pb2 as pb
 from quorumq import QuorumqError

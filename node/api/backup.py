@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from node.api.access.admission import Admission
 from node.api.access.rules import ADMIN_CLUSTER, EXPORT_ALL, EXPORT_CATALOG, IMPORT_ALL
-from node.api.backup.exporter import BackupExporter
-from node.api.backup.importer import BackupImporter
 from node.base.rpc.call import HOLD_S, Call, Deadline
+from node.messaging.backup.exporter import BackupExporter
+from node.messaging.backup.importer import BackupImporter
 from node.messaging.policies.arrivals import ArrivalEstimator
 from node.v1 import backup_pb2 as pb
 

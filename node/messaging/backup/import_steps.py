@@ -9,8 +9,8 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from cluster.api import Cluster, RaftRefused
-from node.api.backup.batches import BATCHES_MAX
 from node.base.rpc.errors import RequestRefused, bad_request
+from node.messaging.backup.batches import BATCHES_MAX
 from node.partition import commands
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_codec import CATALOG_CODEC

@@ -8,8 +8,12 @@ from collections.abc import Sized
 from cluster import features
 from cluster.api import Cluster
 from cluster.controller import commands as c
-from node.api.backup.batches import commands_of
-from node.api.backup.import_steps import (
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused, bad_request
+from node.base.rpc.fan_out import ask_each
+from node.log.placement.choice import shared_creation
+from node.messaging.backup.batches import commands_of
+from node.messaging.backup.import_steps import (
     check_batches,
     check_topic,
     checked_backup_id,
@@ -19,12 +23,8 @@ from node.api.backup.import_steps import (
     rows_of,
     subscription_command,
 )
-from node.api.backup.places import group_of
-from node.api.backup.shared_importer import SharedImporter
-from node.base.rpc.call import Call, Deadline
-from node.base.rpc.errors import RequestRefused, bad_request
-from node.base.rpc.fan_out import ask_each
-from node.log.placement.choice import shared_creation
+from node.messaging.backup.places import group_of
+from node.messaging.backup.shared_importer import SharedImporter
 from node.partition import commands
 from node.partition.commands import UNSTAMPED
 from node.store.metadata.assignment import assign_replicas

@@ -13,7 +13,6 @@ from zlib import crc32
 
 from cluster import features
 from cluster.api import Throttled
-from node.api.mirrors.stream_changes import Diverged, group_change, id_removals
 from node.base.records.ingest import Ingested, ingest_steps
 from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import WorkPace
@@ -21,6 +20,7 @@ from node.base.work.steps import reporting
 from node.log.redis_streams import index
 from node.log.redis_streams.pages import fill_between
 from node.messaging.mirrors.context import MirrorContext
+from node.messaging.mirrors.other_brokers.stream_changes import Diverged, group_change, id_removals
 from node.partition.commands import (
     ChangeEntries,
     Command,

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from cluster.api import Cluster
 from cluster.interfaces import CorruptRow, EngineSnapshot
 from cluster.tasks import TaskGroup
-from node.api.backup.stored_instances import StoredInstances
 from node.base.rpc.errors import RequestRefused, bad_request, refused_of
+from node.messaging.backup.stored_instances import StoredInstances
 from node.partition.coordinator.rows import transaction_id
 from node.partition.imports import pack_segments
 from node.partition.machine import PartitionMachine
