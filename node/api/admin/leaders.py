@@ -6,10 +6,10 @@ import asyncio
 
 from cluster.api import Cluster, Leadership, PeerError
 from cluster.controller.model import CONTROLLER_GROUP_ID
-from node.api.admin.partition_views import PartitionViews
 from node.base.background.timing import QUICK_RETRY_S
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
+from node.log.partition_views import PartitionViews
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter
 from quorumq.v1 import admin_pb2 as pb

@@ -4,7 +4,6 @@ configuration. The node's page says what happens at each of them."""
 from __future__ import annotations
 
 from cluster.controller import model
-from node.api.admin.records import CANCELS_MAX
 from node.base.records import ingest
 from node.base.records.batches import SPLIT_RECORDS_MAX
 from node.base.records.ingest import BYTES_LIMIT
@@ -15,6 +14,7 @@ from node.delivery.queue.session.pull import RECORDS_MAX as PULLED_RECORDS_MAX
 from node.delivery.queue.session.session import SETTLES_MAX
 from node.delivery.queue.session.settlements import RANGES_MAX, SETTLEMENTS_MAX
 from node.delivery.subscriptions.consumers import RELEASES_MAX
+from node.delivery.subscriptions.records import CANCELS_MAX
 from node.partition import commands
 from node.partition.coordinator import rows as transactions
 from node.store.metadata.mirrors.model import MIRRORS_MAX, SET_ASIDE_TOPICS_MAX

@@ -21,7 +21,6 @@ from cluster.controller.model import (
     OperationState,
 )
 from node.api.admin.moves import MoveChecks
-from node.api.admin.pending_replication import PendingReplication
 from node.api.admin.scans import OFFSET_MAX
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
@@ -30,6 +29,7 @@ from node.base.rpc.field_masks import refuse_unknown_fields
 from node.base.rpc.paging import after_of, page_size, token_of
 from node.delivery.dead_letters.selection import SELECTED_RECORDS_MAX, encode_arguments
 from node.log.placement.dedication import dedicate
+from node.log.placement.pending_replication import PendingReplication
 from node.store.metadata.catalog_access import CatalogAccess, found, public_reason
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.public_rows import operation_message

@@ -6,12 +6,12 @@ from collections.abc import Iterator
 
 from cluster.api import Cluster
 from cluster.controller.model import CatalogGroup
-from node.api.admin.partition_views import PartitionViews
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import ask_all
 from node.base.rpc.paging import page_size
 from node.delivery.subscriptions.partition_pages import chosen_partitions, partition_page
+from node.log.partition_views import PartitionViews
 from node.log.read.offsets import Offsets, check_queries
 from node.log.read.request import check_message_bytes
 from node.store.metadata.catalog_access import CatalogAccess

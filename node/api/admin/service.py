@@ -15,12 +15,9 @@ from node.api.admin.leaders import AdminLeaders
 from node.api.admin.listings import AdminListings
 from node.api.admin.moves import MoveChecks
 from node.api.admin.operations import AdminOperations
-from node.api.admin.partition_views import PartitionViews
 from node.api.admin.partitions import AdminPartitions
-from node.api.admin.pending_replication import PendingReplication
 from node.api.admin.placement import AdminPlacement
 from node.api.admin.ranking import Ranking
-from node.api.admin.records import AdminRecords
 from node.api.admin.statistics import AdminStatistics
 from node.api.admin.trace.operations import TraceOperations
 from node.api.admin.trace.service import AdminTraces
@@ -31,11 +28,14 @@ from node.delivery.redis_groups.service import RedisGroupService
 from node.delivery.stream.owners import PartitionOwners
 from node.delivery.subscriptions.consumer_views import ConsumerViews
 from node.delivery.subscriptions.consumers import AdminConsumers
+from node.delivery.subscriptions.records import AdminRecords
 from node.delivery.subscriptions.service import AdminSubscriptions
 from node.delivery.subscriptions.views import SubscriptionViews
 from node.log.partition_growth.driver import GrowthDriver
 from node.log.partition_growth.subscriptions import AddedSubscriptions
+from node.log.partition_views import PartitionViews
 from node.log.placement.dedication import PolicyMoves
+from node.log.placement.pending_replication import PendingReplication
 from node.log.placement.tiering import TieringChecks
 from node.log.read.offsets import Offsets
 from node.log.topics import AdminTopics

@@ -2,31 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
-
 from google.protobuf.empty_pb2 import Empty
 
-from cluster.api import Cluster, ProposalLost, ProposalOutcomeUnknown, RaftRefused, peer_method
+from cluster.api import Cluster, peer_method
 from cluster.interfaces import StorageError
-from node.base.background.timing import every, wait_at_most
+from node.base.background.timing import every
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
 from node.base.work.runners import WorkPace
-from node.base.work.steps import slices
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import namespace_of
-from node.store.replica.shared_store import SharedStore, encode_changes
+from node.store.replica.shared_store import SharedStore
+from node.store.shared.size_log import log_instance_sizes
 from node.v1.security_pb2 import NamespaceShares
-from node.v1.shared_pb2 import InstanceChanges, InstanceSize
 
 MEASURE_EVERY_S = 2.0
 _SHARES = peer_method("quota.namespace_shares", Empty, NamespaceShares)
 _REPLICA_US = 40
-_SIZES_PER_ENTRY = 128
-_PROPOSAL_S = 0.5
-# The next measurement makes up for these.
-_REPEATED = StorageError, RaftRefused, ProposalLost, ProposalOutcomeUnknown
 
 
 class NamespaceUsage:
@@ -83,7 +75,7 @@ class NamespaceUsage:
 
     async def _measure(self) -> NamespaceShares:
         shares, pace = NamespaceShares(), WorkPace()
-        await self._log_sizes(pace)
+        await log_instance_sizes(self._router, pace)
         for quota in self._catalog.storage_quotas():
             pool = self._catalog.shared_groups()
             for topic in (*self._catalog.topics_in(quota.namespace), *filter(None, [pool])):
@@ -92,27 +84,6 @@ class NamespaceUsage:
                     share = self._share_of(group_id, quota.namespace)
                     shares.stored_bytes[quota.namespace] += share
         return shares
-
-    async def _log_sizes(self, pace: WorkPace) -> None:
-        pool = self._catalog.shared_groups()
-        hosts = filter(None, map(self._router.led_here, pool.group_ids if pool else ()))
-        for host in hosts:
-            shared = host.store
-            assert isinstance(shared, SharedStore)
-            for numbers in slices([n for n in shared.held if n in shared.awake], _SIZES_PER_ENTRY):
-                await pace.spend(_REPLICA_US * len(numbers))
-                with suppress(*_REPEATED):
-                    if sizes := list(self._changed_sizes(shared, numbers)):
-                        data = encode_changes(InstanceChanges(sizes=sizes))
-                        await wait_at_most(_PROPOSAL_S, host.raft.propose(data))
-
-    def _changed_sizes(self, shared: SharedStore, numbers: Iterable[int]) -> Iterator[InstanceSize]:
-        for number in numbers:
-            topic = self._catalog.topic(number) if number in shared.held else None
-            if topic and self._catalog.namespace_quota(namespace := namespace_of(topic.name)):
-                size = shared.instance(number).stored_bytes()
-                if shared.sizes.of(number) != (namespace if size else "", size):
-                    yield InstanceSize(number=number, namespace=namespace, stored_bytes=size)
 
     def _share_of(self, group_id: int, namespace: str) -> int:
         local, group = self._router.local(group_id), self._catalog.host_group(group_id)

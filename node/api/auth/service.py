@@ -55,7 +55,7 @@ class SecurityAdmin:
             scram_sha512=sha512,
             request_id=secrets.token_hex(8),
         )
-        await self._propose(command, Deadline.of(call))
+        await self._change_catalog(command, Deadline.of(call))
         return pb.CreateUserResponse(user=messages.user_info(self._user(request.name)))
 
     async def alter_user(self, request: pb.AlterUserRequest, call: Call) -> pb.AlterUserResponse:
@@ -73,7 +73,7 @@ class SecurityAdmin:
             import_id=secrets.token_hex(8) if imported_hash else "",
         )
         version = features.IMPORTED_PASSWORDS if imported_hash else features.SECURITY
-        await self._propose(command, Deadline.of(call), version)
+        await self._change_catalog(command, Deadline.of(call), version)
         return pb.AlterUserResponse(user=messages.user_info(self._user(request.name)))
 
     async def set_scram_credentials(
@@ -82,7 +82,7 @@ class SecurityAdmin:
         deadline = Deadline.of(call)
         await self._access.current(deadline)
         command = verifier_change(name, self._catalog.users.get(name), credentials)
-        await self._propose(command, deadline, features.KAFKA_SECURITY)
+        await self._change_catalog(command, deadline, features.KAFKA_SECURITY)
 
     async def catch_up(self, call: Call) -> None:
         """Returns when this node's catalog has every earlier change."""
@@ -93,7 +93,7 @@ class SecurityAdmin:
         deadline = Deadline.of(call)
         await self._access.current(deadline)
         user = self._user(request.name)
-        await self._propose(
+        await self._change_catalog(
             s.ChangeUser(name=user.name, sets_disabled=True, is_disabled=True), deadline
         )
         try:
@@ -101,7 +101,7 @@ class SecurityAdmin:
         except RequestRefused as refused:
             text = f"{user.name} is disabled, but may still have MQTT sessions; delete it again"
             raise RequestRefused("OUTCOME_UNKNOWN", f"{text}: {refused.error.message}") from refused
-        await self._propose(s.RemoveUser(number=user.number), Deadline.of(call))
+        await self._change_catalog(s.RemoveUser(number=user.number), Deadline.of(call))
         return pb.DeleteUserResponse(deleted_mqtt_sessions=deleted)
 
     async def list_users(self, request: pb.ListUsersRequest, call: Call) -> pb.ListUsersResponse:
@@ -131,7 +131,7 @@ class SecurityAdmin:
             signing_secret=secret if request.access_key else "",
         )
         version = features.ACCESS_KEYS if request.access_key else features.SECURITY
-        await self._propose(command, Deadline.of(call), version)
+        await self._change_catalog(command, Deadline.of(call), version)
         token = self._catalog.tokens.get(token_id)
         if token is None:
             raise RequestRefused("TOKEN_NOT_FOUND", "the token was deleted while it was created")
@@ -144,7 +144,7 @@ class SecurityAdmin:
         await self._access.current(deadline)
         if request.token_id not in self._catalog.tokens:
             raise RequestRefused("TOKEN_NOT_FOUND", "there is no token with this id")
-        await self._propose(s.RemoveToken(token_id=request.token_id), deadline)
+        await self._change_catalog(s.RemoveToken(token_id=request.token_id), deadline)
         return pb.RevokeTokenResponse()
 
     async def list_tokens(self, request: pb.ListTokensRequest, call: Call) -> pb.ListTokensResponse:
@@ -163,7 +163,7 @@ class SecurityAdmin:
         deadline, rules = Deadline.of(call), messages.acl_rules(request.entries)
         await self._access.current(deadline)
         added = sum(rule not in self._catalog.acls for rule in rules)
-        await self._propose(s.AddAcls(rules=rules), deadline, _version_of(rules))
+        await self._change_catalog(s.AddAcls(rules=rules), deadline, _version_of(rules))
         return pb.GrantAccessResponse(added=added)
 
     async def revoke_access(
@@ -172,7 +172,7 @@ class SecurityAdmin:
         deadline, rules = Deadline.of(call), messages.acl_rules(request.entries)
         await self._access.current(deadline)
         removed = sum(rule in self._catalog.acls for rule in rules)
-        await self._propose(s.RemoveAcls(rules=rules), deadline, _version_of(rules))
+        await self._change_catalog(s.RemoveAcls(rules=rules), deadline, _version_of(rules))
         return pb.RevokeAccessResponse(removed=removed)
 
     async def list_acls(self, request: pb.ListAclsRequest, call: Call) -> pb.ListAclsResponse:
@@ -192,7 +192,7 @@ class SecurityAdmin:
         command = messages.quota_change(request.quota)
         limits_sessions = request.quota.HasField("mqtt_sessions_max")
         version = features.SESSION_USERS if limits_sessions else features.SECURITY
-        await self._propose(command, Deadline.of(call), version)
+        await self._change_catalog(command, Deadline.of(call), version)
         principal, namespace = command.quota.principal, command.quota.namespace
         unlimited = StoredQuota(principal=principal, namespace=namespace)
         quota = self._catalog.quotas.get((principal, namespace), unlimited)
@@ -220,7 +220,7 @@ class SecurityAdmin:
             raise RequestRefused("USER_NOT_FOUND", f"there is no user {name[:200]!r}")
         return user
 
-    async def _propose(
+    async def _change_catalog(
         self, command: CatalogCommand, deadline: Deadline, version: int = features.SECURITY
     ) -> None:
         await self._access.current(deadline)

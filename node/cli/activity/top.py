@@ -1,4 +1,4 @@
-"""`quorumq top`."""
+"""Implements `quorumq top`, which derives rates from consecutive descriptions of the topics."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ TOPICS_MAX = 100  # each is asked of all its leaders
 _AT_ONCE = 10
 _WAITING_AT_ONCE = 200  # for leaders
 _PAUSE_S_MIN = 0.2
-_REQUESTS = 5  # one after the other, before anything is shown: the topics, and two looks of two
+# This many requests precede the first output: one for the topics, and two for each of two samples.
+_REQUESTS = 5
 _WITHOUT_LEADER_S = 2.0  # so long a node waits for one before it answers without
 _SUMS = ("backlog_records", "leased_records", "oldest_unsettled_ms", "partitions_unknown")
 _COLUMNS = (
@@ -41,15 +42,18 @@ _COLUMNS = (
 )
 
 
-class Look(NamedTuple):
-    """At one topic, or one of its subscriptions: partitions that answered, by number, with records
-    that ever came, or were ever settled; and what else is shown."""
+class Sample(NamedTuple):
+    """Describes a topic or a subscription at one moment.
+
+    `records` counts the records ever appended or settled in each partition that has answered.
+    `shown` has the other columns of its row.
+    """
 
     records: dict[int, int]
     shown: dict[str, Any]
 
 
-Looks = dict[tuple[str, str], Look]
+Samples = dict[tuple[str, str], Sample]
 
 
 @click.command("top")
@@ -76,22 +80,25 @@ def command(topics: tuple[str, ...], interval_s: float, times: int | None) -> No
             client.admin.timeout_ms = max(1, client.admin.timeout_ms // _REQUESTS)
         chosen = topics or await busiest_topics(client)
         next_at = monotonic() + interval_s
-        before, looked_at = await look(client, chosen, may_be_gone=not topics), monotonic()
+        before, sampled_at = await take_samples(client, chosen, may_be_gone=not topics), monotonic()
         for number in count(1):
-            # Partitions without a leader make a look last for seconds.
+            # Partitions without a leader make sampling last for seconds.
             await asyncio.sleep(max(_PAUSE_S_MIN, next_at - monotonic()))
             next_at = monotonic() + interval_s
             # A topic that has become busy is read once before it is shown, which gives it a rate.
             shown, chosen = chosen, topics or await busiest_topics(client)
-            now, began = await look(client, list(dict.fromkeys([*shown, *chosen]))), monotonic()
-            rows = [row for row in _rows(before, now, began - looked_at) if row["topic"] in shown]
+            now, began = (
+                await take_samples(client, list(dict.fromkeys([*shown, *chosen]))),
+                monotonic(),
+            )
+            rows = [row for row in _rows(before, now, began - sampled_at) if row["topic"] in shown]
             if output.form == "table":
                 click.clear()
                 output.items(rows, _COLUMNS)
                 sys.stdout.flush()
             else:
                 printer.print(rows)
-            before, looked_at = now, began
+            before, sampled_at = now, began
             if number == times:
                 break
 
@@ -108,23 +115,25 @@ async def busiest_topics(client: Client) -> list[str]:
     return [one.name for one in found]
 
 
-async def look(client: Client, topics: Sequence[str], *, may_be_gone: bool = True) -> Looks:
+async def take_samples(
+    client: Client, topics: Sequence[str], *, may_be_gone: bool = True
+) -> Samples:
     busy, waiting = asyncio.Semaphore(_AT_ONCE), asyncio.Semaphore(_WAITING_AT_ONCE)
     told = (await client.admin.metadata(*topics)).topics if topics else ()
 
-    async def look_into(topic: str, known: pb.TopicMetadata) -> Looks:
+    async def sample_topic(topic: str, known: pb.TopicMetadata) -> Samples:
         # Where a leader is missing the answer takes seconds. That must not hold up the others.
         has_leaders = all(row.HasField("leader") for row in known.partitions)
         room = busy if has_leaders else waiting
 
-        async def look_at(name: str) -> pb.DescribeSubscriptionResponse:
+        async def describe(name: str) -> pb.DescribeSubscriptionResponse:
             async with room:
                 return await client.admin.describe_subscription(topic, name)
 
         try:
             async with room:
                 described = await client.admin.describe_topic(topic)
-            subscriptions = await asyncio.gather(*map(look_at, described.subscriptions))
+            subscriptions = await asyncio.gather(*map(describe, described.subscriptions))
         except NotFound as error:
             if may_be_gone or error.reason != "TOPIC_NOT_FOUND":
                 return {}  # deleted meanwhile
@@ -134,15 +143,15 @@ async def look(client: Client, topics: Sequence[str], *, may_be_gone: bool = Tru
             found[topic, one.subscription.name] = _subscription(one)
         return found
 
-    looks: Looks = {}
-    for found in await asyncio.gather(*map(look_into, topics, told)):
-        looks |= found
-    return looks
+    samples: Samples = {}
+    for found in await asyncio.gather(*map(sample_topic, topics, told)):
+        samples |= found
+    return samples
 
 
-def _topic(described: pb.DescribeTopicResponse) -> Look:
+def _topic(described: pb.DescribeTopicResponse) -> Sample:
     known = [row for row in described.partitions if not row.HasField("error")]
-    return Look(
+    return Sample(
         {row.partition: row.latest_offset for row in known},
         {
             "stored": shown_bytes(sum(row.stored_bytes for row in known)) if known else None,
@@ -151,9 +160,9 @@ def _topic(described: pb.DescribeTopicResponse) -> Look:
     )
 
 
-def _subscription(described: pb.DescribeSubscriptionResponse) -> Look:
-    """The end of a partition comes with what is not settled: with one of another moment, a busy
-    topic would make it look as if records were settled."""
+def _subscription(described: pb.DescribeSubscriptionResponse) -> Sample:
+    """Takes each partition's end from the same response as its backlog. With an end from another
+    moment, appended records would count as settled."""
     settled = {
         row.partition: row.next_offset
         - (row.backlog_records + row.leased_records + row.dead_lettering_records)
@@ -162,11 +171,11 @@ def _subscription(described: pb.DescribeSubscriptionResponse) -> Look:
         if not row.HasField("error")
     }
     sums = summed(described)
-    return Look(settled, {name: sums[name] for name in _SUMS})
+    return Sample(settled, {name: sums[name] for name in _SUMS})
 
 
-def _rows(before: Looks, now: Looks, seconds: float) -> list[dict[str, Any]]:
-    rates = {place: _rate(before.get(place), look, seconds) for place, look in now.items()}
+def _rows(before: Samples, now: Samples, seconds: float) -> list[dict[str, Any]]:
+    rates = {place: _rate(before.get(place), one, seconds) for place, one in now.items()}
     places = sorted(now, key=lambda place: (-(rates.get((place[0], "")) or 0), place))
     return [
         {
@@ -179,9 +188,9 @@ def _rows(before: Looks, now: Looks, seconds: float) -> list[dict[str, Any]]:
     ]
 
 
-def _rate(before: Look | None, now: Look, seconds: float) -> int | None:
-    """Of partitions that answered both times; None if none did. A subscription may have been moved
-    back."""
+def _rate(before: Sample | None, now: Sample, seconds: float) -> int | None:
+    """Returns the rate over the partitions that answered both times, or None if none did. A seek
+    may have lowered a count."""
     if before is None:
         return 0
     both = before.records.keys() & now.records.keys()

@@ -89,7 +89,7 @@ def command() -> None:
     """Inspect and administer the cluster."""
 
 
-# --- looking --------------------------------------------------------------------------------------
+# --- viewing --------------------------------------------------------------------------------------
 
 
 @command.command("status")
@@ -142,13 +142,13 @@ def health(strict: bool) -> int:
     survive the failure of a node, or a mirror that has stopped. They go to standard error.
     """
 
-    async def look(client: Client) -> tuple[pb.GetClusterResponse, list[str]]:
+    async def check(client: Client) -> tuple[pb.GetClusterResponse, list[str]]:
         seen = await _seen(client, current_target())
         if not seen.HasField("controller"):
             return seen, []
         return seen, await mirror_warnings(client) + await dead_letter_warnings(client)
 
-    cluster, of_resources = run(look)
+    cluster, of_resources = run(check)
     problems = problems_of(cluster)
     seen_by = cluster.controller.node_id or cluster.answering_node_id
     warnings = warnings_of(cluster) + of_resources

@@ -163,10 +163,10 @@ async def _find_lost_partitions(
                 lost = [n for n in row.replica_node_ids if n not in survivors]
                 # A leader may not have noticed the loss yet. And since the replicas include those
                 # that do not vote, a partition without a leader is tried even if most survive.
-                is_doubtful = len(left) <= len(lost) and any(n in plan.lost for n in lost)
+                may_lack_majority = len(left) <= len(lost) and any(n in plan.lost for n in lost)
                 intact = [n for n in left if n not in plan.salvaged]
-                is_doubtful |= intact != left and 2 * len(intact) <= len(row.replica_node_ids)
-                if row.leader.node_id in survivors and not is_doubtful:
+                may_lack_majority |= intact != left and 2 * len(intact) <= len(row.replica_node_ids)
+                if row.leader.node_id in survivors and not may_lack_majority:
                     others += 1
                 else:
                     outcome = RECOVER if left else GONE

@@ -65,7 +65,7 @@ class Supervisor:
         self._lock = lock
         self._slots: dict[int, Slot] = {}
         self._tasks = TaskGroup("supervisor", on_failure=self._task_failed)
-        self._keepers = TaskGroup("workers", on_failure=self._task_failed)
+        self._worker_tasks = TaskGroup("workers", on_failure=self._task_failed)
         self._changed = asyncio.Event()  # This is replaced whenever it has been set.
         self._ended_counters: list[Metric] = []
         self._error: startup.StartupError | None = None
@@ -84,9 +84,9 @@ class Supervisor:
             for worker in {*range(config.workers), *directories.stored_workers(config.data_dir)}:
                 self._add(worker)
             self._tasks.start(self._watch(), name="watch")
-            await self._keepers.join()
+            await self._worker_tasks.join()
         finally:
-            await self._keepers.cancel_and_wait()
+            await self._worker_tasks.cancel_and_wait()
             await self._tasks.cancel_and_wait()
         if self._error is not None:
             raise self._error
@@ -129,9 +129,9 @@ class Supervisor:
         slot = self._slots[worker] = Slot(config, is_retiring=worker >= self._config.workers)
         if slot.is_retiring:
             logger.info("worker %d retires; it runs until its replicas have moved", worker)
-        self._keepers.start(self._keep(slot), name=f"worker {worker}")
+        self._worker_tasks.start(self._keep_running(slot), name=f"worker {worker}")
 
-    async def _keep(self, slot: Slot) -> None:
+    async def _keep_running(self, slot: Slot) -> None:
         """Runs a worker again and again, until the node stops or the worker has retired."""
         worker, loop = slot.config.worker, asyncio.get_running_loop()
         while not self._is_stopping:

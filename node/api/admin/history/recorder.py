@@ -51,9 +51,9 @@ class HistoryRecorder:
         while True:
             slot, elapsed_ms = divmod(self._cluster.time.now_ms(), FINE.step_ms)
             await asyncio.sleep((FINE.step_ms - elapsed_ms + 1) / 1000)
-            if self._cluster.node_id not in (keepers := self._store.keepers()):
+            if self._cluster.node_id not in (storing_members := self._store.storing_members()):
                 continue
-            rank = min(keepers.index(self._cluster.node_id), _STANDBY_RANK_MAX)
+            rank = min(storing_members.index(self._cluster.node_id), _STANDBY_RANK_MAX)
             await asyncio.sleep(rank * _STANDBY_S)
             if slot == self._recorded_slot or self._store.get(FINE, slot) is not None:
                 self._backlogs = None  # Its figures would be outdated at the next takeover.

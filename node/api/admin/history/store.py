@@ -42,7 +42,7 @@ class HistoryStore:
         cluster.calls.serve(_PUT, self._serve_put)
         cluster.calls.serve(_GET, self._serve_get)
 
-    def keepers(self) -> list[int]:
+    def storing_members(self) -> list[int]:
         """Returns the first worker of each node that is up, in order."""
         machines = self._cluster.catalog.machines()
         return [one.node_id for one in machines if self._cluster.is_alive(one.node_id)]
@@ -78,7 +78,7 @@ class HistoryStore:
                     break
 
     def _others(self) -> list[int]:
-        return [node_id for node_id in self.keepers() if node_id != self._cluster.node_id]
+        return [node_id for node_id in self.storing_members() if node_id != self._cluster.node_id]
 
     def _put(self, points: Sequence[own.HistoryPoint]) -> None:
         try:

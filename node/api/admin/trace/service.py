@@ -88,8 +88,8 @@ class AdminTraces:
         if request.HasField("key"):
             scan.key = request.key
             # Producers may choose another partition, so the key's own is only the first.
-            home = topic.partition_of_slot(crc32(request.key) % topic.hash_slots)
-            partitions.sort(key=lambda partition: partition != home)
+            key_partition = topic.partition_of_slot(crc32(request.key) % topic.hash_slots)
+            partitions.sort(key=lambda partition: partition != key_partition)
         else:
             scan.dedup_id = request.dedup_id
             if not request.page_token and (

@@ -39,7 +39,7 @@ def queue_waits(
     *,
     sessionless_consumers: int,
 ) -> list[pb.TraceWait]:
-    """Returns every obstacle that is known. Without `leader`, only replicated state is used."""
+    """Returns every known reason to wait. Without `leader`, only replicated state is used."""
     waits = [*_time_waits(subject, settings)]
     if leader is not None:
         waits += _policy_waits(subject, leader)

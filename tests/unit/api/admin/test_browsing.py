@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from node.api.admin.browsing import _rows_from
+from node.delivery.subscriptions.browsing import _rows_from
 from tests.unit.partition.test_queues import Partition
 
 

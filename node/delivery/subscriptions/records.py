@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from cluster import features
-from node.api.admin.browsing import BYTES_MAX, browse
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import ask_each
@@ -12,6 +11,7 @@ from node.delivery.queue.coverage import PacedFilter
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.delivery.queue.leader.viewing import view_queue
 from node.delivery.selectors import check_selector
+from node.delivery.subscriptions.browsing import BYTES_MAX, browse
 from node.delivery.subscriptions.consumers import queue_subscription
 from node.delivery.subscriptions.partition_pages import place_of, place_token
 from node.log.read.offsets import Offsets, check_start

@@ -31,9 +31,9 @@ from quorumq.v1 import records_pb2
 
 BYTES_MAX = 1 << 20  # of one answer, but for its last record
 _RECORD_BYTES_MAX = 65_536
-_RECORDS_LOOKED_AT_MAX = 20_000  # for one answer
+_SCANNED_RECORDS_MAX = 20_000  # for one answer
 # The caller gives up after 3 s, and a step takes 0.4 s if 200,000 rows wait.
-_LOOK_S = 1.0
+_SCAN_S = 1.0
 # These bound the work in one iteration of the event loop.
 _RECORDS_AT_ONCE = 1_000
 _ROWS_AT_ONCE = 10_000
@@ -53,15 +53,15 @@ class _Place(NamedTuple):
 async def browse(
     local: LocalReplica, queue: Queue, filters: PacedFilter, request: pb.BrowseRecordsRequest
 ) -> pb.BrowseRecordsResponse:
-    """At most `page_size` records from the offset `page_token` on; `next_page_token` is where to go
-    on. Raises CorruptRow, CorruptEntry."""
+    """Returns at most `page_size` records from the offset `page_token` on. `next_page_token` is the
+    offset at which to continue. Raises CorruptRow or CorruptEntry."""
     response, store = pb.BrowseRecordsResponse(), local.store
-    position, looked_at, size = int(request.page_token), 0, 0
-    within = Deadline(_LOOK_S)
+    position, scanned, size = int(request.page_token), 0, 0
+    within = Deadline(_SCAN_S)
     selector = compile_selector(request.selector) if request.selector else None
     pace, fetcher = WorkPace(), Fetcher()
     await pace.spend(compiling_us(request.selector))
-    while looked_at < _RECORDS_LOOKED_AT_MAX and within.left_s():
+    while scanned < _SCANNED_RECORDS_MAX and within.left_s():
         cursor = queue.cursor
         rows = await _rows_from(queue, position)
         begin = rows[0].offset if rows else max(position, cursor)
@@ -73,7 +73,7 @@ async def browse(
         columns = command_pb2.Columns.FromString(row_columns(stored.row))
         addressee = store.machine.mirror.addressee(columns.subscription_id)
         if addressee not in ("", queue.subscription_id):  # it came back to another
-            position, looked_at = stored.row.next_offset, looked_at + stored.row.record_count
+            position, scanned = stored.row.next_offset, scanned + stored.row.record_count
             continue
         end = min(begin + _RECORDS_AT_ONCE, stored.row.next_offset, store.machine.next_offset)
         if len(rows) == _RECORDS_AT_ONCE:  # of the others nothing is known here
@@ -100,7 +100,7 @@ async def browse(
             if is_full or not within.left_s():
                 response.next_page_token = str(offset + 1)
                 return response
-        position, looked_at = end, looked_at + end - begin
+        position, scanned = end, scanned + end - begin
         if request.selector:
             await asyncio.sleep(0)
     response.next_page_token = str(position)
@@ -127,7 +127,8 @@ async def _rows_from(queue: Queue, position: int) -> list[_Place]:
 def _held(
     queue: Queue, cursor: int, rows: list[_Place], begin: int, end: int
 ) -> dict[int, tuple[int, Row, str]]:
-    """Each record begin <= offset < end that is not settled, with its row; 0 = none yet."""
+    """Returns the row id, row and holder of each unsettled record from `begin` to before `end`. The
+    id is 0 for a record that has no row yet."""
     ahead = range(max(begin, cursor), end)
     held: dict[int, tuple[int, Row, str]] = {
         offset: (0, _NEVER_LEASED, "") for offset in ahead if offset not in queue.cancelled
