@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import resource
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -65,6 +65,33 @@ class UsageMeter:
             for name in self._names
         }
         return usages, round(100 * max(0.0, others_s) / seconds, 1)
+
+
+class CpuMeter:
+    """Measures the CPU time per message of a broker's processes, between `start` and `stop`.
+
+    `pids` is a function because a restarted node has another id.
+    """
+
+    def __init__(self, pids: Callable[[], Iterable[int]]) -> None:
+        self._pids = pids
+        self._used_at_start_s = 0.0
+        self._us_per_message: float | None = None
+
+    def start(self) -> None:
+        self._used_at_start_s = self._used_s()
+
+    def stop(self, messages: int) -> None:
+        self._us_per_message = 1e6 * (self._used_s() - self._used_at_start_s) / messages
+
+    def take_us_per_message(self) -> float | None:
+        """Returns the last result and forgets it, or returns None if there is none."""
+        result = self._us_per_message
+        self._us_per_message = None
+        return result
+
+    def _used_s(self) -> float:
+        return sum(map(cpu_s, self._pids()))
 
 
 def machine_cpu_s() -> float:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from uuid import uuid4
 
@@ -13,7 +13,7 @@ from bench.cluster import ClusterFailed, MeasuredCluster
 from bench.compare.activemq_server import activemq_server, install_activemq
 from bench.compare.processes import unused_ports
 from bench.health import whole
-from bench.usage import peak_rss_mb
+from bench.usage import CpuMeter, peak_rss_mb
 
 _JAVA = ("java", "-Xmx1G", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn")
 _COMMAND_S_MAX = 600
@@ -50,6 +50,10 @@ class JmsDriver:
     client: asyncio.subprocess.Process
     url: str
     pids: Collection[int]
+    cpu: CpuMeter = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.cpu = CpuMeter(lambda: self.pids)
 
     @property
     def peak_rss_mb(self) -> float:

@@ -17,7 +17,9 @@ class PersistentSending:
     async def measure(self, driver: NamedDriver, seconds: float) -> float:
         assert isinstance(driver, JmsDriver)
         async with driver.queue() as queue:
+            driver.cpu.start()
             sent, took_s = await queue.run("produce", PRODUCERS, round(1000 * seconds))
+            driver.cpu.stop(sent)
             await queue.run("consume", sent)  # This fails unless each was stored once.
         return sent / took_s
 
@@ -29,7 +31,10 @@ class JmsDrain(WorkerDrain):
         assert isinstance(driver, JmsDriver)
         async with driver.queue() as queue:
             await queue.run("fill", jobs)
-            return await queue.run("consume", jobs)
+            driver.cpu.start()
+            timed = await queue.run("consume", jobs)
+            driver.cpu.stop(jobs)
+            return timed
 
 
 class JmsWorkers(WorkerDrain):
@@ -40,7 +45,10 @@ class JmsWorkers(WorkerDrain):
         assert self.prefetch is not None
         async with driver.queue() as queue:
             await queue.run("fill", jobs)
-            return await queue.run("work", jobs, self.workers, self.prefetch)
+            driver.cpu.start()
+            timed = await queue.run("work", jobs, self.workers, self.prefetch)
+            driver.cpu.stop(jobs)
+            return timed
 
 
 def activemq_workloads() -> list[ComparedWorkload]:

@@ -14,7 +14,7 @@ from uuid import uuid4
 from bench.cluster import ClusterFailed, MeasuredCluster
 from bench.health import whole
 from bench.queue_load import Connect, connector
-from bench.usage import peak_rss_mb
+from bench.usage import CpuMeter, peak_rss_mb
 
 
 @dataclass(frozen=True)
@@ -83,7 +83,7 @@ class QuorumqAmqpNodes:
 
 @dataclass(frozen=True)
 class DrivenQueue:
-    """Runs the client program on one queue, through one node."""
+    """Runs the client program on one queue or exchange, through one node."""
 
     program: Path
     broker: str
@@ -117,6 +117,7 @@ class AmqpDriver:
     def __init__(self, program: Path, nodes: AmqpNodes) -> None:
         self.name = nodes.name
         self.nodes = nodes
+        self.cpu = CpuMeter(nodes.pids.values)
         self._program = program
 
     @property
@@ -136,3 +137,11 @@ class AmqpDriver:
         queue = DrivenQueue(self._program, self.name, await self.nodes.leader_url(name), name)
         yield queue
         await queue.run("delete")
+
+    @asynccontextmanager
+    async def exchange(self, queues: int) -> AsyncIterator[DrivenQueue]:
+        """Declares a fanout exchange with this many quorum queues, and deletes them on exit."""
+        exchange = DrivenQueue(self._program, self.name, self.nodes.urls[0], uuid4().hex)
+        await exchange.run("declare-bound", queues=queues)
+        yield exchange
+        await exchange.run("delete-bound", queues=queues)

@@ -12,6 +12,7 @@ from bench.compare.driver import NamedDriver
 from bench.compare.workloads import ComparedWorkload, WorkerDrain
 
 CONNECTIONS = 1_000
+FAN_OUT_QUEUES = 100
 # The client scans all unconfirmed messages for each confirmation. A larger window would therefore
 # penalize the broker that confirms more often.
 UNCONFIRMED_MAX = 1_000
@@ -25,7 +26,7 @@ class SinglePublish:
     async def measure(self, driver: NamedDriver, seconds: float) -> float:
         assert isinstance(driver, AmqpDriver)
         async with driver.queue() as queue:
-            return (await queue.run("publish", seconds=seconds, window=1)).p50_ms
+            return (await _publish(driver, queue, seconds, window=1)).p50_ms
 
 
 class BulkPublish:
@@ -36,7 +37,33 @@ class BulkPublish:
     async def measure(self, driver: NamedDriver, seconds: float) -> float:
         assert isinstance(driver, AmqpDriver)
         async with driver.queue() as queue:
-            return (await queue.run("publish", seconds=seconds, window=UNCONFIRMED_MAX)).rate
+            return (await _publish(driver, queue, seconds, window=UNCONFIRMED_MAX)).rate
+
+
+class FanOut:
+    """Sends single events to queues without consumers, so no broker can batch them."""
+
+    name = "fan-out"
+    title = f"One confirmed publish at a time to {FAN_OUT_QUEUES} queues"
+    unit = "messages/s"
+
+    async def measure(self, driver: NamedDriver, seconds: float) -> float:
+        assert isinstance(driver, AmqpDriver)
+        async with driver.exchange(FAN_OUT_QUEUES) as exchange:
+            driver.cpu.start()
+            report = await exchange.run("fan-out", seconds=seconds)
+            driver.cpu.stop(report.messages)
+            await exchange.run("check-bound", queues=FAN_OUT_QUEUES, messages=report.messages)
+        return report.rate
+
+
+async def _publish(
+    driver: AmqpDriver, queue: DrivenQueue, seconds: float, window: int
+) -> ClientReport:
+    driver.cpu.start()
+    report = await queue.run("publish", seconds=seconds, window=window)
+    driver.cpu.stop(report.messages)
+    return report
 
 
 @dataclass
@@ -47,7 +74,9 @@ class AmqpDrain(WorkerDrain):
     async def timed_drain(self, driver: NamedDriver, jobs: int) -> tuple[int, float]:
         assert isinstance(driver, AmqpDriver)
         async with filled_queue(driver, jobs, limited=self.limited) as queue:
+            driver.cpu.start()
             report = await self.consume(queue, jobs)
+            driver.cpu.stop(jobs)
         return report.messages, report.seconds
 
     async def consume(self, queue: DrivenQueue, jobs: int) -> ClientReport:
@@ -80,6 +109,7 @@ def amqp_workloads() -> list[ComparedWorkload]:
         AmqpDrain("16-workers-limits", limits, 16, 1, limited=True),
         PollingDrain("get", "basic.get and ack", 1, None),
         Creation("queues"),
+        FanOut(),
     ]
 
 

@@ -18,7 +18,7 @@ from bench.compare.amqp_workloads import CONNECTIONS
 from bench.compare.install import COMPARISONS, KAFKA_PROTOCOL, PEERS, SAME_CLIENT, install, require
 from bench.compare.plot import svg
 from bench.compare.report import PLOT_FILE, ComparisonRow, markdown, with_results
-from bench.compare.rounds import compare_with, selected_workloads
+from bench.compare.rounds import Schedule, compare_with, selected_workloads
 from bench.run import measured_commit
 from quorumq import QuorumqError
 
@@ -38,6 +38,11 @@ _WORKLOADS = sorted({w.name for peer in COMPARISONS for w in selected_workloads(
     help="Measure only this workload. Repeat the option for several.",
 )
 @click.option("--rounds", type=click.IntRange(1), default=5, help="Measurements per workload.")
+@click.option(
+    "--rounds-max",
+    type=click.IntRange(1),
+    help="Add rounds up to this number while the result could lie on either side of its target.",
+)
 @click.option("--seconds", type=click.FloatRange(0.1), default=10, help="Length of a measurement.")
 @click.option("--warmup", type=click.FloatRange(0), default=20, help="Length of a warm-up run.")
 @click.option("--cache", type=_FOLDER, default=".cache/bench", help="Where peers are installed.")
@@ -48,6 +53,7 @@ def compare(
     peers: tuple[str, ...],
     names: tuple[str, ...],
     rounds: int,
+    rounds_max: int | None,
     seconds: float,
     warmup: float,
     cache: Path,
@@ -82,8 +88,9 @@ def compare(
                 for peer in filter(PEERS.__contains__, peers):
                     install(peer, cache)
                 _restart_isolated()
+            schedule = Schedule(rounds, max(rounds, rounds_max or 0), seconds, warmup)
             for peer in peers:
-                _measure(peer, names, cache, output, rounds, seconds, warmup)
+                _measure(peer, names, cache, output, schedule)
         _publish(output, page)
     except (ClusterFailed, QuorumqError, OSError) as error:
         raise click.ClickException(str(error)) from error
@@ -100,13 +107,7 @@ def _restart_isolated() -> NoReturn:
 
 
 def _measure(
-    peer: str,
-    names: tuple[str, ...],
-    cache: Path,
-    output: Path,
-    rounds: int,
-    seconds: float,
-    warmup_s: float,
+    peer: str, names: tuple[str, ...], cache: Path, output: Path, schedule: Schedule
 ) -> None:
     client = " with the same client" if peer in SAME_CLIENT else ""
     title = PEERS.get(peer, "The gRPC floor")
@@ -115,10 +116,11 @@ def _measure(
     )
     conditions = (
         f"{title} against quorumq {measured_commit()}{client} on {os.cpu_count()} cores:"
-        f" `{selection}--rounds {rounds} --seconds {seconds:g} --warmup {warmup_s:g}`."
+        f" `{selection}--rounds {schedule.rounds} --rounds-max {schedule.rounds_max}"
+        f" --seconds {schedule.seconds:g} --warmup {schedule.warmup_s:g}`."
     )
     click.echo(f"{title}: starting", err=True)
-    comparison = compare_with(peer, cache, names, rounds=rounds, seconds=seconds, warmup_s=warmup_s)
+    comparison = compare_with(peer, cache, names, schedule)
     rows, memory_mb = uvloop.run(comparison)
     if memory_mb:
         peaks = " and ".join(f"{mb:,.0f} MB ({name})" for name, mb in memory_mb.items())

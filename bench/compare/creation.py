@@ -37,7 +37,9 @@ class Creation:
 
         async with connected(driver.writable_nodes()) as clients:
             began = perf_counter()
+            driver.cpu.start()
             await for_each((client.create for client in clients), names(began + seconds))
+            driver.cpu.stop(len(created))
             took_s = perf_counter() - began
             if await clients[0].length(created[0]) != 1:
                 raise ClusterFailed(f"{driver.name} does not have the first message")

@@ -6,6 +6,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol, runtime_checkable
 
+from bench.usage import CpuMeter
+
 NODES = 3
 
 
@@ -23,6 +25,7 @@ class NamedDriver(Protocol):
     """Connects the workloads to a running cluster."""
 
     name: str
+    cpu: CpuMeter
 
 
 @runtime_checkable
@@ -55,6 +58,8 @@ class KafkaNodes(Protocol):
     @property
     def peak_rss_mb(self) -> float:
         """Returns the most memory that a node has used so far, including the killed ones."""
+
+    def pids(self) -> list[int]: ...
 
     async def kill(self, broker_id: int) -> None: ...
 

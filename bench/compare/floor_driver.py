@@ -15,12 +15,14 @@ from bench.compare import floor_node
 from bench.compare.driver import NODES, ConfirmedPublisher
 from bench.compare.floor_node import METHOD, READY, SERVICE
 from bench.compare.processes import spawned
+from bench.usage import CpuMeter
 
 
 class FloorDriver:
     name = "gRPC floor"
 
-    def __init__(self, port: int) -> None:
+    def __init__(self, port: int, cpu: CpuMeter) -> None:
+        self.cpu = cpu
         self._address = f"127.0.0.1:{port}"
 
     @asynccontextmanager
@@ -51,14 +53,16 @@ class _Publisher:
 @asynccontextmanager
 async def floor_cluster(folder: Path) -> AsyncIterator[FloorDriver]:
     tuning = {name: value for name, value in os.environ.items() if name.startswith("GRPC_")}
+    pids: list[int] = []
     with ExitStack() as stack:
 
         async def start(name: str, *follower_ports: str) -> str:
             command = [sys.executable, "-P", floor_node.__file__, str(folder / name)]
             log = folder / f"{name}.log"
             node = stack.enter_context(spawned([*command, *follower_ports], log, tuning))
+            pids.append(node.process.pid)
             await node.logged(READY)
             return log.read_text().partition(READY)[2].split()[0]
 
         ports = [await start(f"follower-{index}") for index in range(1, NODES)]
-        yield FloorDriver(int(await start("leader", *ports)))
+        yield FloorDriver(int(await start("leader", *ports)), CpuMeter(pids.copy))

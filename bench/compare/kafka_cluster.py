@@ -38,7 +38,10 @@ class KafkaCluster:
 
     @property
     def peak_rss_mb(self) -> float:
-        return max(self._killed_rss_mb, *(peak_rss_mb(node.process.pid) for node in self._nodes))
+        return max(self._killed_rss_mb, *map(peak_rss_mb, self.pids()))
+
+    def pids(self) -> list[int]:
+        return [node.process.pid for node in self._nodes]
 
     async def start(self) -> None:
         formatting = ("kafka.tools.StorageTool", "format", "-t", "bench", "-c")

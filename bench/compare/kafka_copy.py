@@ -9,7 +9,7 @@ import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from time import perf_counter
 from typing import Any
@@ -21,6 +21,7 @@ from confluent_kafka.cimpl import NewTopic
 
 from bench.compare.driver import NODES, NamedDriver
 from bench.compare.processes import spawned
+from bench.usage import CpuMeter
 from quorumq import connect
 from quorumq.errors import TopicNotFound
 
@@ -38,6 +39,11 @@ class Copier:
 
     name: str
     bootstrap: str
+    cpu: CpuMeter = field(init=False)
+
+    def __post_init__(self) -> None:
+        # The CPU is not measured, because MirrorMaker's source and target are the same processes.
+        self.cpu = CpuMeter(list)
 
     def copying(self, topic: str) -> AbstractAsyncContextManager[_Count]:
         """Yields a function that counts the copied records."""

@@ -23,6 +23,7 @@ from bench.cluster import ClusterFailed
 from bench.compare.driver import NODES, ConfirmedPublisher, KafkaNodes, TransactionalWriter
 from bench.compare.kafka_shares import SHARE_GROUP, ShareConsumers
 from bench.compare.kafka_transactions import KafkaTransactions
+from bench.usage import CpuMeter
 
 _TIMEOUT_S = 60.0
 _POLL_S = 0.1
@@ -46,6 +47,7 @@ class KafkaDriver:
     def __init__(self, nodes: KafkaNodes, *, fsync: bool | None) -> None:
         self.name = {None: "quorumq", True: "Kafka, fsync", False: "Kafka, no fsync"}[fsync]
         self.nodes = nodes
+        self.cpu = CpuMeter(nodes.pids)
         self._fsync = fsync
         self._flushes_internal_topics = False
         self._client: dict[str, Any] = {
@@ -64,7 +66,7 @@ class KafkaDriver:
     async def transactions(self, *, linger_ms: int) -> AsyncIterator[TransactionalWriter]:
         topic = uuid4().hex
         async with self._topic(topic):
-            writer = KafkaTransactions(self._client, topic, linger_ms=linger_ms)
+            writer = KafkaTransactions(self._client, topic, self.cpu, linger_ms=linger_ms)
             if self._fsync and not self._flushes_internal_topics:
                 writer.create_offsets_topic()
                 await self._flush(*_TRANSACTION_TOPICS)
@@ -87,7 +89,10 @@ class KafkaDriver:
             if self._fsync:
                 await self._flush(_SHARE_TOPIC)
             await send(records)
-            return await group.drain_rate(sent + records)
+            self.cpu.start()
+            rate = await group.drain_rate(sent + records)
+            self.cpu.stop(records)
+            return rate
 
     @asynccontextmanager
     async def _topic(self, name: str) -> AsyncIterator[None]:

@@ -10,6 +10,7 @@ from typing import Any
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 
 from bench.cluster import ClusterFailed
+from bench.usage import CpuMeter
 
 _TIMEOUT_S = 60.0
 _RETRY_S = 0.1
@@ -28,9 +29,12 @@ _CONSUMER = {
 class KafkaTransactions:
     """Implements TransactionalWriter. Its calls block, and raise KafkaException."""
 
-    def __init__(self, client: Mapping[str, Any], topic: str, *, linger_ms: int) -> None:
+    def __init__(
+        self, client: Mapping[str, Any], topic: str, cpu: CpuMeter, *, linger_ms: int
+    ) -> None:
         self._client = dict(client)
         self._topic = topic
+        self._cpu = cpu
         self._producer = Producer(
             self._client | {"transactional.id": _NAME, "linger.ms": linger_ms}
         )
@@ -61,10 +65,12 @@ class KafkaTransactions:
             consumer.subscribe([source])
             # Joining the group and finding the coordinators are not part of the measurement.
             done = untimed = self._transform(consumer, 1, interval_s)
+            self._cpu.start()
             began = perf_counter()
             while done < records:
                 done += self._transform(consumer, records - done, interval_s)
             seconds = perf_counter() - began
+            self._cpu.stop(records - untimed)
         finally:
             consumer.close()
         if (stored := self._count_committed()) != records:

@@ -21,6 +21,9 @@ class ListenerNodes:
     def peak_rss_mb(self) -> float:
         return max(self._killed_rss_mb, *map(peak_rss_mb, self._cluster.pids.values()))
 
+    def pids(self) -> list[int]:
+        return list(self._cluster.pids.values())
+
     async def kill(self, broker_id: int) -> None:
         self._killed_rss_mb = self.peak_rss_mb
         await self._cluster.kill(broker_id)

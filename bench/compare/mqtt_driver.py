@@ -11,8 +11,14 @@ from bench.cluster import MeasuredCluster
 from bench.compare.driver import NODES
 from bench.compare.install import MOSQUITTO_VERSION, MQTT_PROTOCOL, broker_folder, install_mosquitto
 from bench.compare.processes import spawned
-from bench.compare.rabbitmq_cluster import MQTT_PORT, check_rabbitmq_value, rabbitmq_cluster
+from bench.compare.rabbitmq_cluster import (
+    MQTT_PORT,
+    check_rabbitmq_value,
+    rabbitmq_cluster,
+    rabbitmq_pids,
+)
 from bench.mqtt_client import RECEIVE_MAX, MqttClient
+from bench.usage import CpuMeter
 
 _MOSQUITTO_PORT = 5040
 _QUORUM_MEMBERS = (
@@ -25,6 +31,7 @@ _QUORUM_MEMBERS = (
 class MqttDriver:
     name: str
     endpoints: Sequence[str]
+    cpu: CpuMeter
 
 
 @asynccontextmanager
@@ -35,7 +42,7 @@ async def mqtt_drivers(
     installation = broker_folder(MQTT_PROTOCOL, cache)
     async with (
         rabbitmq_cluster(installation, folder, mqtt=True),
-        _mosquitto(cache, folder) as alone,
+        _mosquitto(cache, folder) as mosquitto,
     ):
         endpoints = [f"127.0.0.1:{MQTT_PORT + index}" for index in range(NODES)]
         # A session would silently get a classic queue if the setting had no effect.
@@ -44,14 +51,16 @@ async def mqtt_drivers(
         await check_rabbitmq_value(installation, folder, _QUORUM_MEMBERS, f"[{NODES}]")
         await probe.disconnect()
         yield [
-            MqttDriver("quorumq", list(cluster.mqtt_endpoints.values())),
-            MqttDriver("RabbitMQ", endpoints),
-            MqttDriver(f"Mosquitto {MOSQUITTO_VERSION}, one node in memory", [alone]),
+            MqttDriver(
+                "quorumq", list(cluster.mqtt_endpoints.values()), CpuMeter(cluster.pids.values)
+            ),
+            MqttDriver("RabbitMQ", endpoints, CpuMeter(rabbitmq_pids(folder).values)),
+            mosquitto,
         ]
 
 
 @asynccontextmanager
-async def _mosquitto(cache: Path, folder: Path) -> AsyncIterator[str]:
+async def _mosquitto(cache: Path, folder: Path) -> AsyncIterator[MqttDriver]:
     lines = [
         f"listener {_MOSQUITTO_PORT} 127.0.0.1",
         "allow_anonymous true",
@@ -64,4 +73,8 @@ async def _mosquitto(cache: Path, folder: Path) -> AsyncIterator[str]:
     command = [str(install_mosquitto(cache)), "-c", str(config)]
     with spawned(command, folder / "mosquitto.log", {"LANG": "C"}) as server:
         await server.logged(" running")
-        yield f"127.0.0.1:{_MOSQUITTO_PORT}"
+        yield MqttDriver(
+            f"Mosquitto {MOSQUITTO_VERSION}, one node in memory",
+            [f"127.0.0.1:{_MOSQUITTO_PORT}"],
+            CpuMeter(lambda: [server.process.pid]),
+        )

@@ -45,7 +45,9 @@ class FanIn:
                 )
                 stack.push_async_callback(client.disconnect)
                 publishers[client] = f"{run}/{number}/reading"
+            driver.cpu.start()
             rate = await _Traffic(publishers, subscriber, seconds).rate(self.in_flight)
+            driver.cpu.stop(subscriber.received)
         await (await MqttClient.connect(endpoints[0], run)).disconnect()  # This ends the session.
         return rate
 

@@ -8,17 +8,20 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
+from bench.cluster import MeasuredCluster
 from bench.compare.driver import NODES, ConfirmedPublisher
 from bench.consuming import SUBSCRIPTION
 from bench.health import whole
+from bench.usage import CpuMeter
 from quorumq import Consumer, Producer, RecordFuture, connect
 
 
 class QuorumqDriver:
     name = "quorumq"
 
-    def __init__(self, servers: str, *, subscribed: bool = True) -> None:
-        self._servers = servers
+    def __init__(self, cluster: MeasuredCluster, *, subscribed: bool = True) -> None:
+        self.cpu = CpuMeter(cluster.pids.values)
+        self._servers = cluster.servers
         self._subscribed = subscribed
 
     @asynccontextmanager

@@ -12,6 +12,7 @@ from pika.adapters.asyncio_connection import AsyncioConnection
 
 from bench.cluster import ClusterFailed
 from bench.compare.driver import NODES, ConfirmedPublisher
+from bench.usage import CpuMeter
 
 _USUAL_PREFETCH = 100
 _PERSISTENT = pika.BasicProperties(delivery_mode=2)
@@ -27,7 +28,8 @@ class RabbitmqDriver:
 
     name = "RabbitMQ"
 
-    def __init__(self, port: int) -> None:
+    def __init__(self, port: int, cpu: CpuMeter) -> None:
+        self.cpu = cpu
         self._port = port
 
     @asynccontextmanager

@@ -16,6 +16,7 @@ from bench.compare.processes import unused_ports
 from bench.compare.redis_client import StreamClient, stream_client
 from bench.compare.redis_server import redis_server
 from bench.health import whole
+from bench.usage import CpuMeter
 
 Connect = Callable[[], AbstractAsyncContextManager[StreamClient]]
 _DURABLE = ("--appendonly", "yes", "--appendfsync", "always")
@@ -27,6 +28,7 @@ class StreamDriver(ABC):
     """Connects every client to the stream's leader, so that neither server forwards anything."""
 
     name: str
+    cpu: CpuMeter
 
     @abstractmethod
     async def create(self, key: str) -> Connect:
@@ -48,7 +50,8 @@ class StreamDriver(ABC):
 class RedisDriver(StreamDriver):
     name = "Redis"
 
-    def __init__(self, primary: str) -> None:
+    def __init__(self, primary: str, cpu: CpuMeter) -> None:
+        self.cpu = cpu
         self._primary = primary
 
     def writable_nodes(self) -> list[queue_load.Connect]:
@@ -65,6 +68,7 @@ class ListenerDriver(StreamDriver):
     name = "quorumq"
 
     def __init__(self, cluster: MeasuredCluster) -> None:
+        self.cpu = CpuMeter(cluster.pids.values)
         self._cluster = cluster
 
     def writable_nodes(self) -> list[queue_load.Connect]:
@@ -86,6 +90,7 @@ async def replicated_redis(cache: Path, folder: Path) -> AsyncIterator[RedisDriv
     """Runs a primary and two replicas, each of which flushes every write."""
     async with AsyncExitStack() as servers:
         primary = 0
+        pids = []
         for number in range(NODES):
             port, home = unused_ports(1)[0], folder / str(number)
             home.mkdir()
@@ -93,7 +98,8 @@ async def replicated_redis(cache: Path, folder: Path) -> AsyncIterator[RedisDriv
             server = await servers.enter_async_context(
                 redis_server(cache, home, port, *_DURABLE, *_UNDISTURBED, *role)
             )
+            pids.append(server.process.pid)
             if primary:
                 await server.logged("Background AOF rewrite finished successfully")
             primary = primary or port
-        yield RedisDriver(f"127.0.0.1:{primary}")
+        yield RedisDriver(f"127.0.0.1:{primary}", CpuMeter(pids.copy))

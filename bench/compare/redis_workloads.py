@@ -33,7 +33,9 @@ class StreamAdding:
         async with driver.stream() as connect, AsyncExitStack() as stack:
             clients = [await stack.enter_async_context(connect()) for _ in range(self.connections)]
             before, began = await clients[0].length(), perf_counter()
+            driver.cpu.start()
             added = sum(await asyncio.gather(*(self._add(c, began + seconds) for c in clients)))
+            driver.cpu.stop(added)
             took_s = perf_counter() - began
             if (stored := await clients[0].length() - before) != added:
                 raise ClusterFailed(f"{driver.name} stored {stored} of {added} entries")
@@ -58,9 +60,11 @@ class GroupDrain(WorkerDrain):
         async with driver.stream() as connect, connect() as client:
             await add_entries(client, jobs)
             await client.create_group()
+            driver.cpu.start()
             began = perf_counter()
             for _ in range(jobs // READ_COUNT):
                 await client.acknowledge(await client.read_group(READ_COUNT))
+            driver.cpu.stop(jobs)
             return jobs, perf_counter() - began
 
 

@@ -7,13 +7,14 @@ import signal
 import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from bench.cluster import ClusterFailed, LaunchedCluster
 from bench.compare.activemq_driver import JmsDriver, jms_drivers
 from bench.compare.activemq_workloads import activemq_workloads
-from bench.compare.amqp_driver import AmqpDriver, QuorumqAmqpNodes, RabbitmqAmqpNodes
+from bench.compare.amqp_driver import AmqpDriver, AmqpNodes, QuorumqAmqpNodes, RabbitmqAmqpNodes
 from bench.compare.amqp_workloads import CONNECTIONS, amqp_workloads, hold_connections
 from bench.compare.creation import Creation
 from bench.compare.driver import NODES, KafkaProtocolDriver, NamedDriver
@@ -43,6 +44,17 @@ from bench.compare.redis_workloads import redis_workloads
 from bench.compare.report import ComparisonRow
 from bench.compare.targets import RELATIVE_SPEEDS_MIN
 from bench.compare.workloads import ComparedWorkload, LeaderKill, workloads_for
+from bench.usage import CpuMeter
+
+
+@dataclass(frozen=True)
+class Schedule:
+    """A workload gets `rounds` measurements, and up to `rounds_max` while a row is undecided."""
+
+    rounds: int
+    rounds_max: int
+    seconds: float
+    warmup_s: float
 
 
 class KafkaBacklog:
@@ -74,7 +86,7 @@ def selected_workloads(peer: str, names: Sequence[str]) -> list[ComparedWorkload
 
 
 async def compare_with(
-    peer: str, cache: Path, names: Sequence[str], *, rounds: int, seconds: float, warmup_s: float
+    peer: str, cache: Path, names: Sequence[str], schedule: Schedule
 ) -> tuple[list[ComparisonRow], dict[str, float]]:
     """Measures the named workloads of an installed peer, or all of them. A run of all also returns
     the peak memory of a node in MB by driver name, for the drivers that know it."""
@@ -84,23 +96,14 @@ async def compare_with(
         asyncio.get_running_loop().add_signal_handler(number, task.cancel)
     rows, peaks_mb = [], dict[str, float]()
     has_peaks = not names and peer in (KAFKA_PROTOCOL, AMQP_PROTOCOL, ACTIVEMQ_PROTOCOL)
-    remark = ", same client" if peer in SAME_CLIENT else ""
     async with _drivers(peer, cache) as drivers:
         for workload in selected_workloads(peer, names):
             if has_peaks and isinstance(workload, Creation):  # Its queues would set the peaks.
                 peaks_mb = {driver.name: await _peak_memory_mb(driver) for driver in drivers}
-            if warmup_s and not isinstance(workload, LeaderKill):
+            if schedule.warmup_s and not isinstance(workload, LeaderKill):
                 for driver in drivers:
-                    await _measure(workload, driver, warmup_s, "warm-up")
-            ours, *others = await alternate(workload, drivers, rounds, seconds)
-            target = RELATIVE_SPEEDS_MIN.get(peer, {}).get(workload.name)
-            for driver, theirs in zip(drivers[1:], others, strict=True):
-                name = driver.name + remark
-                rows.append(
-                    ComparisonRow(workload.title, workload.unit, name, ours, theirs, target)
-                )
-                if peer == MQTT_PROTOCOL:
-                    target = None  # Mosquitto has no replica.
+                    await _measure(workload, driver, schedule.warmup_s, "warm-up")
+            rows += await alternate(peer, workload, drivers, schedule)
         if peaks_mb or not has_peaks:
             return rows, peaks_mb
         return rows, {driver.name: await _peak_memory_mb(driver) for driver in drivers}
@@ -119,22 +122,55 @@ async def _peak_memory_mb(driver: NamedDriver) -> float:
     return driver.peak_rss_mb
 
 
+@dataclass(frozen=True)
+class _Sample:
+    figure: float
+    cpu_us: float | None
+
+
 async def alternate(
-    workload: ComparedWorkload, drivers: Sequence[NamedDriver], rounds: int, seconds: float
-) -> list[list[float]]:
-    """Returns each driver's figures. The order reverses after each round to cancel drift."""
-    figures: list[list[float]] = [[] for _ in drivers]
-    order = list(zip(drivers, figures, strict=True))
-    for index in range(rounds):
-        for driver, results in order:
-            results.append(await _measure(workload, driver, seconds, f"round {index + 1}"))
+    peer: str, workload: ComparedWorkload, drivers: Sequence[NamedDriver], schedule: Schedule
+) -> list[ComparisonRow]:
+    """Compares the first driver with each other. Their order alternates to cancel drift."""
+    samples: dict[str, list[_Sample]] = {driver.name: [] for driver in drivers}
+    order = list(drivers)
+    for number in range(1, schedule.rounds_max + 1):
+        for driver in order:
+            sample = await _measure(workload, driver, schedule.seconds, f"round {number}")
+            samples[driver.name].append(sample)
         order.reverse()
-    return figures
+        rows = _rows(peer, workload, samples)
+        if number >= schedule.rounds and all(row.is_decided for row in rows):
+            break
+    return rows
+
+
+def _rows(
+    peer: str, workload: ComparedWorkload, samples: dict[str, list[_Sample]]
+) -> list[ComparisonRow]:
+    (_, ours), *others = samples.items()
+    target = RELATIVE_SPEEDS_MIN.get(peer, {}).get(workload.name)
+    rows = []
+    for name, theirs in others:
+        row = ComparisonRow(
+            workload.title,
+            workload.unit,
+            f"{name}, same client" if peer in SAME_CLIENT else name,
+            ours=[sample.figure for sample in ours],
+            theirs=[sample.figure for sample in theirs],
+            target=target,
+            our_cpu_us=[sample.cpu_us for sample in ours if sample.cpu_us is not None],
+            their_cpu_us=[sample.cpu_us for sample in theirs if sample.cpu_us is not None],
+        )
+        rows.append(row)
+        if peer == MQTT_PROTOCOL:
+            target = None  # Mosquitto has no replica.
+    return rows
 
 
 async def _measure(
     workload: ComparedWorkload, driver: NamedDriver, seconds: float, phase: str
-) -> float:
+) -> _Sample:
     label = f"{workload.title}: {phase}: {driver.name}"
     try:
         async with asyncio.timeout(120 + 30 * seconds):
@@ -142,7 +178,7 @@ async def _measure(
     except TimeoutError:
         raise ClusterFailed(f"{label}: timed out") from None
     print(f"{label}: {figure:,.2f} {workload.unit}", file=sys.stderr)
-    return figure
+    return _Sample(figure, driver.cpu.take_us_per_message())
 
 
 @asynccontextmanager
@@ -157,11 +193,11 @@ async def _drivers(peer: str, cache: Path) -> AsyncIterator[list[NamedDriver]]:
         activemq=is_activemq,
         mqtt=is_mqtt,
     ) as cluster:
-        native = QuorumqDriver(cluster.servers)
+        native = QuorumqDriver(cluster)
         with TemporaryDirectory(prefix=f"bench-{peer}-") as folder:
             if peer == FLOOR:
                 async with floor_cluster(Path(folder)) as floor:
-                    yield [QuorumqDriver(cluster.servers, subscribed=False), floor]
+                    yield [QuorumqDriver(cluster, subscribed=False), floor]
                 return
             if is_redis:
                 async with replicated_redis(cache, Path(folder)) as redis:
@@ -182,16 +218,15 @@ async def _drivers(peer: str, cache: Path) -> AsyncIterator[list[NamedDriver]]:
                 async with rabbitmq_cluster(installation, Path(folder)) as port:
                     theirs = RabbitmqAmqpNodes(port, rabbitmq_pids(Path(folder)))
                     program = amqp_client_program(cache)
-                    yield [
-                        AmqpDriver(program, QuorumqAmqpNodes(cluster)),
-                        AmqpDriver(program, theirs),
-                    ]
+                    both: list[AmqpNodes] = [QuorumqAmqpNodes(cluster), theirs]
+                    yield [AmqpDriver(program, nodes) for nodes in both]
                 return
             if peer == "rabbitmq":
                 from bench.compare.rabbitmq_driver import RabbitmqDriver
 
                 async with rabbitmq_cluster(installation, Path(folder)) as port:
-                    yield [native, RabbitmqDriver(port)]
+                    cpu = CpuMeter(rabbitmq_pids(Path(folder)).values)
+                    yield [native, RabbitmqDriver(port, cpu)]
                 return
             from bench.compare.kafka_copy import Mirror, MirrorMaker
             from bench.compare.kafka_driver import KafkaDriver

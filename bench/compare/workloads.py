@@ -39,7 +39,10 @@ class ComparedWorkload(Protocol):
     unit: str
 
     async def measure(self, driver: NamedDriver, seconds: float) -> float:
-        """Runs on a new queue for about `seconds` and returns a figure in `unit`."""
+        """Runs on a new queue for about `seconds` and returns a figure in `unit`.
+
+        It runs `driver.cpu` during the load, without the preparation.
+        """
 
 
 class BulkProduce:
@@ -50,7 +53,7 @@ class BulkProduce:
     async def measure(self, driver: NamedDriver, seconds: float) -> float:
         assert isinstance(driver, BrokerDriver)
         async with self.prepared(driver) as publisher:
-            return await self.produce_rate(publisher, seconds)
+            return await self.produce_rate(driver, publisher, seconds)
 
     @asynccontextmanager
     async def prepared(self, driver: BrokerDriver) -> AsyncIterator[ConfirmedPublisher]:
@@ -58,12 +61,16 @@ class BulkProduce:
             await _send_one(publisher)  # Finding the leader is not part of the measurement.
             yield publisher
 
-    async def produce_rate(self, publisher: ConfirmedPublisher, seconds: float) -> float:
+    async def produce_rate(
+        self, driver: NamedDriver, publisher: ConfirmedPublisher, seconds: float
+    ) -> float:
+        driver.cpu.start()
         records, began = 0, perf_counter()
         while perf_counter() - began < seconds:
             await _send_burst(publisher, _BURST_RECORDS)
             records += _BURST_RECORDS
         await publisher.wait(0)
+        driver.cpu.stop(records)
         return records / (perf_counter() - began)
 
 
@@ -76,7 +83,9 @@ class SingleProduce:
         assert isinstance(driver, BrokerDriver)
         async with driver.publisher(uuid4().hex, linger_ms=0) as publisher:
             await _send_one(publisher)
+            driver.cpu.start()
             latencies = await back_to_back(lambda: _send_one(publisher), seconds)
+            driver.cpu.stop(len(latencies))
             return latencies.figures()["p50_ms"]
 
 
@@ -91,7 +100,10 @@ class BacklogFetch:
         assert isinstance(driver, KafkaProtocolDriver)
         records = min(round(_FETCHED_PER_S * seconds), _FETCHED_MAX)
         async with backlog(driver, records) as topic:
-            return await driver.fetch_rate(topic, records)
+            driver.cpu.start()
+            rate = await driver.fetch_rate(topic, records)
+            driver.cpu.stop(records)
+            return rate
 
 
 @dataclass
@@ -111,12 +123,14 @@ class SingleTransaction:
         assert isinstance(driver, KafkaProtocolDriver)
         async with driver.transactions(linger_ms=0) as writer:
             writer.commit_one(_BODY)
+            driver.cpu.start()
             latencies, end = Latencies(), perf_counter() + seconds
             while not latencies or perf_counter() < end:
                 await asyncio.sleep(self.pause_s)
                 began = perf_counter()
                 writer.commit_one(_BODY)
                 latencies.add(perf_counter() - began)
+            driver.cpu.stop(len(latencies))
             return latencies.figures()["p50_ms"]
 
 
@@ -225,11 +239,11 @@ class WorkerDrain:
         """Returns the number of jobs that were timed, and the seconds that they took."""
         assert isinstance(driver, WorkQueueDriver)
         timer = DrainTimer(jobs)
-        async with (
-            backlog(driver, jobs) as queue,
-            driver.workers(queue, self.workers, self.prefetch, timer.count_job),
-        ):
-            await timer.drained.wait()
+        async with backlog(driver, jobs) as queue:
+            driver.cpu.start()
+            async with driver.workers(queue, self.workers, self.prefetch, timer.count_job):
+                await timer.drained.wait()
+                driver.cpu.stop(jobs)
         return timer.timed_jobs, timer.seconds
 
 

@@ -13,5 +13,5 @@ async def run(setup: Setup) -> Result:
     workload = BulkProduce()
     await workload.measure(driver, setup.warmup_s)
     async with workload.prepared(driver) as publisher, setup.measured() as usage:
-        rate = await workload.produce_rate(publisher, setup.seconds)
+        rate = await workload.produce_rate(driver, publisher, setup.seconds)
     return Result(setup.seconds, {"records_per_s": round(rate), **usage})

@@ -100,7 +100,7 @@ func consume(channel *amqp.Channel) result {
 	stop := startWorkers(received)
 	outcome := received.wait()
 	stop()
-	expect(channel, 0, 0)
+	expect(channel, *queue, 0, 0)
 	return outcome
 }
 
@@ -109,10 +109,10 @@ func hold(channel *amqp.Channel) result {
 	total := 10 * *workers
 	received := newTally(total)
 	stop := startWorkers(received)
-	expect(channel, 0, *workers)
-	send(channel, total, 0)
+	expect(channel, *queue, 0, *workers)
+	send(channel, "", total, 0)
 	outcome := received.wait()
 	stop()
-	expect(channel, 0, 0)
+	expect(channel, *queue, 0, 0)
 	return outcome
 }

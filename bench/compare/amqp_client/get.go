@@ -18,6 +18,6 @@ func get(channel *amqp.Channel) result {
 		}
 	}
 	check(connection.Close())
-	expect(channel, 0, 0)
+	expect(channel, *queue, 0, 0)
 	return received.wait()
 }

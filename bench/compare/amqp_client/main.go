@@ -19,7 +19,8 @@ const patience = 60 * time.Second
 
 var (
 	url      = flag.String("url", "", "URL of the node")
-	queue    = flag.String("queue", "", "name of the queue")
+	queue    = flag.String("queue", "", "name of the queue, or of the exchange of a fan-out")
+	queues   = flag.Int("queues", 0, "declare-bound, check-bound, delete-bound: number of queues")
 	seconds  = flag.Float64("seconds", 0, "publish: duration, instead of -messages")
 	messages = flag.Int("messages", 0, "publish, consume, get: number of messages")
 	window   = flag.Int("window", 1, "publish: maximum number of unconfirmed messages")
@@ -43,13 +44,18 @@ var commands = map[string]func(*amqp.Channel) result{
 	"get":     get,
 	"hold":    hold,
 	"delete":  remove,
+
+	"declare-bound": declareBound,
+	"fan-out":       fanOut,
+	"check-bound":   checkBound,
+	"delete-bound":  deleteBound,
 }
 
 func main() {
 	flag.Parse()
 	command := commands[flag.Arg(0)]
 	if command == nil || *url == "" || *queue == "" {
-		fail("usage: amqp-client -url URL -queue NAME [FLAG...] declare|publish|consume|get|hold|delete")
+		fail("usage: amqp-client -url URL -queue NAME [FLAG...] COMMAND")
 	}
 	connection, channel := connect()
 	outcome := command(channel)
@@ -76,6 +82,11 @@ func connect() (*amqp.Connection, *amqp.Channel) {
 }
 
 func declare(channel *amqp.Channel) result {
+	declareQueue(channel, *queue)
+	return result{}
+}
+
+func declareQueue(channel *amqp.Channel, name string) {
 	arguments := amqp.Table{
 		"x-queue-type":                "quorum",
 		"x-quorum-initial-group-size": 3,
@@ -85,9 +96,8 @@ func declare(channel *amqp.Channel) result {
 		arguments["x-delivery-limit"] = 5
 		arguments["x-message-ttl"] = time.Hour.Milliseconds()
 	}
-	_, err := channel.QueueDeclare(*queue, true, false, false, false, arguments)
+	_, err := channel.QueueDeclare(name, true, false, false, false, arguments)
 	check(err)
-	return result{}
 }
 
 func remove(channel *amqp.Channel) result {
@@ -97,9 +107,9 @@ func remove(channel *amqp.Channel) result {
 }
 
 // expect waits until the broker reports exactly these counts for the queue.
-func expect(channel *amqp.Channel, ready, consumers int) {
+func expect(channel *amqp.Channel, name string, ready, consumers int) {
 	for deadline := time.Now().Add(patience); ; time.Sleep(20 * time.Millisecond) {
-		state, err := channel.QueueDeclarePassive(*queue, true, false, false, false, nil)
+		state, err := channel.QueueDeclarePassive(name, true, false, false, false, nil)
 		check(err)
 		if state.Messages == ready && state.Consumers == consumers {
 			return

@@ -13,14 +13,14 @@ const bodyBytes = 100
 
 // publish fills an empty queue, and checks that it then holds every confirmed message.
 func publish(channel *amqp.Channel) result {
-	outcome := send(channel, *messages, time.Duration(*seconds*float64(time.Second)))
-	expect(channel, outcome.Messages, 0)
+	outcome := send(channel, "", *messages, time.Duration(*seconds*float64(time.Second)))
+	expect(channel, *queue, outcome.Messages, 0)
 	return outcome
 }
 
 // send publishes numbered, persistent messages until it has reached both the count and the
 // duration. The clock stops at the last confirmation.
-func send(channel *amqp.Channel, count int, duration time.Duration) result {
+func send(channel *amqp.Channel, exchange string, count int, duration time.Duration) result {
 	check(channel.Confirm(false))
 	confirms := channel.NotifyPublish(make(chan amqp.Confirmation, *window))
 	body := make([]byte, bodyBytes)
@@ -42,7 +42,7 @@ func send(channel *amqp.Channel, count int, duration time.Duration) result {
 		}
 		binary.BigEndian.PutUint64(body, uint64(sent))
 		sentAt[sent%*window] = time.Since(began)
-		check(channel.Publish("", *queue, false, false, message))
+		check(channel.Publish(exchange, *queue, false, false, message))
 	}
 	for len(latencies) < sent {
 		awaitConfirm()

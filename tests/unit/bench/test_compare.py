@@ -1,7 +1,9 @@
 """Tests the parts of `bench compare` that need no peer."""
 
 import json
+import os
 import sys
+import time
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -16,9 +18,10 @@ from bench.compare.install import AMQP_CLIENT_SOURCES, AMQP_PROTOCOL, PEERS, ins
 from bench.compare.plot import svg
 from bench.compare.processes import spawned
 from bench.compare.report import ComparisonRow, markdown, with_results
-from bench.compare.rounds import alternate, selected_workloads
+from bench.compare.rounds import Schedule, alternate, selected_workloads
 from bench.compare.targets import RELATIVE_SPEEDS_MIN
 from bench.compare.workloads import DrainTimer
+from bench.usage import CpuMeter
 from tests.tidy.source import ROOT
 
 WIN = ComparisonRow("Bulk", "records/s", "A <&> B", [2000, 8000, 3000], [1000, 1000, 3000])
@@ -27,10 +30,32 @@ LOSS = ComparisonRow("Single", "ms", "C", [3.0], [1.5])
 
 def test_the_table_pairs_rounds_and_marks_higher_latency_as_a_loss() -> None:
     win, loss = markdown([WIN, LOSS], []).splitlines()[2:4]
-    assert win.endswith(
-        "| 3,000 (2,000 to 8,000) | 1,000 (1,000 to 3,000) | 2.00 (1.00 to 8.00) |  |"
-    )
-    assert loss == "| Single | C | ms | 3.00 | 1.50 | 0.50, **slower** |  |"
+    assert win.endswith("| 3,000 | 1,000 | 3 | 2.00 (1.00 to 8.00) |  |")
+    assert loss == "| Single | C | ms | 3.00 | 1.50 | 1 | 0.50, **slower** |  |"
+
+
+def test_the_table_shows_the_cpu_and_an_undecided_target() -> None:
+    row = replace(WIN, target=1.5, our_cpu_us=[1.0, 2.5, 9.0], their_cpu_us=[1200.4])
+    line = markdown([row], []).splitlines()[2]
+    assert "| 3,000 (2.5) | 1,000 (1,200) |" in line
+    assert line.endswith("| ≥ 1.5: undecided |")
+
+
+@pytest.mark.parametrize(("rounds", "ranks"), [(1, (1, 1)), (7, (1, 7)), (8, (2, 7)), (11, (3, 9))])
+def test_the_interval_has_the_ranks_of_the_sign_test(rounds, ranks) -> None:
+    assert replace(WIN, ours=[*range(rounds, 0, -1)], theirs=[1] * rounds).interval == ranks
+
+
+def test_the_cpu_meter_divides_by_the_messages_and_reports_once() -> None:
+    meter = CpuMeter(lambda: [os.getpid()])
+    began = time.process_time()
+    meter.start()
+    while time.process_time() - began < 0.1:
+        pass
+    meter.stop(1000)
+    used_us = 1e6 * (time.process_time() - began)
+    assert meter.take_us_per_message() == pytest.approx(used_us / 1000, rel=0.5)
+    assert meter.take_us_per_message() is None
 
 
 @pytest.mark.parametrize(("target", "shown"), [(0.5, "≥ 0.5"), (1 / 1.6, "≥ 0.625: **missed**")])
@@ -86,15 +111,27 @@ def test_a_page_without_markers_is_rejected(tmp_path: Path) -> None:
     assert page.read_text() == "text"
 
 
-async def test_the_order_of_brokers_reverses_after_each_round() -> None:
-    turns = iter(range(6))
+async def compared(figures, rounds, rounds_max):
+    turns = iter(figures)
 
     async def measure(_driver: object, _seconds: float) -> float:
         return next(turns)
 
-    workload = SimpleNamespace(title="Turn", unit="", measure=measure)
-    drivers = [SimpleNamespace(name="a"), SimpleNamespace(name="b")]
-    assert await alternate(workload, drivers, 3, 1) == [[0, 3, 4], [1, 2, 5]]
+    workload = SimpleNamespace(name="turn", title="Turn", unit="", measure=measure)
+    drivers = [SimpleNamespace(name=name, cpu=CpuMeter(list)) for name in "ab"]
+    (row,) = await alternate("peer", workload, drivers, Schedule(rounds, rounds_max, 1, 0))
+    return row
+
+
+async def test_the_order_of_brokers_reverses_after_each_round() -> None:
+    row = await compared(range(6), 3, 3)
+    assert (row.ours, row.theirs) == ([0, 3, 4], [1, 2, 5])
+
+
+async def test_rounds_are_added_until_an_outlier_leaves_the_interval() -> None:
+    wins = [2, 1, 1, 2] * 10
+    assert len((await compared(wins, 5, 20)).ours) == 5
+    assert len((await compared([0.5, *wins[1:]], 5, 20)).ours) == 8
 
 
 def test_a_drain_is_timed_without_its_ends(monkeypatch: pytest.MonkeyPatch) -> None:
