@@ -9,6 +9,7 @@ until its next poll.
 
 from __future__ import annotations
 
+import hashlib
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -21,15 +22,15 @@ from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import every
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
+from node.base.rpc.fan_out import ask_each
 from node.base.work.runners import PacedItems
 from node.delivery.queue.leader.registry import DispatcherRegistry
-from node.delivery.subscription_use import IN_USE, SubscriptionUseProbe
 from node.delivery.unused import expires_in_ms, reap
 from node.log.events.service import EventLog
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.drained_queues import drain_positions
 from node.store.metadata.events.resources import Target
-from node.store.metadata.objects.group_records import active_group
+from node.store.metadata.objects.group_records import active_group, empty_generation
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.matching import MATCHED_PER_TURN, policies_of
 from node.store.metadata.policies.queues import settings_with_policies
@@ -39,6 +40,7 @@ from node.store.metadata.topics import commands as t
 from node.store.metadata.topics.model import IdleMark, Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.subscription_settings import idle_expiry_ms
 from node.store.replica.local import LocalReplica
+from node.v1 import consume_pb2 as pb
 
 logger = logging.getLogger(__name__)
 
@@ -49,9 +51,11 @@ _POLLS = 4  # per expiry period; each one wakes all partitions
 _RECENT_POLL_MS = 3_600_000  # The end of a use is noticed within this time.
 _RETRY_MS = 5_000
 _ASK_S = 5.0
-_STIRRED_PER_TURN = 256
+_CHANGED_PER_TURN = 256
 _ROWS_PER_POLL = 200
 _PLACES_PER_POLL = 5_000  # A place is one subscription in one partition.
+
+IN_USE = b""
 
 
 @dataclass(slots=True)
@@ -109,8 +113,8 @@ class IdleSubscriptions:
         self._probe = SubscriptionUseProbe(router, dispatchers)
         self._now_ms = 0
         self._instances: dict[int, _TopicClocks] = {}  # the loaded ones that have clocks, by id
-        self._stirred: dict[int, None] = {}  # Their rows or their leadership may have changed.
-        router.instances.led_watchers.append(self._stirred.setdefault)
+        self._changed: dict[int, None] = {}  # Their rows or their leadership may have changed.
+        router.instances.led_watchers.append(self._changed.setdefault)
         router.instances.rests.append(self._time_to_poll_ms)
         router.watch_catalog(self._catalog_changed)
         tasks.start(self._watch(), name="idle subscriptions")
@@ -123,7 +127,7 @@ class IdleSubscriptions:
             self._now_ms += elapsed_ms
             if (changes := self._changes()) != seen_changes:
                 seen_changes, expiring = changes, {}
-                self._stirred.update((one.group_id, None) for one in self._router.led())
+                self._changed.update((one.group_id, None) for one in self._router.led())
                 subscriptions = list(catalog.subscriptions(with_hidden=True))
                 async for row in PacedItems(subscriptions, MATCHED_PER_TURN):
                     if self._period_ms(row):
@@ -140,7 +144,7 @@ class IdleSubscriptions:
                 if clocks.rows is not rows:
                     clocks.follow(rows, self._period_ms)
                 self._poll_if_due(clocks)
-            async for group_id in PacedItems(list(self._stirred), _STIRRED_PER_TURN):
+            async for group_id in PacedItems(list(self._changed), _CHANGED_PER_TURN):
                 self._follow_instance(group_id)
             for clocks in self._instances.values():
                 self._poll_if_due(clocks)
@@ -148,13 +152,13 @@ class IdleSubscriptions:
     def _catalog_changed(self) -> None:
         for group_id in self._catalog.changed_shared:
             if self._router.led_here(group_id, loads=False):
-                self._stirred[group_id] = None
+                self._changed[group_id] = None
 
     def _follow_instance(self, group_id: int) -> None:
         clocks, rows = self._instances.get(group_id), []
-        if group_id not in self._stirred or (clocks and clocks.is_polling):
+        if group_id not in self._changed or (clocks and clocks.is_polling):
             return
-        del self._stirred[group_id]
+        del self._changed[group_id]
         local = self._router.led_here(group_id, loads=False)
         if local and local.group is not local.raft and not self._catalog.is_passive(local.topic):
             rows = list(filter(self._period_ms, self._catalog.subscriptions_of(local.topic)))
@@ -165,7 +169,7 @@ class IdleSubscriptions:
 
     def _time_to_poll_ms(self, local: LocalReplica) -> float:
         """Each load begins a new grace period, so the last one must pass without a rest."""
-        self._stirred[local.group_id] = None
+        self._changed[local.group_id] = None
         self._follow_instance(local.group_id)
         if (clocks := self._instances.get(local.group_id)) is None:
             return inf
@@ -297,3 +301,77 @@ class IdleSubscriptions:
         async with self._events.deleting(target, target.idle_expiry(self._period_ms(row))):
             await self._access.command(command, c.Done, Deadline(_ASK_S))
         logger.info("subscription %s of %s was idle and is deleted", row.name, topic.name)
+
+
+class SubscriptionUseProbe:
+    """Reduces the traces of each subscription's use to a digest, which changes with every use.
+
+    Two equal digests thus rule out consumers of any partition, even those that came and went.
+    """
+
+    def __init__(self, router: PartitionRouter, dispatchers: DispatcherRegistry) -> None:
+        self._router = router
+        self._dispatchers = dispatchers
+        self._one = router.offer("subscription.use", self._one_here)
+        self._many = router.offer("subscription.uses", self._many_here)
+
+    async def digests(
+        self, topic: Topic, rows: Sequence[Subscription], deadline: Deadline
+    ) -> list[bytes]:
+        """Returns IN_USE for a subscription that has a consumer now. Raises RequestRefused unless
+        every partition answers."""
+        ids = [row.subscription_id for row in rows]
+        answers = await ask_each(topic.group_ids, lambda group: self._ask(group, ids, deadline))
+        by_row = zip(*answers, strict=True)
+        return [self._digest(topic, row, uses) for row, uses in zip(rows, by_row, strict=True)]
+
+    def _digest(self, topic: Topic, row: Subscription, uses: Sequence[pb.SubscriptionUse]) -> bytes:
+        catalog = self._router.catalog
+        if any(use.is_used for use in uses) or active_group(catalog, topic, row):
+            return IN_USE
+        # The members of a consumer group leave no trace in the partitions unless they commit.
+        traces = empty_generation(catalog, topic, row), [list(use.marks) for use in uses]
+        return hashlib.blake2b(repr(traces).encode(), digest_size=12).digest()
+
+    async def _ask(
+        self, group_id: int, ids: Sequence[str], deadline: Deadline
+    ) -> Sequence[pb.SubscriptionUse]:
+        router = self._router
+        if router.catalog.counters.machine_version >= features.IDLE_MARKS:
+            request = pb.SubscriptionUsesRequest(subscription_ids=ids)
+            return (await router.ask(group_id, self._many, request, deadline)).uses
+        requests = [pb.SubscriptionUseRequest(subscription_id=one) for one in ids]
+        return await ask_each(requests, lambda one: router.ask(group_id, self._one, one, deadline))
+
+    async def _one_here(
+        self, local: LocalReplica, request: pb.SubscriptionUseRequest
+    ) -> pb.SubscriptionUse:
+        await local.group.read_index()
+        return await self._use(local, request.subscription_id)
+
+    async def _many_here(
+        self, local: LocalReplica, request: pb.SubscriptionUsesRequest
+    ) -> pb.SubscriptionUses:
+        await local.group.read_index()
+        uses = [await self._use(local, one) for one in request.subscription_ids]
+        return pb.SubscriptionUses(uses=uses)
+
+    async def _use(self, local: LocalReplica, subscription_id: str) -> pb.SubscriptionUse:
+        machine = local.store.machine
+        if (queue := machine.queues.get(subscription_id)) is not None:
+            _, leader = self._dispatchers.queue_leader(local.group_id, subscription_id)
+            has_consumer = queue.sessions or queue.prepared or leader.supply.watchers
+            if has_consumer or leader.lifetime.awaits_delayed():
+                return pb.SubscriptionUse(is_used=True)
+            if mark := await leader.idle_mark.place():
+                return pb.SubscriptionUse(marks=(mark, queue.next_session))
+            # Without a mark, pulls that found nothing are known to one leader only.
+            marks = local.store.leader_term, leader.lifetime.pull_count, queue.next_session
+            return pb.SubscriptionUse(marks=marks)
+        positions = machine.positions
+        if (position := positions.get(subscription_id)) is None:
+            return pb.SubscriptionUse()
+        return pb.SubscriptionUse(
+            is_used=subscription_id in positions.owners or positions.is_staged(subscription_id),
+            marks=(position.generation, position.log_time_ms),
+        )

@@ -28,7 +28,7 @@ from node.delivery.dead_letters.redrive_coordinator import AdmitRedrive, Redrive
 from node.delivery.dead_letters.redriver import Redriver
 from node.delivery.idle_subscriptions import IdleSubscriptions
 from node.delivery.push.sources import ReplicatedSources, SessionRole
-from node.delivery.queue.leader.census import TAKEOVER_PREFIX
+from node.delivery.queue.leader.presence import TAKEOVER_PREFIX
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.queue.receipts import subscription_of
 from node.delivery.queue.session.fetcher import LEASING_MAX, FetchServices, QueueFetcher

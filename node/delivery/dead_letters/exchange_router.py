@@ -56,7 +56,7 @@ PENDING_BYTES_MAX = 32 << 20
 _RECORD_OVERHEAD_BYTES = 512
 _MEMORY_ATTEMPTS_MAX = 12  # They take about a minute, longer than an election or a backup's hold.
 _BATCH_US = 300  # to send and store a batch, without its records
-# The queue is full, or can never store the record. An operator can remove any other obstacle.
+# The queue is full, or can never store the record. An operator can fix any other refusal.
 _FINAL = frozenset({"QUOTA", "RECORD_TOO_LARGE", "BATCH_TOO_LARGE", "MALFORMED_BATCH"})
 
 
@@ -166,8 +166,8 @@ class DeadLetterRouter:
         if unroutable:
             self._count_unroutable(plan)
         self._counters.lost_dead_letters += lost + unroutable
-        parked = offsets_of(0, plan.routed & ~plan.retried)
-        self._counters.routed_dead_letters += sum(not letters[n].has_expired for n in parked)
+        final = offsets_of(0, plan.routed & ~plan.retried)
+        self._counters.routed_dead_letters += sum(not letters[n].has_expired for n in final)
 
     def _count_unroutable(self, plan: RoutePlan) -> None:
         missing = StoredExchange(

@@ -236,7 +236,7 @@ async def _admit_reader(local: LocalReplica, leader: QueueLeader) -> None:
         if getattr(settings, name):
             text = f"a Redis consumer group cannot read a subscription with the setting {name}"
             raise RequestRefused("BAD_REQUEST", text)
-    if leader.consumers.census.exclusive_session_id:
+    if leader.consumers.presence.exclusive_session_id:
         raise RequestRefused("OPERATION_CONFLICT", "the queue has an exclusive consumer")
     if leader.lifetime.is_abandoned():
         raise abandoned()

@@ -142,7 +142,8 @@ class ConsumerViews:
         return pb.ListSessionsResponse(sessions=[found[session_id] for session_id in chosen])
 
     async def _kick(self, local: LocalReplica, request: own.KickRequest) -> pb.KickSessionResponse:
-        """Without a message it only looks. Raises RequestRefused SESSION_NOT_FOUND."""
+        """Ends a session, or only finds it if the request has no message. Raises RequestRefused
+        SESSION_NOT_FOUND."""
         require_writable(self._catalog, local.topic)
         if not request.message:
             await local.group.read_index()

@@ -147,12 +147,12 @@ class AdminConsumers:
             return pb.KickSessionResponse()
         by = call.client_host() or "an unknown address"
         # A request without a message only looks the session up.
-        look = own.KickRequest(subscription_id=row.subscription_id, session_id=request.session_id)
+        lookup = own.KickRequest(subscription_id=row.subscription_id, session_id=request.session_id)
         kick = own.KickRequest(message=f"an operator at {by} ended the session (KickSession)")
-        kick.MergeFrom(look)
+        kick.MergeFrom(lookup)
 
         async def ask(group_id: int) -> pb.KickSessionResponse:
-            there = await self._router.ask(group_id, self.views.kick, look, deadline)
+            there = await self._router.ask(group_id, self.views.kick, lookup, deadline)
             with ignoring("SESSION_NOT_FOUND"):  # An attempt whose answer was lost has ended it.
                 return await self._router.ask(group_id, self.views.kick, kick, deadline)
             return there

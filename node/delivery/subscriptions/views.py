@@ -116,7 +116,7 @@ class SubscriptionViews:
         self, local: LocalReplica, request: pb.DescribeSubscriptionRequest
     ) -> OpenConsumer:
         _, leader = self._find(local.group_id, request.name)
-        number = leader.queue.session_numbers.get(leader.consumers.census.exclusive_session_id)
+        number = leader.queue.session_numbers.get(leader.consumers.presence.exclusive_session_id)
         if number is None:
             return OpenConsumer()
         session = leader.queue.sessions[number]

@@ -13,7 +13,7 @@ class Attention:
 
     - `consumed` groups have a queue, a stream owner or a redrive.
     - `supervised` groups have a stream owner or a redrive, which the leader must check regularly.
-    - `stirred` groups have queues that may need a tick. The task that ticks them empties the set.
+    - `tick_due` groups have queues that may need a tick. The task that ticks them empties the set.
 
     A leader calls `on_removal(records, group_id, subscription_id, cause)` for the records that it
     has removed from a subscription, or with an empty id from the partition.
@@ -22,7 +22,7 @@ class Attention:
     def __init__(self) -> None:
         self.consumed: dict[int, None] = {}
         self.supervised: dict[int, None] = {}
-        self.stirred: dict[int, None] = {}
+        self.tick_due: dict[int, None] = {}
         self.on_removal: Callable[[int, int, str, Cause], None] = lambda *_: None
 
     def report_removals_to(self, listener: Callable[[int, int, str, Cause], None]) -> None:
@@ -37,7 +37,7 @@ class Attention:
         if len(machine.queues):
             self.consumed[group_id] = None
             if is_leader:
-                self.stirred[group_id] = None
+                self.tick_due[group_id] = None
         elif group_id not in self.supervised:
             self.consumed.pop(group_id, None)
 

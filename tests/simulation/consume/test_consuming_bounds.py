@@ -16,7 +16,7 @@ from node.delivery.consumer_stream import WINDOW_RECORDS_MAX, ConsumerStream
 from node.delivery.queue.leader.dispatcher import Dispatcher
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.scheduling.attached import AttachedConsumer
-from node.delivery.queue.scheduling.messages import record_sizes
+from node.delivery.queue.scheduling.batch_sizes import record_sizes
 from node.partition.commands import UNSTAMPED, Append, DropPositions, Stamp
 from node.partition.queues.turn import QueueTurn
 from node.store.replica import codec

@@ -36,7 +36,7 @@ def counted(monkeypatch, owner, name):
 def test_unused_queues_get_no_visits_beside_a_busy_one(monkeypatch, idle_s):
     monkeypatch.setattr(instances, "IDLE_S", idle_s)
     ticks = counted(monkeypatch, Dispatcher, "tick")
-    looks = counted(monkeypatch, LeaderMaintenance, "_drop")
+    scans = counted(monkeypatch, LeaderMaintenance, "_drop")
 
     async def scenario(cluster):
         busy = await declared(cluster, "busy")
@@ -45,9 +45,9 @@ def test_unused_queues_get_no_visits_beside_a_busy_one(monkeypatch, idle_s):
         for number, config in enumerate(KINDS):
             await declared(cluster, f"q{number}", **config)
         await asyncio.sleep(35)  # The timer of the lease has fired too.
-        del ticks[:], looks[:]
+        del ticks[:], scans[:]
         await asyncio.sleep(20)
-        assert (ticks, looks) == ([], [])
+        assert (ticks, scans) == ([], [])
         await busy.publish(b"job")
         assert await busy.values() == [b"job"]
         await asyncio.sleep(1)

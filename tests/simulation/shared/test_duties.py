@@ -6,7 +6,7 @@ import pytest
 
 from cluster import cluster_time
 from node.base.impact_text import described_loss
-from node.delivery.subscription_use import SubscriptionUseProbe
+from node.delivery.idle_subscriptions import SubscriptionUseProbe
 from node.messaging.policies import impact, sweeper
 from node.store.metadata import instances
 from node.store.metadata.shared.rows import SharedTopics

@@ -10,12 +10,10 @@ from random import Random
 import pytest
 
 from node.base.work.budget import ITERATION_US, WorkBudget
+from node.delivery.queue.leader.lease_expiry import Deadlines
 from node.delivery.queue.scheduling import key_order
 from node.delivery.queue.scheduling.consumers import Supply
-from node.delivery.queue.scheduling.deadlines import Deadlines
-from node.delivery.queue.scheduling.priority import PriorityPolicy
-from node.delivery.queue.scheduling.ready_rows import ReadyRows
-from node.delivery.queue.scheduling.tenant_fairness import TENANT_RECORDS
+from node.delivery.queue.scheduling.ready_rows import TENANT_RECORDS, PriorityPolicy, ReadyRows
 from node.partition.offset_bits import lowest, run_bits
 from node.partition.queues.rows import History, Waiting
 from node.partition.queues.turn import RecordGroup, Sorting

@@ -334,11 +334,11 @@ async def test_random_turns_keep_the_rules_and_strand_nothing(tmp_path, monkeypa
     random = Random(seed)
     monkeypatch.setattr(available, "BLOCK_OFFSETS", 16)
     monkeypatch.setattr(scan, "_STEP_US", 20)
-    monkeypatch.setattr(scan, "_LOOK_AHEAD_RECORDS", 3)
+    monkeypatch.setattr(scan, "_MATCHES_AHEAD_MAX", 3)
     monkeypatch.setattr(scan, "_BEHIND_ROWS_MAX", random.choice([2, 1_000]))
     monkeypatch.setattr(budget, "SLICE_US", random.choice([60, 5_000]))
     is_tight = random.random() < 0.2
-    monkeypatch.setattr(groups, "PARKED_BYTES_MAX", 1_000 if is_tight else 1 << 20)
+    monkeypatch.setattr(groups, "DIVERTED_BYTES_MAX", 1_000 if is_tight else 1 << 20)
     queue = TargetedQueue(tmp_path, message_groups=seed % 3 > 0)
     model, kinds = Model(queue), ["", ""] if is_tight else ["", "", RED, RED, BLUE]
     priorities = random.choice([[0], [0, 0, 3]])
@@ -377,4 +377,9 @@ async def test_random_turns_keep_the_rules_and_strand_nothing(tmp_path, monkeypa
         queue.leave(color)
     await queue.serve()
     if (state := queue.scheduler.backlog.groups) is not None:
-        assert (state._groups, state.lanes, state.parked, state._parked_bytes) == ({}, {}, {}, 0)
+        assert (state._groups, state.lanes, state.diverted, state._diverted_bytes) == (
+            {},
+            {},
+            {},
+            0,
+        )

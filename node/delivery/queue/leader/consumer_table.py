@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 
-from node.delivery.queue.leader.census import ConsumerCensus
+from node.delivery.queue.leader.presence import ConsumerPresence
 from node.delivery.queue.scheduling.attached import SERVED, STANDBY, AttachedConsumer, ConsumerPhase
 from node.delivery.queue.scheduling.consumers import ConsumerSelector
 from node.delivery.queue.scheduling.reserve import count_acknowledged
@@ -49,7 +49,7 @@ class ConsumerTable:
         self._withdrawals = queue.withdrawals
         self._volunteers: dict[AttachedConsumer, None] = {}
         opening = partial(_opening_streams, self.opening)
-        self.census = ConsumerCensus(queue, self._by_id.__contains__, opening)
+        self.presence = ConsumerPresence(queue, self._by_id.__contains__, opening)
         self._index_pulls()
 
     def __len__(self) -> int:
@@ -160,8 +160,8 @@ class ConsumerTable:
     def choose_active(self, *, single_active: bool) -> None:
         """Puts the other sessions on standby if one is exclusive, takes over or is the single
         active one."""
-        session_id = self.census.exclusive_session_id
-        if not session_id and (self.census.has_takeovers or self._takeover_id):
+        session_id = self.presence.exclusive_session_id
+        if not session_id and (self.presence.has_takeovers or self._takeover_id):
             session_id = self._takeover_id = self._takeover_session_id()
         if single_active and not session_id:
             session_id = self._single_active_session_id()
@@ -178,14 +178,14 @@ class ConsumerTable:
         if session is None or not session.timeout_ms:
             return False
         is_served = self.active_session_id in ("", session.session_id)
-        return is_served and self.census.is_consumer(number)
+        return is_served and self.presence.is_consumer(number)
 
     @property
     def is_handing_over(self) -> bool:
         """Whether the consumer that had taken over has left, and all its records are back."""
         number = self._queue.session_numbers.get(self._takeover_id) if self._takeover_id else None
         return number is not None and not (
-            self.census.is_consumer(number) or self._queue.held_by[number]
+            self.presence.is_consumer(number) or self._queue.held_by[number]
         )
 
     def _takeover_session_id(self) -> str:
@@ -194,7 +194,7 @@ class ConsumerTable:
         current = self._by_id.get(self._takeover_id)
         if current is not None and current.proposed_records:
             return self._takeover_id
-        takeovers = self.census.takeovers()
+        takeovers = self.presence.takeovers()
         holding = [one for one in takeovers if held_by.get(numbers.get(one, 0))]
         present = [one for one, has_consumer in takeovers.items() if has_consumer]
         if self._takeover_id in (*holding, *present):
@@ -202,7 +202,7 @@ class ConsumerTable:
         return min(holding or present, default="")
 
     def _single_active_session_id(self) -> str:
-        queue, is_consumer = self._queue, self.census.is_consumer
+        queue, is_consumer = self._queue, self.presence.is_consumer
         number = queue.session_numbers.get(self.active_session_id, 0)
         if not (number and is_consumer(number)):
             candidates = list(filter(is_consumer, queue.sessions))

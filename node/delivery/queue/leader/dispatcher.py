@@ -60,7 +60,7 @@ class DispatcherContext(NamedTuple):
     on_dead_letters: Callable[[LocalReplica, QueueLeader], None]  # A queue has some to move.
     on_damage: Callable[[LocalReplica, StorageError], None]  # Stored data must be repaired.
     fetches: KeyedTasks  # of offloaded records
-    stirred: dict[int, None]  # the groups that get the next tick
+    tick_due: dict[int, None]  # the groups that get the next tick
     read_only: Callable[[int], RequestRefused | None]  # by topic number
     interruptions: Interruptions
 
@@ -88,7 +88,7 @@ class Dispatcher:
         self._busy: dict[int, QueueLeader] = {}
         self._idle: dict[int, int] = {}  # the other queues, with the end offset at their last turn
         self._unpolled, self._polled_state = 0, (0, 0)
-        self._ticks = TickRequests(node.stirred, local.group_id)
+        self._ticks = TickRequests(node.tick_due, local.group_id)
         self._ticked_ms = 0
         self._resting: tuple[QueueLeader, ...] = ()  # the ruled queues, while ticks may be left out
         self._in_flight: list[QueueLeader] | None = None

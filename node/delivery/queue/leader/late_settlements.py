@@ -6,16 +6,27 @@ therefore needs no index by offset, and followers do no extra work.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable
+from collections import Counter, deque
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 
-from node.delivery.queue.leader.settle_calls import SettlementBatch
+from cluster.interfaces import CorruptEntry, CorruptRow
+from node.delivery.queue.leader.settle_calls import Reclaim, SettlementBatch
+from node.delivery.queue.scheduling.batch_reader import BatchReader
+from node.delivery.queue.scheduling.key_order import KeyOrderPolicy
 from node.partition.queues.queue import Queue
-from node.partition.queues.rows import Lease, Waiting, within
-from node.partition.queues.turn import EXPIRE_NOW
+from node.partition.queues.rows import DeadLetters, Lease, Waiting, within
+from node.partition.queues.turn import (
+    EXPIRE_NOW,
+    LEASE_EXPIRED,
+    RECLAIM_PREFIX,
+    reclaim_session_id,
+)
 
 _BLOCK_OFFSETS = 64
 _STALE_MAX = 1_000
+
+_DEAD_ROWS_KEPT = 1_024
 
 
 class LateSettlements:
@@ -85,3 +96,90 @@ class LateSettlements:
                 last = row.base_offset + row.bits.bit_length() - 1
                 for block in range(row.base_offset // _BLOCK_OFFSETS, last // _BLOCK_OFFSETS + 1):
                     self._blocks.setdefault(block, {})[row_id] = None
+
+
+class LeaseReclaims:
+    """Finds the extensions that reclaim a record, and redirects the settlements that follow."""
+
+    def __init__(self, queue: Queue, reader: BatchReader, late: LateSettlements) -> None:
+        self._queue = queue
+        self._reader = reader
+        self._late = late
+        # Sessions that may hold reclaimed records. While there are none, a turn costs nothing here.
+        self._sessions = {one for one in queue.session_numbers if one.startswith(RECLAIM_PREFIX)}
+        self._dead: deque[DeadLetters] = deque(maxlen=_DEAD_ROWS_KEPT)
+
+    def note_dead_letters(self, row: DeadLetters) -> None:
+        """Remembers expired records, which will soon look as if they had been acknowledged."""
+        if row.reason == LEASE_EXPIRED:
+            self._dead.append(row)
+
+    def redirect(self, batch: SettlementBatch) -> None:
+        """Replaces expired leases by those that hold their reclaimed records."""
+        if not self._sessions:
+            return
+        self._sessions = {one for one in self._sessions if one in self._queue.session_numbers}
+        for column, width in ((batch.settled, 3), (batch.returned, 5)):
+            for at in range(0, len(column), width):
+                column[at] = self._holder(*column[at : at + 3])
+        for one in batch.given_up:
+            one.lease_id = self._holder(one.lease_id, one.first, one.count)
+        for entry, offset in _single_offsets(batch).items():
+            batch.extended[2 * entry] = self._holder(batch.extended[2 * entry], offset, 1)
+
+    def find(self, batch: SettlementBatch) -> list[Reclaim]:
+        found, offsets = [], _single_offsets(batch)
+        for entry in batch.reclaims:
+            lease_id, lease_ms = batch.extended[2 * entry : 2 * entry + 2]
+            if (offset := offsets.get(entry)) is None:
+                continue
+            lease = self._queue.leases.get(lease_id)
+            if lease is not None and within(lease, offset, 1):
+                continue
+            row_id = self._late.current_row(lease_id, offset, 1)
+            row = self._queue.waiting.get(row_id)
+            if row is not None and within(row, offset, 1) and lease_ms != EXPIRE_NOW:
+                found.append(Reclaim(entry, lease_id, offset, row_id))
+            elif any(within(dead, offset, 1) for dead in self._dead):
+                found.append(Reclaim(entry, lease_id, offset, 0))
+        return found
+
+    def column(self, found: Sequence[Reclaim], key_order: KeyOrderPolicy | None) -> tuple[int, ...]:
+        """Returns the turn's `reclaimed`, without what would break the order of a key."""
+        column: list[int] = []
+        for one in found:
+            if key_order is None or not one.row_id or self._keeps_order(one, key_order):
+                column += (one.entry, one.row_id)
+                self._sessions.add(reclaim_session_id(one.lease_id))
+        return tuple(column)
+
+    def _keeps_order(self, reclaim: Reclaim, key_order: KeyOrderPolicy) -> bool:
+        """Returns whether no record of the key has been delivered since this one expired."""
+        with suppress(CorruptRow, CorruptEntry):  # The next delivery has it repaired.
+            stored = self._reader.find(reclaim.offset)
+            (key,) = self._reader.keys(stored, [reclaim.offset - stored.base_offset])
+            holders = () if key is None else key_order.holders(key)
+            return holders is not None and all(
+                lease_id < reclaim.row_id or self._is_reclaimed(lease_id) for lease_id in holders
+            )
+        return False
+
+    def _is_reclaimed(self, lease_id: int) -> bool:
+        if (lease := self._queue.leases.get(lease_id)) is None:
+            return False  # It is a prepared row.
+        return self._queue.sessions[lease.session].session_id in self._sessions
+
+    def _holder(self, lease_id: int, first: int, count: int) -> int:
+        queue = self._queue
+        number = queue.session_numbers.get(reclaim_session_id(lease_id), 0) if count == 1 else 0
+        holders = (
+            n for n in queue.leases_of.get(number, ()) if queue.leases[n].base_offset == first
+        )
+        return next(holders, lease_id)
+
+
+def _single_offsets(batch: SettlementBatch) -> dict[int, int]:
+    """Returns the offset of each entry of `extended` that names exactly one record."""
+    ranges_of = Counter(batch.extended_ranges[::3])
+    ranges = zip(*[iter(batch.extended_ranges)] * 3, strict=True)
+    return {entry: first for entry, first, count in ranges if count == ranges_of[entry] == 1}

@@ -18,11 +18,11 @@ from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from cluster.tasks import TaskGroup
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.base.work.budget import SLICE_US
-from node.delivery.queue.leader.parked_pulls import ParkedPull
 from node.delivery.queue.leader.queue_leader import QueueLeader
+from node.delivery.queue.leader.registered_pulls import RegisteredPull
 from node.delivery.queue.leader.supply import SupplyWatcher
 from node.delivery.queue.scheduling.attached import AttachedConsumer
-from node.delivery.queue.scheduling.messages import leased_batch
+from node.delivery.queue.scheduling.batch_sizes import leased_batch
 from node.log.read.request import record_skipped
 from node.partition.offset_bits import first_bit, runs
 from node.partition.queues.presence import SessionPresence
@@ -78,7 +78,7 @@ class LeaderLink:
             case "watch":
                 self._watch(self._consumer, request.watch)
             case "park":
-                self._park(request.park)
+                self._register_pull(request.park)
             case "spare_credit":
                 partitions = set(request.spare_credit.partitions)
                 for partition, one in self._attached.items():
@@ -216,19 +216,19 @@ class LeaderLink:
         if partition in self._watches:
             leader, watcher = self._watches.pop(partition)
             leader.supply.watchers.pop(watcher, None)
-            leader.parked.withdraw_all(self)
+            leader.registered_pulls.withdraw_all(self)
 
-    def _park(self, request: pb.ParkPull) -> None:
+    def _register_pull(self, request: pb.ParkPull) -> None:
         if (partition := request.partition) not in self._watches:
             return  # The serving node has been or will be notified.
-        parked = self._watches[partition][0].parked
+        pulls = self._watches[partition][0].registered_pulls
         if not request.HasField("pull"):
-            parked.withdraw(self, request.withdrawn_session_id)
+            pulls.withdraw(self, request.withdrawn_session_id)
             return
         served = pb.PullServed(partition=partition, session_id=request.pull.consumer.session_id)
         until = asyncio.get_running_loop().time() + request.wait_ms / 1000
         notify = partial(self._respond, pull_served=served)
-        parked.park(ParkedPull(request.pull, partition, until, self, notify, self._tasks))
+        pulls.register(RegisteredPull(request.pull, partition, until, self, notify, self._tasks))
 
     # --- responses -------------------------------------------------------------------------------
 

@@ -45,7 +45,7 @@ class QueueLifetime(LeaderPart):
         self.usage = Usage.IN_USE
         self.pull_count = 0  # It includes pulls that found nothing, which leave no session.
         self.waiting_pulls = 0  # Without `idle_expiry_ms`, pulls wait on their own nodes instead.
-        self._census = context.consumers.census
+        self._presence = context.consumers.presence
         self._dead_letters = dead_letters
         self._pulls_seen = 0
         self._mark = mark
@@ -58,7 +58,7 @@ class QueueLifetime(LeaderPart):
         self._searched_state = (0, 0)  # or none while the queue was in this state.
 
     def _rules(self) -> QueueRules | None:
-        """An MQTT session is in use without a consumer, so its own keeper lets it expire."""
+        """An MQTT session is in use without a consumer, so the MQTT service lets it expire."""
         is_session = self._store.machine.mqtt.state.subscription_id == self._queue.subscription_id
         return None if is_session else self._settings().rules
 
@@ -97,12 +97,12 @@ class QueueLifetime(LeaderPart):
 
         The present consumers may be those of its previous connection, whose loss is not known yet.
         """
-        if self._census.has_consumers or self.usage == Usage.UNUSED:
-            self._claimed_ms, self._arrivals_at_claim = _CLAIM_MS, self._census.arrivals
+        if self._presence.has_consumers or self.usage == Usage.UNUSED:
+            self._claimed_ms, self._arrivals_at_claim = _CLAIM_MS, self._presence.arrivals
 
     def release(self) -> None:
         """Ends a claim if the last consumer has left in good order."""
-        if not self._census.has_consumers:
+        if not self._presence.has_consumers:
             self._claimed_ms = 0
 
     def is_abandoned(self, elapsed_ms: int = 0) -> bool:
@@ -166,12 +166,12 @@ class QueueLifetime(LeaderPart):
     def _is_due(self, rules: QueueRules, elapsed_ms: int) -> bool:
         if not rules.auto_delete and rules.idle_expiry_ms is None:
             return False
-        is_fulfilled = self._census.arrivals != self._arrivals_at_claim
+        is_fulfilled = self._presence.arrivals != self._arrivals_at_claim
         self._claimed_ms = 0 if is_fulfilled else max(0, self._claimed_ms - elapsed_ms)
         if self._pulls_seen != self.pull_count:
             self._pulls_seen = self.pull_count
             self.renew()
-        if self._census.has_consumers:
+        if self._presence.has_consumers:
             self.renew()
             return False
         if rules.idle_expiry_ms and self.awaits_delayed():
@@ -182,7 +182,7 @@ class QueueLifetime(LeaderPart):
                 self._mark.update(self._idle_ms, after_ms=self._mark_at_ms(rules.idle_expiry_ms))
                 if self._mark.is_set:
                     self._mark_after_ms = _MARK_AFTER_MS
-        if rules.auto_delete and self._census.had_consumer and not self._claimed_ms:
+        if rules.auto_delete and self._presence.had_consumer and not self._claimed_ms:
             return True
         if not rules.idle_expiry_ms:
             return False

@@ -8,13 +8,13 @@ from contextlib import AbstractContextManager, nullcontext
 
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from node.base.background.keyed_tasks import KeyedTasks
+from node.base.background.timing import SLOW_RETRY_S
 from node.base.background.weak import weakly
 from node.base.records.groups import GROUPED
 from node.base.records.ingest import FEATURES
 from node.base.rpc.errors import refused_of
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.leader.settle_calls import SettlementBatch
-from node.delivery.queue.leader.store_wait import StoreWait
 from node.delivery.queue.leader.supply import SupplyReporter
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.classification import examines_records
@@ -27,6 +27,7 @@ from node.partition.commands import ADDRESSED, Append, Stamp
 from node.partition.queues.turn import DUE, QueueTurn
 from node.store.metadata.holding_queues import HOLDING_EXCHANGE
 from node.store.metadata.topics.subscription_settings import QueueSettings
+from node.store.replica.fetching import Fetcher
 from node.store.tiering.errors import NotCached
 
 # The reasons of dead letters that outlived their TTL, and that exceeded the queue's length.
@@ -34,6 +35,8 @@ EXPIRED = "expired"
 MAXLEN = "maxlen"
 
 _NOT_FOR_ANY_PULL = FEATURES["delay"] | ADDRESSED | GROUPED
+
+_KEPT_S = 0.25  # for the turn that follows a fetch
 
 
 class LeasePlanner(LeaderPart):
@@ -273,3 +276,44 @@ def _eviction_reason(settings: QueueSettings) -> str:
     if settings.rules is not None and settings.rules.dead_letter_exchange == HOLDING_EXCHANGE:
         return DUE
     return MAXLEN if settings.keeps_dead_letters else ""
+
+
+class StoreWait:
+    """Runs one fetch at a time, and requests a turn after it.
+
+    `failure` is the miss that the latest fetch could not serve. It is cleared by a successful
+    fetch, and by the owner once a turn no longer needs one.
+    """
+
+    __slots__ = ("_fetcher", "_on_failure", "_tasks", "_timer", "_wake", "failure")
+
+    def __init__(
+        self,
+        tasks: KeyedTasks,
+        wake: Callable[[], None],
+        on_failure: Callable[[NotCached], None] | None = None,
+    ) -> None:
+        self.failure: NotCached | None = None
+        self._tasks = tasks
+        self._wake = wake
+        self._on_failure = on_failure
+        self._fetcher: Fetcher | None = None
+        self._timer: asyncio.TimerHandle | None = None
+
+    def start(self, miss: NotCached) -> None:
+        self._tasks.start(self, self._fetch, miss)
+
+    async def _fetch(self, miss: NotCached) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        fetcher = self._fetcher = self._fetcher or Fetcher()
+        try:
+            await fetcher.fetch(miss)
+            self.failure = None
+        except NotCached as failure:
+            self.failure = failure
+            if self._on_failure is not None:
+                self._on_failure(failure)
+            await asyncio.sleep(SLOW_RETRY_S)
+        self._timer = asyncio.get_running_loop().call_later(_KEPT_S, fetcher.release)
+        self._wake()

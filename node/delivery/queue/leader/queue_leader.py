@@ -27,11 +27,10 @@ from node.delivery.queue.leader.idle_mark import QueueIdleMark
 from node.delivery.queue.leader.isolation import SuspectIsolation
 from node.delivery.queue.leader.lease_expiry import LeaseExpiry
 from node.delivery.queue.leader.lifetime import QueueLifetime
-from node.delivery.queue.leader.parked_pulls import ParkedPulls
 from node.delivery.queue.leader.planner import LeasePlanner
+from node.delivery.queue.leader.registered_pulls import RegisteredPulls
 from node.delivery.queue.leader.reserves import LeaseReserves
-from node.delivery.queue.leader.session_closings import SessionEnd
-from node.delivery.queue.leader.sessions import QueueSessions
+from node.delivery.queue.leader.sessions import QueueSessions, SessionEnd
 from node.delivery.queue.leader.settlements import QueueSettlements
 from node.delivery.queue.leader.supply import SupplyReporter
 from node.delivery.queue.scheduling.attached import AttachedConsumer
@@ -102,7 +101,7 @@ class QueueLeader:
         self.planner = LeasePlanner(
             context, self.supply, hold, on_damage, self.reserves.give_back_all, fetches
         )
-        self.parked = ParkedPulls(context, self.sessions, self.supply, self.settle)
+        self.registered_pulls = RegisteredPulls(context, self.sessions, self.supply, self.settle)
         self._add_rows(sorted((*queue.leases, *queue.dead_letters)))
 
     @property
@@ -168,7 +167,7 @@ class QueueLeader:
             outcomes.add_done_callback(asyncio.Future.exception)
         self.sessions.closings.pending.update(dict.fromkeys(numbers, SessionEnd.CLOSED))
         if queue.next_session == below:
-            self.consumers.census.forget_past_consumers()
+            self.consumers.presence.forget_past_consumers()
 
     def admit(self, append: Append, *, index: int) -> Overflow | bool:
         """Decides on an Append that is to be proposed at `index`. False means not yet."""
@@ -180,11 +179,11 @@ class QueueLeader:
 
     def grant_appended(self, append: Append, *, index: int) -> list[int]:
         """Returns this queue's part of `Append.grants` for the entry at `index`. The records that
-        consumers leave go to parked pulls, in a turn that follows the Append at once."""
+        consumers leave go to registered pulls, in a turn that follows the Append at once."""
         grants = self.planner.grant_appended(append, index=index)
-        if self.parked and self.planner.expects_supply(append):
+        if self.registered_pulls and self.planner.expects_supply(append):
             left = append.record_count - sum(grants[4::5])
-            self.parked.serve(left - self.consumers.selector.credit_up_to(left))
+            self.registered_pulls.serve(left - self.consumers.selector.credit_up_to(left))
         return grants
 
     async def refresh(self) -> None:
@@ -334,7 +333,7 @@ class QueueLeader:
         self.sessions.closings.end(error)
         self.dead_letters.end()
         self.reserves.end()
-        self.parked.end(partial(self.settlements.add, renews=None))
+        self.registered_pulls.end(partial(self.settlements.add, renews=None))
         self.supply.end(refusal)
         for consumer in self.consumers:
             self.consumers.remove(consumer)

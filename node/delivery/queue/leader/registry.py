@@ -73,7 +73,7 @@ class DispatcherRegistry:
             on_dead_letters,
             self._start_repair,
             KeyedTasks(tasks, "fetch"),
-            router.attention.stirred,
+            router.attention.tick_due,
             partial(read_only_refusal, router.catalog),
             Interruptions(router),
         )
@@ -82,7 +82,7 @@ class DispatcherRegistry:
         self._dispatchers: dict[int, Dispatcher] = {}  # by group
         self._repairs = KeyedTasks(tasks, "repair")  # by group and entry, or 0 for derived rows
         router.instances.rests.append(self._time_to_work_ms)
-        router.watch_catalog(self._stir_changed)
+        router.watch_catalog(self._tick_changed_instances)
         router.watch_read_only(self._wake_read_only)
 
     def dispatcher(self, group_id: int) -> Dispatcher:
@@ -143,9 +143,9 @@ class DispatcherRegistry:
             self._dispatchers[local.group_id] = known
         return known
 
-    def _stir_changed(self) -> None:
+    def _tick_changed_instances(self) -> None:
         changed = filter(self._dispatchers.__contains__, self._router.catalog.changed_shared)
-        self._router.attention.stirred.update(dict.fromkeys(changed))
+        self._router.attention.tick_due.update(dict.fromkeys(changed))
 
     def _time_to_work_ms(self, local: LocalReplica) -> float:
         if not len(local.store.machine.queues) or self._is_empty_session(local):
@@ -191,20 +191,20 @@ class DispatcherRegistry:
         """Drives the timeouts of all queues led here. This creates dispatchers for queues without
         consumers too, because their sessions must end and their dead letters must move.
 
-        A tick visits only the partitions that something has stirred since the previous one.
+        A tick visits only the partitions that have asked for one, or have changed.
         It calls `on_abandoned` on every tick for a declared queue that is to be deleted.
         """
         router = self._router
-        catalog, stirred = router.catalog, router.attention.stirred
+        catalog, tick_due = router.catalog, router.attention.tick_due
         edits = policy_changes = 0
         async for elapsed_ms in every(_TICK_S):
             self._run_ms += elapsed_ms
-            for group_id in stirred:
+            for group_id in tick_due:
                 if (known := self._dispatchers.get(group_id)) is not None and known.has_ended:
                     self._dispatchers.pop(group_id).discard()
             # Any edit of the catalog may affect the settings of any queue.
-            due = router.led_among(stirred) if edits == catalog.edits else router.consumed()
-            stirred.clear()
+            due = router.led_among(tick_due) if edits == catalog.edits else router.consumed()
+            tick_due.clear()
             # After a change of policies, the name of every queue has to be matched again.
             per_turn = 1_000 if policy_changes == catalog.policy_changes else MATCHED_PER_TURN
             edits, policy_changes = catalog.edits, catalog.policy_changes

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable
+from enum import IntEnum
 from functools import partial
 from itertools import islice
 
@@ -14,10 +15,10 @@ from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.leader.lifetime import QueueLifetime, abandoned, is_only_partition
 from node.delivery.queue.leader.reserves import LeaseReserves
-from node.delivery.queue.leader.session_closings import SessionClosings
 from node.delivery.queue.leader.settle_calls import SettlementBatch
 from node.delivery.queue.scheduling.attached import OPENING, AttachedConsumer
 from node.partition.queues.presence import SessionPresence
+from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Lease
 from node.partition.queues.turn import QueueTurn, SessionOpening
 
@@ -27,6 +28,8 @@ _SESSION_ENDED = (
     "the session has ended: the consumer was silent for longer than its timeout, the"
     " subscription was moved or purged, or a partition lost its majority. Open a new one"
 )
+
+_EMPTY_SESSION_MS = 10_000  # for a pull whose caller left before it received anything
 
 
 class QueueSessions(LeaderPart):
@@ -81,10 +84,10 @@ class QueueSessions(LeaderPart):
             if not self._settings().count_every_delivery:
                 self._isolation.waive()  # A window of one record would stall all its consumers.
         elif consumer.session.session_timeout_ms:
-            if not self._consumers.census.admits(consumer.session.session_id, _ONE_CONSUMER):
+            if not self._consumers.presence.admits(consumer.session.session_id, _ONE_CONSUMER):
                 return RequestRefused("OPERATION_CONFLICT", "the queue has an exclusive consumer")
             if self._settings().is_declared:
-                self._consumers.census.note_consumer()
+                self._consumers.presence.note_consumer()
         return None
 
     def report_presence(self, consumer: AttachedConsumer, presence: SessionPresence) -> bool:
@@ -95,17 +98,17 @@ class QueueSessions(LeaderPart):
             return True  # Its node learns the reason from the detachment.
         self._lifetime.renew()
         self._wake()
-        if is_admitted := self._consumers.census.report(consumer.session.session_id, presence):
+        if is_admitted := self._consumers.presence.report(consumer.session.session_id, presence):
             consumer.weight = max(1, presence.consumers)
             self._consumers.selector.update(consumer)
         return is_admitted
 
     def confirm_presence(self, session_id: str, confirm: Callable[[], None]) -> None:
         """Confirms a consumer that keeps others out only once a new leader would know of it."""
-        is_exclusive = session_id == self._consumers.census.exclusive_session_id
+        is_exclusive = session_id == self._consumers.presence.exclusive_session_id
         is_recorded = self._store.machine.machine_version >= features.DECLARED_QUEUES
         if is_recorded and (is_exclusive or self._settings().single_active_consumer):
-            self._consumers.census.when_recorded(session_id, confirm)
+            self._consumers.presence.when_recorded(session_id, confirm)
         else:
             confirm()
 
@@ -165,7 +168,7 @@ class QueueSessions(LeaderPart):
 
     def add_to(self, turn: QueueTurn, batch: SettlementBatch) -> None:
         """Adds openings, closings and presence to a turn that already has its expired leases."""
-        queue, census, closing = self._queue, self._consumers.census, self.closings.pending
+        queue, presence, closing = self._queue, self._consumers.presence, self.closings.pending
         # The holders must be found now, while their leases still exist.
         leases = queue.leases
         holders = {leases[one].session for one in (*turn.expired, *batch.leases()) if one in leases}
@@ -187,8 +190,8 @@ class QueueSessions(LeaderPart):
             turn.is_only_partition = is_only_partition(self._store)
         if turn.expired:
             turn.disconnected = self._disconnected(turn.expired)
-        turn.presence = census.unrecorded()
-        turn.had_consumer = census.had_consumer and not queue.had_consumer
+        turn.presence = presence.unrecorded()
+        turn.had_consumer = presence.had_consumer and not queue.had_consumer
 
     def _disconnected(self, lease_ids: Iterable[int]) -> tuple[int, ...]:
         """Returns the sessions that hold these leases and have lost their Consume stream."""
@@ -200,7 +203,7 @@ class QueueSessions(LeaderPart):
         self._opened = {}
         self.closings.turn_ended()
         self.wake_standbys()
-        self._consumers.census.notify_recorded()
+        self._consumers.presence.notify_recorded()
 
     def review_affected(self) -> None:
         """Updates the consumers that the applied turn concerns. Its leases must be synced first."""
@@ -216,7 +219,7 @@ class QueueSessions(LeaderPart):
     def review_all(self) -> None:
         """Updates the consumers after a command that may have changed any session."""
         self.closings.timeouts.advance(0)
-        self._consumers.census.keep_exclusive_use()
+        self._consumers.presence.keep_exclusive_use()
         for consumer in self._consumers:
             if consumer.number:
                 self._review(consumer)
@@ -270,3 +273,119 @@ class QueueSessions(LeaderPart):
                 batch_bytes = self._scheduler.sizes.estimate(stored, consumer.limits)
                 return lease.bits.bit_count() * batch_bytes // stored.record_count
         return 0
+
+
+class SessionEnd(IntEnum):
+    """Specifies why a session ends. The values are those of `QueueTurn.closed`."""
+
+    CLOSED = 0  # Its records return to the queue without a failed attempt.
+    LOST = 1
+
+
+class SessionClosings:
+    """Keeps a session `pending`, and so in every turn, until the state machine has removed it."""
+
+    def __init__(self, context: QueueContext) -> None:
+        self.pending: dict[int, SessionEnd] = {}  # by session number
+        self.timeouts = SessionTimeouts(context.queue)
+        self._queue, self._wake = context.queue, context.wake
+        self._callers: list[tuple[int, asyncio.Future[bool]]] = []
+        self._error: Exception | None = None  # set once the leader has ended
+
+    @property
+    def has_callers(self) -> bool:
+        return bool(self._callers)
+
+    def close(self, session_id: str) -> asyncio.Future[bool]:
+        """Returns whether the session existed, once its end is durable."""
+        result: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        if self._error is not None:
+            result.set_exception(self._error)
+        elif (number := self._queue.session_numbers.get(session_id)) is None:
+            result.set_result(False)
+        else:
+            self.pending[number] = SessionEnd.CLOSED
+            self._callers.append((number, result))
+            self._wake()
+        return result
+
+    def advance(self, elapsed_ms: int) -> None:
+        for number in self.timeouts.advance(elapsed_ms):
+            if number not in self.pending:
+                is_stream = self._queue.sessions[number].timeout_ms > 0
+                self.pending[number] = SessionEnd.LOST if is_stream else SessionEnd.CLOSED
+                self._wake()
+
+    def turn_ended(self) -> None:
+        sessions = self._queue.sessions
+        for number in [number for number in self.pending if number not in sessions]:
+            del self.pending[number]
+            self.timeouts.forget(number)
+            self._wake()  # Another consumer may be the active one now.
+        for number, result in self._callers:
+            if number not in sessions and not result.done():
+                result.set_result(True)
+        self._callers = [caller for caller in self._callers if not caller[1].done()]
+
+    def end(self, error: Exception) -> None:
+        self._error = error
+        for _, result in self._callers:
+            if not result.done():
+                result.set_exception(error)
+        self._callers = []
+
+
+class SessionTimeouts:
+    """Measures silence in the time that this leader's event loop has run.
+
+    A new leader thus gives every session its full timeout. Sessions are scanned only when one may
+    have expired, or when some were opened. The scan leaves out the many pulls that hold records,
+    because each of their sessions ends with its last lease.
+    """
+
+    def __init__(self, queue: Queue) -> None:
+        self._queue = queue
+        self._heard_at_ms: dict[int, int] = {}  # by session number
+        self._now_ms = self._scan_at_ms = 0
+        self._watched: dict[int, None] = {}
+        self._next_session = 1
+
+    def __len__(self) -> int:
+        return len(self._heard_at_ms)
+
+    def record_heartbeat(self, number: int) -> None:
+        self._heard_at_ms[number] = self._now_ms
+
+    def forget(self, number: int) -> None:
+        self._heard_at_ms.pop(number, None)
+
+    def silent_ms(self, number: int) -> int:
+        return self._now_ms - self._heard_at_ms.get(number, self._now_ms)
+
+    def advance(self, elapsed_ms: int) -> list[int]:
+        """Returns the numbers of the expired sessions."""
+        sessions, heard_at_ms, before_ms = self._queue.sessions, self._heard_at_ms, self._now_ms
+        self._now_ms += elapsed_ms
+        opened = range(self._next_session, self._queue.next_session)
+        self._next_session = opened.stop
+        for number in sessions if len(sessions) < len(opened) else opened:
+            if number in sessions:
+                heard_at_ms.setdefault(number, before_ms)
+                self._watched[number], self._scan_at_ms = None, 0
+        if len(heard_at_ms) > 2 * len(sessions):
+            self._heard_at_ms = {n: at_ms for n, at_ms in heard_at_ms.items() if n in sessions}
+        return self._scan() if self._now_ms >= self._scan_at_ms else []
+
+    def _scan(self) -> list[int]:
+        self._scan_at_ms = self._now_ms + _EMPTY_SESSION_MS
+        expired = []
+        for number in list(self._watched):
+            session = self._queue.sessions.get(number)
+            if session is None or (not session.timeout_ms and self._queue.leases_of[number]):
+                del self._watched[number]
+                continue
+            ends_at_ms = self._heard_at_ms[number] + (session.timeout_ms or _EMPTY_SESSION_MS)
+            self._scan_at_ms = min(self._scan_at_ms, ends_at_ms)
+            if ends_at_ms < self._now_ms:
+                expired.append(number)
+        return expired

@@ -13,15 +13,15 @@ class TickRequests:
     the later ones again.
     """
 
-    def __init__(self, stirred: dict[int, None], group_id: int) -> None:
+    def __init__(self, tick_due: dict[int, None], group_id: int) -> None:
         self.alarms = 0
-        self._stirred = stirred
+        self._tick_due = tick_due
         self._group_id = group_id
         self._timer: asyncio.Handle | None = None
         self._timer_at = inf
 
     def request(self) -> None:
-        self._stirred[self._group_id] = None
+        self._tick_due[self._group_id] = None
 
     def request_in(self, delay_ms: float) -> None:
         loop = asyncio.get_running_loop()

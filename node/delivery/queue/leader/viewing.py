@@ -1,4 +1,4 @@
-"""Finds a queue for the requests that only look at it, which also work on a read-only topic."""
+"""Finds a queue for the requests that only read it, which also work on a read-only topic."""
 
 from __future__ import annotations
 

@@ -7,25 +7,30 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from node.base.records.compression import COMPRESSED
+from node.base.records.batches import RECORD_OVERHEAD_BYTES, records_of
+from node.base.records.compression import COMPRESSED, decompressed
 from node.base.records.ingest import parse
+from node.base.work.budget import BYTES_PER_US, LARGE_BYTES
 from node.delivery.queue.scheduling.batch_reader import BatchReader
-from node.delivery.queue.scheduling.messages import ENVELOPE_BYTES, record_sizes
 from node.log.read.request import ReceiveLimits
+from node.partition.queues.rows import Lease
 from node.store.replica.store import row_bytes, row_features
 from node.store.storage.record_index import RecordRow
 from node.v1 import wire_pb2 as wire
 
 # A turn of a queue reads this much, and finishes the batch that exceeds it.
-LOOKED_BYTES_MAX = 1 << 20
+READ_BYTES_MAX = 1 << 20
 _BATCH_COST_BYTES = 4 << 10  # the fixed cost of reading a batch, expressed in bytes
 _KNOWN_MAX = 1_000  # batches
-_COPY_DIVISOR = 4  # Copying a batch costs that much less than looking into it.
+_COPY_DIVISOR = 4  # Copying a batch costs that much less than decoding it.
+
+# This covers the fields of a delivery besides its batch.
+ENVELOPE_BYTES = 4_096
 
 
 class BatchSizes:
     """Measures batches for one queue, and counts in `read_bytes` what that has cost. The scheduler
-    resets the count, and postpones further leases when it exceeds LOOKED_BYTES_MAX."""
+    resets the count, and postpones further leases when it exceeds READ_BYTES_MAX."""
 
     def __init__(self, reader: BatchReader) -> None:
         self.read_bytes = 0
@@ -53,7 +58,7 @@ class BatchSizes:
 
     def estimate(self, stored: RecordRow, limits: ReceiveLimits) -> int:
         """Returns that size for accounting, or the stored size once too much has been read."""
-        is_exhausted = self.read_bytes > LOOKED_BYTES_MAX
+        is_exhausted = self.read_bytes > READ_BYTES_MAX
         return row_bytes(stored) if is_exhausted else self.whole(stored, limits)
 
     def fitting(self, stored: RecordRow, offset: int, count: int, limits: ReceiveLimits) -> int:
@@ -74,3 +79,37 @@ def decompressed_bytes(batch: bytes | memoryview) -> int:
     """Returns the uncompressed size of a compressed batch, without decompressing it."""
     envelope = parse(wire.OpaqueRecordBatch, batch)
     return len(batch) - len(envelope.compressed) + envelope.uncompressed_bytes
+
+
+def fits_whole(size: int, record_count: int, limits: ReceiveLimits) -> bool:
+    """Returns whether a batch that is sent as `size` bytes fits into one message."""
+    size += record_count * limits.receipt_bytes
+    return size + ENVELOPE_BYTES <= limits.message_bytes_max
+
+
+def record_sizes(batch: bytes) -> list[int]:
+    """Returns the encoded size of each record of a stored batch."""
+    records = records_of(batch)
+    return [len(record) + RECORD_OVERHEAD_BYTES for record in records]
+
+
+def leased_batch(
+    lease: Lease,
+    runs: list[tuple[int, int]],
+    row: RecordRow,
+    reader: BatchReader,
+    limits: ReceiveLimits,
+) -> tuple[int, bytes]:
+    """Returns the base offset and the batch to send. That is the whole stored batch if at least
+    half of its records are leased, and otherwise only the lease's `runs` of offsets."""
+    base_offset, is_whole = row.base_offset, 2 * lease.bits.bit_count() >= row.record_count
+    batch = reader.batch(row) if is_whole else b""
+    if is_whole and row_features(row) & COMPRESSED and not limits.accepts_zstd:
+        batch = decompressed(batch)
+    if not (is_whole and fits_whole(len(batch), row.record_count, limits)):
+        places = [n - base_offset for first, last in runs for n in range(first, last + 1)]
+        batch = reader.select(row, places)
+        base_offset = runs[0][0]
+    if len(batch) >= LARGE_BYTES:
+        reader.budget.spend(len(batch) // BYTES_PER_US)
+    return base_offset, batch

@@ -17,7 +17,7 @@ from node.base.work.steps import Steps
 from node.delivery.queue.scheduling.batch_reader import HEADERS_US, BatchReader
 from node.delivery.queue.scheduling.delay import shared_due_ms, wall_times_ms
 from node.delivery.queue.scheduling.expiry import declared_expiries_ms
-from node.delivery.queue.scheduling.tenant_fairness import tenants_of
+from node.delivery.queue.scheduling.ready_rows import tenants_of
 from node.delivery.queue.scheduling.terms import priority_max, priority_range
 from node.delivery.queue.targeting.group_keys import GroupKeys
 from node.log.redis_streams.index import row_ids
@@ -200,7 +200,7 @@ class Classifier:
         self._prioritized_end = max(self._prioritized_end, stored.next_offset)
         return highest if lowest == highest else None
 
-    def require_doubtful(self) -> None:
+    def require_all_but_plain(self) -> None:
         """Has all scanned batches classified for which `needs_classification` holds."""
         is_any = needs_classification(0, self._settings)
         self.require(self._reader.store.machine.stable_offset if is_any else self._prioritized_end)

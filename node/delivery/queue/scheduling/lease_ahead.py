@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import sys
 from collections.abc import Callable, Sequence
 
 from node.store.metadata.topics.subscription_settings import QueueSettings
@@ -133,3 +134,28 @@ def waits_until_ms(
     if rules is not None and rules.message_ttl_ms is not None:
         times.append(appended_ms + rules.message_ttl_ms)
     return min(times, default=math.inf)
+
+
+class AheadRecalls:
+    """Compares the priority of waiting records with the lowest that was leased since the last
+    recall. Records of one priority therefore never cause one."""
+
+    def __init__(self) -> None:
+        self._is_due = False
+        self._priority_min = sys.maxsize
+
+    def leased(self, priority: int) -> None:
+        self._priority_min = min(priority, self._priority_min)
+
+    def offered(self, priority: int) -> None:
+        """Notes that a record of this priority waits, or is being appended."""
+        if priority > self._priority_min:
+            self.request()
+
+    def request(self) -> None:
+        self._is_due, self._priority_min = True, sys.maxsize
+
+    def take(self) -> bool:
+        """Returns whether a recall has become due since the last call."""
+        is_due, self._is_due = self._is_due, False
+        return is_due

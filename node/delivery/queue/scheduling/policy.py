@@ -7,7 +7,7 @@ from typing import Protocol
 
 from node.partition.queues.rows import Waiting
 
-# Asks the scheduler to look at the waiting row with this id again.
+# Asks the scheduler to evaluate the waiting row with this id again.
 Invalidate = Callable[[int], None]
 
 

@@ -26,10 +26,13 @@ from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.batch_sizes import BatchSizes, decompressed_bytes
 from node.delivery.queue.scheduling.classification import examines_records, needs_classification
 from node.delivery.queue.scheduling.consumers import ConsumerSelector, Supply
-from node.delivery.queue.scheduling.lease_builder import LeaseBuilder
+from node.delivery.queue.scheduling.lease_ahead import AheadRecalls
+from node.delivery.queue.scheduling.lease_builder import (
+    LeaseBuilder,
+    PendingAppends,
+    ProposedAppend,
+)
 from node.delivery.queue.scheduling.length_limit import LengthLimit
-from node.delivery.queue.scheduling.pending_appends import PendingAppends, ProposedAppend
-from node.delivery.queue.scheduling.recalls import AheadRecalls
 from node.delivery.queue.scheduling.reserve import Reserve
 from node.delivery.queue.scheduling.suspects import IsolatedConsumers, SuspectPolicy
 from node.delivery.queue.scheduling.terms import NO_TERMS, LeaseTerms, priority_range, terms_of
@@ -476,7 +479,7 @@ class LeaseScheduler:
             return True
         is_scanned = self._scan_ahead(now_ms, is_used=is_used or self.is_classifying_all)
         if self.is_classifying_all:
-            classifier.require_doubtful()
+            classifier.require_all_but_plain()
         if priority := classifier.plain_priority:
             self.recalls.offered(priority)
             if self.targeting.needs_turns or priority > min(priorities, default=priority):
@@ -629,8 +632,8 @@ class LeaseScheduler:
             return
         before = len(leases.taken)
         try:
-            has_parked = self.targeting.lease(leases, partial(self._lease_in_order, leases, 1))
-            self.plan.has_more_work |= has_parked
+            has_diverted = self.targeting.lease(leases, partial(self._lease_in_order, leases, 1))
+            self.plan.has_more_work |= has_diverted
         finally:
             self.plan.leased_rows.update((taken.source, None) for taken in leases.taken[before:])
 

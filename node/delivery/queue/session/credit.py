@@ -12,7 +12,7 @@ from node.v1 import consume_pb2 as pb
 class CreditAllocator:
     """Represents one consumer in the demand pool, and moves its credit to where records wait.
 
-    Credit that no record waits for is parked at the leaders, so that a lease can ride on the append
+    Credit that no record waits for is spread over the leaders, which can then lease in the append
     of a new record. It is recalled when the pool offers records of another partition. Nothing is
     placed before `start`. For a consumer with a priority, `announce` receives the partitions to
     which it could move credit.
@@ -35,7 +35,7 @@ class CreditAllocator:
         self.is_running = False
         self._pool = pool
         first = pool.next_position() % len(partitions)
-        self._parking_order = [*partitions[first:], *partitions[:first]]
+        self._spreading_order = [*partitions[first:], *partitions[:first]]
         self._paused: set[int] = set()
         self._promised: dict[int, int] = {}  # records by partition, for credit being recalled
         # Partitions that asked this consumer for credit directly, oldest request first.
@@ -66,7 +66,7 @@ class CreditAllocator:
         self.rebalance(freed=(partition, settled) if settled > 0 else None)
 
     def add_partitions(self, partitions: Iterable[int]) -> None:
-        self._parking_order += partitions
+        self._spreading_order += partitions
 
     def leader_lost(self, partition: int) -> None:
         self.window.leader_lost(partition)
@@ -116,10 +116,10 @@ class CreditAllocator:
                 self._feed_starved()
             self._pool.add(self)
             self._feed_starved()
-            self._park(freed)
+            self._spread(freed)
         else:
             self._pool.remove(self)
-        if self.priority and not self.is_selective and len(self._parking_order) > 1:
+        if self.priority and not self.is_selective and len(self._spreading_order) > 1:
             spare = self.partitions if window.has_room else frozenset()
             if spare != self._announced:
                 self._announced = spare
@@ -165,15 +165,15 @@ class CreditAllocator:
             if self.window.credits[partition].state.backlog != pb.BACKLOG_STATE_STARVED:
                 del self._starved[partition]
 
-    def _park(self, freed: tuple[int, int] | None) -> None:
+    def _spread(self, freed: tuple[int, int] | None) -> None:
         """Tops up the partitions that have less than half of an even share.
 
         The one that freed the credit comes first, as the likeliest to receive the next records.
         """
-        even = max(1, self.window.records // len(self._parking_order))
+        even = max(1, self.window.records // len(self._spreading_order))
         if freed is not None:
             self._top_up(freed[0], max(even, freed[1]))
-        for partition in self._parking_order:
+        for partition in self._spreading_order:
             if self.window.free_records <= 0:
                 return
             self._top_up(partition, even)

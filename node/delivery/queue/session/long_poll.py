@@ -1,21 +1,31 @@
-"""Represents a waiting Pull in the demand pool."""
+"""Lets a Pull wait for records on the node that serves it.
+
+Every long poll waits in the node's demand pool for a supply report. The oldest few are also
+*registered* at their partition's leader, which leases them new records without waiting to be asked
+(leader/registered_pulls.py).
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
 
 from node.delivery.queue.session.demand import DemandPool
-from node.delivery.queue.session.parking import PollParking
 from node.v1 import consume_pb2 as pb
+
+_REGISTERED_MAX = 2  # for each partition
+# Polls that end sooner are passed over, which bounds the messages that thousands of polls cause.
+_WAIT_S_MIN = 0.5
+_MARGIN_S = 0.1  # The leader stops serving a poll this long before its end.
 
 
 class LongPoll:
     """Waits until the pool offers it records, or until `wake` names a partition to try.
 
-    With a `parking`, it also waits at the leader, but only while it has a single partition. Several
-    leaders could serve it at once, and records would be overtaken while they are being released.
+    It uses the `registrar` only while it has a single partition. Several leaders could serve it at
+    once, and records would be overtaken while they are being released.
     """
 
     def __init__(
@@ -23,16 +33,16 @@ class LongPoll:
         pool: DemandPool,
         request: pb.PullPartitionRequest,
         partitions: Iterable[int],
-        parking: PollParking | None,
+        registrar: PollRegistrar | None,
     ) -> None:
         self.request = request
-        self.parked_at: int | None = None
+        self.registered_at: int | None = None  # the partition whose leader may know it
         self.session_id = request.consumer.session_id
         self.priority = 0
         self.is_selective = bool(request.consumer.selector)
         self.partitions = frozenset(partitions)
         self._pool = pool
-        self._parking = parking if len(self.partitions) == 1 else None
+        self._registrar = registrar if len(self.partitions) == 1 else None
         self._first_partition = min(self.partitions)
         self._candidates: dict[int, bool] = {}  # by partition: whether the pool offered it
         self._woken = asyncio.Event()
@@ -50,17 +60,17 @@ class LongPoll:
 
     def add_partitions(self, partitions: Iterable[int]) -> None:
         self.partitions = self.partitions.union(partitions)
-        if self._parking is not None:
-            self._parking.remove(self, self._first_partition)
+        if self._registrar is not None:
+            self._registrar.remove(self, self._first_partition)
             if not self.withdraw():
                 self.wake(self._first_partition, is_offered=True)
-            self._parking = None
+            self._registrar = None
         if self._is_waiting and not self._candidates:
             self._pool.add(self)
 
     def withdraw(self) -> bool:
         """Must follow its last attempt. Returns False if a leader may keep leases for it."""
-        return self._parking is None or self._parking.withdraw(self)
+        return self._registrar is None or self._registrar.withdraw(self)
 
     def offer(self, partition: int, records: int, ways: int) -> int:
         self.wake(partition, is_offered=True)
@@ -83,9 +93,9 @@ class LongPoll:
             self._woken.clear()
             self._is_waiting = True
             self._pool.add(self)
-            if self._parking is not None and not self._candidates:
+            if self._registrar is not None and not self._candidates:
                 self.withdraw()
-                self._parking.add(self, self._first_partition, until)
+                self._registrar.add(self, self._first_partition, until)
             try:
                 with suppress(TimeoutError):
                     async with asyncio.timeout_at(until):
@@ -93,7 +103,58 @@ class LongPoll:
             finally:
                 self._is_waiting = False
                 self._pool.remove(self)
-                if self._parking is not None:
-                    self._parking.remove(self, self._first_partition)
+                if self._registrar is not None:
+                    self._registrar.remove(self, self._first_partition)
         partition = next(iter(self._candidates), None)
         return None if partition is None else (partition, self._candidates.pop(partition))
+
+
+class PollRegistrar:
+    """Registers the polls of one subscription that have waited longest. They stay in the pool.
+
+    `reporting` has the partitions whose leaders are linked, and `send` writes to such a link.
+    """
+
+    def __init__(self, reporting: Container[int], send: Callable[[pb.ParkPull], None]) -> None:
+        self._reporting = reporting
+        self._send = send
+        # Both are by partition. The polls in line have the loop times at which they end.
+        self._lines: defaultdict[int, OrderedDict[LongPoll, float]] = defaultdict(OrderedDict)
+        self._registered: defaultdict[int, dict[LongPoll, None]] = defaultdict(dict)
+
+    def add(self, poll: LongPoll, partition: int, until: float) -> None:
+        self._lines[partition][poll] = until
+        self._fill(partition)
+
+    def remove(self, poll: LongPoll, partition: int) -> None:
+        """Gives its place to the next poll. The leader keeps any leases for it until `withdraw`."""
+        self._lines[partition].pop(poll, None)
+        self._registered[partition].pop(poll, None)
+        self._fill(partition)
+
+    def withdraw(self, poll: LongPoll) -> bool:
+        """Has uncollected leases released. Returns False if the leader cannot be told."""
+        partition, poll.registered_at = poll.registered_at, None
+        if partition is not None and partition in self._reporting:
+            self._send(pb.ParkPull(partition=partition, withdrawn_session_id=poll.session_id))
+        return partition is None or partition in self._reporting
+
+    def served(self, partition: int, session_id: str) -> None:
+        for poll in self._registered[partition]:
+            if poll.session_id == session_id:
+                poll.wake(partition, is_offered=True)
+
+    def linked(self, partition: int) -> None:
+        """Follows a new leader, which may have leases that its predecessor could not announce."""
+        for poll in self._registered[partition]:
+            poll.wake(partition, is_offered=True)
+        self._fill(partition)
+
+    def _fill(self, partition: int) -> None:
+        line, registered = self._lines[partition], self._registered[partition]
+        while line and len(registered) < _REGISTERED_MAX and partition in self._reporting:
+            poll, until = line.popitem(last=False)
+            if (wait_s := until - asyncio.get_running_loop().time()) >= _WAIT_S_MIN:
+                registered[poll], poll.registered_at = None, partition
+                wait_ms = int(1000 * (wait_s - _MARGIN_S))
+                self._send(pb.ParkPull(partition=partition, pull=poll.request, wait_ms=wait_ms))

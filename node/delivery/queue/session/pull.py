@@ -5,7 +5,7 @@ last lease. A repeat through any node therefore finds the leases of the first at
 has records of one partition. With a session timeout, each request renews the leases of the earlier
 ones. That timeout is stored as their deadline, so it survives a leader change.
 
-A "look" asks a leader whether it has records, without leasing any.
+A "probe" asks a leader whether it has records, without leasing any.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from node.base.rpc.errors import RequestRefused, bad_request, check_within
 from node.base.work.budget import LARGE_BYTES
 from node.delivery.consumer_stream import check_session_timeout, requested_partitions
 from node.delivery.queue.leader.leader_link import AttachedPartition
-from node.delivery.queue.leader.parked_pulls import COLLECT_S, PullConsumer, undelivered
 from node.delivery.queue.leader.queue_leader import QueueLeader
+from node.delivery.queue.leader.registered_pulls import COLLECT_S, PullConsumer, undelivered
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.queue.receipts import receipts_of
 from node.delivery.queue.scheduling.attached import OPENING, AttachedConsumer, limits_of
@@ -55,9 +55,9 @@ ANSWER_BYTES_MAX = 4 << 20  # More would stall the node. The first batch may be 
 WAIT_MS_MAX = 60_000
 LEASE_MS = 30_000  # for a subscription whose leases last as long as the session
 _ID_BYTES_MAX = 200
-_LOOK_S = 2.0  # A longer wait takes several looks.
-_COVERED_LOOKS = 5  # A poll that supply reports cover looks once in this many intervals.
-_CLASSIFY_S = 0.25  # how long a look waits for the leader to classify new records
+_PROBE_S = 2.0  # A longer wait takes several probes.
+_COVERED_PROBES = 5  # A poll that supply reports cover probes once in this many intervals.
+_CLASSIFY_S = 0.25  # how long a probe waits for the leader to classify new records
 _SEARCH_S = 0.5  # the same for the search of a selector
 _PATIENCE_S = 1.0  # for partitions without a leader; elections take less time
 _LATE_S = 0.25  # A leader's response may arrive this long after its wait has ended.
@@ -71,7 +71,7 @@ class _Search:
 
     topic: Topic
     partitions: list[int]
-    look: own.PullLookRequest
+    probe: own.PullLookRequest
     deadline: Deadline
     by_priority: bool
     is_single_attempt: bool
@@ -83,16 +83,16 @@ class _Search:
 
     @property
     def is_passive(self) -> bool:
-        """Whether it needs no look to find an earlier attempt or to renew leases."""
-        return self.is_single_attempt and not (self.look.caller or self.is_selective)
+        """Whether it needs no probe to find an earlier attempt or to renew leases."""
+        return self.is_single_attempt and not (self.probe.caller or self.is_selective)
 
     @property
     def is_selective(self) -> bool:
-        return self.look.HasField("selective")
+        return self.probe.HasField("selective")
 
     @property
     def waits_at_leaders(self) -> bool:
-        """Whether supply reports cannot take the place of a look that waits."""
+        """Whether supply reports cannot take the place of a probe that waits."""
         return self.has_idle_expiry or self.is_selective
 
 
@@ -110,9 +110,9 @@ class PullService:
         self._pools = pools
         self._router = router
         self._dispatchers = dispatchers
-        self._look = router.offer(
+        self._probe = router.offer(
             "queue.pull_look",
-            self._look_here,
+            self._probe_here,
             relays=True,
         )
         # It is a separate operation, so that releases without session timeouts reject it.
@@ -148,7 +148,7 @@ class PullService:
     async def take_over(
         self, group_id: int, request: own.PullLookRequest, deadline: Deadline
     ) -> own.PullLookResponse:
-        """Releases the other leases of the request's caller, if it names one, and then looks."""
+        """Releases the other leases of the request's caller, if it names one, and then probes."""
         return await self._router.ask(group_id, self._take_over, request, deadline)
 
     async def pull(
@@ -210,30 +210,32 @@ class PullService:
     async def _lease(
         self, search: _Search, request: own.PullPartitionRequest, wait_until: float
     ) -> own.PullPartitionResponse:
-        # With one partition there is nothing to choose, so the look would only cost a round trip.
+        # With one partition there is nothing to choose, so the probe would only cost a round trip.
         request.is_direct = (
             search.is_passive
             and len(search.partitions) == 1
             and self._router.catalog.counters.machine_version >= features.LEASE_OPTIONS
         )
-        loop, subscription_id = asyncio.get_running_loop(), search.look.subscription_id
+        loop, subscription_id = asyncio.get_running_loop(), search.probe.subscription_id
         # A report on a record that was just stored must have time to arrive.
         may_rely = search.is_passive and wait_until - loop.time() > 2 * _LATE_S
-        if not (may_rely and self._pools.may_skip_look(subscription_id, search.partitions)):
+        if not (may_rely and self._pools.may_skip_probe(subscription_id, search.partitions)):
             leased = await self._try_once(search, request)
             if leased.deliveries or leased.records_skipped or loop.time() >= wait_until:
                 return leased
         request.is_direct = False
         with self._pools.join(search.topic, subscription_id, search.partitions) as pool:
-            parking = self._pools.parking(subscription_id) if self._may_park(request) else None
-            poll = LongPoll(pool, request, search.partitions, parking)
+            registrar = (
+                self._pools.registrar(subscription_id) if self._may_register(request) else None
+            )
+            poll = LongPoll(pool, request, search.partitions, registrar)
             try:
                 return await self._wait(search, poll, request, wait_until)
             finally:
                 if not poll.withdraw():
                     search.leasing_group_id = search.topic.group_ids[search.partitions[0]]
 
-    def _may_park(self, request: own.PullPartitionRequest) -> bool:
+    def _may_register(self, request: own.PullPartitionRequest) -> bool:
         """A short lease could expire, and count as an attempt, before the leader releases it."""
         consumer, version = request.consumer, self._router.catalog.counters.machine_version
         is_long = consumer.lease_ms >= 2_000 * COLLECT_S
@@ -246,7 +248,7 @@ class PullService:
             try:
                 return await self._ask(search, search.partitions[0], request)
             except RequestRefused as refused:
-                # A look waits for a leader that has not heard of a new subscription yet.
+                # A probe waits for a leader that has not heard of a new subscription yet.
                 if refused.reason != "NO_LEADER" or search.deadline.left_s() < _PAUSE_S:
                     raise
         for partition in await self._find(search):
@@ -266,7 +268,7 @@ class PullService:
 
     def _give_up(self, search: _Search) -> None:
         if search.is_single_attempt and search.leasing_group_id:
-            self._start_release(search.leasing_group_id, search.look)
+            self._start_release(search.leasing_group_id, search.probe)
 
     def _start_release(self, group_id: int, pull: own.PullLookRequest | own.OpenConsumer) -> None:
         request = own.CloseSessionRequest(
@@ -285,7 +287,7 @@ class PullService:
     ) -> own.PullPartitionResponse:
         leased = own.PullPartitionResponse()
         async with TaskGroup("pull") as tasks:
-            tasks.start(self._look_periodically(search, poll), name="look")
+            tasks.start(self._probe_periodically(search, poll), name="probe")
             if search.follows_growth:
                 tasks.start(self._follow_growth(search, poll, tasks, until), name="growth")
             for partition in search.partitions if search.waits_at_leaders else search.unreported:
@@ -310,15 +312,15 @@ class PullService:
                 waiting = self._wait_at_leader(search, poll, partition, until)
                 tasks.start(waiting, name=str(partition))
 
-    async def _look_periodically(self, search: _Search, poll: LongPoll) -> None:
+    async def _probe_periodically(self, search: _Search, poll: LongPoll) -> None:
         """Renews the caller's leases, and finds what supply reports leave out: errors, records too
         large for others, and leases that a concurrent copy of this request received."""
         for interval in itertools.count(1):
             if search.is_passive and not search.errors:
                 await poll.while_covered()
-            await asyncio.sleep(_LOOK_S)
-            is_covered = poll.is_covered and not (search.look.caller or search.errors)
-            if is_covered and interval % _COVERED_LOOKS:
+            await asyncio.sleep(_PROBE_S)
+            is_covered = poll.is_covered and not (search.probe.caller or search.errors)
+            if is_covered and interval % _COVERED_PROBES:
                 continue
             try:
                 for partition in await self._find(search):
@@ -331,14 +333,14 @@ class PullService:
         self, search: _Search, poll: LongPoll, partition: int, until: float
     ) -> None:
         """Polls a leader that measures idleness, searches for a selector, or sends no reports."""
-        look, loop = own.PullLookRequest(), asyncio.get_running_loop()
-        look.MergeFrom(search.look)
+        probe, loop = own.PullLookRequest(), asyncio.get_running_loop()
+        probe.MergeFrom(search.probe)
         group_id = search.topic.group_ids[partition]
         while search.waits_at_leaders or partition in search.unreported:
-            look.wait_ms = max(0, int(1000 * min(_LOOK_S, until - loop.time())))
-            with contextlib.suppress(RequestRefused):  # the periodic look reports it
-                within = Deadline(_LOOK_S + _LATE_S)
-                answer = await self._router.ask(group_id, self._look, look, within)
+            probe.wait_ms = max(0, int(1000 * min(_PROBE_S, until - loop.time())))
+            with contextlib.suppress(RequestRefused):  # the periodic probe reports it
+                within = Deadline(_PROBE_S + _LATE_S)
+                answer = await self._router.ask(group_id, self._probe, probe, within)
                 if answer.holds or answer.has_records:
                     poll.wake(partition)
             await asyncio.sleep(_PAUSE_S)
@@ -346,13 +348,13 @@ class PullService:
     async def _find(self, search: _Search) -> list[int]:
         """Returns the partitions where the request already holds records, or else those that have
         some, most urgent first. Raises RequestRefused if no partition answers."""
-        operation, deadline = self._renew if search.look.caller else self._look, search.deadline
+        operation, deadline = self._renew if search.probe.caller else self._probe, search.deadline
         partitions = search.partitions  # A growth replaces the list.
         group_ids = [search.topic.group_ids[partition] for partition in partitions]
         while True:
             # The records of the others do not wait long for a partition that has no leader.
             within = Deadline(min(_PATIENCE_S, deadline.left_s() / 2))
-            answers = await self._router.ask_all(group_ids, operation, search.look, within)
+            answers = await self._router.ask_all(group_ids, operation, search.probe, within)
             pairs = list(zip(partitions, answers, strict=True))
             search.errors = {p: one for p, one in pairs if isinstance(one, RequestRefused)}
             found = {p: one for p, one in pairs if isinstance(one, own.PullLookResponse)}
@@ -370,7 +372,7 @@ class PullService:
 
     # --- on the leader ---------------------------------------------------------------------------
 
-    async def _look_here(
+    async def _probe_here(
         self, local: LocalReplica, request: own.PullLookRequest
     ) -> own.PullLookResponse:
         _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
@@ -380,7 +382,7 @@ class PullService:
             await leader.idle_mark.record_use()
         holds = request.session_id in leader.queue.session_numbers
         if request.HasField("selective") and not holds:
-            return await _look_selectively(leader, request)
+            return await _probe_selectively(leader, request)
         if not holds:
             await _refresh_supply(local, leader)
             leader.planner.check_store()
@@ -399,7 +401,7 @@ class PullService:
     async def _renew_here(
         self, local: LocalReplica, request: own.PullLookRequest
     ) -> own.PullLookResponse:
-        """Durably extends the leases of the caller's sessions, and then serves the look."""
+        """Durably extends the leases of the caller's sessions, and then serves the probe."""
         _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
         queue, settle = leader.queue, own.SettleRequest()
         until_ms = local.store.stamp().log_time_ms + request.lease_ms
@@ -415,7 +417,7 @@ class PullService:
             outcomes = leader.settle(settle)
             leader.wake()
             await outcomes
-        return await self._look_here(local, request)
+        return await self._probe_here(local, request)
 
     async def _take_over_here(
         self, local: LocalReplica, request: own.PullLookRequest
@@ -429,7 +431,7 @@ class PullService:
                     settle.returned.extend((lease_id, 0, 0, 0, 0))
         if settle.returned:
             await leader.settle(settle)
-        return await self._look_here(local, request)
+        return await self._probe_here(local, request)
 
     async def _pull_here(
         self, local: LocalReplica, request: own.PullPartitionRequest
@@ -440,7 +442,7 @@ class PullService:
         local.note_pull(request.consumer.subscription_id)
         if leader.idle_mark.is_set:
             await leader.idle_mark.record_use()
-        served = await leader.parked.collect(request)
+        served = await leader.registered_pulls.collect(request)
         is_repeat = leader.sessions.may_hold_records(session_id)
         if not (served or is_repeat or await _may_find_records(local, leader, request)):
             return own.PullPartitionResponse()
@@ -480,7 +482,9 @@ class PullService:
     ) -> own.CloseSessionResponse:
         _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
         leader.sessions.dismiss(request.session_id, "the pull was cancelled")
-        return own.CloseSessionResponse(was_open=await leader.parked.release(request.session_id))
+        return own.CloseSessionResponse(
+            was_open=await leader.registered_pulls.release(request.session_id)
+        )
 
     async def _take_deliveries(
         self, attached: AttachedPartition, answer: own.PullPartitionResponse, *, has_receipts: bool
@@ -597,7 +601,7 @@ def _has_records(leader: QueueLeader) -> bool:
     return has_supply and not leader.sessions.is_reserved()
 
 
-async def _look_selectively(
+async def _probe_selectively(
     leader: QueueLeader, request: own.PullLookRequest
 ) -> own.PullLookResponse:
     """Waits for a match. Without `wait_ms`, it waits only briefly for the search to end."""

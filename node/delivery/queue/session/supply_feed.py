@@ -10,8 +10,8 @@ from cluster.api import Leadership
 from cluster.tasks import TaskGroup
 from node.base.background.timing import QUICK_RETRY_S
 from node.delivery.queue.session.demand import DemandPool
+from node.delivery.queue.session.long_poll import PollRegistrar
 from node.delivery.queue.session.node_link import LinkStream, NodeLink
-from node.delivery.queue.session.parking import PollParking
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.shared.model import FIRST_INSTANCE_ID
 from node.store.metadata.topics.model import Topic
@@ -19,7 +19,7 @@ from node.v1 import consume_pb2 as pb
 
 _CLAIM_S = 0.25  # then records that are still reported are offered to other waiters
 _LINGER_S = 1.0  # an unused pool is kept for the next long poll
-_LOOK_S = 1.0
+_PROBE_S = 1.0
 
 
 class DemandPools:
@@ -58,21 +58,21 @@ class DemandPools:
             if not feed.users:
                 feed.changed.set()
 
-    def parking(self, subscription_id: str) -> PollParking:
-        """Returns the parking of a pool that the caller has joined."""
-        return self._feeds[subscription_id].parking
+    def registrar(self, subscription_id: str) -> PollRegistrar:
+        """Returns the registrar of a pool that the caller has joined."""
+        return self._feeds[subscription_id].registrar
 
-    def may_skip_look(self, subscription_id: str, partitions: Sequence[int]) -> bool:
+    def may_skip_probe(self, subscription_id: str, partitions: Sequence[int]) -> bool:
         """Returns whether a new long poll can rely on reports that there are no records.
 
-        One poll per interval looks anyway, because reports leave out oversized records.
+        One poll per interval probes anyway, because reports leave out oversized records.
         """
         feed, now = self._feeds.get(subscription_id), asyncio.get_running_loop().time()
         if feed is None or not feed.pool.is_drained(partitions):
             return False
-        if now < feed.next_look_at:
+        if now < feed.next_probe_at:
             return True
-        feed.next_look_at = now + _LOOK_S
+        feed.next_probe_at = now + _PROBE_S
         return False
 
     async def _run(self, topic: Topic, subscription_id: str, feed: _SupplyFeed) -> None:
@@ -106,10 +106,10 @@ class _SupplyFeed:
         self, router: PartitionRouter, open_link: Callable[[int], LinkStream], subscription_id: str
     ) -> None:
         self.pool = DemandPool(self._claimed)
-        self.parking = PollParking(self.pool.reporting, self._send_park)
+        self.registrar = PollRegistrar(self.pool.reporting, self._send_registration)
         self.partitions: dict[int, int] = {}  # by group
         self.users = 0
-        self.next_look_at = 0.0  # loop time
+        self.next_probe_at = 0.0  # loop time
         self.changed = asyncio.Event()
         self._router = router
         self._open_link = open_link
@@ -173,12 +173,12 @@ class _SupplyFeed:
             is_first = response.supply.partition not in self.pool.reporting
             self.pool.report(response.supply)
             if is_first:
-                self.parking.linked(response.supply.partition)
+                self.registrar.linked(response.supply.partition)
         elif response.HasField("pull_served"):
-            self.parking.served(response.pull_served.partition, response.pull_served.session_id)
+            self.registrar.served(response.pull_served.partition, response.pull_served.session_id)
 
-    def _send_park(self, park: pb.ParkPull) -> None:
-        self._links[self._watched[park.partition][0]].send(park=park)
+    def _send_registration(self, request: pb.ParkPull) -> None:
+        self._links[self._watched[request.partition][0]].send(park=request)
 
     def _ended(self, link: NodeLink) -> None:
         del self._links[link.node_id]

@@ -1,11 +1,12 @@
 """Keeps the records of a message group with one session.
 
-Waiting records are not indexed in advance. A consumer examines those that are next in its lane, and
-parks the ones whose group it may not take. They then leave the ready records and appear in the lane
-of the group's session, or in none while the group is blocked. When a group is freed, its parked
-records become ready again.
+Waiting records are not indexed in advance. A consumer examines those that are next in its lane
+(lane.py), and *diverts* the ones whose group it may not take. They then leave the ready records and
+appear in the lane of the group's session, or in none while the group is blocked. When a group is
+freed, its diverted records become ready again.
 
 Groups are identified by the CRC-32 of their key. Keys with the same checksum share a consumer.
+`bits` always selects records of one row, where bit 0 is the row's `base_offset`.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from node.partition.queues.turn import RECLAIM_PREFIX
 from node.store.storage.record_index import RecordRow
 
 GROUPS_MAX = 100_000
-PARKED_BYTES_MAX = 32 << 20
+DIVERTED_BYTES_MAX = 32 << 20
 _EXAMINE_US = 30  # to find the next records of a consumer
 _ENTRY_BYTES = 200  # for one group's records in one row, besides their bits
 # Records beyond a consumer's credit are examined in steps that grow while it may take none.
@@ -40,7 +41,7 @@ _GROUPS_PER_NEW_ONE = 8
 
 @dataclass(slots=True, eq=False)
 class Group:
-    """Describes a group that has a session, parked records, or a reason to wait.
+    """Describes a group that has a session, diverted records, or a reason to wait.
 
     `holds` counts the session's leases with records of the group, including planned ones. Without
     any, the session keeps the group only if it `is_sticky`. Nobody receives further records while
@@ -52,8 +53,8 @@ class Group:
     is_sticky: bool = False
     holds: int = 0
     blocks: int = 0
-    parked: dict[int, int] = field(default_factory=dict)  # bits by row
-    shown_to: int = 0  # the session whose lane has the parked records
+    diverted: dict[int, int] = field(default_factory=dict)  # bits by row
+    shown_to: int = 0  # the session whose lane has the diverted records
 
 
 @dataclass(slots=True)
@@ -86,8 +87,8 @@ class MessageGroups:
         previous: MessageGroups | None,
     ) -> None:
         self.lanes: dict[int, Lane] = {}  # by session
-        self.parked: dict[int, int] = {}  # bits by row
-        self.parkings = 0  # This rises whenever records are parked.
+        self.diverted: dict[int, int] = {}  # bits by row
+        self.diversions = 0  # This rises whenever records are diverted.
         self.is_held = False  # No group begins until older partitions are finished.
         self._queue = queue
         self._reader = reader
@@ -99,8 +100,8 @@ class MessageGroups:
         self._groups: dict[int, Group] = {}
         self._of_session: dict[int, dict[Group, None]] = {}  # never empty
         self._idle: OrderedDict[Group, None] = OrderedDict()  # only sticky, least recent first
-        self._parked_in: dict[int, dict[Group, None]] = {}  # by row
-        self._parked_bytes = 0
+        self._diverted_in: dict[int, dict[Group, None]] = {}  # by row
+        self._diverted_bytes = 0
         self._held: dict[int, _Claim] = {}  # by lease or prepared row
         self._retries: dict[int, _Claim] = {}  # by waiting row that is not due
         self._carried: list[Group] = []  # of the previous index
@@ -127,9 +128,9 @@ class MessageGroups:
 
     @property
     def is_full(self) -> bool:
-        """Whether a consumer may come upon a record that it can neither take nor park."""
+        """Whether a consumer may come upon a record that it can neither take nor divert."""
         is_crowded = len(self._groups) - len(self._idle) >= GROUPS_MAX
-        return is_crowded or self._parked_bytes >= PARKED_BYTES_MAX
+        return is_crowded or self._diverted_bytes >= DIVERTED_BYTES_MAX
 
     def find(self, key: int) -> Group | None:
         return self._groups.get(key)
@@ -152,8 +153,8 @@ class MessageGroups:
 
     def track(self, row_id: int, row: Waiting | None) -> None:
         if row is None:
-            for group in list(self._parked_in.get(row_id, ())):
-                self._unpark(group, row_id, group.parked[row_id])
+            for group in list(self._diverted_in.get(row_id, ())):
+                self._end_diversion(group, row_id, group.diverted[row_id])
         is_retry = row is not None and row.history.delivery_count and row.due_at_ms > self.now_ms
         if (claim := self._retries.get(row_id)) is not None:
             self._reduce(self._retries, row_id, claim, row.bits if row and is_retry else 0)
@@ -161,14 +162,14 @@ class MessageGroups:
             self._new_rows.append(row_id)
 
     def eligible(self, row_id: int, _row: Waiting, /) -> int:
-        return ~self.parked.get(row_id, 0)
+        return ~self.diverted.get(row_id, 0)
 
     def row_changed(self, row_id: int, gained: int) -> None:
-        """Shows parked records again that a rejected turn was to remove."""
-        if gained & self.parked.get(row_id, 0):
-            for group in self._parked_in[row_id]:
+        """Shows diverted records again that a rejected turn was to remove."""
+        if gained & self.diverted.get(row_id, 0):
+            for group in self._diverted_in[row_id]:
                 if group.shown_to:
-                    self._lane(group.shown_to).add(row_id, group.parked[row_id])
+                    self._lane(group.shown_to).add(row_id, group.diverted[row_id])
 
     def reoffer_oversized(self) -> None:
         self._unblock(self._oversized)
@@ -324,27 +325,27 @@ class MessageGroups:
         return not closes_group(self._reader.records(stored)[offset - stored.base_offset])
 
     def _place(self, group: Group) -> None:
-        """Frees the group if nothing keeps it, and moves its parked records where they belong."""
+        """Frees the group if nothing keeps it, and moves its diverted records where they belong."""
         self._reader.budget.spend(RECORD_US)
         if not (group.holds or group.is_sticky):
             self._assign(group, 0)
         self._show(group, 0 if group.blocks else group.session)
         if not (group.session or group.blocks):
-            for row_id, bits in list(group.parked.items()):
+            for row_id, bits in list(group.diverted.items()):
                 self._reader.budget.spend(RECORD_US)
-                self._unpark(group, row_id, bits)
+                self._end_diversion(group, row_id, bits)
                 self._invalidate(row_id)
             self._changed.pop(group, None)
             self._idle.pop(group, None)
             del self._groups[group.key]
-        elif not (group.holds or group.blocks or group.parked):
+        elif not (group.holds or group.blocks or group.diverted):
             self._idle[group] = None
 
     def _show(self, group: Group, session: int) -> None:
         if group.shown_to == session:
             return
-        self._reader.budget.spend(RECORD_US * len(group.parked))
-        for row_id, bits in group.parked.items():
+        self._reader.budget.spend(RECORD_US * len(group.diverted))
+        for row_id, bits in group.diverted.items():
             if group.shown_to:
                 self._lane(group.shown_to).discard(row_id, bits)
             if session:
@@ -356,33 +357,33 @@ class MessageGroups:
             lane = self.lanes[session] = Lane(self._available, partial(self._selected, session))
         return lane
 
-    def _park(self, group: Group, row_id: int, bits: int) -> None:
+    def _divert(self, group: Group, row_id: int, bits: int) -> None:
         self._idle.pop(group, None)
         self._show(group, 0 if group.blocks else group.session)
-        before = group.parked.get(row_id, 0)
-        group.parked[row_id] = before | bits
-        self._parked_bytes += _entry_bytes(before | bits) - _entry_bytes(before)
-        self._parked_in.setdefault(row_id, {})[group] = None
-        self.parked[row_id] = self.parked.get(row_id, 0) | bits
-        self.parkings += 1
+        before = group.diverted.get(row_id, 0)
+        group.diverted[row_id] = before | bits
+        self._diverted_bytes += _entry_bytes(before | bits) - _entry_bytes(before)
+        self._diverted_in.setdefault(row_id, {})[group] = None
+        self.diverted[row_id] = self.diverted.get(row_id, 0) | bits
+        self.diversions += 1
         if group.shown_to:
             self._lane(group.shown_to).add(row_id, bits)
 
-    def _unpark(self, group: Group, row_id: int, bits: int) -> None:
-        before = group.parked.get(row_id, 0)
+    def _end_diversion(self, group: Group, row_id: int, bits: int) -> None:
+        before = group.diverted.get(row_id, 0)
         if not (bits := bits & before):
             return
-        self._parked_bytes += _entry_bytes(before ^ bits) - _entry_bytes(before)
+        self._diverted_bytes += _entry_bytes(before ^ bits) - _entry_bytes(before)
         if group.shown_to:
             self._lane(group.shown_to).discard(row_id, bits)
-        self.parked[row_id] ^= bits
+        self.diverted[row_id] ^= bits
         if before != bits:
-            group.parked[row_id] = before ^ bits
+            group.diverted[row_id] = before ^ bits
             return
-        del group.parked[row_id], self._parked_in[row_id][group]
+        del group.diverted[row_id], self._diverted_in[row_id][group]
         self._changed[group] = None
-        if not self._parked_in[row_id]:
-            del self._parked_in[row_id], self.parked[row_id]
+        if not self._diverted_in[row_id]:
+            del self._diverted_in[row_id], self.diverted[row_id]
 
     # --- leasing ---------------------------------------------------------------------------------
 
@@ -397,7 +398,7 @@ class MessageGroups:
         has_rivals: bool,
         may_begin: Callable[[], bool],
     ) -> tuple[int, int]:
-        """Returns the first records that the session may take, and those that were parked instead.
+        """Returns the first records that the session may take, and those that were diverted.
 
         With rivals it takes few new groups at a time, or the first large window would get them all.
         `may_begin` is called before the first new group.
@@ -408,7 +409,7 @@ class MessageGroups:
         places = offsets_of(shift, lowest(offered, records_max + self._ahead))
         new_max = 1 + self.count(session) // _GROUPS_PER_NEW_ONE if has_rivals else records_max
         new_max = min(new_max, GROUPS_MAX - len(self._groups) + len(self._idle))
-        can_park = self._parked_bytes < PARKED_BYTES_MAX
+        can_divert = self._diverted_bytes < DIVERTED_BYTES_MAX
         taken, new, refused = 0, set[int](), dict[Group, int]()
         for place, key in zip(places, self._keys.at(stored, places), strict=True):
             group = None if key is None else self._groups.get(key)
@@ -417,7 +418,7 @@ class MessageGroups:
                     break
                 self._block(group := self._group(key), self._early)
             if group is not None and (group.blocks or group.session != session):
-                if not can_park:
+                if not can_divert:
                     break
                 refused[group] = refused.get(group, 0) | 1 << place - shift
                 continue
@@ -429,7 +430,7 @@ class MessageGroups:
             if not (records_max := records_max - 1):
                 break
         for group, bits in refused.items():
-            self._park(group, row_id, bits)
+            self._divert(group, row_id, bits)
         self._ahead = _AHEAD_MIN if taken else min(2 * self._ahead, _AHEAD_MAX)
         self._reader.budget.spend(_EXAMINE_US + RECORD_US * len(places) + ROW_US * len(refused))
         return taken, sum(refused.values())
@@ -442,7 +443,7 @@ class MessageGroups:
         for key, own in by_key.items():
             group = self._group(key)
             self._assign(group, session)
-            self._unpark(group, row_id, own)
+            self._end_diversion(group, row_id, own)
             group.holds += 1
             self._planned.append(group)
             group.is_sticky = self._stays(session, row.base_offset + own.bit_length() - 1)

@@ -17,7 +17,7 @@ from node.partition.queues.rows import Waiting, below
 from node.store.replica.fetching import until_miss
 from quorumq.v1.records_pb2 import Record
 
-_LOOK_AHEAD_RECORDS = 2_048
+_MATCHES_AHEAD_MAX = 2_048
 _BEHIND_ROWS_MAX = 10_000  # With more, the scan begins again instead of remembering them.
 _RECORD_US = 3  # to decode a record
 _STEP_US = 1_000  # of evaluations, between two checks of the time
@@ -107,7 +107,7 @@ class SelectorScan:
             return False
         if self.unexamined.head() is not None or not self.has_match:
             return True
-        return not self.matches.has_many_rows and self.matches.count() < _LOOK_AHEAD_RECORDS
+        return not self.matches.has_many_rows and self.matches.count() < _MATCHES_AHEAD_MAX
 
     def catch_up(self, records: Sequence[NewRecord], reader: BatchReader) -> list[int]:
         """Evaluates `records_from` the position for one step, and leaves the others unexamined.

@@ -3,7 +3,7 @@
 available records ─► SelectorScan ─► matches ─┐
         │                                     ├─► MessageGroups.examine ─► lease
         └─► ready records ────────────────────┤            │
-                          a session's lane ───┘ ◄── park ──┘
+                          a session's lane ───┘ ◄─ divert ─┘
 
 A queue builds none of this until it meets a selector or a group.
 """
@@ -143,7 +143,7 @@ class Targeting:
     @property
     def needs_turns(self) -> bool:
         """Whether any change of the queue may give a particular consumer something to do."""
-        return self.is_selecting or (self.groups is not None and bool(self.groups.parked))
+        return self.is_selecting or (self.groups is not None and bool(self.groups.diverted))
 
     # --- consumers -------------------------------------------------------------------------------
 
@@ -199,14 +199,14 @@ class Targeting:
 
     def _scan(self, selector: str, limits: ReceiveLimits) -> SelectorScan:
         if (scan := self.scans.get((selector, limits))) is None:
-            scan = SelectorScan(selector, self._available, self._unparked)
+            scan = SelectorScan(selector, self._available, self._not_diverted)
             self.scans[selector, limits] = scan
             self._scanned_at = asyncio.get_running_loop().time()
             self._backlog.publish_to(self._available, self.groups)
         return scan
 
-    def _unparked(self, row_id: int) -> int:
-        return -1 if self.groups is None else ~self.groups.parked.get(row_id, 0)
+    def _not_diverted(self, row_id: int) -> int:
+        return -1 if self.groups is None else ~self.groups.diverted.get(row_id, 0)
 
     def _selected(self, session: int, row_id: int) -> int:
         scan = self._scan_of.get(session)
@@ -273,15 +273,15 @@ class Targeting:
         self.is_searching = bool(busy)
 
     def _announce(self, scan: SelectorScan, row_ids: Iterable[int]) -> None:
-        """Reveals new matches that are parked for the scan's consumers."""
+        """Reveals new matches that are diverted for the scan's consumers."""
         for row_id in row_ids:
-            if self.groups is not None and row_id in self.groups.parked:
+            if self.groups is not None and row_id in self.groups.diverted:
                 for consumer in scan.consumers:
                     if (lane := self.groups.lanes.get(consumer.number)) is not None:
                         lane.queue(row_id)
 
     def lease(self, leases: LeaseBuilder, lease_ready: Callable[[], bool]) -> bool:
-        """Serves the consumers by priority and in turns. Returns whether it has parked records,
+        """Serves the consumers by priority and in turns. Returns whether it has diverted records,
         which their own consumers may take in another turn.
 
         `lease_ready` serves the selector's current consumer in a queue without groups, and returns
@@ -289,7 +289,7 @@ class Targeting:
         """
         selector, groups, ready = leases.consumers, self.groups, self._backlog.ready
         has_time, shares = self._reader.budget.time_slice(), dict[SelectorScan, int]()
-        parkings = 0 if groups is None else groups.parkings
+        diversions = 0 if groups is None else groups.diversions
         priority_min = selector.priority_min if ready else 0
         turns = [
             (-one.priority, one.served_at, one.number, one)
@@ -316,7 +316,7 @@ class Targeting:
                     self._available.take(taken.source, taken.bits)
             else:
                 serves_others = self._serve(other, leases, shares)
-        return groups is not None and groups.parkings != parkings
+        return groups is not None and groups.diversions != diversions
 
     def end_turn(self, *, is_partial: bool, has_capacity: bool) -> None:
         """Notifies the consumers whether records wait for them. A pull also waits for its scan."""
@@ -353,7 +353,7 @@ class Targeting:
         return found
 
     def _lanes(self, consumer: AttachedConsumer) -> Sequence[Lane | FairLane]:
-        """Parked records are merged by offset even with tenants, so that none overtakes a retry."""
+        """Diverted records are merged by offset even with tenants, so none overtakes a retry."""
         scan = self._scan_of.get(consumer.number)
         shared = self._common if scan is None else scan.matches
         own = None if self.groups is None else self.groups.lanes.get(consumer.number)
@@ -395,7 +395,7 @@ class Targeting:
                 owner = self._with_fewest_groups(consumer, leases.consumers, groups)
                 return owner is consumer
 
-            offered, parked = groups.examine(
+            offered, diverted = groups.examine(
                 consumer.number,
                 stored,
                 row_id,
@@ -404,9 +404,9 @@ class Targeting:
                 has_rivals=len(self._consumers) > 1,
                 may_begin=may_begin,
             )
-            backlog.ready.withhold(row_id, parked)
+            backlog.ready.withhold(row_id, diverted)
             if not offered:
-                return bool(parked) or (
+                return bool(diverted) or (
                     owner is not consumer and self._serve(owner, leases, shares)
                 )
         if leased := leases.lease_to(consumer, stored, row_id, row, offered):

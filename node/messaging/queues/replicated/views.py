@@ -171,7 +171,7 @@ class QueueViews:
             return
         expiry = target.limits().values.get("idle_expiry_ms")
         is_auto_delete = queue.subscription_config.declared.auto_delete
-        if expiry is None or (is_auto_delete and leader.consumers.census.had_consumer):
+        if expiry is None or (is_auto_delete and leader.consumers.presence.had_consumer):
             event = target.event("AutoDelete", LAST_CONSUMER_LEFT)
         else:
             event = target.idle_expiry(expiry.value)
@@ -190,7 +190,8 @@ async def _counts(
         ready_messages=leader.scheduler.ready_records + leader.reserves.records,
         unacknowledged_messages=in_flight_records_of(local, leader.queue) - leader.reserves.records,
         delayed_messages=leader.queue.delayed_records - leader.scheduler.backlog.due_retry_records,
-        consumers=leader.consumers.census.consumers + sessionless_consumers_of(local, leader.queue),
+        consumers=leader.consumers.presence.consumers
+        + sessionless_consumers_of(local, leader.queue),
         activity=leader.activity.report(),
         account=None if is_poll else _account(local, leader.queue, leader.reserves.records),
         withheld_messages=blocking.withheld_records if blocking else None,

@@ -1,10 +1,11 @@
-"""Leases new records to pulls that wait on their nodes, in the Raft round that stores the records.
+"""Leases new records to waiting pulls, in the Raft round that stores the records.
 
-    parked ──► served ──► collected    by the pull's ordinary request, once its node is notified
-       │          └─────► released     as undelivered, if the pull has ended or does not come
+A node *registers* some of its long polls here with a ParkPull message (session/long_poll.py). A
+registered pull has no session, so waiting writes nothing to the log.
+
+    registered ──► served ──► collected   by the pull's ordinary request, once its node is notified
+       │              └─────► released    as undelivered, if the pull has ended or does not come
        └─► withdrawn
-
-A parked pull has no session, so waiting writes nothing.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ Settle = Callable[[pb.SettleRequest], asyncio.Future[bytes]]
 
 
 @dataclass(slots=True, eq=False)
-class ParkedPull:
+class RegisteredPull:
     """Describes a waiting pull. `notify` tells its node, through the link `owner`, to collect."""
 
     request: pb.PullPartitionRequest
@@ -56,8 +57,8 @@ class PullConsumer:
         return cls(consumer, changed)
 
 
-class ParkedPulls(LeaderPart):
-    """Serves the parked pulls in the order of their arrival. All tables are by session id."""
+class RegisteredPulls(LeaderPart):
+    """Serves the registered pulls in the order of their arrival. All tables are by session id."""
 
     def __init__(
         self, context: QueueContext, sessions: QueueSessions, supply: SupplyReporter, settle: Settle
@@ -66,32 +67,32 @@ class ParkedPulls(LeaderPart):
         self._sessions = sessions
         self._supply = supply
         self._settle = settle
-        self._parked: dict[str, ParkedPull] = {}
-        self._served: dict[str, tuple[ParkedPull, PullConsumer, asyncio.TimerHandle]] = {}
+        self._registered: dict[str, RegisteredPull] = {}
+        self._served: dict[str, tuple[RegisteredPull, PullConsumer, asyncio.TimerHandle]] = {}
         self._releases: dict[str, asyncio.Event] = {}  # set when the leases are released
 
     def __bool__(self) -> bool:
-        return bool(self._parked)
+        return bool(self._registered)
 
-    def park(self, pull: ParkedPull) -> None:
-        self._parked[pull.request.consumer.session_id] = pull
+    def register(self, pull: RegisteredPull) -> None:
+        self._registered[pull.request.consumer.session_id] = pull
 
     def withdraw(self, owner: object, session_id: str) -> None:
         """Forgets a pull that has ended, and releases the leases that it has not collected."""
-        if session_id in self._parked and self._parked[session_id].owner is owner:
-            del self._parked[session_id]
+        if session_id in self._registered and self._registered[session_id].owner is owner:
+            del self._registered[session_id]
         if session_id in self._served and self._served[session_id][0].owner is owner:
             self._release_uncollected(session_id)
 
     def withdraw_all(self, owner: object) -> None:
-        for session_id in (*self._parked, *self._served):
+        for session_id in (*self._registered, *self._served):
             self.withdraw(owner, session_id)
 
     def serve(self, records: int) -> None:
         """Attaches pulls with credit for this many records, so that the next turn leases them."""
         loop = asyncio.get_running_loop()
-        while records > 0 and self._parked:
-            pull = self._parked.pop(session_id := next(iter(self._parked)))
+        while records > 0 and self._registered:
+            pull = self._registered.pop(session_id := next(iter(self._registered)))
             if loop.time() >= pull.until or self._is_in_use(session_id):
                 continue
             request = pull.request
@@ -123,7 +124,7 @@ class ParkedPulls(LeaderPart):
             self._release_uncollected(session_id)
         while session_id in self._releases:
             await self._releases[session_id].wait()
-        self._parked.pop(session_id, None)
+        self._registered.pop(session_id, None)
         if session_id not in self._served:
             return None
         _, served, timer = self._served.pop(session_id)
@@ -161,7 +162,7 @@ class ParkedPulls(LeaderPart):
     def end(self, refuse: Settle) -> None:
         """`refuse` takes the place of the leader's method, which would form a cycle."""
         self._settle = refuse
-        self._parked.clear()
+        self._registered.clear()
         while self._served:
             self._served.popitem()[1][2].cancel()
 

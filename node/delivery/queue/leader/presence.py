@@ -14,7 +14,7 @@ _HANDOVER_S = 2.0  # for an exclusive consumer's node to replace a session that 
 TAKEOVER_PREFIX = "%takeover-"
 
 
-class ConsumerCensus:
+class ConsumerPresence:
     """Knows how many consumers each session stands for.
 
     A native streaming session is one consumer and a pull is none. A shared session reports its
