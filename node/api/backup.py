@@ -26,7 +26,7 @@ class BackupApi:
         admission: Admission,
     ) -> None:
         self._arrivals = arrivals
-        reading, writing = exporter.shared, importer.shared
+        reading = exporter.shared
         query, audited, rule = admission.query, admission.change, ADMIN_CLUSTER
         self.export_catalog = audited("ExportCatalog", exporter.export_catalog, EXPORT_CATALOG)
         self.capture_partition = audited("CapturePartition", exporter.capture_partition, EXPORT_ALL)
@@ -43,10 +43,10 @@ class BackupApi:
         self.export_instances = audited("ExportInstances", reading.export_instances, EXPORT_ALL)
         self.list_transfers = query("ListTransfers", reading.list_transfers, EXPORT_ALL)
         self.begin_shared_restore = audited(
-            "BeginSharedRestore", writing.begin_shared_restore, IMPORT_ALL
+            "BeginSharedRestore", importer.begin_shared_restore, IMPORT_ALL
         )
-        self.import_instances = query("ImportInstances", writing.import_instances, IMPORT_ALL)
-        self.end_shared_restore = audited("EndSharedRestore", writing.end_shared_restore, rule)
+        self.import_instances = query("ImportInstances", importer.import_instances, IMPORT_ALL)
+        self.end_shared_restore = audited("EndSharedRestore", importer.end_shared_restore, rule)
         self.estimate_restore = query("EstimateRestore", self._estimate, IMPORT_ALL)
 
     async def _estimate(

@@ -17,8 +17,8 @@ from node.base.work.runners import WorkPace
 from node.base.work.steps import Steps, slices
 from node.delivery.kafka_groups.model import NO_OFFSET
 from node.log.topics import stored_settings
+from node.messaging.mirrors.context import OWN_STAMP
 from node.messaging.mirrors.run import MirrorRun, mirrored_row
-from node.messaging.mirrors.writer import OWN_STAMP
 from node.partition import commands as c
 from node.partition.commands import Command
 from node.partition.commands.positions import NO_LEADER_EPOCH

@@ -10,9 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import Any
 
-from node.base.rpc import backup_methods as methods
 from node.base.work.steps import slices
 from node.cli.backup import manifest, reader
 from node.cli.backup.calls import BackupCalls
@@ -20,6 +18,7 @@ from node.cli.backup.errors import BackupFailed
 from node.cli.backup.manifest import Chunk, PartitionFiles
 from node.cli.backup.store import BackupStore
 from node.cli.backup.transfer import Pace, TransferProgress
+from node.log.copying.capture_reader import CaptureOutdated, CaptureReader
 from node.partition.machine import PartitionMachine
 from node.v1 import backup_pb2 as pb
 from quorumq.errors import QuorumqError
@@ -36,10 +35,6 @@ _PROBES_MAX = 256
 class CopiedPartition:
     files: PartitionFiles
     summary: pb.CapturePartitionResponse
-
-
-class _CaptureOutdated(Exception):
-    """What the capture refers to can no longer be read."""
 
 
 @contextmanager
@@ -99,15 +94,17 @@ class PartitionCopy:
     def __init__(
         self, calls: BackupCalls, destination: Destination, pace: Pace, place: pb.BackupPlace
     ) -> None:
-        self._calls = calls
+        self._reader = CaptureReader(calls, place, pace.spend)
         self._destination = destination
         self._pace = pace
         self._place = place
         self._folder = manifest.chunk_folder(place.topic_id, place.partition)
-        self._capture_id = ""  # It is empty once the capture has been released.
         self._pinned_s = PINNED_S
         self._release_at = 0.0
-        self.summary = pb.CapturePartitionResponse()
+
+    @property
+    def summary(self) -> pb.CapturePartitionResponse:
+        return self._reader.summary
 
     async def run(self) -> CopiedPartition:
         for _ in range(_ATTEMPTS_MAX):
@@ -115,7 +112,7 @@ class PartitionCopy:
                 await self.capture(holds_letters=False)
                 try:
                     return await self._copy()
-                except _CaptureOutdated:
+                except CaptureOutdated:
                     self._pinned_s = float("inf")
                     await self.release()
         raise self._unavailable()
@@ -123,19 +120,15 @@ class PartitionCopy:
     async def capture(self, *, holds_letters: bool) -> None:
         """Fixes the partition on its leader, until `finish` or `release`."""
         for _ in range(_ATTEMPTS_MAX):
-            self._capture_id = secrets.token_hex(16)
-            request = pb.CapturePartitionRequest(
-                place=self._place, capture_id=self._capture_id, holds_letters=holds_letters
-            )
             with _unless_lost():
-                self.summary = await self._calls.call(methods.CAPTURE_PARTITION, request)
+                await self._reader.open(secrets.token_hex(16), holds_letters=holds_letters)
                 return
         raise self._unavailable()
 
     async def finish(self) -> CopiedPartition | None:
         """Copies exactly what `capture` has fixed. Returns None if that capture was lost."""
         self._pinned_s = float("inf")
-        with _unless_lost(), suppress(_CaptureOutdated):
+        with _unless_lost(), suppress(CaptureOutdated):
             return await self._copy()
         await self.release()
         return None
@@ -144,23 +137,19 @@ class PartitionCopy:
         """Returns the partition's present state, and stores nothing."""
         for _ in range(_ATTEMPTS_MAX):
             await self.capture(holds_letters=False)
-            pieces = None
-            with _unless_lost(), suppress(_CaptureOutdated):
-                pieces = [await self._read_piece(n) for n in range(len(self.summary.pieces))]
+            state = None
+            with _unless_lost(), suppress(CaptureOutdated):
+                state = await self._reader.state()
             await self.release()
-            if pieces is not None:
-                return await asyncio.to_thread(reader.parse_state, b"".join(pieces))
+            if state is not None:
+                return await asyncio.to_thread(reader.parse_state, state)
         raise self._unavailable()
 
     async def keep_alive(self) -> None:
         """Uses the capture, so that it does not expire while it waits to be copied."""
-        if self._capture_id:
+        if self._reader.capture_id:
             with suppress(QuorumqError):  # `finish` notices a lost capture.
-                await self._inspect(self._capture_id, offsets=[0])
-
-    async def _inspect(self, capture_id: str, **fields: Any) -> pb.InspectPartitionResponse:
-        request = pb.InspectPartitionRequest(place=self._place, capture_id=capture_id, **fields)
-        return await self._calls.call(methods.INSPECT_PARTITION, request)
+                await self._reader.append_times_ms([0])
 
     def _unavailable(self) -> BackupFailed:
         return BackupFailed(
@@ -173,7 +162,7 @@ class PartitionCopy:
         summary = self.summary
         state = [await self._copy_piece(number) for number in range(len(summary.pieces))]
         self._release_at = asyncio.get_running_loop().time() + self._pinned_s
-        ranges = list(zip(summary.ranges[::2], summary.ranges[1::2], strict=True))
+        ranges = self._reader.ranges
         stored = _StoredChunks(await self._reusable_chunks(ranges))
         chunks: list[Chunk] = []
         for offset, end in ranges:
@@ -189,25 +178,8 @@ class PartitionCopy:
         piece = self.summary.pieces[number]
         name = manifest.blob_name(piece.size, piece.sha256)
         if name not in self._destination.names:
-            await self._destination.put(name, await self._read_piece(number))
+            await self._destination.put(name, await self._reader.piece(number))
         return name
-
-    async def _read_piece(self, number: int) -> bytes:
-        piece = self.summary.pieces[number]
-        request = pb.ExportStateRequest(
-            place=self._place, capture_id=self._capture_id, piece=number
-        )
-        data = b""
-        while len(data) < piece.size:
-            request.position = len(data)
-            part = (await self._calls.call(methods.EXPORT_STATE, request)).data
-            if not part:
-                break
-            data += part
-            await self._pace.spend(len(part))
-        if hashlib.sha256(data).hexdigest() != piece.sha256:
-            raise _CaptureOutdated  # Two leaders have each taken a capture with this id.
-        return data
 
     async def _reusable_chunks(self, ranges: list[tuple[int, int]]) -> list[Chunk]:
         """Returns the stored chunks that belong to the partition's present history.
@@ -224,7 +196,7 @@ class PartitionCopy:
         reusable: list[Chunk] = []
         for part in slices(probes, _PROBES_MAX):
             chunks, offsets = zip(*part, strict=True)
-            times = (await self._inspect(self._capture_id, offsets=offsets)).append_times_ms
+            times = await self._reader.append_times_ms(offsets)
             pairs = zip(chunks, times, strict=True)
             reusable += (chunk for chunk, ms in pairs if chunk.first_ms <= ms <= chunk.last_ms)
         return reusable
@@ -234,16 +206,18 @@ class PartitionCopy:
         data, digest = bytearray(), hashlib.sha256()
         first = first_ms = last_ms = 0
         while offset < end and len(data) < CHUNK_BYTES:
-            page = await self._read(offset, end)
+            if asyncio.get_running_loop().time() > self._release_at:
+                await self.release()
+            page = await self._reader.records(offset, end)
             batches = pb.BackupBatches.FromString(page).batches
             if not batches:
-                raise _CaptureOutdated
+                raise CaptureOutdated
             if not data:
                 first, first_ms = batches[0].base_offset, batches[0].append_time_ms
             for batch in batches:
                 last_ms = batch.append_time_ms
                 if batch.base_offset > offset or last_ms > self.summary.wall_time_ms:
-                    raise _CaptureOutdated
+                    raise CaptureOutdated
                 offset = batch.base_offset + batch.record_count
             data += page
             digest.update(page)
@@ -254,23 +228,9 @@ class PartitionCopy:
         await self._destination.put(chunk.name, bytes(data))
         return chunk
 
-    async def _read(self, offset: int, end: int) -> bytes:
-        if asyncio.get_running_loop().time() > self._release_at:
-            await self.release()
-        request = pb.ExportRecordsRequest(
-            place=self._place,
-            capture_id=self._capture_id,
-            first_offset=offset,
-            end_offset=end,
-            compaction_serial=self.summary.compaction_serial,
-        )
-        return (await self._calls.call(methods.EXPORT_RECORDS, request)).batches
-
     async def release(self) -> None:
-        capture_id, self._capture_id = self._capture_id, ""
-        if capture_id:
-            with suppress(QuorumqError):  # It also expires by itself.
-                await self._inspect(capture_id, releases_capture=True)
+        with suppress(QuorumqError):
+            await self._reader.release()
 
 
 class _StoredChunks:

@@ -4,23 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 
 from cluster.api import Cluster
 from cluster.interfaces import CorruptRow, EngineSnapshot
 from cluster.tasks import TaskGroup
 from node.base.rpc.errors import RequestRefused, bad_request, refused_of
-from node.messaging.backup.stored_instances import StoredInstances
 from node.partition.coordinator.rows import transaction_id
 from node.partition.imports import pack_segments
 from node.partition.machine import PartitionMachine
-from node.store.replica.instance import InstanceStore
+from node.store.replica.instance import InstanceIndex, InstanceStore, head_name, segment_name
 from node.store.replica.local import LocalReplica
 from node.store.replica.shared_store import SharedStore
+from node.store.replica.store import row_features
 from node.store.replica.transfers import copied_transactions
 from node.store.storage.checkpoints import CheckpointStore
+from node.store.storage.log_meta import unseal
+from node.store.storage.record_index import RecordRow
 from node.v1 import backup_pb2 as pb
+from node.v1.shared_pb2 import InstanceHead
 
 # A capture pins deleted data, so captures are short-lived. A backup needs many only at its end,
 # when it takes them together and they pin the same data.
@@ -30,6 +33,8 @@ IDLE_S_MAX = 60.0
 # own, so that the unchanged blocks of a large state are recognized by the next backup.
 _PIECE_BYTES = 1 << 20
 _LARGE_SEGMENT_BYTES = 8 << 10
+BATCHES_MAX, PAGE_BYTES = 1_000, 1 << 20  # in one request or response
+_GAP_OFFSETS_MAX = 1 << 31
 
 
 @dataclass(slots=True)
@@ -238,3 +243,67 @@ def _pieces(segments: Iterator[tuple[bytes, bytes]]) -> Iterator[list[tuple[byte
             piece, size = [], 0
     if piece:
         yield piece
+
+
+class StoredInstances:
+    """Reads from a snapshot that was taken after a checkpoint. Reads raise CorruptRow."""
+
+    def __init__(self, checkpoints: CheckpointStore, snapshot: EngineSnapshot, version: int):
+        self._snapshot = snapshot
+        self._prefix = checkpoints.page_key(b"", snapshot)
+        self._machine_version = version  # of an instance that has had no command
+
+    def head(self, number: int) -> InstanceHead | None:
+        data = self._page(head_name(number))
+        return None if data is None else InstanceHead.FromString(data)
+
+    def segments(
+        self, number: int, head: InstanceHead | None, names: Iterable[bytes] | None = None
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Yields the named segments of an instance's state, by default all in sorted order."""
+        if head is None:
+            inline = dict(PartitionMachine(self._machine_version).freeze().changed_segments())
+        else:
+            inline = dict(zip(head.names, head.segments, strict=True))
+        if names is None:
+            names = sorted(
+                [n for n in inline if inline[n]] + list(head.paged_names if head else ())
+            )
+        for name in names:
+            if (data := inline.get(name) or self._page(segment_name(number, name))) is None:
+                raise CorruptRow(f"instance {number} lacks its segment {name!r}")
+            yield name, data
+
+    def index(self, number: int, records: EngineSnapshot) -> InstanceIndex:
+        return InstanceIndex(records, self._prefix + head_name(number), is_new=True)
+
+    def _page(self, name: bytes) -> bytes | None:
+        try:
+            row = self._snapshot.get(self._prefix + name)
+            return None if row is None else unseal(row)
+        except ValueError as error:
+            raise CorruptRow(f"page {name!r}: {error}") from error
+
+
+def add_batch(page: pb.BackupBatches, row: RecordRow, batch: bytes, columns: bytes) -> None:
+    page.batches.add(
+        base_offset=row.base_offset,
+        record_count=row.record_count,
+        append_time_ms=row.append_time_ms,
+        created_min_ms=row.created_min_ms,
+        created_max_ms=row.created_max_ms,
+        features=row_features(row),
+        batch=batch,
+        columns=columns,
+    )
+
+
+def add_gap(page: pb.BackupBatches, first: int, end: int, append_time_ms: int) -> int:
+    """Adds empty batches for offsets without records, and returns `end`."""
+    for base_offset in range(first, end, _GAP_OFFSETS_MAX):
+        page.batches.add(
+            base_offset=base_offset,
+            record_count=min(_GAP_OFFSETS_MAX, end - base_offset),
+            append_time_ms=append_time_ms,
+        )
+    return end

@@ -19,8 +19,16 @@ from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import ask_each
 from node.log.redis_streams.index import row_ids
-from node.messaging.backup.batches import BATCHES_MAX, PAGE_BYTES, add_batch, add_gap
-from node.messaging.backup.captures import Captures, capture_lost, last_transaction, letters_digest
+from node.messaging.backup.captures import (
+    BATCHES_MAX,
+    PAGE_BYTES,
+    Captures,
+    add_batch,
+    add_gap,
+    capture_lost,
+    last_transaction,
+    letters_digest,
+)
 from node.messaging.backup.places import routed
 from node.messaging.backup.shared_exporter import SharedExporter
 from node.messaging.schedules.pending import outcome_of

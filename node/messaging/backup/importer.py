@@ -1,9 +1,15 @@
-"""Answers the calls that restore a backup into hidden topics and then make them visible."""
+"""Answers the calls of `quorumq backup restore`.
+
+A restore creates hidden topics, which clients cannot see, fills their partitions, imports the other
+catalog rows, and then makes the topics visible. Every call may be repeated.
+"""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Sized
+from collections import defaultdict
+from collections.abc import Iterable, Sized
+from dataclasses import replace
+from typing import Any
 
 from cluster import features
 from cluster.api import Cluster
@@ -12,40 +18,37 @@ from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import ask_each
 from node.log.placement.choice import shared_creation
-from node.messaging.backup.batches import commands_of
-from node.messaging.backup.import_steps import (
-    check_batches,
-    check_topic,
-    checked_backup_id,
-    parsed,
-    propose_all,
-    refuse_if_full,
-    rows_of,
-    subscription_command,
-)
+from node.messaging.backup.partition_restore import PartitionRestore, parsed
 from node.messaging.backup.places import group_of
-from node.messaging.backup.shared_importer import SharedImporter
-from node.partition import commands
-from node.partition.commands import UNSTAMPED
 from node.store.metadata.assignment import assign_replicas
+from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.catalog_codec import CATALOG_CODEC
 from node.store.metadata.copies import history_of
 from node.store.metadata.objects.commands import ImportObjects
 from node.store.metadata.objects.model import StoredObject
-from node.store.metadata.partition_router import PartitionRouter, propose, topic_deleted
+from node.store.metadata.partition_router import (
+    PartitionRouter,
+    topic_deleted,
+)
 from node.store.metadata.restore import commands as r
 from node.store.metadata.routing.commands import ImportTopology, TopologyChanged
 from node.store.metadata.topics import commands as t
+from node.store.metadata.topics.growth import is_growth_history
 from node.store.metadata.topics.model import (
+    PARTITIONS_PER_TOPIC_MAX,
     Subscription,
     Topic,
 )
-from node.store.replica.local import LocalReplica
+from node.store.metadata.topics.topic_settings import feature_level_of, violations
 from node.store.storage.disk_watch import DiskRoom
 from node.v1 import backup_pb2 as pb
+from node.v1 import catalog_pb2
+from quorumq.v1 import admin_pb2
+from quorumq.v1.messaging_pb2 import StartPosition
 
 ROWS_MAX = 500
+TOPICS_MAX = 128  # in one request, which becomes one command of the catalog
 
 
 class BackupImporter:
@@ -59,23 +62,17 @@ class BackupImporter:
         self._router = router
         self._access = access
         self._catalog = access.catalog
-        self._disk = disk
-        self.shared = SharedImporter(cluster, router, access, disk)
-        self._import = router.offer(
-            "backup.import",
-            self._import_here,
-            changes=True,
-        )
+        self._leaders = PartitionRestore(cluster, router, disk)
 
     async def begin_restore(
         self, request: pb.BeginRestoreRequest, call: Call
     ) -> pb.BeginRestoreResponse:
+        """Creates a hidden topic and its subscriptions, and returns their new ids."""
         deadline = Deadline.of(call)
-        if len(request.subscriptions) > ROWS_MAX:
-            raise bad_request("subscriptions", f"at most {ROWS_MAX} are allowed at a time")
-        rows: tuple[Subscription, ...] = rows_of(request.subscriptions)
-        checked_backup_id(request.backup_id)
-        check_topic(request.topic, self._catalog)
+        _check_count("subscriptions", len(request.subscriptions), ROWS_MAX)
+        rows: tuple[Subscription, ...] = _rows_of(request.subscriptions)
+        _checked_backup_id(request.backup_id)
+        _check_topic(request.topic, self._catalog)
         await self._require_version(deadline)
         if request.topic.growths:
             await self._router.ensure_cluster_version(features.GROWTH)
@@ -98,16 +95,15 @@ class BackupImporter:
         rows = parsed(pb.BackupCatalog, request.rows, "rows")
         tables: list[Sized] = [rows.producers, rows.users, rows.tokens, rows.acls, rows.quotas]
         tables += rows.objects, rows.exchanges, rows.bindings
-        if sum(map(len, tables)) > ROWS_MAX:
-            raise bad_request("rows", f"at most {ROWS_MAX} are allowed at a time")
+        _check_count("rows", sum(map(len, tables)), ROWS_MAX)
         command = r.ImportRows(
-            backup_id=checked_backup_id(request.backup_id),
+            backup_id=_checked_backup_id(request.backup_id),
             next_producer_id=rows.next_producer_id,
-            producers=rows_of(rows.producers),
-            users=rows_of(rows.users),
-            tokens=rows_of(rows.tokens),
-            acls=rows_of(rows.acls),
-            quotas=rows_of(rows.quotas),
+            producers=_rows_of(rows.producers),
+            users=_rows_of(rows.users),
+            tokens=_rows_of(rows.tokens),
+            acls=_rows_of(rows.acls),
+            quotas=_rows_of(rows.quotas),
         )
         await self._require_version(deadline)
         if any(token.signing_secret for token in command.tokens):
@@ -115,7 +111,7 @@ class BackupImporter:
         if command.acls:
             version = max(row.rule.machine_version for row in command.acls)
             await self._router.ensure_cluster_version(version)
-        existing_objects = await self._import_objects(rows_of(rows.objects), deadline)
+        existing_objects = await self._import_objects(_rows_of(rows.objects), deadline)
         existing_objects += await self._import_topology(rows, deadline)
         await self._access.command(lambda: command, c.Done, deadline)
         producers = (self._catalog.producer(row.name) for row in command.producers)
@@ -146,7 +142,9 @@ class BackupImporter:
         """Returns the name of each exchange whose place a different one has taken."""
         if not rows.exchanges and not rows.bindings:
             return []
-        command = ImportTopology(exchanges=rows_of(rows.exchanges), bindings=rows_of(rows.bindings))
+        command = ImportTopology(
+            exchanges=_rows_of(rows.exchanges), bindings=_rows_of(rows.bindings)
+        )
         await self._router.ensure_cluster_version(features.ROUTING)
         await self._access.command(lambda: command, TopologyChanged, deadline)
         return [
@@ -161,16 +159,17 @@ class BackupImporter:
     ) -> pb.ImportPartitionResponse:
         deadline = Deadline.of(call)
         group_id = await group_of(self._access, request.place, deadline)
-        return await self._router.ask(group_id, self._import, request, deadline)
+        return await self._router.ask(group_id, self._leaders.partition, request, deadline)
 
     async def end_restore(self, request: pb.EndRestoreRequest, call: Call) -> pb.EndRestoreResponse:
+        """Makes a hidden topic visible if all its partitions are complete, or discards it."""
         deadline = Deadline.of(call)
         await self._require_version(deadline)
         if not request.discards and (topic := self._topic(request.topic_id)).is_hidden:
             asked = pb.ImportPartitionRequest()
             answers = await ask_each(
                 topic.group_ids,
-                lambda group: self._router.ask(group, self._import, asked, deadline),
+                lambda group: self._router.ask(group, self._leaders.partition, asked, deadline),
             )
             if not all(answer.is_complete for answer in answers):
                 text = f"some partitions of {topic.name} have not been restored yet"
@@ -205,7 +204,7 @@ class BackupImporter:
             backup_id=request.backup_id,
             original_id=topic.topic_id,
             created_at_ms=topic.created_at_ms,
-            growths=rows_of(topic.growths),
+            growths=_rows_of(topic.growths),
             **history_of(self._catalog, topic),
             topic=creation,
         )
@@ -213,31 +212,177 @@ class BackupImporter:
     async def _subscribe(self, topic: Topic, row: Subscription, deadline: Deadline) -> str:
         if (known := self._catalog.subscription_by_name(topic.number, row.name)) is not None:
             return known.subscription_id
-        command = subscription_command(topic.topic_id, row)
+        command = _subscription_command(topic.topic_id, row)
         created = await self._access.command(lambda: command, t.SubscriptionCreated, deadline)
         return created.subscription_id
 
-    async def _import_here(
-        self, local: LocalReplica, request: pb.ImportPartitionRequest
-    ) -> pb.ImportPartitionResponse:
-        """Runs on the leader. Commands carry no present time, so that records keep their own."""
-        if not local.store.machine.imports.is_complete:
-            if not self._catalog.is_hidden(local.topic):
-                raise RequestRefused("OPERATION_CONFLICT", "the topic is not being restored")
-            if request.batches or request.state:
-                refuse_if_full(self._cluster, self._router, self._disk, local)
-            if request.batches:
-                check_batches(page := parsed(pb.BackupBatches, request.batches, "batches"))
-                # The response tells how far the partition got, and the caller continues from there.
-                appends = commands_of(page, local.store.machine.next_offset)
-                await asyncio.gather(*await propose_all(local, appends), return_exceptions=True)
-            if request.state:
-                await propose(
-                    local, commands.StageState(UNSTAMPED, request.state_part, request.state)
-                )
-            if request.state_sha256:
-                await propose(local, commands.FinishImport(UNSTAMPED, request.state_sha256))
-        machine = local.store.machine
-        return pb.ImportPartitionResponse(
-            next_offset=machine.next_offset, is_complete=machine.imports.is_complete
+    # Small shared topics, of which one request restores many
+
+    async def begin_shared_restore(
+        self, request: pb.BeginSharedRestoreRequest, call: Call
+    ) -> pb.BeginSharedRestoreResponse:
+        deadline, backup_id = Deadline.of(call), _checked_backup_id(request.backup_id)
+        rows = parsed(pb.BackupCatalog, request.rows, "rows")
+        if not 1 <= len(rows.topics) <= TOPICS_MAX:
+            raise bad_request("rows", f"must have 1 to {TOPICS_MAX} topics")
+        distinct = {(row.settings, row.replication_factor): row for row in rows.topics}
+        for row in distinct.values():
+            _check_topic(row, self._catalog)
+        await self._router.ensure_cluster_version(features.SHARED_GROUPS)
+        topics, first = _hidden_topics(self._catalog, rows), rows.topics[0]
+
+        def command() -> r.CreateHiddenSharedTopics:
+            factor = first.replication_factor
+            one = shared_creation(self._cluster, self._catalog, first.name, factor, first.settings)
+            return r.CreateHiddenSharedTopics(
+                backup_id=backup_id,
+                topics=topics,
+                replication_factor=factor,
+                assignment=one.assignment,
+                group_settings=one.group_settings,
+            )
+
+        await self._access.command(command, c.Done, deadline)
+        if (response := self._begun(backup_id, topics)) is None:
+            # The command has stopped at a refusal, which a repeat reports.
+            await self._access.command(command, c.Done, deadline)
+            if (response := self._begun(backup_id, topics)) is None:
+                raise RequestRefused("OPERATION_CONFLICT", "the restore was aborted")
+        return response
+
+    def _begun(
+        self, backup_id: str, topics: Iterable[r.HiddenSharedTopic]
+    ) -> pb.BeginSharedRestoreResponse | None:
+        """Returns the ids of the created rows, or None if any of them is missing."""
+        catalog, response = self._catalog, pb.BeginSharedRestoreResponse()
+        for one in topics:
+            topic = catalog.hidden_topic(one.name) or catalog.topic_by_name(one.name)
+            if topic is None or topic.restored_by != r.restore_mark(backup_id, one.original_id):
+                return None
+            begun = response.topics.add()
+            begun.topic.number, begun.topic.topic_id = topic.number, topic.topic_id
+            begun.topic.is_hidden = topic.is_hidden
+            for row in one.subscriptions if topic.is_hidden else ():
+                if (known := catalog.subscription_by_name(topic.number, row.name)) is None:
+                    return None
+                begun.subscription_ids.append(known.subscription_id)
+            for queue in one.queues if topic.is_hidden else ():
+                if (stored := catalog.objects.get((queue.kind, queue.name))) is None:
+                    return None
+                if stored.topic_id != topic.topic_id:
+                    response.existing_objects.append(f"{queue.kind} {queue.name}")
+        return response
+
+    async def import_instances(
+        self, request: pb.ImportInstancesRequest, call: Call
+    ) -> pb.ImportInstancesResponse:
+        deadline = Deadline.of(call)
+        _check_count("topics", len(request.instances), TOPICS_MAX)
+        await self._access.current(deadline)
+        by_host: dict[int, pb.ImportInstancesRequest] = defaultdict(pb.ImportInstancesRequest)
+        for one in request.instances:
+            if (topic := self._shared_topic(one.number)).is_hidden:
+                by_host[self._catalog.host_of(topic.group_ids[0])].instances.append(one)
+        answers = await ask_each(
+            list(by_host),
+            lambda host: self._router.ask(host, self._leaders.instances, by_host[host], deadline),
         )
+        return pb.ImportInstancesResponse(is_complete=all(one.is_complete for one in answers))
+
+    async def end_shared_restore(
+        self, request: pb.EndSharedRestoreRequest, call: Call
+    ) -> pb.EndSharedRestoreResponse:
+        _check_count("topics", len(request.numbers), TOPICS_MAX)
+        await self._router.ensure_cluster_version(features.SHARED_GROUPS)
+        if not request.discards:
+            asked = pb.ImportInstancesRequest(
+                instances=(pb.BackupInstance(number=number) for number in request.numbers)
+            )
+            if not (await self.import_instances(asked, call)).is_complete:
+                raise RequestRefused("OPERATION_CONFLICT", "some topics have not been restored yet")
+        command = r.EndHiddenTopics(numbers=tuple(request.numbers), discards=request.discards)
+        await self._access.command(lambda: command, c.Done, Deadline.of(call))
+        return pb.EndSharedRestoreResponse()
+
+    def _shared_topic(self, number: int) -> Topic:
+        if (topic := self._catalog.topic(number)) is None:
+            raise topic_deleted()
+        if topic.is_hidden and not topic.is_shared:
+            raise bad_request("number", f"topic {topic.name} is not shared")
+        return topic
+
+
+def _check_count(field: str, count: int, count_max: int) -> None:
+    if count > count_max:
+        raise bad_request(field, f"at most {count_max} are allowed at a time")
+
+
+def _hidden_topics(
+    catalog: TopicCatalog, rows: pb.BackupCatalog
+) -> tuple[r.HiddenSharedTopic, ...]:
+    """Groups the rows by topic. A queue refers to its subscription by name, since the new ids are
+    not known yet."""
+    subscriptions, queues, names = defaultdict(list), defaultdict(list), {}
+    for row in _rows_of(rows.subscriptions):
+        subscriptions[row.topic].append(_subscription_command("", row))
+        names[row.subscription_id] = row.name
+    for row in _rows_of(rows.objects):
+        name = names.get(row.subscription_id, "")
+        queues[row.topic_id].append(replace(row, topic_id="", subscription_id=name))
+    return tuple(
+        r.HiddenSharedTopic(
+            original_id=row.topic_id,
+            name=row.name,
+            settings=row.settings,
+            created_at_ms=row.created_at_ms,
+            subscriptions=tuple(subscriptions[row.number]),
+            queues=tuple(queues[row.topic_id]),
+            **history_of(catalog, row),
+        )
+        for row in rows.topics
+    )
+
+
+def _check_topic(topic: catalog_pb2.Topic, catalog: TopicCatalog) -> None:
+    if not 1 <= topic.partitions <= PARTITIONS_PER_TOPIC_MAX or not topic.replication_factor:
+        raise bad_request("topic", "the number of partitions or replicas is invalid")
+    if not is_growth_history(_rows_of(topic.growths), topic.partitions):
+        raise bad_request("topic.growths", "do not lead to the topic's number of partitions")
+    config = parsed(admin_pb2.TopicConfig, topic.settings, "topic.settings")
+    if wrong := violations(config, feature_level_max=feature_level_of(catalog)):
+        raise RequestRefused("BAD_CONFIG", f"topic {topic.name}: {': '.join(wrong[0])}")
+
+
+def _subscription_command(topic_id: str, row: Subscription) -> t.CreateSubscription:
+    return t.CreateSubscription(
+        topic_id=topic_id,
+        name=row.name,
+        kind=row.kind,
+        settings=row.settings,
+        start=_restored_start(row),
+    )
+
+
+def _restored_start(row: Subscription) -> bytes:
+    """Turns a start that depends on the creation time, which a restore changes, into a time."""
+    start = parsed(StartPosition, row.start, "subscriptions.start")
+    if start.HasField("time_ms"):
+        start.time_ms = min(start.time_ms, row.created_at_ms)
+    elif start.WhichOneof("at") not in ("earliest", "offset"):
+        start.time_ms = row.created_at_ms
+    return start.SerializeToString()
+
+
+def _rows_of(messages: Any) -> tuple[Any, ...]:
+    try:
+        return tuple(map(CATALOG_CODEC.row_of, messages))
+    except ValueError as error:
+        raise bad_request(
+            "rows", f"a row has a value that this node does not know: {error}"
+        ) from error
+
+
+def _checked_backup_id(backup_id: str) -> str:
+    if not 1 <= len(backup_id) <= 100:
+        raise bad_request("backup_id", "must have 1 to 100 characters")
+    return backup_id

@@ -12,10 +12,16 @@ from cluster.api import Cluster
 from cluster.interfaces import CorruptRow, EngineSnapshot
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import bad_request
-from node.messaging.backup.batches import BATCHES_MAX, PAGE_BYTES, add_batch, add_gap
-from node.messaging.backup.captures import checkpoint_now, unrestored_records
+from node.messaging.backup.captures import (
+    BATCHES_MAX,
+    PAGE_BYTES,
+    StoredInstances,
+    add_batch,
+    add_gap,
+    checkpoint_now,
+    unrestored_records,
+)
 from node.messaging.backup.places import routed
-from node.messaging.backup.stored_instances import StoredInstances
 from node.partition.imports import pack_segments
 from node.partition.machine import PartitionMachine
 from node.store.metadata.catalog_access import CatalogAccess

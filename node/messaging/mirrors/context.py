@@ -1,28 +1,36 @@
-"""Holds the collaborators that the parts of the mirror service share."""
+"""Gives the parts of the mirror service their access to the catalog and to the partitions."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from cluster.api import Cluster
+from cluster.api import Cluster, RaftRefused
 from cluster.controller.commands import Done
 from cluster.tasks import TaskGroup
+from node.base.background.timing import wait_at_most
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
-from node.messaging.mirrors.waiting import until
+from node.log.copying.importer import CommandWriter
 from node.messaging.policies.arrivals import ArrivalEstimator
-from node.partition.commands import UNSTAMPED, RequireCatalog
+from node.partition.commands import (
+    UNSTAMPED,
+    MirroredStamp,
+    RequireCatalog,
+)
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.drained_queues import drained_subscriptions
 from node.store.metadata.mirrors.commands import PutMirror
-from node.store.metadata.mirrors.model import StoredMirror
+from node.store.metadata.mirrors.model import COPYING_PHASES, StoredMirror
 from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.metadata.sweeps.model import WakeAll
 from node.store.replica.local import LocalReplica
 from node.store.storage.disk_watch import DiskRoom
+
+OWN_STAMP = MirroredStamp(0, 0)  # for a command that does not come from the source's log
 
 
 @dataclass(eq=False)
@@ -82,3 +90,47 @@ class MirrorContext:
             await self.access.current(Deadline(HOLD_S))
         if host.store.machine.mirror.catalog_version != version:
             await propose(host, RequireCatalog(UNSTAMPED, version))
+
+
+class MirrorWriter(CommandWriter):
+    """Proposes commands for one revision of a mirror, and raises RaftRefused after a change."""
+
+    def __init__(self, context: MirrorContext, row: StoredMirror, host: LocalReplica) -> None:
+        super().__init__(context.cluster, host)
+        self._context = context
+        self._row = row
+        self._host = host
+
+    def check_room(self, local: LocalReplica) -> None:
+        """Raises RequestRefused if the disks cannot take records."""
+        self._context.router.refuse_if_full(local, disk_full=self._context.disk.full)
+
+    def _propose(self, local: LocalReplica, data: bytes) -> asyncio.Future[object] | None:
+        known = self._context.catalog.mirrors.get(self._row.number)
+        if known is None or known.revision != self._row.revision:
+            raise RaftRefused("the mirror has changed")
+        held_until = max(local.letters_held_until, self._host.letters_held_until)
+        if known.phase in COPYING_PHASES and asyncio.get_running_loop().time() < held_until:
+            return None  # A backup needs a moment in which no dead letter or commit arrives.
+        return super()._propose(local, data)
+
+
+async def until(
+    listeners: list[Callable[[], None]], condition: Callable[[], object], timeout_s: float | None
+) -> bool:
+    """Tests the condition whenever the listeners are called. Returns False at the timeout."""
+    if condition():
+        return True
+    changed = asyncio.Event()
+
+    async def wait() -> None:
+        while not condition():
+            changed.clear()
+            await changed.wait()
+
+    listeners.append(changed.set)
+    try:
+        await wait_at_most(timeout_s, wait())
+    finally:
+        listeners.remove(changed.set)
+    return bool(condition())

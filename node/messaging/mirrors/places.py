@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from node.base.rpc.call import Deadline
-from node.messaging.mirrors.context import MirrorContext
-from node.messaging.mirrors.waiting import until
+from node.messaging.mirrors.context import MirrorContext, until
 from node.partition.commands import LogPlace, Reason, TransactionRef
 from node.store.metadata.mirrors.model import StoredMirror
 from node.store.replica import codec

@@ -17,9 +17,8 @@ from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each, for_each
 from node.base.work.steps import slices
-from node.messaging.mirrors.context import MirrorContext
+from node.messaging.mirrors.context import OWN_STAMP, MirrorContext, MirrorWriter
 from node.messaging.mirrors.places import CopiedPlaces
-from node.messaging.mirrors.writer import OWN_STAMP, MirrorWriter
 from node.partition.commands import EndTransaction, Promote
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.mirrors.commands import ReleaseTopics

@@ -10,15 +10,14 @@ from typing import Protocol, runtime_checkable
 
 from google.protobuf.message import DecodeError
 
-from cluster.api import RaftRefused
+from cluster.api import RaftRefused, peer_method
 from cluster.controller.commands import Done
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
+from node.log.copying.capture_reader import Caller, CaptureReader
 from node.log.placement.choice import default_factor, shared_creation, shared_factors
-from node.messaging.mirrors.context import MirrorContext
+from node.messaging.mirrors.context import MirrorContext, MirrorWriter
 from node.messaging.mirrors.progress import Progress, ProgressBoard
-from node.messaging.mirrors.rate import RateLimits
-from node.messaging.mirrors.writer import MirrorWriter
 from node.partition.commands import Command
 from node.store.metadata.assignment import assign_replicas
 from node.store.metadata.catalog_codec import CATALOG_CODEC
@@ -32,6 +31,7 @@ from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica
 from node.v1 import mirror_feed_pb2 as own
+from node.v1.backup_pb2 import BackupPlace
 from quorumq.v1 import mirrors_pb2 as pb
 from quorumq.v1.policies_pb2 import PolicyImpact
 
@@ -39,6 +39,34 @@ KEEP_DELETED_MS = 86_400_000
 DRAINED_QUEUES_MAX = 10_000  # over the life of a mirror
 NOTHING_MATCHES = "nothing at the source matches, so the mirror has no topic or queue to copy"
 _ROWS_PER_COMMAND, _BYTES_PER_COMMAND, _PARTITIONS_PER_COMMAND = 64, 512 << 10, 256
+_SPEND = peer_method("mirror.spend", own.SpendRequest, own.SpendResponse)
+_ASK_S = 1.0
+
+
+class RateLimits:
+    """The reachable node with the lowest id keeps the accounts, so one partition can use it all."""
+
+    def __init__(self, context: MirrorContext) -> None:
+        self._context = context
+        self._free_at: dict[tuple[int, int], float] = {}  # loop times, by mirror and rate
+        context.cluster.calls.serve(_SPEND, self._book)
+
+    async def spend(self, mirror: int, bytes_per_s: int, size: int) -> None:
+        """Waits for the turn of so many bytes. A rate of 0 means no limit."""
+        if not bytes_per_s or not size:
+            return
+        context, members = self._context, self._context.catalog.members()
+        node_id = next(one.node_id for one in members if context.router.reaches(one.node_id))
+        request = own.SpendRequest(mirror=mirror, size=size, bytes_per_s=bytes_per_s)
+        response = await context.cluster.calls.try_ask(node_id, _SPEND, request, _ASK_S)
+        await asyncio.sleep((response or await self._book(request)).wait_s)
+
+    async def _book(self, request: own.SpendRequest) -> own.SpendResponse:
+        now, key = asyncio.get_running_loop().time(), (request.mirror, request.bytes_per_s)
+        self._free_at = {known: at for known, at in self._free_at.items() if at > now}
+        start = self._free_at.get(key, now)
+        self._free_at[key] = start + request.size / request.bytes_per_s
+        return own.SpendResponse(wait_s=start - now)
 
 
 class SourceError(Exception):
@@ -175,6 +203,13 @@ class MirrorRun:
     async def spend(self, size: int) -> None:
         """Waits until the rate limit allows so many bytes."""
         await self.tools.rates.spend(self.row.number, self.config.bytes_per_s, size)
+
+    async def capture(self, source: Caller, topic_id: str, partition: int) -> CaptureReader:
+        """Takes a capture of a partition of a quorumq source. Raises SourceError."""
+        place = BackupPlace(topic_id=topic_id, partition=partition)
+        capture = CaptureReader(source, place, self.spend)
+        await capture.open(f"mirror {self.context.cluster.platform.random.randrange(1, 1 << 62)}")
+        return capture
 
     async def write(
         self, topic: Topic, partition: int, commands: Sequence[Command] = ()

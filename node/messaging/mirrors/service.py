@@ -27,11 +27,11 @@ from node.messaging.mirrors.feed.streams import FeedStreams
 from node.messaging.mirrors.places import CopiedPlaces
 from node.messaging.mirrors.progress import ProgressBoard
 from node.messaging.mirrors.promotion import Promoter
-from node.messaging.mirrors.rate import RateLimits
 from node.messaging.mirrors.run import (
     DrainingDriver,
     MirrorRun,
     MirrorTools,
+    RateLimits,
     SourceDriver,
     SourceError,
 )

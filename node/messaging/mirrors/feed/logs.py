@@ -12,9 +12,8 @@ from cluster.interfaces import CorruptEntry, EntryKind
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.work.steps import slices
-from node.messaging.mirrors.context import MirrorContext
+from node.messaging.mirrors.context import MirrorContext, until
 from node.messaging.mirrors.feed.catalog import attached_selection
-from node.messaging.mirrors.waiting import until
 from node.messaging.transactions.inspection import TransactionInspector
 from node.partition.commands import UNSTAMPED, AwaitPlaces
 from node.partition.coordinator.rows import transaction_id

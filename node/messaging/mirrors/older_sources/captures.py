@@ -10,13 +10,10 @@ import asyncio
 import hashlib
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Protocol
 
-from node.base.rpc import backup_methods
+from node.log.copying.capture_reader import Caller
 from node.messaging.mirrors.run import MirrorRun, SourceError
-from node.v1 import backup_pb2
 from node.v1 import mirror_feed_pb2 as pb
-from quorumq.channel import Method, Q, R
 from quorumq.methods import DESCRIBE_TOPIC
 from quorumq.v1.admin_pb2 import DescribeTopicRequest
 
@@ -24,10 +21,6 @@ CAPTURED = "captured."  # The lineage of such a copy begins with this.
 INTERVAL_S = 10.0
 _FINAL_INTERVAL_S = 0.5
 _AT_ONCE = 8
-
-
-class Caller(Protocol):
-    async def call(self, method: Method[Q, R], request: Q) -> R: ...
 
 
 @dataclass(slots=True)
@@ -95,14 +88,9 @@ class CapturePulls:
         )
 
     async def _digest(self, pull: pb.Pull) -> bytes:
-        place = backup_pb2.BackupPlace(topic_id=pull.topic_id, partition=pull.partition)
-        capture_id = f"mirror {self._run.context.cluster.platform.random.randrange(1, 1 << 62)}"
-        capture = backup_pb2.CapturePartitionRequest(place=place, capture_id=capture_id)
-        release = backup_pb2.InspectPartitionRequest(
-            place=place, capture_id=capture_id, releases_capture=True
-        )
+        """Returns a value that changes with the records or the state of the source's partition."""
         async with self._turns:
-            summary = await self._source.call(backup_methods.CAPTURE_PARTITION, capture)
-            with suppress(SourceError):  # It expires otherwise.
-                await self._source.call(backup_methods.INSPECT_PARTITION, release)
-        return hashlib.sha256(summary.SerializeToString(deterministic=True)).digest()
+            capture = await self._run.capture(self._source, pull.topic_id, pull.partition)
+            with suppress(SourceError):
+                await capture.release()
+        return hashlib.sha256(capture.summary.SerializeToString(deterministic=True)).digest()

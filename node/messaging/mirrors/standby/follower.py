@@ -13,6 +13,8 @@ from cluster.interfaces import CorruptRow
 from cluster.tasks import TaskGroupClosing
 from node.base.background.timing import RETRY_S, backoff_s
 from node.base.rpc.errors import RequestRefused
+from node.log.copying.capture_reader import CaptureOutdated
+from node.messaging.mirrors.context import MirrorWriter
 from node.messaging.mirrors.coordinator import RETRY_S_MAX, problem_of
 from node.messaging.mirrors.places import CopiedPlaces
 from node.messaging.mirrors.progress import Progress
@@ -20,7 +22,6 @@ from node.messaging.mirrors.run import MirrorRun, SourceError
 from node.messaging.mirrors.standby.copier import Diverged, PartitionCopier, located
 from node.messaging.mirrors.standby.driver import is_listed
 from node.messaging.mirrors.standby.link import SourceLink
-from node.messaging.mirrors.writer import MirrorWriter
 from node.partition.commands import Trim
 from node.store.metadata.mirrors.model import MirrorPhase
 from node.store.metadata.topics.model import Topic
@@ -112,7 +113,7 @@ class Follower:
                 await self._follow(writer)
         except (SourceError, RequestRefused, RaftRefused, CorruptRow, NotYet) as error:
             await self._back_off(error)
-        except (ProposalLost, ProposalOutcomeUnknown, TaskGroupClosing) as error:
+        except (ProposalLost, ProposalOutcomeUnknown, TaskGroupClosing, CaptureOutdated) as error:
             await self._back_off(error)
         except Diverged:
             raise

@@ -9,13 +9,13 @@ from typing import Any
 
 from cluster.tasks import TaskGroup
 from node.base.background.timing import QUICK_RETRY_S
+from node.messaging.mirrors.context import until
 from node.messaging.mirrors.places import CopiedPlaces
 from node.messaging.mirrors.progress import Progress
 from node.messaging.mirrors.run import MirrorRun, MirrorTools
 from node.messaging.mirrors.standby.follower import Follower, Following, PartitionFollower
 from node.messaging.mirrors.standby.link import Connect, SourceLink
 from node.messaging.mirrors.standby.shared_follower import SharedFollower
-from node.messaging.mirrors.waiting import until
 from node.store.metadata.mirrors.model import FOLLOWING_PHASES, StoredMirror
 from node.store.replica.shared_store import SharedStore
 from node.v1.mirror_feed_pb2 import StandbyPosition

@@ -15,10 +15,10 @@ from cluster.api import NotLeader
 from cluster.controller.model import number_of
 from node.base.rpc.backup_methods import EXPORT_INSTANCES
 from node.base.rpc.fan_out import for_each
+from node.messaging.mirrors.context import MirrorWriter
 from node.messaging.mirrors.feed.logs import PROBED_MAX
 from node.messaging.mirrors.standby.copier import Diverged, PartitionCopier
 from node.messaging.mirrors.standby.follower import Follower, Following, NotYet, missed_notice
-from node.messaging.mirrors.writer import MirrorWriter
 from node.partition.commands import UNSTAMPED, MoveCursor
 from node.store.metadata.topics.model import Topic
 from node.store.replica.local import LocalReplica

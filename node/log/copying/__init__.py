@@ -1,0 +1,1 @@
+"""Reads and imports whole partitions, for backups, restores and mirrors."""

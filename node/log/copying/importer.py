@@ -1,0 +1,153 @@
+"""Writes the captured records and state of a partition into another one, on its leader.
+
+Restores and mirrors both use this, for dedicated partitions and for instances of shared groups.
+They differ in the stamp of their commands, and in the last one, which installs the staged state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
+
+from cluster.api import Cluster, Throttled
+from node.base.background.timing import QUICK_RETRY_S
+from node.base.rpc.errors import of_reply
+from node.base.work.steps import slices
+from node.partition import commands as c
+from node.store.replica import codec
+from node.store.replica.instance_group import InstanceGroup
+from node.store.replica.local import LocalReplica
+from node.v1.backup_pb2 import BackupBatches
+
+_STATE_PART_BYTES = 1 << 20
+_PENDING_BYTES_MAX = 8 << 20
+_COMMANDS_PER_STEP = 100
+
+
+class CommandWriter:
+    """Proposes commands in order, without waiting until each is applied.
+
+    It serves the partitions of the Raft group `host` for the present term, and waits while the
+    disk or the followers are behind. Its methods raise the errors of `Group.propose`, and
+    RequestRefused if the state machine refuses a command. These may concern an earlier command.
+    """
+
+    def __init__(self, cluster: Cluster, host: LocalReplica) -> None:
+        self._engine = cluster.platform.engine
+        self._term = host.group.term
+        self._pending: deque[tuple[asyncio.Future[object], int]] = deque()  # replies and sizes
+        self._pending_bytes = 0
+        self._sent = 0
+
+    async def command(self, local: LocalReplica, command: c.Command) -> None:
+        await self.send(local, codec.encode(command))
+
+    async def send(self, local: LocalReplica, data: bytes) -> None:
+        """Proposes an encoded command."""
+        self._sent += 1
+        if self._sent % _COMMANDS_PER_STEP == 0:
+            await asyncio.sleep(0)
+        while self._pending and (
+            self._pending_bytes > _PENDING_BYTES_MAX or self._pending[0][0].done()
+        ):
+            await self._finish_first()
+        while (future := self._propose(local, data)) is None:
+            await (self._finish_first() if self._pending else asyncio.sleep(QUICK_RETRY_S))
+        # After an earlier error nobody awaits it, and asyncio would log its exception.
+        future.add_done_callback(lambda done: done.cancelled() or done.exception())
+        self._pending.append((future, len(data)))
+        self._pending_bytes += len(data)
+
+    async def flush(self) -> None:
+        """Returns when all commands are applied."""
+        while self._pending:
+            await self._finish_first()
+
+    async def _finish_first(self) -> None:
+        future, size = self._pending.popleft()
+        self._pending_bytes -= size
+        if isinstance(reply := await future, c.CommandRefused):
+            raise of_reply(reply)
+
+    def _propose(self, local: LocalReplica, data: bytes) -> asyncio.Future[object] | None:
+        """Returns the future reply, or None if the command has to wait."""
+        if self._engine.pressure >= 1.0:
+            return None
+        try:
+            return local.group.propose(data, expected_term=self._term)
+        except Throttled:
+            return None
+
+
+class PartitionImporter:
+    """Continues from the present end of a partition. Its methods raise the errors of the writer.
+
+    Each command names the offset or the part at which it applies, so a repeat stores nothing.
+    `before_skip` is awaited with the number of offsets that are about to be skipped.
+    """
+
+    def __init__(
+        self,
+        writer: CommandWriter,
+        local: LocalReplica,
+        stamp_type: type[c.Stamp] = c.Stamp,
+        before_skip: Callable[[int], Awaitable[None]] | None = None,
+    ) -> None:
+        self.next_offset = local.store.machine.next_offset  # after the proposed commands
+        self.append_time_ms = 0  # of the last batch
+        self._writer = writer
+        self._local = local
+        self._stamp_type = stamp_type
+        self._before_skip = before_skip
+
+    async def append(self, page: BackupBatches) -> None:
+        """Adds the batches that the partition lacks, with their original offsets and times. An
+        empty batch stands for compacted or aborted records."""
+        for batch in page.batches:
+            first = max(batch.base_offset, self.next_offset)
+            end = batch.base_offset + batch.record_count
+            # Only an empty batch can be cut to the part that is not stored yet.
+            if end <= first or (batch.base_offset < first and batch.batch):
+                continue
+            await self.skip_to(first)
+            # An empty batch may be undated, but a search needs the times to rise with the offsets.
+            self.append_time_ms = batch.append_time_ms or self.append_time_ms
+            append = c.Append(
+                self._stamp_type(0, self.append_time_ms),
+                batch.batch,
+                end - first,
+                expected_next_offset=first,
+                created_count=end - first,
+                created_min_ms=batch.created_min_ms,
+                created_max_ms=batch.created_max_ms,
+                features=batch.features,
+                columns=batch.columns,
+            )
+            await self._writer.command(self._local, append)
+            self.next_offset = end
+
+    async def skip_to(self, offset: int) -> None:
+        """Passes over offsets whose records the original partition had deleted."""
+        if offset > self.next_offset:
+            if self._before_skip is not None:
+                await self._before_skip(offset - self.next_offset)
+            skip = c.SkipOffsets(self._stamp_type(0, 0), self.next_offset, offset)
+            await self._writer.command(self._local, skip)
+            self.next_offset = offset
+
+    async def stage_part(self, number: int, part: bytes) -> None:
+        await self._writer.command(self._local, c.StageState(self._stamp_type(0, 0), number, part))
+
+    async def stage(self, state: bytes) -> str:
+        """Stages a whole state, and returns the checksum for the command that installs it."""
+        for number, part in enumerate(slices(state, _STATE_PART_BYTES)):
+            await self.stage_part(number, part)
+        return hashlib.sha256(state).hexdigest()
+
+
+def kept_loaded(local: LocalReplica) -> InstanceGroup | nullcontext[None]:
+    """Returns a context in which an instance of a shared group is not unloaded."""
+    return local.group if isinstance(local.group, InstanceGroup) else nullcontext()
