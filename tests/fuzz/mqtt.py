@@ -154,10 +154,10 @@ def check_connection(data: bytes) -> bool:
         server = MqttServer(node, Port(connections_max=0))
         version = 5 if b"MQTT\x05" in data[:12] else 4
         client = cast("Any", MqttClient)(server, ("10.0.0.1", 1), version=version, auto_ack=False)
-        client.socket.write(data)
+        client.write(data)
         await asyncio.sleep(1.0)
         client.drop()
-        await client.socket.end.connection.closed
+        await client.socket.connection.closed
         await server.tasks.join()
         assert (failures, bugs.buffer, echo.open_sessions, echo.changed_messages) == ([], [], 0, [])
         assert (server.budget.receiving.total, server.budget.sending.total) == (0, 0)

@@ -41,7 +41,7 @@ from node.store.replica.local import LocalReplica
 from node.store.salvage.replicas import Replicas
 from node.store.storage.folder import FolderIdentity
 from node.store.storage.set_aside import SetAsideData
-from quorumq.testing.in_process import InProcessNetwork, InProcessServer
+from quorumq.testing.in_process import InProcessChannel, InProcessNetwork, InProcessServer
 from tests.simulation.loop import SimClock
 from tests.simulation.machines import SimMachine, voter_violation
 from tests.simulation.memory_engine import MemoryEngine
@@ -185,6 +185,9 @@ class SimNode:
     def _serve_clients(self, broker: Broker) -> None:
         self.disk = SimDisk()
         self.spill_files = SimSpillFiles(self.disk)
+        options = self.cluster.service_options
+        if options.connect_source is ServiceOptions().connect_source:
+            options = replace(options, connect_source=_unreachable_source)
         self.services = Services(
             broker.cluster,
             broker.router,
@@ -194,7 +197,7 @@ class SimNode:
             disk=self.disk,
             spill_files=self.spill_files,
             counters=broker.counters,
-            options=self.cluster.service_options,
+            options=options,
             has_remote_store=broker.remote is not None,
         )
         self._server = self.cluster.clients.serve(
@@ -266,6 +269,8 @@ class SimCluster:
     """`options` differ from a real node's only in small checkpoints, so that short scenarios see
     compaction and catch-up."""
 
+    node_type = SimNode
+
     def __init__(
         self,
         random: Random,
@@ -297,7 +302,7 @@ class SimCluster:
         self._sync_delay_s = sync_delay_s or (lambda: random.uniform(0.0001, 0.002))
         self.failures: list[tuple[str, BaseException]] = []
         self.initial_peers = {n: f"node-{n}:9500" for n in range(1, nodes + 1)}
-        self.nodes = {n: SimNode(self, n) for n in self.initial_peers}
+        self.nodes = {n: self.node_type(self, n) for n in self.initial_peers}
         self.has_zones = has_zones  # Each node is then in a zone of its own, such as zone-1.
         self.workers = workers  # of each node at the start
         self.machines: dict[int, SimMachine] = {}
@@ -401,6 +406,11 @@ class SimCluster:
     def replicas(self, group_id: int) -> list[LocalReplica]:
         found = [_replica(broker, group_id) for broker in self.brokers()]
         return [local for local in found if local is not None]
+
+
+def _unreachable_source(endpoint: str, _config: object, _secrets: object) -> InProcessChannel:
+    """Replaces the default connector of mirrors, which would open a real socket."""
+    return InProcessChannel(InProcessNetwork(lambda _endpoint: 0.001), endpoint)
 
 
 def _replica(broker: Broker, group_id: int, *, of_leader: bool = False) -> LocalReplica | None:

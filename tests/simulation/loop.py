@@ -131,6 +131,11 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
     def run_in_executor(self, *_: Any) -> Any:  # type: ignore[override]
         raise SimulationError("no threads in a simulation: await the simulated part instead")
 
+    async def create_connection(self, *_: Any, **__: Any) -> Any:
+        raise SimulationError("no real sockets in a simulation: use tests/simulation/sockets.py")
+
+    create_server = create_connection
+
     def _process_events(self, event_list: object) -> None:
         raise AssertionError("no selector, no events")
 

@@ -1,14 +1,33 @@
-"""Provides what the server of a wire protocol needs on a simulated node."""
+"""Runs the servers of wire protocols on simulated nodes."""
 
+import itertools
+from dataclasses import replace
 from pathlib import Path
 
 from cluster.interfaces import StorageError
 from node.base.config import NodeConfig
+from node.protocols.activemq.openwire.server import OpenWireServer
+from node.protocols.activemq.stomp.server import StompServer, StompWebSocketServer
+from node.protocols.amqp.server import AmqpServer
 from node.protocols.connection.listener import Port
 from node.protocols.connection.server import ServerParts
+from node.protocols.kafka.server import KafkaServer
+from node.protocols.mqtt.server import MqttServer
+from node.protocols.redis.server import RedisServer
+from tests.simulation.cluster import SimCluster, SimNode
 
 # Simulated clients bypass the listener.
 NO_PORT = Port(connections_max=0)
+
+SERVERS = {
+    "stomp": StompServer,
+    "stomp_websocket": StompWebSocketServer,
+    "redis": RedisServer,
+    "openwire": OpenWireServer,
+    "mqtt": MqttServer,
+    "kafka": KafkaServer,
+    "amqp": AmqpServer,
+}
 
 
 def server_parts(node, broker, **settings):
@@ -30,3 +49,68 @@ def server_parts(node, broker, **settings):
         random_bytes=node.cluster.random.randbytes,
         on_failure=task_failed,
     )
+
+
+class ProtocolNode(SimNode):
+    """Has an attribute such as `amqp` for each protocol of its cluster. It holds the server, or
+    None while the node accepts no connections."""
+
+    def __init__(self, cluster, node_id):
+        super().__init__(cluster, node_id)
+        for name in cluster.protocols:
+            setattr(self, name, None)
+
+    def _serve_clients(self, broker):
+        cluster = self.cluster
+        settings = dict(cluster.settings)
+        if "kafka" in cluster.protocols:
+            endpoints = {"kafka": f"node-{self.node_id}:9092"}
+            settings["kafka_advertise"] = endpoints["kafka"]
+            cluster.service_options = replace(cluster.service_options, protocol_endpoints=endpoints)
+        super()._serve_clients(broker)
+        parts = server_parts(self, broker, **settings)
+        for name in cluster.protocols:
+            server = SERVERS[name](parts, NO_PORT)
+            server.start_tasks()
+            setattr(self, name, server)
+
+    def _stop_listening(self):
+        """Returns the servers that were listening."""
+        servers = [getattr(self, name) for name in reversed(self.cluster.protocols)]
+        for name in self.cluster.protocols:
+            setattr(self, name, None)
+        return [server for server in servers if server is not None]
+
+    async def _end(self, broker):
+        for server in self._stop_listening():
+            await server.close()
+        await super()._end(broker)
+
+    async def stop(self):
+        servers = self._stop_listening()
+        self.services.start_draining()
+        for server in servers:
+            server.start_draining()
+        self.broker.cluster.start_draining()
+        await self.broker.hand_over_leaderships(within_s=5.0)
+        for server in servers:
+            await server.stop_serving(grace_s=self.cluster.stop_grace_s)
+            await server.close()
+        await super().stop()
+
+
+class ProtocolCluster(SimCluster):
+    """Serves `protocols`, which are keys of SERVERS. `settings` are fields of NodeConfig."""
+
+    node_type = ProtocolNode
+    protocols = ()
+    stop_grace_s = 1.0
+
+    def __init__(self, random, *, settings=None, **options):
+        super().__init__(random, **options)
+        self.settings = settings or {}
+        self._ports = itertools.count(1)
+
+    def new_peer(self, host="10.0.0.1"):
+        """Returns the address of a new client."""
+        return host, next(self._ports)

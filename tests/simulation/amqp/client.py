@@ -11,10 +11,9 @@ from node.protocols.amqp import frames
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.handshake import CAPABILITIES
 from node.protocols.amqp.method_codec import AmqpMethod, decode_method, method_frame
+from tests.simulation.sockets import ClientEnd
 
 NO_PROPERTIES = b"\x00\x00"
-_LATENCY_S = 0.0002
-_READ_BYTES = 256_000
 _PATIENCE_S = 120.0
 _WITH_CONTENT = (m.BasicDeliver, m.BasicGetOk, m.BasicReturn)
 _UNSOLICITED = (
@@ -57,66 +56,6 @@ class ReceivedContent:
 
     def __getattr__(self, name):
         return getattr(self.method, name)
-
-
-class _AmqpSocket(asyncio.Transport):
-    """Stands for the server's end of a socket."""
-
-    def __init__(self, client, connection, peer):
-        super().__init__({"peername": peer})
-        self.client, self.connection = client, connection
-        self.is_paused = self.closing = False
-        self.backlog = deque()
-        self.unread = None  # This collects the output while the client does not read.
-        self.writes = 0
-
-    def deliver(self, data):
-        """None stands for the client's end of the stream."""
-        if data is None:
-            self.backlog.append(None)
-        else:
-            self.backlog += (data[at : at + _READ_BYTES] for at in range(0, len(data), _READ_BYTES))
-        self._read()
-
-    def _read(self):
-        if self.backlog and not (self.is_paused or self.closing):
-            if (data := self.backlog.popleft()) is None:
-                self.close()
-            else:
-                self.connection.data_received(data)
-                asyncio.get_running_loop().call_soon(self._read)
-
-    def pause_reading(self):
-        self.is_paused = True
-
-    def resume_reading(self):
-        self.is_paused = False
-        asyncio.get_running_loop().call_soon(self._read)
-
-    def write(self, data):
-        self.writes += 1
-        if self.unread is None:
-            asyncio.get_running_loop().call_soon(self.client.incoming, data)
-        else:
-            self.unread += data
-            self.connection.pause_writing()
-
-    def set_write_buffer_limits(self, high=None, low=None):
-        pass
-
-    def get_write_buffer_size(self):
-        return len(self.unread or b"")
-
-    def is_closing(self):
-        return self.closing
-
-    def close(self):
-        if not self.closing:
-            self.closing = True
-            asyncio.get_running_loop().call_soon(self.connection.connection_lost, None)
-            asyncio.get_running_loop().call_soon(self.client.lost)
-
-    abort = close
 
 
 class ClientChannel:
@@ -229,7 +168,7 @@ class ClientChannel:
         self._changed.set()
 
 
-class AmqpClient:
+class AmqpClient(ClientEnd):
     """Holds one connection. `control` is its channel 0. It sends no heartbeats."""
 
     def __init__(self, server, peer):
@@ -240,9 +179,7 @@ class AmqpClient:
         self.refusal = b""  # This is the protocol header with which the server has answered.
         self.gone = asyncio.Event()
         self._input = b""
-        self._outgoing = deque()
-        self.socket = _AmqpSocket(self, server.new_connection(), peer)
-        self.socket.connection.connection_made(self.socket)
+        self.attach(server, peer)
 
     async def open(
         self,
@@ -280,23 +217,6 @@ class AmqpClient:
         assert await self.control.call(m.ConnectionClose(reply_code=200)) == m.ConnectionCloseOk()
         self.drop()
 
-    def drop(self):
-        """Closes the socket after what has been written."""
-        self.write(None)
-
-    def write(self, data):
-        self._outgoing.append(data)
-        loop = asyncio.get_running_loop()
-        loop.call_later(_LATENCY_S, lambda: self.socket.deliver(self._outgoing.popleft()))
-
-    def stop_reading(self):
-        self.socket.unread = bytearray()
-
-    def resume_reading(self):
-        unread, self.socket.unread = self.socket.unread, None
-        self.incoming(bytes(unread))
-        self.socket.connection.resume_writing()
-
     def incoming(self, data):
         if data.startswith(b"AMQP") and not self._input:
             self.refusal = data
@@ -319,5 +239,6 @@ class AmqpClient:
             channel.end(ClosedByServer("connection", close))
 
     def lost(self):
+        super().lost()
         self.end(m.ConnectionClose())
         self.gone.set()

@@ -139,7 +139,10 @@ def test_received_publishes_are_stored_however_the_connection_ends(ending):
         if ending == "connection":
             await client.close()
         else:
-            client.write(None if ending == "socket" else b"garbage!")
+            if ending == "socket":
+                client.drop()
+            else:
+                client.write(b"garbage!")
             await client.socket.connection.closed
         assert await observer.count("q") == 3_000
 

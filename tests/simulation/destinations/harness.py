@@ -17,9 +17,9 @@ from node.protocols.activemq.destinations.options import SubscribeOptions
 from node.protocols.activemq.destinations.service import Destinations
 from node.store.metadata.listing import topic_names
 from quorumq.v1.queues_pb2 import GetQueueRequest
-from tests.simulation.amqp.harness import AmqpCluster, AmqpNode
+from tests.simulation.amqp.harness import AmqpCluster
 from tests.simulation.loop import run_simulation
-from tests.simulation.protocol_servers import server_parts
+from tests.simulation.protocol_servers import ProtocolNode, server_parts
 
 DLQ = "ActiveMQ.DLQ"
 
@@ -118,7 +118,7 @@ class Connection:
         return consumer
 
 
-class DestinationNode(AmqpNode):
+class DestinationNode(ProtocolNode):
     tasks = None
 
     def _serve_clients(self, broker):
@@ -134,9 +134,10 @@ class DestinationNode(AmqpNode):
 
 
 class DestinationCluster(AmqpCluster):
+    node_type = DestinationNode
+
     def __init__(self, random, **options):
         super().__init__(random, **options)
-        self.nodes = {n: DestinationNode(self, n) for n in self.initial_peers}
         self._ids = itertools.count(1)
 
     def jms(self, node_id=1, *, connection_id=None, context=RequestContext):

@@ -34,7 +34,7 @@ class Clients:
         self.jms = await self.new_jms()
 
     async def new_stomp(self):
-        client = StompClient(self.node.stomp[0], self._peer())
+        client = StompClient(self.node.stomp, self._peer())
         await client.open()
         return client
 

@@ -6,12 +6,12 @@ from collections import deque
 from functools import partial
 
 from node.protocols.sources.redis import link
-from tests.simulation.stomp.client import ServerEnd
+from tests.simulation.sockets import ServerEnd
 
 _SERVERS = {
     6379: lambda node: node.redis,
     9092: lambda node: node.kafka,
-    61613: lambda node: node.stomp[0] if node.stomp else None,
+    61613: lambda node: node.stomp,
     61616: lambda node: node.openwire,
 }
 
@@ -24,11 +24,10 @@ class Socket:
         self._delay_s, self._in_transit = delay_s, deque()
         self._is_closed = False
         self._end = ServerEnd(self, server.new_connection(), peer)
-        self._end.connection.connection_made(self._end)
 
     def write(self, data):
         if not self._is_closed:
-            self._transmit(partial(self._reach_server, bytes(data)))
+            self._transmit(partial(self._end.deliver, bytes(data)))
 
     def writelines(self, parts):
         self.write(b"".join(parts))
@@ -37,7 +36,7 @@ class Socket:
         pass
 
     def close(self):
-        self._transmit(partial(self._reach_server, self._end.close))
+        self._transmit(partial(self._end.deliver, self._end.close))
         self._end_reading()
 
     abort = close
@@ -67,10 +66,6 @@ class Socket:
     def _deliver(self):
         if self._in_transit:
             self._in_transit.popleft()()
-
-    def _reach_server(self, item):
-        self._end.backlog.append(item)
-        self._end.read()
 
     def _reach_client(self, data):
         if not self._is_closed:

@@ -9,10 +9,8 @@ from contextlib import suppress
 
 from jepsen.clients import mqtt_packets as p
 from jepsen.clients.mqtt_packets import Packet
-from tests.simulation.stomp.client import ServerEnd
+from tests.simulation.sockets import ClientEnd
 
-_LATENCY_S = 0.0002
-_READ_BYTES = 256 << 10
 _PATIENCE_S = 120.0
 
 
@@ -24,48 +22,7 @@ class MqttFailure(Exception):
         super().__init__("closed" if packet is None else f"{self.reason:#x} {packet.properties}")
 
 
-class SimulatedSocket:
-    """Is the client's end of a connection, and calls `data_received` and `connection_lost` of its
-    protocol. It is closed at once if `server` is None."""
-
-    def __init__(self, server, peer, protocol):
-        self._protocol = protocol
-        self.end = None
-        if server is None:
-            self.lost()
-        else:
-            self.end = ServerEnd(self, server.new_connection(), peer)
-            self.end.connection.connection_made(self.end)
-
-    def write(self, data):
-        self._transmit(data[at : at + _READ_BYTES] for at in range(0, len(data), _READ_BYTES))
-
-    def abort(self):
-        """Breaks the connection after what has been written."""
-        if self.end is not None:
-            self._transmit([self.end.close])
-
-    def stop_reading(self):
-        self.end.unread = bytearray()
-
-    def resume_reading(self):
-        unread, self.end.unread = self.end.unread, None
-        self.incoming(unread)
-        self.end.connection.resume_writing()
-
-    def incoming(self, data):
-        self._protocol.data_received(data)
-
-    def lost(self):
-        self._protocol.connection_lost(None)
-
-    def _transmit(self, items):
-        if self.end is not None:
-            self.end.backlog.extend(items)
-            asyncio.get_running_loop().call_later(_LATENCY_S, self.end.read)
-
-
-class MqttClient:
+class MqttClient(ClientEnd):
     """Holds one connection. `packets` has all that it has received, and `messages` the PUBLISH
     packets that were not taken yet. With `auto_ack`, it answers PUBLISH and PUBREL by itself."""
 
@@ -73,23 +30,22 @@ class MqttClient:
         self.version, self.auto_ack = version, auto_ack
         self.packets, self.messages = [], []
         self.connack = self.farewell = None  # The second is the server's DISCONNECT.
-        self.is_closed = False
         self._unanswered = []  # Nobody has waited for these packets yet.
         self._buffer = bytearray()
         self._ids = itertools.cycle(range(1, 1 << 16))
         self._changed = asyncio.Event()
-        self.socket = SimulatedSocket(server, peer, self)
+        self.attach(server, peer)
 
     async def open(self, client_id, **options):
         """Takes the options of `encode_connect`, and returns the CONNACK."""
-        self.socket.write(p.encode_connect(client_id, version=self.version, **options))
+        self.write(p.encode_connect(client_id, version=self.version, **options))
         self.connack = await self.answer(p.CONNACK)
         if self.connack.reason:
             raise MqttFailure(self.connack)
         return self.connack
 
     def send(self, kind, packet_id=0, **fields):
-        self.socket.write(p.encode(Packet(kind, packet_id, **fields), self.version))
+        self.write(p.encode(Packet(kind, packet_id, **fields), self.version))
 
     async def answer(self, kind, packet_id=0):
         """Waits for a packet other than PUBLISH, and returns it once."""
@@ -123,7 +79,7 @@ class MqttClient:
     async def change_many(self, kind, filters):
         """Sends one SUBSCRIBE or UNSUBSCRIBE, and returns its codes."""
         packet_id = next(self._ids)
-        self.socket.write(p.encode_filters(kind, packet_id, filters, self.version))
+        self.write(p.encode_filters(kind, packet_id, filters, self.version))
         return list((await self.answer(kind + 1, packet_id)).payload)
 
     def send_publish(
@@ -132,7 +88,7 @@ class MqttClient:
         """Returns the packet id, without waiting for an answer."""
         packet = p.message(topic, payload, qos, retain, **properties)
         packet.packet_id, packet.dup = qos and (packet_id or next(self._ids)), dup
-        self.socket.write(p.encode(packet, self.version))
+        self.write(p.encode(packet, self.version))
         return packet.packet_id
 
     async def publish(self, topic, payload=b"", qos=1, **options):
@@ -171,10 +127,6 @@ class MqttClient:
         self.drop()
         await self.closing()
 
-    def drop(self):
-        """Breaks the connection without a DISCONNECT."""
-        self.socket.abort()
-
     async def closing(self):
         """Waits until the connection is closed, and returns the server's reason code or None."""
         with suppress(MqttFailure):
@@ -190,7 +142,7 @@ class MqttClient:
                 self._changed.clear()
                 await self._changed.wait()
 
-    def data_received(self, data):
+    def incoming(self, data):
         self._buffer += data
         while (packet := p.take_packet(self._buffer, self.version)) is not None:
             self.packets.append(packet)
@@ -203,6 +155,6 @@ class MqttClient:
                 self.send(p.PUBCOMP, packet.packet_id)
         self._changed.set()
 
-    def connection_lost(self, _error):
-        self.is_closed = True
+    def lost(self):
+        super().lost()
         self._changed.set()

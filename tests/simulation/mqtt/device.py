@@ -117,6 +117,6 @@ class Device:
             del self.unfinished[packet_id]
 
     def _send(self, client, packet):
-        client.socket.write(p.encode(packet, self._version))
+        client.write(p.encode(packet, self._version))
         packet.dup = packet.kind == p.PUBLISH
         self.on_step(self, f"sends {packet.kind}")

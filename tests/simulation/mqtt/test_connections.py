@@ -19,9 +19,10 @@ from node.protocols.connection.phased import LOGIN_S_MAX
 from node.protocols.mqtt.server import MqttWebSocketServer
 from quorumq.v1 import connections_pb2, security_pb2
 from tests.simulation.api.secured import ROOT_TOKEN, Secured, root
-from tests.simulation.mqtt.client import MqttFailure, SimulatedSocket
+from tests.simulation.mqtt.client import MqttFailure
 from tests.simulation.mqtt.harness import simulate
 from tests.simulation.protocol_servers import NO_PORT
+from tests.simulation.sockets import ClientTransport
 
 
 async def refusal(cluster, client_id="c", **options):
@@ -49,7 +50,7 @@ def test_connect_is_answered_as_each_version_requires():
         early.send(p.PINGREQ)
         await early.closing()
         assert not early.packets
-        eager.socket.write(p.encode_connect("eager") + p.encode(p.Packet(p.PINGREQ), 5))
+        eager.write(p.encode_connect("eager") + p.encode(p.Packet(p.PINGREQ), 5))
         await eager.answer(p.PINGRESP)
         assert eager.packets[0].kind == p.CONNACK
         await asyncio.sleep(LOGIN_S_MAX + 1)
@@ -100,13 +101,13 @@ def test_a_violation_closes_only_its_connection_and_publishes_its_will():
         for name, (data, reason) in VIOLATIONS.items():
             client = await cluster.connect("c", will=p.message("wills", name.encode()))
             before = client.send_publish("before", b"before")
-            client.socket.write(data)
+            client.write(data)
             client.send_publish("after", b"after")
             assert await client.closing() == reason, name
             await client.answer(p.PUBACK, before)
             assert await watcher.payloads(2) == [b"before", name.encode()]
         old = await cluster.connect("old", version=4)
-        old.socket.write(b"\xf0\x00")
+        old.write(b"\xf0\x00")
         assert await old.closing() is None
         assert not await watcher.take_within(1)
 
@@ -188,7 +189,7 @@ def test_passwords_tokens_and_sasl_log_a_client_in(tmp_path, monkeypatch):
 
     async def scram(cluster, password):
         client, first, method = cluster.socket(), b"n,,n=ada,r=nonce", "SCRAM-SHA-256"
-        client.socket.write(p.encode_connect("scram", auth_method=method, auth_data=first))
+        client.write(p.encode_connect("scram", auth_method=method, auth_data=first))
         proof = scram_proof(first, (await client.answer(p.AUTH)).properties["auth_data"], password)
         properties = {"auth_method": method, "auth_data": proof}
         return await client.call(p.AUTH, p.CONNACK, reason=0x18, properties=properties)
@@ -247,7 +248,7 @@ def test_an_ended_connection_is_freed_without_the_garbage_collector(expiry_s):
         await clients[1].disconnect()
         await asyncio.sleep(LOGIN_S_MAX)
         for client in clients:
-            client.socket.end.connection = None  # A real transport does this too.
+            client.socket.connection = None  # A real transport does this too.
         assert not parts() - before
 
     gc.collect()
@@ -264,7 +265,7 @@ class Browser:
     def __init__(self, server, origin=b"http://localhost"):
         self.events = asyncio.Queue()
         self._websocket = WSConnection(ConnectionType.CLIENT)
-        self._socket = SimulatedSocket(server, ("10.0.0.2", 1), self)
+        self._socket = ClientTransport(server, ("10.0.0.2", 1), self)
         headers = [(b"origin", origin)]
         self.send(
             events.Request("localhost", "/mqtt", extra_headers=headers, subprotocols=["mqtt"])

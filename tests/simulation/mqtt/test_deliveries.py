@@ -197,17 +197,17 @@ def test_a_client_that_does_not_read_holds_bounded_memory(monkeypatch):
         for client, qos in (lossy, 0), (strict, 1), (stored, 1), (fast, 1):
             await client.subscribe("a", qos)
         for client in (lossy, strict, stored):
-            client.socket.stop_reading()
+            client.stop_reading()
         for _ in range(30):
             await publisher.publish("a", bytes(200_000))
         assert len(await fast.take(30)) == 30
         await asyncio.sleep(2)
         assert parts.waiting.total < 1_300_000
         for client in (lossy, strict, stored):
-            assert len(client.socket.end.unread) < 500_000
+            assert len(client.socket.unread) < 500_000
         assert strict.is_closed
         for client in (lossy, stored):
-            client.socket.resume_reading()
+            client.resume_reading()
         assert len(await lossy.take_within(1)) + parts.counters.live_dropped_messages - 1 == 30
         assert len(await stored.take(30)) == 30
         assert parts.waiting.total == 0
@@ -253,12 +253,12 @@ def test_retained_messages_that_a_client_does_not_read_are_read_again(monkeypatc
             await publisher.publish(topic, bytes(40_000), int(number % 5 == 4), retain=True)
         clients = [await cluster.connect(name, session_expiry=expiry) for name in "abc"]
         for client in clients:
-            client.socket.stop_reading()
+            client.stop_reading()
             client.send(p.SUBSCRIBE, 1, topic="a/+", payload=b"\x01")
         await asyncio.sleep(3)
         assert 0 < waiting.total < 700_000
         for client in clients:
-            client.socket.resume_reading()
+            client.resume_reading()
         await asyncio.sleep(3)
         for client in clients:
             assert sorted(one.topic for one in client.messages) == topics

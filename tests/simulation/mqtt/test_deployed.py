@@ -80,13 +80,13 @@ def test_mqtt_3_1_may_set_the_flags_that_later_versions_reserve():
         for _ in range(2):
             client = cluster.socket(version=3)
             # It has the QoS of a will, and the flag of a user name, but neither of the two.
-            client.socket.write(b"\x10\x0f\x00\x06MQIsdp\x03\x88\x00\x00\x00\x01c")
+            client.write(b"\x10\x0f\x00\x06MQIsdp\x03\x88\x00\x00\x00\x01c")
             connack = await client.answer(p.CONNACK)
             assert (connack.reason, connack.session_present) == (0, False)
-        client.socket.write(b"\x8a\x06\x00\x09\x00\x01t\x01")
+        client.write(b"\x8a\x06\x00\x09\x00\x01t\x01")
         await client.answer(p.SUBACK, 9)
         client.send_publish("t", b"on", 2, packet_id=7)
-        client.socket.write(b"\x6a\x02\x00\x07")
+        client.write(b"\x6a\x02\x00\x07")
         await client.answer(p.PUBCOMP, 7)
         assert await client.payloads(1) == [b"on"]
         with pytest.raises(MqttFailure, match="0x2"):

@@ -10,9 +10,8 @@ from node.protocols.activemq.openwire import commands as c
 from node.protocols.activemq.openwire.command_codec import decode_frame, encode_frame
 from node.protocols.activemq.openwire.java_text import decode_java, encode_java
 from node.protocols.activemq.openwire.primitive_maps import read_map, write_map
+from tests.simulation.sockets import ClientEnd
 
-_LATENCY_S = 0.0002
-_CHUNK_BYTES = 256 << 10
 TEMPORARY_ADVISORIES = c.WireTopic("ActiveMQ.Advisory.TempQueue,ActiveMQ.Advisory.TempTopic")
 
 
@@ -45,55 +44,6 @@ def text_of(dispatch):
 
 def properties_of(dispatch):
     return read_map(dispatch.message.properties) if dispatch.message.properties else {}
-
-
-class _ServerEnd(asyncio.Transport):
-    """Stands for the socket of an OpenWireConnection."""
-
-    def __init__(self, client, connection, peer):
-        super().__init__({"peername": peer})
-        self.client, self.connection = client, connection
-        self.is_paused = self.closing = False
-        self.backlog = deque()
-
-    def deliver(self, data):
-        """None stands for the client's end of the stream."""
-        self.backlog.append(data)
-        self._flush()
-
-    def _flush(self):
-        while self.backlog and not (self.is_paused or self.closing):
-            if (data := self.backlog.popleft()) is None:
-                self.close()
-            else:
-                self.connection.data_received(data)
-
-    def pause_reading(self):
-        self.is_paused = True
-
-    def resume_reading(self):
-        self.is_paused = False
-        asyncio.get_running_loop().call_soon(self._flush)
-
-    def write(self, data):
-        self.client.incoming(data)
-
-    def set_write_buffer_limits(self, high=None, low=None):
-        pass
-
-    def get_write_buffer_size(self):
-        return len(self.client.unread or b"")
-
-    def is_closing(self):
-        return self.closing
-
-    def close(self):
-        if not self.closing:
-            self.closing = True
-            asyncio.get_running_loop().call_soon(self.connection.connection_lost, None)
-            asyncio.get_running_loop().call_soon(self.client.lost)
-
-    abort = close
 
 
 class JmsConsumer:
@@ -141,14 +91,12 @@ class JmsConsumer:
         self.client.tell(c.RemoveInfo(self.info.consumer, tag))
 
 
-class JmsClient:
+class JmsClient(ClientEnd):
     """Holds one connection. A call fails with ConnectionError if its socket closes."""
 
     def __init__(self, connection_id):
         self.id = c.ConnectionId(connection_id)
         self.producer = c.ProducerId(connection_id, 1, 1)
-        self.is_closed = True
-        self.unread = None
         self.others = []  # These frames are neither responses nor dispatches.
         self.consumers = {}
         self._command_ids, self._numbers = itertools.count(1), itertools.count(1)
@@ -157,12 +105,9 @@ class JmsClient:
 
     def attach(self, server, peer):
         """Opens a socket. Identifiers continue across sockets, as they do in a failover."""
-        self.is_closed, self._outgoing = server is None, deque()
         for consumer in self.consumers.values():
             consumer.dispatches.clear()
-        if server is not None:
-            self.socket = _ServerEnd(self, server.new_connection(), peer)
-            self.socket.connection.connection_made(self.socket)
+        super().attach(server, peer)
 
     async def open(self, offer=None, **fields):
         self.write(encode_frame(offer or wire_format()))
@@ -253,38 +198,14 @@ class JmsClient:
 
     # --- the socket
 
-    def write(self, data):
-        for at in range(0, len(data), _CHUNK_BYTES):
-            self._transmit(data[at : at + _CHUNK_BYTES])
-
-    def disconnect(self):
-        self._transmit(None)
+    disconnect = ClientEnd.drop
 
     async def closed(self):
         async with asyncio.timeout(60):
             await self.socket.connection.closed
         await asyncio.sleep(0)
 
-    def _transmit(self, data):
-        if not self.is_closed:
-            socket, outgoing = self.socket, self._outgoing
-            outgoing.append(data)
-            loop = asyncio.get_running_loop()
-            loop.call_later(_LATENCY_S, lambda: socket.deliver(outgoing.popleft()))
-
-    def stop_reading(self):
-        self.unread = bytearray()
-
-    def resume_reading(self):
-        unread, self.unread = self.unread, None
-        self.incoming(bytes(unread))
-        self.socket.connection.resume_writing()
-
     def incoming(self, data):
-        if self.unread is not None:
-            self.unread += data
-            self.socket.connection.pause_writing()
-            return
         at = 0
         while at < len(data):
             end = at + 4 + int.from_bytes(data[at : at + 4])
@@ -308,7 +229,7 @@ class JmsClient:
             self.others.append(frame)
 
     def lost(self):
-        self.is_closed = True
+        super().lost()
         for consumer in self.consumers.values():
             consumer.arrived.set()
         while self._expected:

@@ -147,7 +147,7 @@ def test_deliveries_wait_for_a_client_that_does_not_read():
         client.stop_reading()
         await producer.send(QUEUE, *["x" * 100_000] * 20)
         await asyncio.sleep(2.0)
-        assert 0 < len(client.unread) < 400_000
+        assert 0 < len(client.socket.unread) < 400_000
         client.resume_reading()
         assert len(await consumer.rest()) == 20
 

@@ -43,7 +43,7 @@ class ClaimingRedis(Redis):
 
 class StompDurable(Stomp):
     async def _open(self):
-        self.client = StompClient(self.clients.node.stomp[0], _peer(self.clients))
+        self.client = StompClient(self.clients.node.stomp, _peer(self.clients))
         await self.client.open(client_id="app")
         durable = {"subscriptionName": "job"}
         await self.client.subscribe(

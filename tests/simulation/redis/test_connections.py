@@ -128,7 +128,7 @@ def test_a_client_that_does_not_read_is_no_longer_served(monkeypatch):
         commands = [["XRANGE", "s", "-", "+"], ["ECHO", value]] * 40
         replies = [client.send(*command) for command in commands]
         await asyncio.sleep(10)
-        assert 1 << 20 <= len(client.unread) < (1 << 20) + 60_000
+        assert 1 << 20 <= len(client.socket.unread) < (1 << 20) + 60_000
         assert client.socket.is_paused
         assert await cluster.connect().call("XLEN", "s") == 1
         client.resume_reading()

@@ -19,8 +19,7 @@ class Session:
         self._on_close = []
 
     def new_peer(self):
-        self.world.cluster._last_port += 1
-        return "10.0.0.1", self.world.cluster._last_port
+        return self.world.cluster.new_peer()
 
     def adopt(self, protocol, client, close):
         """Records what a client receives from now on, which leaves out the greeting."""

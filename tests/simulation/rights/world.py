@@ -225,7 +225,7 @@ class World(Secured):
         await self.manage.schedules.create_schedule(request, root())
 
     async def stomp(self, user, **headers):
-        client = StompClient(self.cluster.nodes[1].stomp[0], ("10.0.0.2", 1))
+        client = StompClient(self.cluster.nodes[1].stomp, ("10.0.0.2", 1))
         await client.open(login=user, passcode=self.tokens[user].secret, **headers)
         return client
 

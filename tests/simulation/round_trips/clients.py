@@ -5,7 +5,6 @@
 the reply, if the protocol has one.
 """
 
-import asyncio
 import json
 
 from kafka.protocol.consumer.group import OffsetCommitRequest
@@ -23,6 +22,7 @@ from tests.simulation.kafka.harness import KafkaCluster
 from tests.simulation.openwire.client import JmsClient
 from tests.simulation.protocol_servers import NO_PORT, server_parts
 from tests.simulation.redis.harness import WireClient as RedisClient
+from tests.simulation.sockets import SingleRequest
 from tests.simulation.sqs.harness import Sqs
 from tests.simulation.stomp.harness import StompCluster
 
@@ -92,31 +92,6 @@ class GrpcPull(Clients):
         await ask(self.cluster, self.node_id, methods.ACK, request)
 
 
-class _HttpSocket(asyncio.Transport):
-    """Collects a response until the server closes the connection."""
-
-    def __init__(self, connection):
-        super().__init__({"peername": ("10.0.0.1", 1)})
-        self.connection, self.received, self.closed = connection, b"", asyncio.Event()
-        connection.connection_made(self)
-
-    def write(self, data):
-        self.received += data
-
-    def get_write_buffer_size(self):
-        return 0
-
-    def is_closing(self):
-        return self.closed.is_set()
-
-    def close(self):
-        if not self.closed.is_set():
-            self.closed.set()
-            asyncio.get_running_loop().call_soon(self.connection.connection_lost, None)
-
-    abort = close
-
-
 class Http(Clients):
     async def open(self):
         self._adapter = HttpAdapter(server_parts(self.node, self.node.broker), NO_PORT)
@@ -136,13 +111,13 @@ class Http(Clients):
         await self._post("settle", action="ack", receipts=[record["receipt"]])
 
     async def _post(self, path, **document):
-        body, socket = json.dumps(document), _HttpSocket(self._adapter.new_connection())
+        body = json.dumps(document)
         head = f"POST /api/v1/{path} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {len(body)}"
         request = f"{head}\r\nContent-Type: application/json\r\n\r\n{body}"
-        socket.connection.data_received(request.encode())
+        socket = SingleRequest(self._adapter, ("10.0.0.1", 1), request.encode())
         await socket.closed.wait()
-        status, _, body = socket.received.partition(b"\r\n\r\n")
-        assert status.split()[1] == b"200", socket.received
+        status, _, body = socket.response.partition(b"\r\n\r\n")
+        assert status.split()[1] == b"200", socket.response
         return json.loads(body)
 
 

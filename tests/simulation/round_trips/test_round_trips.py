@@ -12,6 +12,7 @@ from tests.simulation.groups.harness import controller_of, coordinator_for
 from tests.simulation.kafka.harness import KafkaCluster
 from tests.simulation.loop import run_simulation
 from tests.simulation.network import NetworkFaults
+from tests.simulation.protocol_servers import SERVERS
 from tests.simulation.round_trips.clients import PROTOCOLS, Kafka
 from tests.simulation.whole.environment import WholeNode
 
@@ -23,11 +24,12 @@ PAUSES_S = (0.3, 0.31, 0.345, 0.38)
 
 
 class AllProtocols(AmqpCluster, KafkaCluster):
+    node_type = WholeNode
+    protocols = tuple(SERVERS)
     first_encrypted_run = 0
 
     def __init__(self, random):
         super().__init__(random, checkpoint_entries_max=1_000, sync_delay_s=lambda: 0.0001)
-        self.nodes = {n: WholeNode(self, n) for n in self.initial_peers}
 
 
 def published():

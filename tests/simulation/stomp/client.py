@@ -6,14 +6,13 @@ Keyword arguments are headers, with `_` for `-`. The client has a parser of its 
 import asyncio
 import itertools
 import re
-from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
 
 from wsproto import ConnectionType, WSConnection, events
 
-_LATENCY_S = 0.0002
-_READ_BYTES = 256 << 10
+from tests.simulation.sockets import ClientEnd
+
 _PATIENCE_S = 120.0
 _UNESCAPED = {"\\n": "\n", "\\c": ":", "\\r": "\r", "\\\\": "\\"}
 _ESCAPED = str.maketrans({plain: escaped for escaped, plain in _UNESCAPED.items()})
@@ -58,59 +57,10 @@ def decode(data, *, escapes=True):
     return ReceivedFrame(command, headers, bytes(data[start:end])), end + 1
 
 
-class ServerEnd(asyncio.Transport):
-    """Stands for the socket of a connection at the server."""
-
-    def __init__(self, client, connection, peer):
-        super().__init__({"peername": peer})
-        self.client, self.connection = client, connection
-        self.is_paused = self.closing = False
-        self.backlog = deque()  # An item is bytes, or a function that ends the stream.
-        self.unread = None  # This collects the output while the client does not read.
-
-    def read(self):
-        if self.backlog and not (self.is_paused or self.closing):
-            item = self.backlog.popleft()
-            item() if callable(item) else self.connection.data_received(item)
-            asyncio.get_running_loop().call_soon(self.read)
-
-    def pause_reading(self):
-        self.is_paused = True
-
-    def resume_reading(self):
-        self.is_paused = False
-        asyncio.get_running_loop().call_soon(self.read)
-
-    def write(self, data):
-        if self.unread is None:
-            asyncio.get_running_loop().call_soon(self.client.incoming, data)
-        else:
-            self.unread += data
-            self.connection.pause_writing()
-
-    def set_write_buffer_limits(self, high=None, low=None):
-        pass
-
-    def get_write_buffer_size(self):
-        return len(self.unread or b"")
-
-    def is_closing(self):
-        return self.closing
-
-    def close(self):
-        if not self.closing:
-            self.closing = True
-            asyncio.get_running_loop().call_soon(self.connection.connection_lost, None)
-            asyncio.get_running_loop().call_soon(self.client.lost)
-
-    abort = close
-
-
-class StompClient:
+class StompClient(ClientEnd):
     """Holds one connection. `frames` has all frames that it has received, in their order."""
 
     def __init__(self, server, peer):
-        self.is_closed = server is None
         self.version, self.port = "1.0", peer[1]
         self.frames, self.messages, self.errors = [], [], []
         self.heartbeats = 0
@@ -119,9 +69,7 @@ class StompClient:
         self._answers = {}
         self._numbers = itertools.count(1)
         self._changed = asyncio.Event()
-        if server is not None:
-            self.socket = ServerEnd(self, server.new_connection(), peer)
-            self.socket.connection.connection_made(self.socket)
+        self.attach(server, peer)
 
     async def upgrade(self, *, origin=None, host="127.0.0.1:61614", subprotocols=("v12.stomp",)):
         """Makes the WebSocket handshake, and returns the server's response."""
@@ -220,29 +168,7 @@ class StompClient:
         elif self.websocket.state.name == "OPEN":
             self.write_raw(self.websocket.send(events.BytesMessage(data)))
 
-    def write_raw(self, data):
-        self._transmit(data[at : at + _READ_BYTES] for at in range(0, len(data), _READ_BYTES))
-
-    def write_eof(self):
-        self._transmit([self.socket.connection.eof_received])
-
-    def drop(self):
-        """Breaks the connection after what has been written."""
-        if not self.is_closed:
-            self._transmit([self.socket.close])
-
-    def _transmit(self, items):
-        if not self.is_closed:
-            self.socket.backlog.extend(items)
-            asyncio.get_running_loop().call_later(_LATENCY_S, self.socket.read)
-
-    def stop_reading(self):
-        self.socket.unread = bytearray()
-
-    def resume_reading(self):
-        unread, self.socket.unread = self.socket.unread, None
-        self.incoming(unread)
-        self.socket.connection.resume_writing()
+    write_raw = ClientEnd.write
 
     def incoming(self, data):
         self.raw += data
@@ -274,5 +200,5 @@ class StompClient:
                 self._answers[frame["receipt-id"]] = frame
 
     def lost(self):
-        self.is_closed = True
+        super().lost()
         self._changed.set()

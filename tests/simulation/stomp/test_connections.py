@@ -94,7 +94,7 @@ def test_frames_are_executed_after_the_client_has_stopped_sending():
         assert sorted(await reader.bodies(2)) == [b"hasty", b"piped"]
         await reader.call("DISCONNECT")
         await reader.closing()
-        server = cluster.nodes[1].stomp[0]
+        server = cluster.nodes[1].stomp
         await cluster.until(lambda: not server.connections, "the end of all connections")
         assert (server.budget.receiving.total, server.budget.sending.total) == (0, 0)
 

@@ -4,20 +4,19 @@ from node.base.filters.java_values import JavaInt
 from node.protocols.activemq.openwire import commands as c
 from tests.simulation.loop import run_simulation
 from tests.simulation.openwire.client import properties_of, text_of
-from tests.simulation.openwire.harness import OpenWireCluster, OpenWireNode
+from tests.simulation.openwire.harness import OpenWireCluster
 from tests.simulation.stomp.client import StompClient
-from tests.simulation.stomp.harness import StompNode
 
 
-class _Node(OpenWireNode, StompNode):
-    """Serves both protocols."""
+class BothProtocols(OpenWireCluster):
+    protocols = ("stomp", "openwire")
 
 
 def test_a_stomp_client_answers_the_request_of_a_jms_client():
     async def scenario(cluster):
         jms, stomp = (
             await cluster.connect(),
-            StompClient(cluster.nodes[1].stomp[0], ("10.0.0.2", 1)),
+            StompClient(cluster.nodes[1].stomp, ("10.0.0.2", 1)),
         )
         await stomp.open()
         replies = await jms.temporary()
@@ -37,8 +36,7 @@ def test_a_stomp_client_answers_the_request_of_a_jms_client():
         assert reply.message.correlation_id == "c1"
 
     async def run(random):
-        cluster = OpenWireCluster(random, nodes=1)
-        cluster.nodes = {1: _Node(cluster, 1)}
+        cluster = BothProtocols(random, nodes=1)
         try:
             await cluster.start()
             await scenario(cluster)

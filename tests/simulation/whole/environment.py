@@ -13,18 +13,15 @@ from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.base.encryption.keys import Key
 from node.store.storage.engine_sealed import SealedEngine
 from node.store.storage.page_tree import hide_names
-from tests.simulation.amqp.harness import AmqpCluster, AmqpNode
+from tests.simulation.amqp.harness import AmqpCluster
 from tests.simulation.broker_faults import Faults
-from tests.simulation.kafka.harness import KafkaCluster, KafkaNode
-from tests.simulation.mqtt.harness import MqttNode
-from tests.simulation.openwire.harness import OpenWireNode
-from tests.simulation.redis.harness import RedisNode
-from tests.simulation.stomp.harness import StompNode
+from tests.simulation.kafka.harness import KafkaCluster
+from tests.simulation.protocol_servers import SERVERS, ProtocolNode
 from tests.simulation.whole import shared_groups
 
 
-class WholeNode(AmqpNode, KafkaNode, MqttNode, OpenWireNode, RedisNode, StompNode):
-    """Serves every protocol."""
+class WholeNode(ProtocolNode):
+    """Can encrypt its disk, and ends the direct calls into it when it stops."""
 
     def __init__(self, cluster, node_id):
         super().__init__(cluster, node_id)
@@ -82,6 +79,9 @@ class WholeNode(AmqpNode, KafkaNode, MqttNode, OpenWireNode, RedisNode, StompNod
 
 
 class WholeCluster(AmqpCluster, KafkaCluster):
+    node_type = WholeNode
+    protocols = tuple(SERVERS)
+
     def __init__(self, random, *, nodes):
         self.faults = None
         self.first_encrypted_run = 0  # of each node, or 0 for none
@@ -92,7 +92,6 @@ class WholeCluster(AmqpCluster, KafkaCluster):
             checkpoint_entries_max=random.choice([20, 1_000]),
             sync_delay_s=lambda: random.uniform(0.0001, getattr(self.faults, "sync_s_max", 0.002)),
         )
-        self.nodes = {n: WholeNode(self, n) for n in self.initial_peers}
         host = replace(self.options.host, dead_after_ms=2_000)
         self.options = replace(self.options, host=host, retention_interval_ms=1_000)
         self.service_options = replace(self.service_options, records_history=True)

@@ -1,6 +1,5 @@
 """Requests the routes of the JSON API and of RabbitMQ's management API."""
 
-import asyncio
 import json
 import re
 from urllib.parse import quote
@@ -12,37 +11,12 @@ from node.protocols.http.rabbitmq.routes import _ROUTES
 from tests.simulation.rights.protocols.amqp import arguments
 from tests.simulation.rights.protocols.grpc import random_request
 from tests.simulation.rights.session import attempt
+from tests.simulation.sockets import SingleRequest
 
 _RPCS = [one for one in unary_methods() if one[0] != "security"]
 _MANAGEMENT = [
     (verb, route) for route, verbs in _ROUTES.items() if "health" not in route for verb in verbs
 ]
-
-
-class _Socket(asyncio.Transport):
-    """Carries one request, and collects its response until the server closes the connection."""
-
-    def __init__(self, session):
-        super().__init__({"peername": session.new_peer()})
-        self.session, self.closed = session, asyncio.Event()
-        self.connection = session.world.http[session.node.node_id].new_connection()
-        self.connection.connection_made(self)
-
-    def write(self, data):
-        self.session.note(bytes(data))
-
-    def get_write_buffer_size(self):
-        return 0
-
-    def is_closing(self):
-        return self.closed.is_set()
-
-    def close(self):
-        if not self.closed.is_set():
-            self.closed.set()
-            asyncio.get_running_loop().call_soon(self.connection.connection_lost, None)
-
-    abort = close
 
 
 async def _request(session, verb, path, document=None):
@@ -52,11 +26,13 @@ async def _request(session, verb, path, document=None):
         f"Authorization: Bearer {session.token}\r\n"
         f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n"
     )
-    socket = _Socket(session)
-    socket.connection.data_received(head.encode() + body)
+    server = session.world.http[session.node.node_id]
+    request = SingleRequest(server, session.new_peer(), head.encode() + body)
     async with attempt():
-        await socket.closed.wait()
-    socket.close()
+        await request.closed.wait()
+    request.socket.close()
+    await request.closed.wait()
+    session.note(request.response)
 
 
 async def command(session, draw):

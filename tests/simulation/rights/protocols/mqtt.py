@@ -10,8 +10,7 @@ CHANNELS = MQTT
 
 async def _connect(session, client_id="", version=5, **options):
     client = MqttClient(session.node.mqtt, session.new_peer(), version=version)
-    session.adopt("mqtt", client.socket, client.drop)
-    session.clients["mqtt"] = client
+    session.adopt("mqtt", client, client.drop)
     await client.open(client_id, user=":token", password=session.token, **options)
     return client
 

@@ -7,7 +7,7 @@ from tests.simulation.stomp.client import StompClient, StompFailure
 async def _client(session, client_id=None):
     client = session.clients.get("stomp")
     if client is None or client.is_closed or client.errors:
-        client = StompClient(session.node.stomp[0], session.new_peer())
+        client = StompClient(session.node.stomp, session.new_peer())
         await client.open(login="shop", passcode=session.token, client_id=client_id)
         session.adopt("stomp", client, client.drop)
     return client

@@ -9,7 +9,7 @@ from jepsen.checkers.findings import Findings
 from jepsen.clients.mqtt_devices import MqttDevices
 from node.messaging.mqtt.owners.lease import LEASE_S
 from node.store.metadata.topics.model import MQTT_OWNERS_TOPIC
-from tests.simulation.mqtt.client import SimulatedSocket
+from tests.simulation.sockets import ClientTransport
 from tests.simulation.whole.ledger import now
 
 
@@ -26,7 +26,7 @@ class Surroundings:
 
     async def open(self, link):
         server = (await self._world.some_node(self._random)).mqtt
-        link.socket = SimulatedSocket(server, ("10.0.0.9", 40_000 + next(self._ports)), link)
+        link.socket = ClientTransport(server, ("10.0.0.9", 40_000 + next(self._ports)), link)
 
     def write(self, _process, kind, function, _value, _error):
         if kind != "invoke":
