@@ -78,7 +78,6 @@ from node.server.listeners import OptionalListeners
 from node.server.observability import logs
 from node.server.observability.exposition import Sources, metrics_port, read_metrics
 from node.server.observability.health import Health
-from node.server.observability.instance_metrics import InstanceReader
 from node.server.remote_setup import remote_store_of
 from node.server.services import ServiceOptions, Services
 from node.server.tls_setup import load_tls
@@ -418,7 +417,7 @@ class Node:
             counters=self.counters,
             engine=folder.database,
             replicas=broker.replicas.all,
-            instances=InstanceReader(broker.router),
+            instances=services.instances,
             tiering=broker.tiering.status,
             is_ready=lambda: self.health.is_ready,
             disk_full=lambda: watch.full,

@@ -324,6 +324,7 @@ class Services:
             counters=self._counters,
             tasks=self._tasks,
         )
+        self.instances = self._admin.statistics.instances
         if self._options.records_history:
             self._tasks.start(self._admin.history.recorder.run(), name="history")
 

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 
-from node.api.admin.dead_letter_census import DeadLetterCensus
-from node.base.work.runners import PacedItems, WorkPace
-from node.delivery.dead_letters.targets import lacks_target
+from node.base.work.runners import BACKGROUND_PAUSE_S, PacedItems, WorkPace
+from node.delivery.dead_letters.targets import TargetFinder, lacks_target
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.survey import is_surveyed, surveyed_topics
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.store.metadata.topics.names import DEAD_LETTER_QUEUE
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
 
@@ -64,7 +65,7 @@ async def merge_samples(
             shares.setdefault(share.number, []).append(share)
         await asyncio.sleep(0)
     merged, pace = ClusterSample(), WorkPace()
-    census = DeadLetterCensus(router.catalog)
+    dead_letters = _DeadLetterTargets(router.catalog)
     topics = await surveyed_topics(router.catalog) if only is None else only
     others = sorted(shares.keys() - {topic.number for topic in topics})
     for topic in chain(topics, filter(None, map(router.catalog.topic, others))):
@@ -80,10 +81,10 @@ async def merge_samples(
         for row in rows:
             own_parts = parts.get(row.number, [])
             merged.subscriptions.append(_subscription(router.catalog, topic, row, own_parts))
-            await census.add_source(row, merged.subscriptions[-1])
+            await dead_letters.add_source(row, merged.subscriptions[-1])
             await pace.spend(_ITEM_US)
     for one in merged.topics:
-        census.classify(one)
+        dead_letters.classify(one)
     await asyncio.sleep(0)
     targets = {one.name for one in merged.topics if one.is_dead_letter_topic}
     if targets:
@@ -207,3 +208,51 @@ def _topic_rank(topic: pb.TopicStatistics) -> tuple[int, int, int, bool, int, st
 def _subscription_rank(one: pb.SubscriptionStatistics) -> tuple[int, int, str, str]:
     troubled = one.failing_records + one.dead_lettering_records + one.lacks_dead_letter_target
     return -troubled, -one.backlog_records, one.topic, one.name
+
+
+class _DeadLetterTargets:
+    """Decides which topics hold dead letters. Add every source before calling `classify`.
+
+    An exchange may route to ordinary work queues. A target therefore counts no more dead letters
+    than its sources have given up, and expiry in a queue without consumers is a delay, no failure.
+    """
+
+    def __init__(self, catalog: TopicCatalog) -> None:
+        self._catalog = catalog
+        self._finder = TargetFinder(catalog)
+        self._pace = WorkPace(BACKGROUND_PAUSE_S)
+        self._named: set[str] = set()
+        self._delay_queues: set[str] = set()
+        # Both have the letters ever given up for a target: by failure, and after a delay.
+        self._failed: Counter[str] = Counter()
+        self._delayed: Counter[str] = Counter()
+
+    async def add_source(self, row: Subscription, figures: pb.SubscriptionStatistics) -> None:
+        if row.kind is not SubscriptionKind.QUEUE:
+            return
+        settings, targets = settings_with_policies(self._catalog, row), self._finder.targets_of(row)
+        if settings.rules is None or settings.rules.dead_letter_exchange is None:
+            self._named.update(targets)
+            return
+        delayed = 0 if figures.consumers else min(figures.expired_records, figures.given_up_records)
+        failed = figures.given_up_records - delayed
+        is_delaying = not figures.consumers and (delayed > 0 or settings.delay_ms is not None)
+        if is_delaying and not failed:
+            self._delay_queues.add(figures.topic)
+        for name in targets:
+            self._delayed[name] += delayed
+            if failed or not is_delaying:
+                self._failed[name] += failed
+        await self._pace.spend(len(targets))
+
+    def classify(self, topic: pb.TopicStatistics) -> None:
+        """Sets the topic's flags, and reduces `dead_letter_records` from its unsettled records."""
+        name = topic.name
+        # The sources of ActiveMQ's queue may be temporary, or deleted long before their letters.
+        if name in self._named or name.endswith(f"/{DEAD_LETTER_QUEUE}"):
+            topic.is_dead_letter_topic = True
+            return
+        topic.is_dead_letter_topic = name in self._failed and name not in self._delay_queues
+        topic.is_delay_target = name in self._delayed and not topic.is_dead_letter_topic
+        given_up = self._failed[name] + self._delayed[name] * topic.is_delay_target
+        topic.dead_letter_records = min(topic.dead_letter_records, given_up)

@@ -24,7 +24,7 @@ from node.api.admin.cluster_sample import (
     merge_samples,
     totals_of,
 )
-from node.api.admin.leader_sample import LeaderSampler, ParkedShares
+from node.api.admin.leader_sample import LeaderSampler
 from node.api.admin.worker_totals import node_statistics
 from node.api.auth.permissions import ALL_SUBSCRIPTIONS, ALL_TOPICS
 from node.base.counters import Histogram, NodeCounters
@@ -32,6 +32,9 @@ from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, check_within
 from node.base.rpc.fan_out import ask_each
 from node.base.work.runners import PacedItems
+from node.delivery.subscriptions.readings import (
+    InstanceReader,
+)
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.survey import is_surveyed
 from node.store.metadata.workers import by_node
@@ -101,7 +104,7 @@ class AdminStatistics:
         self._counted_changes = 0
         self._cached: TimedSample | None = None
         self._renewal: asyncio.Task[None] | None = None
-        self._parked = ParkedShares(router.instances)
+        self.instances = InstanceReader(router)
         self._largest = {figure: LargestInstances(figure) for figure in Figure}
         cluster.calls.serve(_LARGEST, self._sample_largest_here)
         cluster.calls.serve(_COUNTERS, lambda _: self.own_counters())
@@ -218,11 +221,11 @@ class AdminStatistics:
         return await merge_samples(self._router, filter(None, samples), topics)
 
     def _sampler(self) -> LeaderSampler:
-        return LeaderSampler(self._cluster, self._router, self._parked)
+        return LeaderSampler(self._cluster, self.instances)
 
     async def _sample_here(self, request: own.SampledTopics) -> own.LeaderSample:
         topics = map(self._router.catalog.topic, request.numbers)
-        return await self._sampler().take_of(filter(None, topics))
+        return await self._sampler().take_of(list(filter(None, topics)))
 
     def _add_nodes(
         self,

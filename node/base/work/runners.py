@@ -141,6 +141,15 @@ class WorkPace:
             self._spent_us = 0
             await asyncio.sleep(self._pause_s)
 
+    async def run(self, steps: Steps[T]) -> T:
+        """Runs all steps, and spends the cost of each."""
+        try:
+            while True:
+                await self.spend(next(steps))
+        except StopIteration as end:
+            result: T = end.value
+            return result
+
 
 class PacedItems(AsyncIterator[T]):
     """Iterates over items of similar cost, and yields to the event loop once per `per_turn`."""

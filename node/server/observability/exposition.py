@@ -25,17 +25,19 @@ from prometheus_client.registry import Collector
 from cluster.api import Cluster
 from node.base.counters import Histogram, NodeCounters, ScheduleGauges
 from node.base.tls.terminator import TlsTerminator
+from node.delivery.subscriptions.readings import InstanceReader
 from node.log.tiering.status import TieringStatus
 from node.messaging.mirrors.progress import ProgressBoard
 from node.protocols.http.monitoring import MonitoringPort, node_page
-from node.server.observability.encryption_metrics import encryption_metrics
 from node.server.observability.families import counter, gauge
-from node.server.observability.instance_metrics import InstanceReader
-from node.server.observability.mirror_metrics import mirror_metrics
+from node.server.observability.feature_metrics import (
+    encryption_metrics,
+    mirror_metrics,
+    tiering_metrics,
+    tls_metrics,
+    transfer_metrics,
+)
 from node.server.observability.replica_metrics import replica_metrics
-from node.server.observability.tiering_metrics import tiering_metrics
-from node.server.observability.tls_metrics import tls_metrics
-from node.server.observability.transfer_metrics import transfer_metrics
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.topics.replication import fragile_topics
 from node.store.replica.local import LocalReplica

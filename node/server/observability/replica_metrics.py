@@ -10,7 +10,7 @@ Reading thousands of replicas takes about 0.2 s, so it yields to the event loop 
 
 from __future__ import annotations
 
-import asyncio
+import heapq
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 
@@ -18,26 +18,29 @@ from prometheus_client.core import Metric
 
 from cluster.api import Cluster, Group
 from cluster.controller.model import CONTROLLER_GROUP_ID
-from node.base.work.runners import PacedItems
-from node.server.observability.families import gauge
-from node.server.observability.instance_metrics import Instance, InstanceReader, stored_figures
-from node.server.observability.subscription_metrics import (
-    OTHERS,
-    SubscriptionSums,
-    read_subscriptions,
+from node.base.rpc.call import Deadline
+from node.base.work.runners import PacedItems, WorkPace
+from node.delivery.subscriptions.readings import (
+    READ_US,
+    READING_S,
+    InstanceReader,
+    PartitionReading,
+    read_partition,
 )
-from node.server.observability.transaction_metrics import TransactionSums
+from node.server.observability.families import gauge
+from node.server.observability.subscription_metrics import OTHERS, SubscriptionSums
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.objects.group_summary import monitored_subscriptions
 from node.store.metadata.survey import is_surveyed
 from node.store.metadata.topics.model import Topic
 from node.store.replica.local import LocalReplica
 from node.store.replica.shared_store import SharedStore
+from quorumq.v1.admin_pb2 import PartitionTransaction
 
 TOPICS_SHOWN_MAX = 200
 PARTITIONS_SHOWN_MAX = 256
 NAMED_BACKLOG_MIN = 1_000
-_AT_A_TIME = 200  # replicas and subscriptions: 3 to 6 ms
-_LOOKED_UP_AT_A_TIME = 5_000  # the same
+_GROUPS_PER_TURN = 5_000
 
 _GROUP_GAUGES = {
     "replicas": "Replicas on this node, the controller's included.",
@@ -70,7 +73,7 @@ _TOPIC_GAUGES = {
 }
 _LEADERLESS = "Partitions of the topic, on any node, of which this node knows no leader."
 
-Lags = tuple[int, int]  # entries of a replica: not committed, committed and not applied
+STALLED_TOPICS_MAX = 200
 
 
 async def replica_metrics(
@@ -81,62 +84,127 @@ async def replica_metrics(
 ) -> list[Metric]:
     """Reads the metrics of the replicas, and adds their deliveries to the node's counters."""
     held = list(replicas)
-    controller = next((g for g in cluster.groups() if g.group_id == CONTROLLER_GROUP_ID), None)
-    groups, topics = _GroupSums(controller), _TopicSums(cluster, catalog)
-    subscriptions, transactions = SubscriptionSums(catalog), TransactionSums()
-    looked_at = 0
+    scrape = _Scrape(cluster, catalog, await _leaderless(cluster, catalog))
     for local in held:
-        local.store.count_deliveries()
-        lags = _lags(local.raft)
-        groups.add(local.raft, lags)
-        if local.store.machine.machine_version < cluster.catalog.counters.machine_version:
-            groups.sums["outdated_replicas"] += 1
-        topics.add(local, lags)
-        looked_at += 1 + subscriptions.add(local) + transactions.add(local, _name(catalog, local))
-        await subscriptions.add_members(local)
-        if looked_at >= _AT_A_TIME:
-            looked_at = 0
-            await asyncio.sleep(0)
-    leaderless = await _leaderless(cluster, catalog)
-    partitions = {(_name(catalog, local), local.partition): local.raft for local in held}
-    async for one in instances.read() if instances else PacedItems[Instance]((), 1):
-        name = _add_instance(cluster, catalog, one, topics, subscriptions, transactions)
-        if one.host is not None and len(partitions) <= PARTITIONS_SHOWN_MAX and name != OTHERS:
-            partitions[name, 0] = one.host.raft
-        name = name if len(leaderless) < TOPICS_SHOWN_MAX else OTHERS
-        leaderless[name] += cluster.leader_of(catalog.host_of(one.topic.group_ids[0])) is None
-    families = [*groups.families(), *topics.families(), *subscriptions.families()]
-    families += transactions.families()
-    families.append(gauge("topic_leaderless_partitions", _LEADERLESS, leaderless, "topic"))
-    families += _shared(catalog, held)
-    if len(partitions) <= PARTITIONS_SHOWN_MAX:
-        families += _partitions(partitions)
-    return families
+        await scrape.add_replica(local)
+    if instances is not None:
+        await scrape.add_instances(instances)
+    return [*scrape.families(), *_shared(catalog, held)]
 
 
-def _add_instance(
-    cluster: Cluster,
-    catalog: TopicCatalog,
-    instance: Instance,
-    topics: _TopicSums,
-    subscriptions: SubscriptionSums,
-    transactions: TransactionSums,
-) -> str:
-    """Returns the name under which the topic is shown."""
-    topic, host, local, parked = instance
-    figures = stored_figures(local) if local else parked.sums if parked else {}
-    is_named = is_surveyed(catalog) or figures.get("backlog_records", 0) >= NAMED_BACKLOG_MIN
-    name = topic.name if is_named else OTHERS
-    if host is not None:
-        topics.add_figures(name, topic, host.raft, _lags(host.raft), figures)
-    if local is not None and local.store.leader_term:
+class _Scrape:
+    """Sums the figures of one scrape. Only leaders add those of records, so that a sum over all
+    nodes counts each partition once."""
+
+    def __init__(self, cluster: Cluster, catalog: TopicCatalog, leaderless: Counter[str]) -> None:
+        self._cluster = cluster
+        self._catalog = catalog
+        self._leaderless = leaderless
+        self._pace = WorkPace()
+        self._groups: Counter[str] = Counter()
+        self._topics: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        self._partitions: dict[tuple[str, int], Group] = {}
+        self._subscriptions = SubscriptionSums(catalog)
+        self._transactions = _TransactionSums()
+        groups = cluster.groups()
+        self._controller = next((g for g in groups if g.group_id == CONTROLLER_GROUP_ID), None)
+        if self._controller is not None:
+            self._add_group(self._controller)
+
+    async def add_replica(self, local: LocalReplica) -> None:
         local.store.count_deliveries()
-        subscriptions.add_readings(name, read_subscriptions(catalog, topic, local))
-        transactions.add(local, name)
-    elif parked is not None:
-        age_ms = max(0, cluster.time.now_ms() - parked.wall_time_ms)
-        subscriptions.add_readings(name, parked.subscriptions, age_ms)
-    return name
+        self._add_group(local.raft)
+        if local.store.machine.machine_version < self._catalog.counters.machine_version:
+            self._groups["outdated_replicas"] += 1
+        topic = self._catalog.topic(local.topic)
+        name = topic.name if topic else f"#{local.topic}"
+        self._partitions[name, local.partition] = local.raft
+        reading = await self._read(topic, local) if topic and local.group.is_leader else None
+        await self._add_partition(name, topic, local.raft, reading)
+        if local.store.leader_term:
+            await self._pace.spend(READ_US * self._transactions.add_coordinator(local))
+            await self._subscriptions.add_members(local)
+
+    async def add_instances(self, instances: InstanceReader) -> None:
+        catalog = self._catalog
+        topics = [topic for topic in await instances.select_topics() if topic.is_shared]
+        within = Deadline(READING_S)
+        for topic in topics:
+            group_id = topic.group_ids[0]
+            if (local := instances.router.led_here(group_id, loads=False)) is None:
+                reading = await instances.read_parked(topic, within, self._pace)
+            else:
+                local.store.count_deliveries()
+                reading = await self._read(topic, local)
+            is_large = reading is not None and reading.stored_records >= NAMED_BACKLOG_MIN
+            name = topic.name if is_large or is_surveyed(catalog) else OTHERS
+            if (host := instances.router.instances.host(group_id)) is not None:
+                await self._add_partition(name, topic, host.raft, reading)
+                if name != OTHERS:
+                    self._partitions[name, 0] = host.raft
+            if len(self._leaderless) >= TOPICS_SHOWN_MAX:
+                name = OTHERS
+            self._leaderless[name] += self._cluster.leader_of(catalog.host_of(group_id)) is None
+            await self._pace.spend(READ_US)
+
+    async def _read(self, topic: Topic, local: LocalReplica) -> PartitionReading:
+        has_subscriptions = local.store.leader_term and not self._subscriptions.is_overfull
+        rows = monitored_subscriptions(self._catalog, topic) if has_subscriptions else []
+        return await self._pace.run(read_partition(self._catalog, topic, local, rows, scans=False))
+
+    def _add_group(self, group: Group) -> None:
+        sums = self._groups
+        uncommitted, unapplied = _lags(group)
+        sums["replicas"] += 1
+        sums["leaders"] += group.is_leader
+        sums["failed_replicas"] += group.failure is not None
+        sums["raft_terms"] += group.term
+        sums["awake_groups"] += not group.is_quiesced
+        sums["commit_lag_max_entries"] = max(sums["commit_lag_max_entries"], uncommitted)
+        sums["apply_lag_max_entries"] = max(sums["apply_lag_max_entries"], unapplied)
+
+    async def _add_partition(
+        self, name: str, topic: Topic | None, group: Group, reading: PartitionReading | None
+    ) -> None:
+        has_series = name in self._topics or len(self._topics) < TOPICS_SHOWN_MAX
+        sums = self._topics[name if has_series else OTHERS]
+        uncommitted, unapplied = _lags(group)
+        sums["replicas"] += 1
+        sums["commit_lag_entries"] += uncommitted
+        sums["apply_lag_entries"] += unapplied
+        if group.is_leader:
+            sums["leaders"] += 1
+            factor = 0 if topic is None else topic.replication_factor
+            sums["under_replicated_partitions"] += self._cluster.replicas_at_work(group) < factor
+        if reading is not None:
+            sums["backlog_records"] += reading.stored_records
+            sums["backlog_bytes"] += reading.stored_bytes
+            sums["producers"] += reading.producers
+            if reading.blocking is not None:
+                self._transactions.add_blocking(name, reading.blocking)
+            now_ms = self._cluster.time.now_ms()
+            for one in reading.subscriptions:
+                self._subscriptions.add(name, one, now_ms)
+                await self._pace.spend(READ_US)
+        await self._pace.spend(READ_US)
+
+    def families(self) -> Iterator[Metric]:
+        for name, meaning in _GROUP_GAUGES.items():
+            yield gauge(name, meaning, self._groups[name])
+        if self._controller is not None:
+            yield gauge("controller_term", "Raft term of the controller.", self._controller.term)
+            leads = self._controller.is_leader
+            yield gauge(
+                "controller_leader", "1 while this node leads the controller, else 0.", leads
+            )
+        for name, meaning in _TOPIC_GAUGES.items():
+            by_topic = {topic: sums[name] for topic, sums in self._topics.items()}
+            yield gauge(f"topic_{name}", meaning, by_topic, "topic")
+        yield gauge("topic_leaderless_partitions", _LEADERLESS, self._leaderless, "topic")
+        yield from self._subscriptions.families()
+        yield from self._transactions.families()
+        if len(self._partitions) <= PARTITIONS_SHOWN_MAX:
+            yield from _partitions(self._partitions)
 
 
 def _shared(catalog: TopicCatalog, replicas: Iterable[LocalReplica]) -> Iterator[Metric]:
@@ -160,10 +228,8 @@ async def _leaderless(cluster: Cluster, catalog: TopicCatalog) -> Counter[str]:
     All nodes list the same topics, so that their views can be compared.
     """
     counts: Counter[int] = Counter()
-    for number, group in enumerate(catalog.groups(), start=1):
+    async for group in PacedItems(catalog.groups(), _GROUPS_PER_TURN):
         counts[group.owner] += cluster.leader_of(group.group_id) is None
-        if number % _LOOKED_UP_AT_A_TIME == 0:
-            await asyncio.sleep(0)
     sums: Counter[str] = Counter()
     for topic_number in sorted(counts):
         topic = catalog.topic(topic_number)
@@ -171,72 +237,6 @@ async def _leaderless(cluster: Cluster, catalog: TopicCatalog) -> Counter[str]:
             name = topic.name if len(sums) < TOPICS_SHOWN_MAX else OTHERS
             sums[name] += counts[topic_number]
     return sums
-
-
-class _GroupSums:
-    """Sums the figures of this node's Raft groups, including the controller's."""
-
-    def __init__(self, controller: Group | None) -> None:
-        self.sums: Counter[str] = Counter()
-        self._controller = controller
-        if controller is not None:
-            self.add(controller, _lags(controller))
-
-    def add(self, group: Group, lags: Lags) -> None:
-        sums = self.sums
-        sums["replicas"] += 1
-        sums["leaders"] += group.is_leader
-        sums["failed_replicas"] += group.failure is not None
-        sums["raft_terms"] += group.term
-        sums["awake_groups"] += not group.is_quiesced
-        sums["commit_lag_max_entries"] = max(sums["commit_lag_max_entries"], lags[0])
-        sums["apply_lag_max_entries"] = max(sums["apply_lag_max_entries"], lags[1])
-
-    def families(self) -> Iterator[Metric]:
-        for name, meaning in _GROUP_GAUGES.items():
-            yield gauge(name, meaning, self.sums[name])
-        if self._controller is not None:
-            yield gauge("controller_term", "Raft term of the controller.", self._controller.term)
-            yield gauge(
-                "controller_leader",
-                "1 while this node leads the controller, else 0.",
-                self._controller.is_leader,
-            )
-
-
-class _TopicSums:
-    """Sums by topic over the replicas here; offsets and bytes only where they are led, so that
-    summing over nodes counts each partition once."""
-
-    def __init__(self, cluster: Cluster, catalog: TopicCatalog) -> None:
-        self._cluster = cluster
-        self._catalog = catalog
-        self._sums: defaultdict[str, Counter[str]] = defaultdict(Counter)
-
-    def add(self, local: LocalReplica, lags: Lags) -> None:
-        figures = stored_figures(local) if local.group.is_leader else {}
-        topic = self._catalog.topic(local.topic)
-        self.add_figures(_name(self._catalog, local), topic, local.raft, lags, figures)
-
-    def add_figures(
-        self, name: str, topic: Topic | None, group: Group, lags: Lags, figures: Mapping[str, int]
-    ) -> None:
-        if name not in self._sums and len(self._sums) >= TOPICS_SHOWN_MAX:
-            name = OTHERS
-        sums = self._sums[name]
-        sums["replicas"] += 1
-        sums["commit_lag_entries"] += lags[0]
-        sums["apply_lag_entries"] += lags[1]
-        if group.is_leader:
-            sums["leaders"] += 1
-            factor = 0 if topic is None else topic.replication_factor
-            sums["under_replicated_partitions"] += self._cluster.replicas_at_work(group) < factor
-            sums.update(figures)
-
-    def families(self) -> Iterator[Metric]:
-        for name, meaning in _TOPIC_GAUGES.items():
-            by_topic = {topic: sums[name] for topic, sums in self._sums.items()}
-            yield gauge(f"topic_{name}", meaning, by_topic, "topic")
 
 
 def _partitions(groups: Mapping[tuple[str, int], Group]) -> Iterator[Metric]:
@@ -249,11 +249,58 @@ def _partitions(groups: Mapping[tuple[str, int], Group]) -> Iterator[Metric]:
     )
 
 
-def _name(catalog: TopicCatalog, local: LocalReplica) -> str:
-    topic = catalog.topic(local.topic)
-    return topic.name if topic else f"#{local.topic}"
-
-
-def _lags(group: Group) -> Lags:
+def _lags(group: Group) -> tuple[int, int]:
+    """Counts the entries that are not committed, and those that are committed but not applied."""
     committed = group.commit_index
     return max(0, group.last_index - committed), max(0, committed - group.applied_index)
+
+
+class _TransactionSums:
+    """A topic has series only while a transaction holds back one of its partitions."""
+
+    def __init__(self) -> None:
+        self._open = self._oldest_ms = 0
+        self._withheld: Counter[str] = Counter()
+        self._stalled_ms: dict[str, int] = {}
+
+    def add_blocking(self, topic: str, blocking: PartitionTransaction) -> None:
+        self._withheld[topic] += blocking.withheld_records
+        self._stalled_ms[topic] = max(self._stalled_ms.get(topic, 0), blocking.age_ms)
+
+    def add_coordinator(self, local: LocalReplica) -> int:
+        """Adds the transactions that a leader coordinates, and returns their number."""
+        table = local.store.machine.coordinator
+        if table.due_ms:
+            started_ms = min(table.row(key).transaction.started_ms for key in table.due_ms)
+            self._oldest_ms = max(self._oldest_ms, local.store.stamp().wall_time_ms - started_ms)
+            self._open += len(table.due_ms)
+        return len(table.due_ms)
+
+    def families(self) -> Iterator[Metric]:
+        yield gauge(
+            "open_transactions",
+            "Transactions of the coordinators on this node that have not ended in all partitions.",
+            self._open,
+        )
+        yield gauge(
+            "transaction_oldest_open_seconds",
+            "Age of the oldest open transaction of the coordinators on this node.",
+            self._oldest_ms / 1000,
+        )
+        ages = self._stalled_ms
+        shown = set(heapq.nlargest(STALLED_TOPICS_MAX, ages, key=ages.__getitem__))
+        groups = {topic: [topic] for topic in sorted(shown)}
+        if others := [topic for topic in ages if topic not in shown]:
+            groups[OTHERS] = others
+        yield gauge(
+            "topic_withheld_records",
+            "Records in or behind open transactions, in the partitions that this node leads.",
+            {label: sum(self._withheld[t] for t in topics) for label, topics in groups.items()},
+            "topic",
+        )
+        yield gauge(
+            "topic_oldest_transaction_seconds",
+            "Age of the oldest transaction that holds back a partition that this node leads.",
+            {label: max(ages[t] for t in topics) / 1000 for label, topics in groups.items()},
+            "topic",
+        )

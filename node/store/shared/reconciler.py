@@ -33,7 +33,7 @@ from node.store.metadata.shared.moving import refuse_move, staying_voters
 from node.store.metadata.topics.model import Topic, namespace_of
 from node.store.replica.instance import head_name
 from node.store.replica.local import LocalReplica, LocalReplicas
-from node.store.replica.progress import backlog_of
+from node.store.replica.progress import read_progress
 from node.store.replica.shared_store import SharedStore, encode_changes
 from node.v1.shared_pb2 import InstanceChanges, InstanceSize
 
@@ -151,7 +151,8 @@ class _Reconciler:
             return 0  # An older replica would ignore it, and have other pages.
         machine = self._store.instance(number).machine
         rows = self._catalog.subscriptions_of(number)
-        return max((backlog_of(machine, id_in(machine, row)) for row in rows), default=0)
+        progress = (read_progress(machine, id_in(machine, row)) for row in rows)
+        return max((one.backlog_records for one in progress), default=0)
 
     async def run(self) -> None:
         while self.leads:

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from node.api.admin import browsing
+from node.delivery.subscriptions import browsing
 from node.partition.queues.queue import Queue
 from node.store.metadata.topics.model import NUMBER_MAX
 from quorumq import methods

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from node.cli.activity.top import look
+from node.cli.activity.top import take_samples
 from tests.conformance.delivery_backends import DeliveryBackend, in_cluster
 
 
@@ -30,7 +30,7 @@ def test_a_consumer_that_hangs_settles_nothing() -> None:
                 await anext(consumer)
                 settled = []
                 for _ in range(20):
-                    looks = await look(client, ["default/t"])
+                    looks = await take_samples(client, ["default/t"])
                     settled.append(looks["default/t", "q"].records)
                     await asyncio.sleep(0.1)
                 assert settled == [dict.fromkeys(range(3), 0)] * 20

@@ -9,10 +9,11 @@ from kafka.protocol.consumer import group as group_api
 from kafka.protocol.metadata import MetadataRequest
 
 from node.base.rpc.errors import ReadOnly
+from node.base.work.steps import completed
+from node.delivery.subscriptions.readings import read_partition
 from node.protocols.activemq.openwire.commands import WireQueue, WireTopic
 from node.protocols.amqp import methods as m
 from node.protocols.kafka.errors import KafkaCode
-from node.server.observability.subscription_metrics import read_subscriptions
 from quorumq import RecordOptions
 from quorumq.errors import QuorumqError
 from quorumq.v1 import admin_pb2 as admin
@@ -146,7 +147,9 @@ async def check_views(site, clients, queue):
     assert (progress.ack_floor, progress.backlog_records) == (1, 2)
     topic = site.catalog.topic_by_name(f"default/{queue.topic}")
     local = site.cluster.leader(topic.group_ids[0])
-    assert read_subscriptions(site.catalog, topic, local)[0].figures[0] == 2
+    rows = site.catalog.subscriptions_of(topic.number)
+    reading = completed(read_partition(site.catalog, topic, local, rows, scans=False))
+    assert reading.subscriptions[0].progress.backlog_records == 2
     (trace,) = (await site.client.admin.trace(queue.topic, 0, 1)).traces
     assert trace.subscriptions[0].deliveries[0].state == admin.TRACE_STATE_WAITING
 

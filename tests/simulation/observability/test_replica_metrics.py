@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from node.server.observability.instance_metrics import InstanceReader
+from node.delivery.subscriptions.readings import InstanceReader
 from node.server.observability.replica_metrics import PARTITIONS_SHOWN_MAX, replica_metrics
 from tests.conformance.delivery_backends import ClusterBackend, DeliveryBackend, in_cluster
 from tests.conformance.stream_readers import PARTITIONS, STREAM, TOPIC, set_up

@@ -8,7 +8,7 @@ from node.api.admin.connections import activity
 from node.api.admin.connections.filters import Selection
 from node.api.admin.connections.model import ConsumerState
 from node.delivery.redis_groups import presence
-from node.server.observability.subscription_metrics import SubscriptionSums
+from node.server.observability.replica_metrics import replica_metrics
 from quorumq.v1 import connections_pb2 as pb
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.entries.harness import leading
@@ -24,9 +24,9 @@ async def seen(cluster, native):
     """Returns the node of each consumer, after checking that both counts agree with that."""
     nodes = {one.consumer_name: one.node_id for one in await native.admin.list_sessions("s", "g")}
     node_id, local = leading(cluster, "s")
-    sums = SubscriptionSums(cluster.nodes[node_id].broker.controller.catalog)
-    sums.add(local)
-    (gauge,) = (one for one in sums.families() if one.name == "quorumq_subscription_consumers")
+    broker = cluster.nodes[node_id].broker
+    families = await replica_metrics(broker.cluster, broker.catalog, [local])
+    (gauge,) = (one for one in families if one.name == "quorumq_subscription_consumers")
     (figures,) = (await native.admin.get_statistics("s")).subscriptions
     assert gauge.samples[0].value == figures.consumers == sum(map(bool, nodes.values()))
     return nodes

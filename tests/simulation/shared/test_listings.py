@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from node.base.rpc.paging import after_of
+from node.delivery.subscriptions.readings import InstanceReader
 from node.protocols.activemq.destinations.errors import DestinationError
 from node.protocols.redis import key_listing
 from node.server.observability import replica_metrics as metrics
-from node.server.observability.instance_metrics import InstanceReader
 from node.store.metadata import listing, listing_pages, survey
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import queues_pb2, security_pb2

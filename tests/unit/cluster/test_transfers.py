@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from cluster.transfers import TransferKind, Transfers
-from node.server.observability.transfer_metrics import transfer_metrics
+from node.server.observability.feature_metrics import transfer_metrics
 from tests.simulation.loop import run_simulation
 
 

@@ -1,0 +1,223 @@
+"""Reads the figures of a partition, from which statistics, history and metrics are all summed.
+
+A reading uses only applied state, so it wakes no Raft group. It holds times instead of ages, so it
+stays valid until the partition changes. That of a parked instance is therefore taken only once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from heapq import nlargest
+from itertools import islice
+
+from cluster.api import OF_ONE_GROUP
+from cluster.interfaces import CorruptRow
+from node.base.rpc.call import Deadline
+from node.base.work.runners import WorkPace
+from node.base.work.steps import Steps, completed
+from node.delivery.dead_letters.pending import PendingLetters
+from node.partition.accounts.balance import Balance, balance_of
+from node.partition.machine import PartitionMachine
+from node.partition.queues.queue import Queue
+from node.partition.queues.rows import Row
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.objects.group_records import group_members
+from node.store.metadata.objects.group_summary import monitored_subscriptions
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.read_only import id_in
+from node.store.metadata.survey import is_surveyed, surveyed_topics
+from node.store.metadata.topics.model import Subscription, Topic
+from node.store.replica.local import LocalReplica
+from node.store.replica.open_transactions import blocking_transaction
+from node.store.replica.progress import Progress, consumers_of, read_progress
+from node.store.replica.shared_store import SharedStore
+from quorumq.v1 import admin_pb2 as pb
+
+FAILING_ROWS_MAX = 500
+LOADED_SHOWN_MAX = 1_000
+_LATEST_SHOWN_MAX = 200  # A busy queue whose consumers keep up stores little.
+# A new leader may have thousands of parked instances. Several passes share them, and each spends
+# this long, so that none times out.
+READING_S = 1.5
+_UNUSED_MAX = 80  # in one shared group
+READ_US = 20  # the cost of one partition, or of one subscription in it
+_PARKED_US = 500
+_ROWS_PER_STEP = 50
+
+
+@dataclass(slots=True)
+class SubscriptionReading:
+    """Describes a subscription in one partition."""
+
+    row: Subscription
+    progress: Progress
+    balance: Balance | None
+    oldest_at_ms: int | None = None  # when the oldest unsettled record was appended
+    consumers: int | None = None  # None for a stream that has only ever had readers
+    owners: tuple[str, ...] = ()  # the session or the Kafka members that consume a stream
+    members: int = 0  # of a Kafka group that the catalog stores; only partition 0 has them
+    is_polled: bool = False
+    given_up_records: int = 0
+    failing_records: int = 0
+
+
+@dataclass(slots=True)
+class PartitionReading:
+    """Describes a partition. `blocking` is the open transaction that holds it back."""
+
+    partition: int
+    subscriptions: list[SubscriptionReading]
+    producers: int = 0
+    appended_records: int = 0
+    stored_records: int = 0
+    present_records: int = 0  # without dead letters that have left but are not trimmed yet
+    settled_records: int = 0
+    stored_bytes: int = 0
+    remote_bytes: int = 0
+    blocking: pb.PartitionTransaction | None = None
+
+
+def read_partition(
+    catalog: TopicCatalog,
+    topic: Topic,
+    local: LocalReplica,
+    rows: Sequence[Subscription],
+    *,
+    scans: bool,
+) -> Steps[PartitionReading]:
+    """Reads a partition and the subscriptions in `rows`.
+
+    `settled_records` and `failing_records` need a scan of the queues, and are 0 without `scans`.
+    """
+    store, machine = local.store, local.store.machine
+    reading = PartitionReading(local.partition, [], machine.producers.count)
+    if machine.next_offset:
+        reading.appended_records = machine.visible_end
+        reading.stored_records = machine.count_records()
+        reading.present_records = reading.stored_records - _departed_records(machine)
+        reading.blocking = blocking_transaction(local)
+        with suppress(CorruptRow):  # Reads report and repair a damaged index row.
+            reading.stored_bytes = store.stored_bytes()
+            reading.remote_bytes = store.remote_bytes()
+            if scans and reading.present_records and rows and len(machine.queues):
+                pending = PendingLetters(catalog, local).count()
+                reading.settled_records = max(0, reading.present_records - pending)
+    yield READ_US
+    for row in rows:
+        one, queue = _read_subscription(local, row)
+        reading.subscriptions.append(one)
+        if local.partition == 0 and (members := group_members(catalog, topic, row)):
+            one.members = len(members)
+            one.owners += tuple(member.member_id for member, _ in members)
+        latest: list[Row] = []
+        if scans and queue is not None and one.progress.oldest_offset is not None:
+            latest += islice(reversed(queue.leases.values()), FAILING_ROWS_MAX)
+            latest += islice(reversed(queue.waiting.values()), FAILING_ROWS_MAX)
+            failing = (held for held in latest if held.history.failed_attempts)
+            one.failing_records = sum(held.bits.bit_count() for held in failing)
+        yield READ_US * (1 + len(latest) // _ROWS_PER_STEP)
+    return reading
+
+
+def _read_subscription(
+    local: LocalReplica, row: Subscription
+) -> tuple[SubscriptionReading, Queue | None]:
+    machine = local.store.machine
+    known_id = id_in(machine, row)
+    balance = balance_of(machine, known_id) if machine.next_offset else None
+    reading = SubscriptionReading(row, read_progress(machine, known_id), balance)
+    if reading.progress.oldest_offset is not None:
+        with suppress(CorruptRow):
+            reading.oldest_at_ms = local.store.appended_at_ms(reading.progress.oldest_offset)
+    if (queue := machine.queues.get(known_id)) is not None:
+        reading.consumers = consumers_of(local, queue)
+        reading.is_polled = local.is_polled(known_id)
+        reading.given_up_records = queue.dead_letters.given_up_records
+        return reading, queue
+    if (owner := machine.positions.owners.get(known_id)) is not None:
+        reading.owners = (owner.session_id,)
+    position = machine.positions.get(known_id)
+    if position is not None and (position.generation or position.mark):
+        reading.consumers = len(reading.owners)
+    return reading, None
+
+
+def _departed_records(machine: PartitionMachine) -> int:
+    if not machine.redrives.is_used:
+        return 0
+    departed = machine.redrives.departed
+    in_holes = sum(departed.count(*hole[:2]) for hole in machine.holes)
+    return departed.count(machine.first_offset, machine.next_offset) - in_holes
+
+
+class InstanceReader:
+    """Chooses the shared topics to monitor, and reads parked ones without keeping them loaded.
+
+    On the leader, every change of an instance or of its catalog rows loads it, so a reading is
+    valid until then or until the term ends.
+    """
+
+    def __init__(self, router: PartitionRouter) -> None:
+        self.router = router
+        self._known: dict[int, tuple[int, PartitionReading]] = {}  # with the term, by instance id
+        router.instances.led_watchers.append(self._forget)
+
+    async def select_topics(self) -> list[Topic]:
+        """Returns the surveyed topics, and forgets the readings of all others. If the shared topics
+        are too many to be surveyed, it adds the busiest of those that are loaded here."""
+        catalog = self.router.catalog
+        topics = await surveyed_topics(catalog)
+        kept = {topic.group_ids[0] for topic in topics if topic.is_shared}
+        self._known = {one: known for one, known in self._known.items() if one in kept}
+        if not is_surveyed(catalog):
+            topics += filter(None, map(catalog.topic, _busiest_instances(self.router.led())))
+        return topics
+
+    async def read_parked(
+        self, topic: Topic, within: Deadline, pace: WorkPace
+    ) -> PartitionReading | None:
+        """Returns None unless the instance is led here, and could be read by the deadline."""
+        group_id = topic.group_ids[0]
+        host = self.router.instances.host(group_id)
+        if host is None or not (host.group.is_leader and (term := host.store.leader_term)):
+            return None
+        if (known := self._known.get(group_id)) is not None and known[0] == term:
+            return known[1]
+        if not within.left_s():
+            return None
+        if (reading := self._load_and_read(host, topic)) is not None:
+            self._known[group_id] = term, reading
+        await pace.spend(_PARKED_US)
+        return reading
+
+    def _load_and_read(self, host: LocalReplica, topic: Topic) -> PartitionReading | None:
+        catalog = self.router.catalog
+        shared = host.store
+        assert isinstance(shared, SharedStore)
+        try:
+            store = shared.instance(topic.number)
+            local = LocalReplica(host.group, store, host.log, topic.number, 0)
+            rows = monitored_subscriptions(catalog, topic)
+            return completed(read_partition(catalog, topic, local, rows, scans=True))
+        except OF_ONE_GROUP:
+            return None  # Requests report the damage.
+        finally:
+            if shared.loaded_count > len(shared.held) + _UNUSED_MAX:
+                shared.unload_unused()
+
+    def _forget(self, group_id: int) -> None:
+        self._known.pop(group_id, None)
+
+
+def _busiest_instances(replicas: Iterable[LocalReplica]) -> list[int]:
+    """Returns the topic numbers of the instances that store the most records, or changed last."""
+    instances = [local for local in replicas if local.group is not local.raft]
+    largest = nlargest(LOADED_SHOWN_MAX, instances, key=_span)
+    latest = nlargest(_LATEST_SHOWN_MAX, instances, key=lambda one: one.store.machine.wall_time_ms)
+    return list(dict.fromkeys(one.topic for one in largest + latest))
+
+
+def _span(local: LocalReplica) -> int:
+    return local.store.machine.next_offset - local.store.machine.first_offset
