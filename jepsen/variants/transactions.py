@@ -53,7 +53,7 @@ TRANSACTIONS = (
         (_BANK, "--nemesis=kill:one"),
         (
             Change(
-                "node/partition/transaction_inputs.py",
+                "node/partition/transaction_steps.py",
                 "        prepared_acks.prepare(queue, transaction, one)\n",
                 "",
             ),

@@ -11,8 +11,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from node.base.rate_limit import throttled
-from node.base.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused, throttled
 
 
 class UserShares:

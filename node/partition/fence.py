@@ -1,28 +1,35 @@
-"""Records the offset from which a partition refuses batches routed by an older slot map."""
+"""Records the offset from which a partition refuses batches routed by an older slot map.
+
+A slot map assigns keys to partitions, and gets a new epoch when partitions are added. The fence
+keeps the records of a moved key in order: none is stored here after the boundary offset.
+"""
 
 from __future__ import annotations
 
 import struct
 
 from node.partition.commands import CommandRefused, Reason, SlotMapFenced
-from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
+from node.partition.state import SegmentReader, SingleSegmentTable
 
-_SEGMENT = b"fence"
 _LAYOUT = struct.Struct("<QQ")  # the partition epoch and the boundary offset
 
 
-class SlotMapFence:
+class SlotMapFence(SingleSegmentTable):
     """Holds the latest fence. `epoch` is 0 until partitions are added to the topic."""
 
+    SEGMENT = b"fence"
+
     def __init__(self) -> None:
+        super().__init__()
         self.epoch = 0
         self._boundary_offset = 0
-        self._is_changed = False
 
     def advance(self, epoch: int, next_offset: int) -> SlotMapFenced:
         """Returns the fence that holds now. A repeated or late command does not move it."""
         if epoch > self.epoch:
-            self.epoch, self._boundary_offset, self._is_changed = epoch, next_offset, True
+            self.epoch = epoch
+            self._boundary_offset = next_offset
+            self._has_changed = True
         return SlotMapFenced(self.epoch, self._boundary_offset)
 
     def check(self, routed_by: int) -> CommandRefused | None:
@@ -35,15 +42,8 @@ class SlotMapFence:
             f" epoch {self.epoch} now: ask for its metadata again",
         )
 
-    def freeze(self) -> list[FrozenSegment]:
-        if not self._is_changed:
-            return []
-        self._is_changed = False
-        data = VERSION_BYTE + _LAYOUT.pack(self.epoch, self._boundary_offset)
-        return [(_SEGMENT, lambda: data)]
+    def _encode(self) -> bytes:
+        return _LAYOUT.pack(self.epoch, self._boundary_offset)
 
-    def mark_all_changed(self) -> None:
-        self._is_changed = self.epoch > 0
-
-    def restore(self, name: bytes, data: bytes) -> None:
-        self.epoch, self._boundary_offset = SegmentReader(name, data).numbers(_LAYOUT)
+    def _decode(self, reader: SegmentReader) -> None:
+        self.epoch, self._boundary_offset = reader.numbers(_LAYOUT)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import zlib
 
-from google.protobuf.message import DecodeError
-
 from node.partition.buckets import BucketTable
-from node.partition.state import VERSION_BYTE, FrozenSegment, UnknownFormat, check_version
+from node.partition.state import (
+    VERSION_BYTE,
+    FrozenSegment,
+    SegmentReader,
+)
 from node.v1 import group_rows_pb2 as pb
 
 _HEAD = b"groups/head"
@@ -60,7 +62,7 @@ class GroupRowTable(BucketTable[_Place, bytes]):
 
     def restore(self, name: bytes, data: bytes) -> None:
         if name == _HEAD:
-            head = _decode(name, data)
+            head = SegmentReader(name, data).message(pb.GroupRows)
             self.epoch, self._sequence = head.epoch, head.sequence
             return
         super().restore(name, data)
@@ -83,14 +85,6 @@ def _encode(message: pb.GroupRows) -> bytes:
     return VERSION_BYTE + message.SerializeToString(deterministic=True)
 
 
-def _decode(name: bytes, data: bytes) -> pb.GroupRows:
-    check_version(name, data)
-    try:
-        return pb.GroupRows.FromString(data[1:])
-    except DecodeError as error:
-        raise UnknownFormat(f"segment {name!r} is damaged: {error}") from error
-
-
 def _encode_rows(rows: dict[_Place, bytes]) -> bytes:
     message = pb.GroupRows()
     for (key, number), value in sorted(rows.items()):
@@ -99,4 +93,5 @@ def _encode_rows(rows: dict[_Place, bytes]) -> bytes:
 
 
 def _decode_rows(name: bytes, data: bytes) -> dict[_Place, bytes]:
-    return {(row.key, row.number): row.value for row in _decode(name, data).rows}
+    rows = SegmentReader(name, data).message(pb.GroupRows).rows
+    return {(row.key, row.number): row.value for row in rows}

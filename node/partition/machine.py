@@ -59,7 +59,7 @@ class PartitionMachine(Partition):
             return c.Noted(), self._repeat(index, source_index, command)
         if isinstance(command, c.Promote):
             outcome = promote(self, command)
-            self._set_machine_version(c.SetMachineVersion(command.stamp, command.machine_version))
+            self._set_machine_version(command.machine_version)
             return outcome
         if isinstance(command, c.BeginCopy):
             return copying.begin(self, index, command)
@@ -155,7 +155,7 @@ class PartitionMachine(Partition):
             case c.Configure():
                 reply = self._configure(command.settings)
             case c.SetMachineVersion():
-                reply = self._set_machine_version(command)
+                reply = self._set_machine_version(command.machine_version)
             case c.FenceSlotMap():
                 reply = self.fence.advance(command.partition_epoch, self.next_offset)
             case c.CorrectTime():
@@ -176,7 +176,7 @@ class PartitionMachine(Partition):
 
     def _raise_machine_version(self, version: int) -> None:
         if self.machine_version < version:
-            self._set_machine_version(c.SetMachineVersion(c.UNSTAMPED, version))
+            self._set_machine_version(version)
 
     def _configure(self, settings: c.Settings) -> c.Configured:
         if settings.version > self.settings.version:
@@ -308,15 +308,13 @@ class PartitionMachine(Partition):
             self.producers.expire(ids, idle_ms=command.idle_ms, log_time_ms=self.log_time_ms)
         )
 
-    def _set_machine_version(self, command: c.SetMachineVersion) -> c.MachineVersionSet:
-        c.check_machine_version(command.machine_version)
-        self.origins.upgrade(
-            self.machine_version, command.machine_version, self.queues, self.next_offset
-        )
-        if self.machine_version < features.UNDONE_ENTRIES <= command.machine_version:
+    def _set_machine_version(self, version: int) -> c.MachineVersionSet:
+        c.check_machine_version(version)
+        self.origins.upgrade(self.machine_version, version, self.queues, self.next_offset)
+        if self.machine_version < features.UNDONE_ENTRIES <= version:
             forget_earlier_aborts(self)
-        begins_accounts = self.machine_version < features.ACCOUNTS <= command.machine_version
-        self.machine_version = max(self.machine_version, command.machine_version)
+        begins_accounts = self.machine_version < features.ACCOUNTS <= version
+        self.machine_version = max(self.machine_version, version)
         if begins_accounts:
             activate_accounts(self)
         self.queues.context.machine_version = self.machine_version

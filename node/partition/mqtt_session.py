@@ -3,6 +3,9 @@
 The session has one reader, whose packet ids follow from offsets, so it needs no leases. Its
 connection reports afterwards which records it has sent. These are *held*: they lie below the
 queue's cursor, unsettled and in no row, so neither a TTL nor the length limit removes them.
+
+Each connection has a higher *epoch* than the previous one, and numbers its progress reports, so
+late and repeated reports change nothing. mqtt_sessions.proto explains the fields of the state.
 """
 
 from __future__ import annotations
@@ -10,15 +13,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import inf
 
-from google.protobuf.message import DecodeError
-
 from node.partition.accounts.account import Cause
 from node.partition.commands import CommandRefused, Noted, Reason, Stamp
 from node.partition.offset_bits import offsets_of, run_bits
 from node.partition.queues.queue import Queue
 from node.partition.queues.registry import Queues
 from node.partition.queues.rows import among
-from node.partition.state import VERSION_BYTE, FrozenSegment, UnknownFormat, check_version
+from node.partition.state import (
+    SegmentReader,
+    SingleSegmentTable,
+)
 from node.v1 import mqtt_sessions_pb2 as pb
 
 NEVER_EXPIRES = 0xFFFF_FFFF
@@ -32,7 +36,6 @@ ENDED = pb.MQTT_SESSION_PHASE_ENDED
 FENCED = CommandRefused(Reason.STALE_GENERATION, "the session has another connection, or has ended")
 _MOVED = CommandRefused(Reason.OPERATION_CONFLICT, "the session's queue was moved or deleted")
 _FOREIGN = CommandRefused(Reason.PERMISSION_DENIED, "the session belongs to another user")
-_SEGMENT = b"mqtt"
 _NO_STATE = pb.MqttSessionState()  # All other partitions share it, so it is never changed.
 
 
@@ -49,14 +52,16 @@ def may_take(taker: str, owner: str) -> bool:
     return taker in ("", ROOT_OWNER) or owner in ("", taker)
 
 
-class MqttSessionTable:
+class MqttSessionTable(SingleSegmentTable):
     """Is a StateTable of every partition. `state` is read-only for callers."""
 
-    __slots__ = ("_has_changed", "state")
+    __slots__ = ("state",)
+
+    SEGMENT = b"mqtt"
 
     def __init__(self) -> None:
+        super().__init__()
         self.state = _NO_STATE
-        self._has_changed = False
 
     @property
     def is_used(self) -> bool:
@@ -148,14 +153,15 @@ class MqttSessionTable:
         return Noted()
 
     def _abandon(self, epoch: int, end: int, now_ms: int) -> None:
+        """Ends the current connection without its closing report, and fences lower epochs."""
         state = self._change()
         if state.phase == CONNECTED:
-            state.doubtful_epoch = state.epoch
+            state.doubtful_epoch = state.epoch  # This connection has ended uncleanly.
         state.epoch, state.sequence = epoch, state.sequence if epoch == state.epoch else 0
         if state.phase == UNUSED:  # The node has died between creating and opening it.
             state.phase = ENDED
         elif state.phase == CONNECTED:
-            state.doubtful_below = end
+            state.doubtful_below = end  # Any earlier record may have been sent.
             _disconnect(state, now_ms)
 
     def _progress(self, progress: pb.MqttProgress, queue: Queue, end: int, now: Stamp) -> None:
@@ -218,22 +224,11 @@ class MqttSessionTable:
 
     # --- checkpoints -----------------------------------------------------------------------------
 
-    def freeze(self) -> list[FrozenSegment]:
-        if not self._has_changed:
-            return []
-        self._has_changed = False
-        data = VERSION_BYTE + self.state.SerializeToString(deterministic=True)
-        return [(_SEGMENT, lambda: data)]
+    def _encode(self) -> bytes:
+        return self.state.SerializeToString(deterministic=True)
 
-    def mark_all_changed(self) -> None:
-        self._has_changed = self.is_used
-
-    def restore(self, name: bytes, data: bytes) -> None:
-        check_version(name, data)
-        try:
-            self.state = pb.MqttSessionState.FromString(data[1:])
-        except DecodeError as error:
-            raise UnknownFormat(f"segment {name!r} is damaged: {error}") from error
+    def _decode(self, reader: SegmentReader) -> None:
+        self.state = reader.message(pb.MqttSessionState)
 
 
 def _disconnect(state: pb.MqttSessionState, now_ms: int) -> None:
@@ -269,6 +264,8 @@ def _free_spare_ids(state: pb.MqttSessionState) -> None:
 def _advance(
     state: pb.MqttSessionState, queue: Queue, progress: pb.MqttProgress, end: int, wall_time_ms: int
 ) -> None:
+    """Applies the offsets of a progress report: takes sent records out of the queue, holds the
+    unacknowledged ones, and settles and counts the others."""
     held = set(state.held)
     reported = sorted((*progress.held, *progress.settled, *progress.expired))
     taken = _take(queue, tuple(one for one in reported if one < end and one not in held))

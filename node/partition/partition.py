@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator
+from operator import attrgetter
 from typing import Self
 
 from cluster import features
@@ -50,6 +51,7 @@ _CORE = b"core"
 # format; machine_version; next and first offset; log and wall time; bytes stored ever; highest
 # expired producer id; first and next dedup number; the settings in their order
 _CORE_LAYOUT = struct.Struct("<BIQQQQQQQQQIBQQ")
+_settings_of = attrgetter(*c.Settings.__match_args__)
 
 
 class Partition:
@@ -296,7 +298,6 @@ class Partition:
         yield machine
 
     def _encode_core(self) -> bytes:
-        settings = self.settings
         return _CORE_LAYOUT.pack(
             FORMAT_VERSION,
             self.machine_version,
@@ -308,11 +309,7 @@ class Partition:
             self.producers.highest_expired_id,
             self.dedup.first,
             self.dedup.next,
-            settings.version,
-            settings.dedup_window_count,
-            settings.dedup_overflow,
-            settings.dedup_window_ms,
-            settings.producer_expiry_ms,
+            *_settings_of(self.settings),
         )
 
     def _decode_core(self, data: bytes) -> None:
@@ -332,12 +329,9 @@ class Partition:
             self.producers.highest_expired_id,
             self.dedup.first,
             self.dedup.next,
-            version,
-            count,
-            overflow,
-            window_ms,
-            expiry_ms,
+            *settings,
         ) = _CORE_LAYOUT.unpack(data)
         self.queues.context.machine_version = self.machine_version
         self.entries.is_active = self.machine_version >= features.REDIS_STREAMS
-        self.settings = c.Settings(version, count, c.DedupOverflow(overflow), window_ms, expiry_ms)
+        self.settings = c.Settings(*settings)
+        self.settings.dedup_overflow = c.DedupOverflow(self.settings.dedup_overflow)

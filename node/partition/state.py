@@ -12,11 +12,16 @@ hexadecimal, so that names sort numerically. Every segment begins with the forma
 from __future__ import annotations
 
 import struct
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
+
+from google.protobuf.message import DecodeError, Message
 
 FORMAT_VERSION = 1
 VERSION_BYTE = bytes((FORMAT_VERSION,))
+
+M = TypeVar("M", bound=Message)
 
 # A segment's name and a function that encodes it, or None if the segment is deleted.
 FrozenSegment = tuple[bytes, Callable[[], bytes] | None]
@@ -33,6 +38,46 @@ class StateTable(Protocol):
 
     def restore(self, name: bytes, data: bytes) -> None:
         """Loads one segment. Segments arrive sorted by name."""
+
+
+class SingleSegmentTable(ABC):
+    """Is the base of a small StateTable that is stored whole, as the segment `SEGMENT`.
+
+    Subclasses set `_has_changed` with every change. Most partitions never use most tables, so a
+    table has no segment while it is empty.
+    """
+
+    __slots__ = ("_has_changed", "_is_stored")
+    SEGMENT: bytes
+
+    def __init__(self) -> None:
+        self._has_changed = False
+        self._is_stored = False  # A checkpoint may have the segment.
+
+    @abstractmethod
+    def _encode(self) -> bytes:
+        """Returns the segment without its version, or nothing if the table is empty."""
+
+    @abstractmethod
+    def _decode(self, reader: SegmentReader) -> None:
+        """Loads what `_encode` has returned."""
+
+    def mark_all_changed(self) -> None:
+        self._has_changed |= self._is_stored
+
+    def freeze(self) -> list[FrozenSegment]:
+        if not self._has_changed:
+            return []
+        self._has_changed = False
+        if data := self._encode():
+            self._is_stored = True
+            return [(self.SEGMENT, lambda: VERSION_BYTE + data)]
+        return [(self.SEGMENT, None)] if self._is_stored else []
+
+    def restore(self, name: bytes, data: bytes) -> None:
+        self._decode(SegmentReader(name, data))
+        self._has_changed = False
+        self._is_stored = True
 
 
 class UnknownFormat(ValueError):
@@ -83,6 +128,13 @@ class SegmentReader:
         try:
             return self.take(size).decode()
         except UnicodeDecodeError as error:
+            raise self._damaged(error) from error
+
+    def message(self, kind: type[M]) -> M:
+        """Parses the rest of the segment as a protobuf message."""
+        try:
+            return kind.FromString(self.take(len(self._data) - self._at))
+        except DecodeError as error:
             raise self._damaged(error) from error
 
     def _damaged(self, how: object) -> UnknownFormat:

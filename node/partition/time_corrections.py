@@ -14,9 +14,8 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from node.partition.commands import Stamp
-from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
+from node.partition.state import SegmentReader, SingleSegmentTable
 
-_SEGMENT = b"time"
 _ROW = struct.Struct("<QQQQ")
 
 
@@ -36,14 +35,16 @@ class _Correction(NamedTuple):
         return elapsed_ms < self.step_ms <= 2 * gained_ms
 
 
-class TimeCorrections:
+class TimeCorrections(SingleSegmentTable):
     """Lists the corrections in the order of their offsets. It is false if there are none."""
 
+    SEGMENT = b"time"
+
     def __init__(self) -> None:
+        super().__init__()
         self._corrections: list[_Correction] = []
         self._end_offsets: list[int] = []
         self._boundaries_ms: list[int] = []  # each is limited by the later ones
-        self._has_changed = False
 
     def __bool__(self) -> bool:
         return bool(self._corrections)
@@ -84,16 +85,8 @@ class TimeCorrections:
         newest_first = (one.boundary_ms for one in reversed(corrections))
         self._boundaries_ms = list(accumulate(newest_first, min))[::-1]
 
-    def mark_all_changed(self) -> None:
-        self._has_changed = True
+    def _encode(self) -> bytes:
+        return b"".join(_ROW.pack(*one) for one in self._corrections)
 
-    def freeze(self) -> list[FrozenSegment]:
-        has_changed, self._has_changed = self._has_changed, False
-        if not (has_changed and self._corrections):
-            return []
-        data = VERSION_BYTE + b"".join(_ROW.pack(*one) for one in self._corrections)
-        return [(_SEGMENT, lambda: data)]
-
-    def restore(self, name: bytes, data: bytes) -> None:
-        self._replace([_Correction(*row) for row in SegmentReader(name, data).rest(_ROW)])
-        self._has_changed = False
+    def _decode(self, reader: SegmentReader) -> None:
+        self._replace([_Correction(*row) for row in reader.rest(_ROW)])

@@ -1,13 +1,22 @@
-"""Applies the commands by which a partition takes part in a transaction."""
+"""Applies the commands by which a partition takes part in a transaction.
+
+A transaction's *inputs* are what it has consumed: acknowledgements, stream positions and MQTT
+receipts. They are prepared in the tables that they belong to, and take effect at the commit. Those
+tables know a transaction by the index of the entry that opened it here.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
 from node.partition import commands as c
+from node.partition.accounts.balance import stable_position, start_stream_account
+from node.partition.accounts.removals import count_stream_move
+from node.partition.commands import CommandRefused, Reason, StageInputs
 from node.partition.partition import Partition
+from node.partition.queues import prepared_acks
+from node.partition.redis_groups import staged
 from node.partition.redis_streams.aborts import end_entries
-from node.partition.transaction_inputs import check_inputs, end_inputs, prepare_inputs
 from node.partition.transactions import OpenTransaction, Transactions
 
 
@@ -77,3 +86,62 @@ def remove_records(machine: Partition, ranges: Iterable[tuple[int, int, int]]) -
     for queue in machine.queues:
         queue.has_changed = True
         queue.skip_gap()
+
+
+def check_inputs(
+    machine: Partition, transaction: int, inputs: StageInputs
+) -> CommandRefused | None:
+    """Returns why the inputs cannot be prepared, and changes nothing. A repeat is accepted."""
+    for one in inputs.acks:
+        if (queue := machine.queues.get(one.subscription_id)) is None:
+            return CommandRefused(Reason.LEASE_LOST, "the subscription was deleted")
+        lost = prepared_acks.first_lost(queue, transaction, one)
+        if (lost := lost or staged.first_lost(queue, transaction, one)) is not None:
+            first, last = lost
+            which = f"offset {first}" if first == last else f"offsets {first} to {last}"
+            return CommandRefused(Reason.LEASE_LOST, f"the lease of {which} has ended")
+    if inputs.mqtt_receipt and (refused := machine.mqtt.check_receipt(inputs.mqtt_receipt)):
+        return refused
+    if not inputs.positions:
+        return None
+    return machine.positions.check_staging(
+        transaction, inputs.positions, next_offset=machine.next_offset
+    )
+
+
+def prepare_inputs(machine: Partition, transaction: int, inputs: StageInputs) -> None:
+    """Prepares inputs that `check_inputs` has just accepted."""
+    for one in inputs.acks:
+        queue = machine.queues.get(one.subscription_id)
+        assert queue is not None, f"{one.subscription_id} was not checked"
+        prepared_acks.prepare(queue, transaction, one)
+        staged.prepare(queue, transaction, one)
+    if inputs.mqtt_receipt:
+        machine.mqtt.stage_receipt(transaction, inputs.mqtt_receipt)
+    for commit in inputs.positions:
+        machine.positions.stage(
+            transaction, commit, first_offset=machine.first_offset, log_time_ms=machine.log_time_ms
+        )
+        start_stream_account(machine, commit.subscription_id)
+
+
+def end_inputs(machine: Partition, transaction: int, *, is_committed: bool) -> None:
+    """Applies the outcome to whatever the transaction has prepared here."""
+    for queue in machine.queues:
+        staged.end(queue, transaction, is_committed=is_committed)
+        if transaction in queue.prepared.by_transaction:
+            prepared_acks.end(
+                queue, transaction, is_committed=is_committed, wall_time_ms=machine.wall_time_ms
+            )
+    machine.mqtt.end_transaction(transaction, is_committed=is_committed)
+    before = {
+        one: stable_position(machine, one) for one in machine.positions.staged_in(transaction)
+    }
+    machine.positions.end_transaction(
+        transaction,
+        is_committed=is_committed,
+        next_offset=machine.next_offset,
+        log_time_ms=machine.log_time_ms,
+    )
+    for subscription_id, position in before.items():
+        count_stream_move(machine, subscription_id, position)

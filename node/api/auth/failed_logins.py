@@ -9,8 +9,7 @@ from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 
 from cluster.api import TokenBucket
-from node.base.rate_limit import throttled
-from node.base.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused, throttled
 
 USER_FAILURES_BURST, USER_FAILURES_PER_S = 10, 1
 HOST_FAILURES_BURST, HOST_FAILURES_PER_S = 50, 5

@@ -9,7 +9,7 @@ from enum import StrEnum
 from cluster.api import TokenBucket
 from node.api.auth.permissions import Principal
 from node.base.counters import NodeCounters
-from node.base.rate_limit import throttled
+from node.base.rpc.errors import throttled
 from node.store.metadata.security.tables import SecurityTables
 
 # A paused stream checks this often whether its quota has changed.

@@ -18,8 +18,8 @@ from node.api.exchanges import topology_listing as forms
 from node.api.exchanges.publish_report import PublishReport
 from node.api.exchanges.publishing import ExchangePublisher
 from node.api.queues.calls import QueueApi
+from node.base.records.headers import remove_exchange
 from node.base.records.ingest import HEADERS_MAX
-from node.base.records.origin import remove_exchange
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, check_within
 from node.log.produce.service import no_room

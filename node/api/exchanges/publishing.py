@@ -16,8 +16,8 @@ from node.api.access.ticket import Ticket
 from node.api.auth.namespace_usage import NamespaceUsage
 from node.api.auth.permissions import Action, Permission
 from node.api.auth.quotas import Traffic
+from node.base.records.headers import EXCHANGE_HEADER
 from node.base.records.ingest import BatchRefused
-from node.base.records.origin import EXCHANGE_HEADER
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, refused_of
 from node.base.work.runners import NotQuick

@@ -11,8 +11,7 @@ from node.api.context import RequestContext
 from node.api.queues.consuming import Consumption, PushReceiver
 from node.base.filters.selector import Selector
 from node.base.rpc.errors import RequestRefused
-from node.messaging.queues.following.cursor import TopicCursor
-from node.messaging.queues.following.readers import Positions, TopicReaders
+from node.messaging.queues.following.readers import Positions, TopicCursor, TopicReaders
 from node.messaging.queues.replicated.views import BrokerCall
 from node.store.metadata.topics.model import Topic
 from quorumq.v1 import admin_pb2 as pb

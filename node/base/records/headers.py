@@ -1,10 +1,13 @@
-"""Edits the headers of a parsed record."""
+"""Edits the headers of a record, including the one that names the exchange it came through."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from quorumq.v1.records_pb2 import Record
+from quorumq.v1.records_pb2 import HEADER_TYPE_STRING, Header, Record
+
+# A record without this header came through the default exchange, or through none.
+EXCHANGE_HEADER = "x-quorumq-exchange"
 
 
 def remove_headers(record: Record, matches: Callable[[str], bool]) -> None:
@@ -12,3 +15,22 @@ def remove_headers(record: Record, matches: Callable[[str], bool]) -> None:
     for place in reversed(range(len(record.headers))):
         if matches(record.headers[place].name):
             del record.headers[place]
+
+
+def exchange_of(record: Record) -> str:
+    for header in reversed(record.headers):
+        if header.name == EXCHANGE_HEADER:
+            return header.value.decode(errors="replace")
+    return ""
+
+
+def remove_exchange(record: Record) -> None:
+    remove_headers(record, lambda name: name == EXCHANGE_HEADER)
+
+
+def exchange_field(exchange: str) -> bytes:
+    """Returns the bytes that add the header when they are appended to a serialized record."""
+    if not exchange:
+        return b""
+    header = Header(name=EXCHANGE_HEADER, value=exchange.encode(), type=HEADER_TYPE_STRING)
+    return Record(headers=[header]).SerializeToString()

@@ -1,7 +1,10 @@
-"""Reads and writes batches from which key compaction has removed records.
+"""Reads and writes batches that lack some of the records with which they were produced.
 
 A record's place is its distance from the base offset of its batch, and never changes. A batch that
 lacks some places lists the others in `offset_deltas`. Sets of places are integers with a bit each.
+
+An entry with several dedup ids holds its batch with any repeats, because only the apply decides
+which records they are. These *skipped* records have no offsets, and no reader sees them.
 """
 
 from __future__ import annotations
@@ -15,10 +18,13 @@ from node.base.records.compression import COMPRESSED, decompressed
 from node.base.records.deaths import LETTER_PREFIX
 from node.base.records.ingest import BYTES_LIMIT, CODEC_ZSTD, parse
 from node.partition.offset_bits import offsets_of
+from node.v1 import command_pb2
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import records_pb2
 
 _COUNT_TAG = b"\x10"  # of RecordBatch.record_count, with which a node begins every batch
+
+_TIME_COLUMNS = ("deliver_at_ms", "delay_ms", "expires_at_ms", "ttl_ms")
 
 
 def batch_count(batch: bytes) -> int | None:
@@ -117,6 +123,34 @@ def keyed_records(batch: bytes, wanted: int) -> Iterator[tuple[int, bytes, bool]
         key = record.key
         if key or record.HasField("key"):
             yield place, key, not record.HasField("value")
+
+
+def batch_without(batch: bytes, skipped: int) -> bytes:
+    """Returns the batch of the stored records. `skipped` has a bit for each of the others."""
+    opened = open_batch(batch, BYTES_LIMIT)
+    if opened.offset_deltas:  # Compaction has rewritten the entry from the stored records.
+        return batch
+    return select_records(opened, kept_places(opened.record_count, skipped))
+
+
+def columns_without(columns: bytes, stored_count: int, skipped: int) -> bytes:
+    """Returns the Columns message of the stored records."""
+    if not columns:
+        return columns
+    parsed = command_pb2.Columns.FromString(columns)
+    kept = kept_places(stored_count + skipped.bit_count(), skipped)
+    if priorities := parsed.priorities:
+        parsed.priorities = bytes(priorities[place] for place in kept)
+    for name in _TIME_COLUMNS:
+        if values := getattr(parsed, name)[:]:
+            getattr(parsed, name)[:] = [values[place] for place in kept]
+    return parsed.SerializeToString()
+
+
+def kept_places(count: int, skipped: int) -> list[int]:
+    """Returns the places of the stored records among the `count` that were produced."""
+    marks = f"{skipped:0{count}b}"[::-1]
+    return [place for place, mark in enumerate(marks) if mark == "0"]
 
 
 def _places(batch: wire.OpaqueRecordBatch) -> Sequence[int]:

@@ -5,6 +5,7 @@ each reason means is told by proto/quorumq/v1/errors.proto, and to code by quoru
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import cache
@@ -124,6 +125,13 @@ def ignoring(*reasons: str) -> Iterator[None]:
 def bad_request(field: str, description: str) -> RequestRefused:
     return RequestRefused(
         "BAD_REQUEST", f"{field}: {description}", violations=[(field, description)]
+    )
+
+
+def throttled(message: str, wait_s: float, limit: tuple[str, int] | None = None) -> RequestRefused:
+    """Returns the refusal that asks a caller to retry after `wait_s`."""
+    return RequestRefused(
+        "THROTTLED", message, retry_after_ms=math.ceil(wait_s * 1000), limit=limit
     )
 
 

@@ -19,9 +19,8 @@ from node.base.counters import NodeCounters
 from node.base.records.batches import batch_of
 from node.base.records.deaths import add_death, cycle_queues
 from node.base.records.delay_header import delayed_copy
-from node.base.records.headers import remove_headers
+from node.base.records.headers import exchange_field, exchange_of, remove_exchange, remove_headers
 from node.base.records.ingest import RESERVED_PREFIX
-from node.base.records.origin import exchange_field, exchange_of, remove_exchange
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all, ask_each
 from node.base.work.budget import BYTES_PER_US, RECORD_US

@@ -8,9 +8,8 @@ from typing import NamedTuple
 
 from node.base.background.timing import RETRY_S, backoff_s
 from node.base.records.deaths import DEATHS_HEADER, LETTER_PREFIX, deaths_of
-from node.base.records.headers import remove_headers
+from node.base.records.headers import exchange_field, remove_exchange, remove_headers
 from node.base.records.ingest import BYTES_LIMIT, BatchLimits
-from node.base.records.origin import exchange_field, remove_exchange
 from node.base.records.timestamps import APPEND_TIMED, mark_batch
 from node.base.rpc.errors import RequestRefused
 from node.log.produce.overflow import AppendGate

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from cluster import features
@@ -27,7 +27,6 @@ from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.base.rpc.peer_channel import NodeChannels
 from node.log.read.budget import BudgetShare, ReadBudget
-from node.log.read.growth import HeldCursors
 from node.log.read.local import Cursor, LocalSource, check_cached, cut_delivery, local_voter
 from node.log.read.offsets import Offsets
 from node.log.read.relay import RelaySource, relay_request
@@ -66,6 +65,43 @@ class ReadContext:
     draining: asyncio.Event  # Once it is set, streams end with a GoAway.
     counters: NodeCounters
     wall_ms: Callable[[], int]  # for heartbeats
+
+
+class HeldCursors:
+    """Holds the cursors of added partitions until the older ones have passed their boundaries."""
+
+    def __init__(self, cursors: Mapping[int, Cursor]) -> None:
+        self._cursors = cursors
+        # The key is the number of partitions before the growth.
+        self._held: dict[int, list[Cursor]] = {}
+        self._unreached: dict[int, list[tuple[int, int]]] = {}  # partitions and their boundaries
+
+    def hold(self, topic: Topic, cursor: Cursor) -> bool:
+        """Returns whether the cursor has to wait. If so, `release` returns it later."""
+        growth = topic.growth_of(cursor.partition)
+        if growth is None:
+            return False
+        key = len(growth.boundary_offsets)
+        if key not in self._unreached:
+            self._unreached[key] = list(enumerate(growth.boundary_offsets))
+        if self._is_reached(key):
+            return False
+        self._held.setdefault(key, []).append(cursor)
+        return True
+
+    def release(self) -> list[Cursor]:
+        reached = [key for key in self._held if self._is_reached(key)]
+        return [cursor for key in reached for cursor in self._held.pop(key)]
+
+    def _is_reached(self, key: int) -> bool:
+        unreached = self._unreached[key]
+        while unreached:
+            partition, boundary = unreached[-1]
+            cursor = self._cursors[partition]
+            if cursor.next_offset < boundary and not cursor.has_ended:
+                return False
+            unreached.pop()
+        return True
 
 
 class ReadSession:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
 
-from node.base.records.origin import exchange_field
+from node.base.records.headers import exchange_field
 from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import PacedWork
 from node.base.work.steps import Steps

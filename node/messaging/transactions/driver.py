@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import TypeVar
 
-from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
+from google.protobuf.wrappers_pb2 import BoolValue, UInt64Value
+
+from cluster.api import Cluster, ProposalLost, ProposalOutcomeUnknown, RaftRefused, peer_method
 from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.timing import RETRY_S, every
@@ -21,7 +23,6 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
 from node.log.dependencies import log_places
-from node.messaging.transactions.attempts import RunningAttempts
 from node.messaging.transactions.participants import Participants, ref_of
 from node.partition.commands import Coordinate, Coordinated, LogPlace
 from node.partition.coordinator import rows
@@ -43,6 +44,38 @@ TICK_S = 0.25
 _MARKER_S = 3.0
 _PROBE_MS = 1_000  # A step is checked when it has run this long, and then at this interval.
 _NOT_LED = (RaftRefused, ProposalLost, ProposalOutcomeUnknown)
+
+_IS_RUNNING = peer_method("transaction.is_running", UInt64Value, BoolValue)
+_ANSWER_S = 3.0
+
+
+class RunningAttempts:
+    """Tells a coordinator whether the node that began a step is still running it.
+
+    Without it, the death of a node would hold back readers until its transactions time out.
+    """
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._attempts: dict[int, None] = {}
+        cluster.calls.serve(_IS_RUNNING, self._serve)
+
+    @contextmanager
+    def running(self, attempt: int) -> Iterator[None]:
+        self._attempts[attempt] = None
+        try:
+            yield
+        finally:
+            del self._attempts[attempt]
+
+    async def is_running(self, node_id: int, attempt: int) -> bool:
+        """A node that does not answer counts as dead, which can only cause an abort."""
+        request = UInt64Value(value=attempt)
+        answer = await self._cluster.calls.try_ask(node_id, _IS_RUNNING, request, _ANSWER_S)
+        return answer is not None and answer.value
+
+    async def _serve(self, request: UInt64Value) -> BoolValue:
+        return BoolValue(value=request.value in self._attempts)
 
 
 class CoordinatorDriver:

@@ -10,12 +10,10 @@ from node.log.read.positions import PositionService
 from node.messaging.queues.refused_copies import RefusedCopies
 from node.messaging.queues.transient.prepared import PreparedCopies
 from node.messaging.routing.copies import CopySender
-from node.messaging.transactions.attempts import RunningAttempts
 from node.messaging.transactions.coordinators import Coordinators
-from node.messaging.transactions.driver import CoordinatorDriver
+from node.messaging.transactions.driver import CoordinatorDriver, RunningAttempts
 from node.messaging.transactions.holds import CommitHolds
-from node.messaging.transactions.inspection import TransactionInspector
-from node.messaging.transactions.orphans import OrphanSweeper
+from node.messaging.transactions.inspection import OrphanSweeper, TransactionInspector
 from node.messaging.transactions.participants import Participants
 from node.messaging.transactions.planner import StepPlanner
 from node.messaging.transactions.steps import StepRunner

@@ -25,8 +25,8 @@ from node.log.events.unroutable import UnroutableMessages
 from node.log.produce.batch import Budget
 from node.log.produce.service import ProduceService, draining, no_room
 from node.messaging.routing.copies import RoutedMessage
-from node.messaging.transactions.attempts import RunningAttempts
 from node.messaging.transactions.coordinators import Caller, Coordinators
+from node.messaging.transactions.driver import RunningAttempts
 from node.messaging.transactions.participants import Participants, ref_of
 from node.messaging.transactions.planner import StepPlanner
 from node.messaging.transactions.transient_copies import TransientCopies

@@ -16,9 +16,8 @@ RUNS_KEPT = 100
 
 Range = tuple[int, int]  # the first and the end offset
 
-_HEAD = struct.Struct(
-    "<Q?qQQQQB?"
-)  # an Account's numbers, its count of totals, whether it is pooled
+# An Account's numbers, its count of totals, and whether it is pooled.
+_HEAD = struct.Struct("<Q?qQQQQB?")
 _TOTAL = struct.Struct("<B?QQ")
 _HISTORY = struct.Struct("<QH")  # `complete_from`, and how many runs follow
 _RUN = struct.Struct("<QQB?QQ")

@@ -6,11 +6,10 @@ import struct
 from typing import NamedTuple
 
 from node.partition.commands import EndCompaction
-from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
+from node.partition.state import SegmentReader, SingleSegmentTable
 
 MARKS_MAX = 64
 
-_SEGMENT = b"compaction"
 _HEAD = struct.Struct("<QQQQ?")
 _MARK = struct.Struct("<QQ")
 
@@ -22,21 +21,23 @@ class _Mark(NamedTuple):
     at_ms: int
 
 
-class CompactionProgress:
+class CompactionProgress(SingleSegmentTable):
     """Holds the outcome of the rounds so far. EndCompaction explains the attributes.
 
     A tombstone's retention starts when the older records of its key are gone. Marks keep these
     times for ranges of offsets. Dropping a mark only makes its tombstones wait for the next one.
     """
 
+    SEGMENT = b"compaction"
+
     def __init__(self) -> None:
+        super().__init__()
         self.scanned_offset = 0
         self.clean_offset = 0
         self.expired_until_ms = 0
         self.ended_at_ms = 0
         self.has_held_records = False
         self._marks: list[_Mark] = []
-        self._has_changed = False
 
     def end_round(self, command: EndCompaction, wall_time_ms: int) -> None:
         if command.has_tombstones and command.clean_offset > self.clean_offset:
@@ -71,30 +72,12 @@ class CompactionProgress:
             inner = range(1, len(marks) - 1)
             del marks[min(inner, key=lambda at: marks[at + 1].at_ms - marks[at - 1].at_ms)]
 
-    def mark_all_changed(self) -> None:
-        self._has_changed |= bool(self.ended_at_ms)
+    def _encode(self) -> bytes:
+        offsets = self.scanned_offset, self.clean_offset
+        head = _HEAD.pack(*offsets, self.expired_until_ms, self.ended_at_ms, self.has_held_records)
+        return head + b"".join(_MARK.pack(*mark) for mark in self._marks)
 
-    def freeze(self) -> list[FrozenSegment]:
-        if not self._has_changed:
-            return []
-        self._has_changed = False
-        head = _HEAD.pack(
-            self.scanned_offset,
-            self.clean_offset,
-            self.expired_until_ms,
-            self.ended_at_ms,
-            self.has_held_records,
-        )
-        data = b"".join((VERSION_BYTE, head, *(_MARK.pack(*m) for m in self._marks)))
-        return [(_SEGMENT, lambda: data)]
-
-    def restore(self, name: bytes, data: bytes) -> None:
-        reader = SegmentReader(name, data)
-        (
-            self.scanned_offset,
-            self.clean_offset,
-            self.expired_until_ms,
-            self.ended_at_ms,
-            self.has_held_records,
-        ) = reader.numbers(_HEAD)
+    def _decode(self, reader: SegmentReader) -> None:
+        self.scanned_offset, self.clean_offset, *rest = reader.numbers(_HEAD)
+        self.expired_until_ms, self.ended_at_ms, self.has_held_records = rest
         self._marks = [_Mark(*numbers) for numbers in reader.rows(_MARK)]

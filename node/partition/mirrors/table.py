@@ -5,10 +5,12 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass, field, fields
 from enum import IntEnum
 
-from google.protobuf.message import DecodeError
-
 from node.partition.commands import UNSTAMPED, LogPlace, MoveCursor
-from node.partition.state import VERSION_BYTE, FrozenSegment, UnknownFormat, check_version
+from node.partition.state import (
+    VERSION_BYTE,
+    FrozenSegment,
+    SegmentReader,
+)
 from node.v1 import command_pb2 as pb
 
 _SEGMENT = b"mirror"
@@ -74,11 +76,7 @@ class MirrorTable:
         return [(_SEGMENT, lambda: data)]
 
     def restore(self, name: bytes, data: bytes) -> None:
-        check_version(name, data)
-        try:
-            message = pb.MirrorSegment.FromString(data[1:])
-        except DecodeError as error:
-            raise UnknownFormat(f"segment {name!r} is damaged: {error}") from error
+        message = SegmentReader(name, data).message(pb.MirrorSegment)
         for plain in _PLAIN_FIELDS:
             setattr(self, plain, getattr(message, plain))
         for one in message.decisions:

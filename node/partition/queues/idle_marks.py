@@ -5,25 +5,26 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable
 
-from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
+from node.partition.state import SegmentReader, SingleSegmentTable
 
-_SEGMENT = b"idle"
 _ROW = struct.Struct("<Qq")
 
 
-class IdleMarks:
+class IdleMarks(SingleSegmentTable):
     """Maps the numbers of queues to the log time of their last use."""
 
+    SEGMENT = b"idle"
+
     def __init__(self) -> None:
+        super().__init__()
         self._since_ms: dict[int, int] = {}
-        self._has_changed = self._was_used = False
 
     def get(self, number: int) -> int | None:
         return self._since_ms.get(number)
 
     def put(self, number: int, since_ms: int) -> None:
         self._since_ms[number] = since_ms
-        self._has_changed = self._was_used = True
+        self._has_changed = True
 
     def remove(self, number: int) -> None:
         self._has_changed |= self._since_ms.pop(number, None) is not None
@@ -32,15 +33,8 @@ class IdleMarks:
         for number in [number for number in self._since_ms if not exists(number)]:
             self.remove(number)
 
-    def mark_all_changed(self) -> None:
-        self._has_changed = self._was_used
+    def _encode(self) -> bytes:
+        return b"".join(_ROW.pack(*row) for row in sorted(self._since_ms.items()))
 
-    def freeze(self) -> list[FrozenSegment]:
-        if not self._has_changed:
-            return []
-        self._has_changed = False
-        data = VERSION_BYTE + b"".join(_ROW.pack(*row) for row in sorted(self._since_ms.items()))
-        return [(_SEGMENT, (lambda: data) if self._since_ms else None)]
-
-    def restore(self, name: bytes, data: bytes) -> None:
-        self._since_ms, self._was_used = dict(SegmentReader(name, data).rest(_ROW)), True
+    def _decode(self, reader: SegmentReader) -> None:
+        self._since_ms = dict(reader.rest(_ROW))

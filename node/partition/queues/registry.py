@@ -16,7 +16,6 @@ from cluster import features
 from node.partition.accounts.account import read_account
 from node.partition.commands import QUEUES_MAX, CommandRefused, QueueOpened, Reason
 from node.partition.offset_bits import first_bit, offsets_of
-from node.partition.queues.presence import SessionPresence, decode_presence, encode_presence
 from node.partition.queues.queue import Queue, QueueContext
 from node.partition.queues.rows import (
     ROWS_PER_BLOCK,
@@ -25,9 +24,12 @@ from node.partition.queues.rows import (
     Prepared,
     QueueCounts,
     Row,
+    SessionPresence,
     Waiting,
+    decode_presence,
     decode_rows,
     decode_sessions,
+    encode_presence,
     encode_rows,
     encode_sessions,
 )

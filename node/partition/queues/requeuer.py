@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from cluster import features
 from node.partition.accounts.account import Cause
 from node.partition.queues.old_versions import DEAD_LETTER_RETRY_MS, retries_dead_letters
 from node.partition.queues.queue import Queue
-from node.partition.queues.retry_rows import RetryRows
 from node.partition.queues.rows import DeadLetters, History, Lease, Waiting
-from node.partition.queues.suspects import after_loss
+from node.partition.queues.tables import WaitingTable
 from node.partition.queues.turn import CLIENT_EXPIRED, FINAL_REASONS, QueueTurn
+
+# Isolation costs a round trip per record, and most losses are not caused by a record. A larger
+# window is therefore redelivered normally once before its records become suspects.
+SUSPECTS_AT_FIRST_LOSS_MAX = 256
+
+_OFFSETS_MAX = 4_096  # from the first to the last record of a row
+_NEWEST_IDS = 256  # Candidates are chosen by id, so that every replica finds the same ones.
+_MINUTE_MS = 60_000
 
 
 class Requeuer:
@@ -125,3 +134,77 @@ class Requeuer:
         if self._last_failure is None or self._last_failure[0] != key:
             self._last_failure = key, history.failed(self._now_ms, kept_reason)
         return self._last_failure[1]
+
+
+def after_loss(
+    history: History, *, held_records: int, is_alone: bool, has_limit: bool
+) -> tuple[History, bool]:
+    """Returns the new history of a lost consumer's lease, and whether the attempt has failed.
+
+    `held_records` counts the consumer's records in this partition. `is_alone` means that it is
+    known to have held no other record in any partition. `has_limit` refers to failed attempts.
+
+    A consumer that dies holding many records does not reveal which one killed it. Charging all of
+    them would dead-letter the whole window. They become suspects instead: the leader leases each
+    one to a consumer that holds nothing else, so that the next loss identifies the record.
+    """
+    if history.is_suspect or (is_alone and has_limit):
+        return replace(history, was_lost=True, is_suspect=True), True
+    is_suspect = history.was_lost or (has_limit and held_records <= SUSPECTS_AT_FIRST_LOSS_MAX)
+    # Without a limit, a charge cannot dead-letter an innocent record.
+    return replace(history, was_lost=True, is_suspect=is_suspect), not has_limit
+
+
+class RetryRows:
+    """Merges the records that fail during one turn into a queue's newest waiting rows.
+
+    During a long downstream outage, each record fails on its own. A row for each would fill the
+    queue, which would then deliver nothing, not even untried records. Above
+    `QueueTurn.retry_rows_max` rows, similar records therefore share a row, and lose the times and
+    reasons of their failed attempts.
+    """
+
+    def __init__(self, waiting: WaitingTable) -> None:
+        self._waiting = waiting
+        self._row_ids: dict[tuple[int, ...], int] | None = None  # by merge key
+
+    def join(self, failed: Waiting, now_ms: int) -> bool:
+        """Merges delayed records into an existing row, or returns False if the caller must add
+        them. If no row fits, `failed` loses its attempts, so that later records can join it."""
+        if failed.due_at_ms <= now_ms:
+            return False
+        next_id = self._waiting.ids.next
+        if self._row_ids is None:
+            rows = ((n, self._waiting.get(n)) for n in range(next_id - _NEWEST_IDS, next_id))
+            self._row_ids = {_merge_key(row): n for n, row in rows if row and _is_shared(row)}
+        key = _merge_key(failed)
+        row_id = self._row_ids.get(key, 0)
+        if (row := self._waiting.get(row_id)) is not None:
+            first = min(row.base_offset, failed.base_offset)
+            bits = row.bits << (row.base_offset - first)
+            bits |= failed.bits << (failed.base_offset - first)
+            if bits.bit_length() <= _OFFSETS_MAX:
+                merged = replace(row, base_offset=first, bits=bits)
+                self._waiting.enlarge(row_id, merged, failed.bits.bit_count())
+                return True
+        failed.history = replace(failed.history, attempts=())
+        self._row_ids[key] = next_id  # The caller adds it under this id.
+        return False
+
+
+def _is_shared(row: Waiting) -> bool:
+    """Returns whether the row has failed but keeps no details that could differ between records."""
+    return row.history.failed_attempts > 0 and not row.history.attempts
+
+
+def _merge_key(row: Waiting) -> tuple[int, ...]:
+    history = row.history
+    return (
+        history.delivery_count,
+        history.failed_attempts,
+        history.failed_at_ms // _MINUTE_MS,
+        history.priority,
+        history.expires_at_ms,
+        history.tenant,
+        row.due_at_ms,
+    )

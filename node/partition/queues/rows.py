@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from operator import itemgetter
 from typing import NamedTuple
@@ -16,7 +16,7 @@ from typing import NamedTuple
 from node.partition.accounts.account import Cause
 from node.partition.offset_bits import bytes_of, lowest, run_bits
 from node.partition.queues.turn import LEASE_EXPIRED
-from node.partition.state import VERSION_BYTE, SegmentReader, UnknownFormat
+from node.partition.state import FORMAT_VERSION, VERSION_BYTE, SegmentReader, UnknownFormat
 
 # These bound the memory that each failed record takes on every replica.
 ATTEMPTS_KEPT, REASON_KEPT_MAX = 16, 200
@@ -24,6 +24,8 @@ ATTEMPTS_KEPT, REASON_KEPT_MAX = 16, 200
 # Changes are tracked and written by block, since millions of rows may come and go between two
 # checkpoints.
 ROWS_PER_BLOCK = 256
+
+_PRESENCE = struct.Struct("<QI?")  # session number, consumers, whether they are exclusive
 
 
 @dataclass(slots=True)
@@ -52,7 +54,7 @@ class History:
     `expires_at_ms`, or never if it is 0. RecordGroup explains `tenant`.
 
     `was_lost` marks records that a lost consumer held. `is_suspect` marks those that the leader
-    must lease in isolation; see suspects.py.
+    must lease in isolation; see `requeuer.after_loss`.
 
     `first_delivered_at_ms` and `delivered_at_ms` are the wall times of the first and the latest
     lease. They are 0 for leases before machine version 7.
@@ -428,3 +430,25 @@ def decode_sessions(name: bytes, data: bytes) -> dict[int, Session]:
         session_id, consumer_name = reader.text(id_bytes), reader.text(name_bytes)
         sessions[number] = Session(session_id, timeout_ms, consumer_name)
     return sessions
+
+
+class SessionPresence(NamedTuple):
+    """Describes a session that a protocol adapter shares among any number of its consumers."""
+
+    consumers: int
+    is_exclusive: bool
+
+
+def encode_presence(had_consumer: bool, presence: Mapping[int, SessionPresence]) -> bytes:
+    rows = (_PRESENCE.pack(number, *presence[number]) for number in sorted(presence))
+    return bytes((FORMAT_VERSION, had_consumer)) + b"".join(rows)
+
+
+def decode_presence(name: bytes, data: bytes) -> tuple[bool, dict[int, SessionPresence]]:
+    """Reverses `encode_presence`. Raises UnknownFormat."""
+    reader = SegmentReader(name, data)
+    had_consumer = bool(reader.take(1)[0])
+    return had_consumer, {
+        number: SessionPresence(consumers, bool(is_exclusive))
+        for number, consumers, is_exclusive in reader.rows(_PRESENCE)
+    }

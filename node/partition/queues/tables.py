@@ -12,7 +12,6 @@ from dataclasses import replace
 from typing import TypeVar
 
 from node.partition.queues.lease_deadlines import reduced_to
-from node.partition.queues.presence import SessionPresence
 from node.partition.queues.rows import (
     ROWS_PER_BLOCK,
     DeadLetters,
@@ -20,6 +19,7 @@ from node.partition.queues.rows import (
     Prepared,
     Row,
     Session,
+    SessionPresence,
     Waiting,
 )
 

@@ -26,6 +26,12 @@ FINAL_REASONS = {
 RECLAIM_PREFIX = "%reclaimed-"
 
 
+def backoff_ms(failed_attempts: int, first_ms: int, longest_ms: int) -> int:
+    """Returns the retry delay of any kind of queue, which doubles with each earlier failure.
+    The state machine uses it, so a change needs a new machine version."""
+    return min(first_ms << min(failed_attempts, 40), longest_ms)
+
+
 def reclaim_session_id(lease_id: int) -> str:
     """Names the session that holds the records reclaimed from a lease. No pull has such a name."""
     return f"{RECLAIM_PREFIX}{lease_id}"

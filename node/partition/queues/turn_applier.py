@@ -27,6 +27,7 @@ from node.partition.queues.turn import (
     SessionOpening,
     SettlementOutcome,
     Sorting,
+    backoff_ms,
     reclaim_session_id,
 )
 
@@ -286,7 +287,7 @@ class TurnApplier:
         if held_by_lost:
             self._requeuer.take_from_lost(lease, bits, LEASE_EXPIRED, held_by_lost, is_alone=False)
         elif len(delays_ms := self._turn.expiry_delays_ms) == 2:
-            delay_ms = min(delays_ms[0] << min(lease.history.failed_attempts, 40), delays_ms[1])
+            delay_ms = backoff_ms(lease.history.failed_attempts, *delays_ms)
             self._requeuer.fail(lease, bits, LEASE_EXPIRED, self._wall_time_ms + delay_ms)
         else:
             self._requeuer.fail(lease, bits, LEASE_EXPIRED)

@@ -5,15 +5,18 @@ from __future__ import annotations
 from itertools import groupby
 from operator import itemgetter
 
-from google.protobuf.message import DecodeError
-
 from node.partition.offset_bits import SettledOffsets
 from node.partition.redis_groups.chunk import TICK_BITS, by_chunk
 from node.partition.redis_groups.consumers import ConsumerTable
 from node.partition.redis_groups.ids import id_message, id_of
 from node.partition.redis_groups.repeats import RecentSteps
 from node.partition.redis_groups.table import PendingTable
-from node.partition.state import VERSION_BYTE, FrozenSegment, UnknownFormat, check_version
+from node.partition.state import (
+    VERSION_BYTE,
+    FrozenSegment,
+    SegmentReader,
+    UnknownFormat,
+)
 from node.v1 import pending_pb2 as pb
 
 # Transactions and listings name all pending entries by this lease id, which no row reaches.
@@ -103,11 +106,7 @@ class StreamGroup:
             raise UnknownFormat(f"unknown segment {name!r}")
 
     def _restore_head(self, name: bytes, data: bytes) -> None:
-        check_version(name, data)
-        try:
-            head = pb.GroupCheckpoint.FromString(data[1:])
-        except DecodeError as error:
-            raise UnknownFormat(f"segment {name!r} is damaged: {error}") from error
+        head = SegmentReader(name, data).message(pb.GroupCheckpoint)
         self.last_id = id_of(head.last_id) if head.HasField("last_id") else None
         self.entries_read = head.entries_read if head.HasField("entries_read") else None
         self.is_created, self.is_shared = head.is_created, head.is_shared

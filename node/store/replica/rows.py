@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 
 from node.base.records.ingest import FEATURES
-from node.base.records.skipped import batch_without, columns_without, kept_places
+from node.base.records.sparse import batch_without, columns_without, kept_places
 from node.partition.cleanup.delayed_batches import BatchDue
 from node.partition.cleanup.retention import BatchPlace
 from node.partition.commands import RecordsAppended

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from node.api.exchanges.publishing import RoutedMessage
-from node.base.records.origin import exchange_of
+from node.base.records.headers import exchange_of
 from quorumq.v1 import queues_pb2
 from quorumq.v1 import routing_pb2 as pb
 from quorumq.v1.records_pb2 import Header, Record

@@ -17,7 +17,7 @@ from node.partition.commands import (
 )
 from node.partition.queues.lease_deadlines import DEADLINES_MAX, overdue
 from node.partition.queues.queue import Queue
-from node.partition.queues.suspects import SUSPECTS_AT_FIRST_LOSS_MAX
+from node.partition.queues.requeuer import SUSPECTS_AT_FIRST_LOSS_MAX
 from node.partition.queues.turn import GiveUp, QueueTurn, SessionOpening, SettlementOutcome
 from tests.unit.partition.test_properties import Checkpoint
 from tests.unit.partition.test_queues import Partition, assert_replay_is_equal

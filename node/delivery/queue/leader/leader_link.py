@@ -25,8 +25,7 @@ from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.batch_sizes import leased_batch
 from node.log.read.request import record_skipped
 from node.partition.offset_bits import first_bit, runs
-from node.partition.queues.presence import SessionPresence
-from node.partition.queues.rows import Lease
+from node.partition.queues.rows import Lease, SessionPresence
 from node.store.replica.local import LocalReplica
 from node.v1 import consume_pb2 as pb
 from node.v1 import wire_pb2 as wire

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 
-from node.partition.queues.presence import SessionPresence
 from node.partition.queues.queue import Queue
+from node.partition.queues.rows import SessionPresence
 
 _HANDOVER_S = 2.0  # for an exclusive consumer's node to replace a session that a seek has ended
 # The id of a shared session whose consumer takes over begins with this, and then with its time of

@@ -17,9 +17,8 @@ from node.delivery.queue.leader.lifetime import QueueLifetime, abandoned, is_onl
 from node.delivery.queue.leader.reserves import LeaseReserves
 from node.delivery.queue.leader.settle_calls import SettlementBatch
 from node.delivery.queue.scheduling.attached import OPENING, AttachedConsumer
-from node.partition.queues.presence import SessionPresence
 from node.partition.queues.queue import Queue
-from node.partition.queues.rows import Lease
+from node.partition.queues.rows import Lease, SessionPresence
 from node.partition.queues.turn import QueueTurn, SessionOpening
 
 _ONE_CONSUMER = SessionPresence(1, is_exclusive=False)

@@ -19,7 +19,7 @@ from cluster.interfaces import CorruptEntry, CorruptRow
 from cluster.tasks import TaskGroup
 from node.base.background.timing import RETRY_S, SLOW_RETRY_S, backoff_s, every, wait_at_most
 from node.base.counters import NodeCounters
-from node.base.records.origin import remove_exchange
+from node.base.records.headers import remove_exchange
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import BYTES_PER_US

@@ -1,17 +1,31 @@
-"""Shares one Read of a topic among the cursors of a node that are at the same place."""
+"""Pushes the new records of a topic to consumers that have no subscription.
+
+Each consumer has a `TopicCursor`. The cursors of a node that are at the same offsets share one Read
+of the topic, which a `TopicReader` represents.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
-from collections.abc import Callable
+from collections import OrderedDict, deque
+from collections.abc import Awaitable, Callable
 from contextlib import aclosing
-from typing import NamedTuple, Protocol
+from itertools import zip_longest
+from typing import NamedTuple
 
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import RETRY_S, wait_at_most
+from node.base.filters.jms_fields import selector_lookup
+from node.base.filters.selector import Selector
 from node.base.records.compression import decompressed
-from node.base.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused, bad_request
+from node.delivery.push.source import (
+    NO_OPTIONS,
+    ConsumerOptions,
+    PushReceiver,
+    ReadOnlySource,
+    SourcedMessage,
+)
 from node.log.read.request import MESSAGE_BYTES_MAX
 from node.log.read.service import ReadService
 from node.messaging.queues.replicated.views import BrokerCall
@@ -29,6 +43,11 @@ _FULL_S = 1.0
 _THROTTLED_S_MAX = 10.0
 _TURN_US = 10_000
 
+# A cursor takes no further batch while it has this much to deliver.
+BUFFER_BYTES_MAX = 256 << 10
+# These estimate the cost of a delivery, and bound the work of one step.
+_RECORD_US, _HEADER_US, _STEP_US = 25, 2, 2_500
+
 
 class ReadBatch(NamedTuple):
     """Holds the records of one delivery with their offsets. All cursors of a reader share it."""
@@ -39,34 +58,13 @@ class ReadBatch(NamedTuple):
     records: list[tuple[int, Record]]
 
 
-class Follower(Protocol):
-    """Describes a cursor to its reader. It has `reader` only while it is attached to one."""
-
-    topic: Topic
-    restricted_user: str
-    reader: TopicReader | None
-
-    @property
-    def is_full(self) -> bool: ...
-
-    def add(self, batch: ReadBatch) -> None: ...
-
-    def left_behind(self, positions: Positions) -> None:
-        """Learns that it has lost its reader, and must `join` again when it has room."""
-
-    def fail(self, why: RequestRefused) -> None: ...
-
-    def work(self) -> int:
-        """Delivers a few records, and returns the estimated microseconds that this took."""
-
-
 class TopicReader:
     """Is one Read. `positions` is where it continues."""
 
     def __init__(self, topic: Topic, positions: Positions) -> None:
         self.topic = topic
         self.positions = positions
-        self.followers: dict[Follower, None] = {}
+        self.cursors: dict[TopicCursor, None] = {}
         self.has_room = asyncio.Event()
         self.task: asyncio.Task[None] | None = None
 
@@ -94,11 +92,11 @@ class TopicReaders:
         self._catalog = catalog
         self._tasks = tasks
         self._readers: dict[str, dict[TopicReader, None]] = {}  # by topic id
-        self._busy: OrderedDict[Follower, None] = OrderedDict()
+        self._busy: OrderedDict[TopicCursor, None] = OrderedDict()
         self._is_turn_due = False
 
-    def join(self, follower: Follower, positions: Positions) -> None:
-        topic = follower.topic
+    def join(self, cursor: TopicCursor, positions: Positions) -> None:
+        topic = cursor.topic
         if (reader := self._reader_at(topic, positions, besides=None)) is None:
             reader = TopicReader(topic, positions)
             try:
@@ -106,19 +104,19 @@ class TopicReaders:
             except TaskGroupClosing:
                 return
             self._readers.setdefault(topic.topic_id, {})[reader] = None
-        reader.followers[follower], follower.reader = None, reader
+        reader.cursors[cursor], cursor.reader = None, reader
         reader.has_room.set()
 
-    def leave(self, follower: Follower) -> None:
-        if (reader := follower.reader) is not None:
-            follower.reader = None
-            del reader.followers[follower]
-            if not reader.followers:
+    def leave(self, cursor: TopicCursor) -> None:
+        if (reader := cursor.reader) is not None:
+            cursor.reader = None
+            del reader.cursors[cursor]
+            if not reader.cursors:
                 self._end(reader)
 
-    def schedule(self, follower: Follower) -> None:
+    def schedule(self, cursor: TopicCursor) -> None:
         """Has `work` called soon. Cursors take turns, so that a wide fan-out stalls nobody."""
-        self._busy[follower] = None
+        self._busy[cursor] = None
         self._request_turn()
 
     def _request_turn(self) -> None:
@@ -149,21 +147,21 @@ class TopicReaders:
 
     async def _run(self, reader: TopicReader) -> None:
         throttled_s = 0.0
-        while reader.followers:
+        while reader.cursors:
             try:
-                # A Read that starts with followers of several users counts toward no share.
-                users = {follower.restricted_user for follower in reader.followers}
+                # A Read that starts with cursors of several users counts toward no share.
+                users = {cursor.restricted_user for cursor in reader.cursors}
                 with self._reading.streams.taken(users.pop() if len(users) == 1 else ""):
                     await self._read(reader)
                 throttled_s = 0.0
             except RequestRefused as refused:
                 throttled_s += RETRY_S if refused.reason == "THROTTLED" else 0
-                is_passing = refused.error.retriable or not refused.error.outcome_known
-                if not is_passing or throttled_s > _THROTTLED_S_MAX:
-                    for follower in list(reader.followers):
-                        self.leave(follower)
-                        follower.fail(refused)
-            if reader.followers:
+                is_temporary = refused.error.retriable or not refused.error.outcome_known
+                if not is_temporary or throttled_s > _THROTTLED_S_MAX:
+                    for cursor in list(reader.cursors):
+                        self.leave(cursor)
+                        cursor.fail(refused)
+            if reader.cursors:
                 await asyncio.sleep(RETRY_S)
 
     async def _read(self, reader: TopicReader) -> None:
@@ -193,32 +191,140 @@ class TopicReaders:
                         raise RequestRefused.from_error(response.end_of_partition.error)
                     case "partitions_added" | "go_away":
                         return
-                if not reader.followers:
+                if not reader.cursors:
                     return
                 del response  # An idle reader would keep the batch in memory.
 
     async def _hand_out(self, reader: TopicReader, delivery: wire.Delivery) -> None:
-        if all(follower.is_full for follower in reader.followers):
+        if all(cursor.is_full for cursor in reader.cursors):
             reader.has_room.clear()
             await wait_at_most(_FULL_S, reader.has_room.wait())
         batch = _batch_of(delivery, reader.positions[delivery.partition])
-        for follower in list(reader.followers):
-            if follower.is_full:
-                self.leave(follower)
-                follower.left_behind(reader.positions)
+        for cursor in list(reader.cursors):
+            if cursor.is_full:
+                self.leave(cursor)
+                cursor.left_behind(reader.positions)
             else:
-                follower.add(batch)
+                cursor.add(batch)
         reader.advance(delivery.partition, delivery.next_offset)
         if self._reader_at(reader.topic, reader.positions, besides=reader) is not None:
             self._merge(reader)
         await asyncio.sleep(0)  # The cursors deliver before the next batch finds them full.
 
     def _merge(self, reader: TopicReader) -> None:
-        followers, reader.followers = reader.followers, {}
-        if followers:
+        cursors, reader.cursors = reader.cursors, {}
+        if cursors:
             self._end(reader)
-        for follower in followers:
-            self.join(follower, reader.positions)
+        for cursor in cursors:
+            self.join(cursor, reader.positions)
+
+
+class TopicCursor(ReadOnlySource):
+    """Implements `MessageSource` for one receiver.
+
+    Its backlog is the topic itself. It delivers each record once, so settlements have no effect.
+    """
+
+    def __init__(
+        self,
+        readers: TopicReaders,
+        topic: Topic,
+        start: Positions,
+        selector: Selector | None,
+        find_end: Callable[[], Awaitable[Positions]],
+        restricted_user: str,
+    ) -> None:
+        self.topic = topic
+        self.restricted_user = restricted_user
+        self.reader: TopicReader | None = None
+        self._readers = readers
+        self._positions = start  # while it has no reader
+        self._selector = selector
+        self._find_end = find_end
+        self._receiver: PushReceiver | None = None
+        self._batches: deque[ReadBatch] = deque()
+        self._next = 0  # the place in the first batch
+        self._buffered_bytes = 0
+
+    async def attach(
+        self, receiver: PushReceiver, *, is_exclusive: bool, options: ConsumerOptions = NO_OPTIONS
+    ) -> None:
+        self._receiver = receiver
+        self._readers.join(self, self._positions)
+
+    def detach(self, receiver: PushReceiver) -> None:
+        self._receiver = None
+        self._batches.clear()
+        self._readers.leave(self)
+
+    def wake(self, receiver: PushReceiver) -> None:
+        if self._batches:
+            self._readers.schedule(self)
+
+    async def take(self) -> tuple[SourcedMessage | None, int]:
+        raise bad_request("topic", "has no single next message: attach a consumer")
+
+    async def count_ready(self) -> int:
+        """Returns an upper bound, since the selector may leave out any record."""
+        end = await self._find_end()
+        positions = self._positions if self.reader is None else self.reader.positions
+        unread = sum(max(0, last - at) for last, at in zip_longest(end, positions, fillvalue=0))
+        return unread + sum(len(batch.records) for batch in self._batches) - self._next
+
+    # --- following -------------------------------------------------------------------------------
+
+    @property
+    def is_full(self) -> bool:
+        return self._buffered_bytes >= BUFFER_BYTES_MAX
+
+    def add(self, batch: ReadBatch) -> None:
+        if batch.records:
+            self._batches.append(batch)
+            self._buffered_bytes += batch.size_bytes
+            self._readers.schedule(self)
+
+    def left_behind(self, positions: Positions) -> None:
+        """Notes that it has lost its reader, and must join one again when it has room."""
+        self._positions = positions
+
+    def fail(self, why: RequestRefused) -> None:
+        if self._receiver is not None:
+            self._receiver.cancelled(why)
+
+    def work(self) -> int:
+        """Delivers a few records, and returns the estimated microseconds that this took."""
+        selector, now_ms, spent_us = self._selector, self._readers.wall_ms(), 1
+        while self._batches and (receiver := self._receiver) is not None and receiver.room() > 0:
+            if spent_us > _STEP_US:
+                self._readers.schedule(self)
+                break
+            batch = self._batches[0]
+            offset, record = batch.records[self._next]
+            self._step(batch)
+            spent_us += 1
+            ends_ms = (
+                batch.append_time_ms + record.ttl_ms if record.ttl_ms else record.expires_at_ms
+            )
+            is_wanted = not 0 < ends_ms <= now_ms
+            if is_wanted and selector is not None:
+                is_wanted = selector.selects(values := selector_lookup(record))
+                spent_us += values.spent_us
+            if is_wanted:
+                spent_us += _RECORD_US + _HEADER_US * len(record.headers)
+                receiver.deliver(SourcedMessage(record, 1, (batch.partition, offset)))
+        return spent_us
+
+    def _step(self, batch: ReadBatch) -> None:
+        self._next += 1
+        if self._next == len(batch.records):
+            self._batches.popleft()
+            self._next = 0
+            self._buffered_bytes -= batch.size_bytes
+            if self.reader is None:
+                if not self._batches:
+                    self._readers.join(self, self._positions)
+            elif not self.is_full:
+                self.reader.has_room.set()
 
 
 def _batch_of(delivery: wire.Delivery, first_offset: int) -> ReadBatch:

@@ -1,4 +1,8 @@
-"""Orders the ready messages of a transient queue, whether they are in memory or spilled."""
+"""Orders the ready messages of a transient queue, whether they are in memory or spilled.
+
+A message's *place* is its sort key. It is the number of its arrival among the messages of its
+priority, less the priority in the high bits, so higher priorities come first.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,7 @@ from typing import NamedTuple
 from node.messaging.queues.transient.spill import SpillPage
 
 _STALE_MAX = 1_000
+_PRIORITY_SHIFT = 52
 
 
 @dataclass(slots=True, eq=False)
@@ -30,6 +35,7 @@ class HeldMessage:
         return False  # A heap can have a stale entry at the same place.
 
     def has(self, place: int) -> bool:
+        """Returns whether a heap entry that refers to this message is still valid."""
         return self.is_ready
 
     def content_at(self, place: int) -> bytes | None:
@@ -85,21 +91,10 @@ class ReadyMessages:
     with a place and its entry when a message becomes ready or moves to another entry.
     """
 
-    __slots__ = (
-        "_arrivals",
-        "_count",
-        "_heap",
-        "_last_runs",
-        "_limit",
-        "_stale",
-        "body_bytes",
-        "on_push",
-    )
-
     def __init__(self) -> None:
         self.body_bytes = self._count = self._stale = 0
         self.on_push: Callable[[int, ReadyEntry], None] | None = None
-        self._heap: list[tuple[int, HeldMessage | SpilledRun]] = []
+        self._heap: list[tuple[int, ReadyEntry]] = []
         self._arrivals: dict[int, int] = {}  # by priority
         self._last_runs: dict[int, SpilledRun] = {}  # by priority
         self._limit: tuple[dict[int, int], float] | None = None  # See `limit_expiry`.
@@ -126,22 +121,23 @@ class ReadyMessages:
 
     def next_place(self, priority: int) -> int:
         arrivals = self._arrivals[priority] = self._arrivals.get(priority, 0) + 1
-        return arrivals - (priority << 52)
+        return arrivals - (priority << _PRIORITY_SHIFT)
 
     def limit_expiry(self, at: float) -> None:
         """Lets the present messages expire by this time at the latest, once they are the head."""
         self._limit = dict(self._arrivals), at
 
-    def head(self) -> HeldMessage | SpilledRun | None:
+    def head(self) -> ReadyEntry | None:
         """Returns a run only if its page has to be loaded first."""
         head = self._head()
         if self._limit is not None and isinstance(head, HeldMessage):
-            (arrived, at), (level, arrival) = self._limit, divmod(head.place, 1 << 52)
+            (arrived, at), (level, arrival) = self._limit, divmod(head.place, 1 << _PRIORITY_SHIFT)
             if arrival <= arrived.get(-level, 0):
                 head.expires_at = min(head.expires_at, at)
         return head
 
-    def _head(self) -> HeldMessage | SpilledRun | None:
+    def _head(self) -> ReadyEntry | None:
+        """Skips stale entries, and splits the first message off a run whose page is loaded."""
         while self._heap and not self._heap[0][1].has(self._heap[0][0]):
             heapq.heappop(self._heap)
         if not self._heap:
@@ -221,7 +217,7 @@ class ReadyMessages:
             self._count -= head.count
         self.body_bytes -= head.body_bytes
 
-    def clear(self) -> list[HeldMessage | SpilledRun]:
+    def clear(self) -> list[ReadyEntry]:
         removed = self._live()
         for one in removed:
             if isinstance(one, HeldMessage):

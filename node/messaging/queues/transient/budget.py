@@ -14,7 +14,7 @@ _SMALL_QUEUE_BYTES = 64 << 10
 
 
 class TransientBudget:
-    """Counts the bytes of all transient queues of a node, unacknowledged messages included.
+    """Limits the bytes of all transient queues of a node, unacknowledged messages included.
 
     The last quarter is reserved for nearly empty queues, so that a few stalled consumers cannot
     make all others spill.
@@ -39,9 +39,3 @@ class TransientBudget:
             queue_bytes + size <= self._queue_bytes_max
             and self._counters.transient_bytes_now + size + reserve <= self._node_bytes_max
         )
-
-    def charge(self, size: int) -> None:
-        self._counters.transient_bytes_now += size
-
-    def release(self, size: int) -> None:
-        self._counters.transient_bytes_now -= size

@@ -1,4 +1,10 @@
-"""Implements a queue in the memory of the node that serves its consumers, with overflow to disk."""
+"""Implements a queue in the memory of the node that serves its consumers, with overflow to disk.
+
+A message is *delayed* until it is due, then *ready*, and *unsettled* from its delivery until its
+consumer settles it. It then leaves, becomes ready again, or waits to be sent as a dead letter.
+Consumers take turns in a `ReceiverRotation`, until a selector, a message group or a takeover
+requires `TargetedConsumers`.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +12,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
 from enum import Enum
 from functools import partial
 from math import inf
@@ -36,11 +43,11 @@ from node.messaging.queues.transient.spill import SpillAccount, SpillPage, Spill
 from node.messaging.queues.transient.targeted import TargetedConsumers
 from node.partition.accounts.account import Cause, Totals, with_total
 from node.partition.accounts.balance import Balance
-from node.partition.queues.turn import FINAL_REASONS
+from node.partition.queues.turn import FINAL_REASONS, backoff_ms
+from node.store.metadata.topics.subscription_settings import rules_of
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.records_pb2 import Record
 
-_REJECTING = (pb.QUEUE_OVERFLOW_REJECT_PUBLISH, pb.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX)
 # More are dropped in the next turn of the loop.
 _DROPS_PER_TURN = 2_000
 # The head of a queue does not advance while this many of its dead letters wait.
@@ -102,12 +109,41 @@ class InMemoryQueueHost(Protocol):
         """Waits briefly until no node routes to the queues that have ended."""
 
 
-class Reservation(NamedTuple):
-    """Describes the room that one message of an open transaction will take."""
+@dataclass(slots=True)
+class Reservation:
+    """Describes the room that messages of open transactions will take. `size` is their memory."""
 
     length: int
     body_bytes: int
     size: int
+
+
+class _Limits(NamedTuple):
+    """Holds the `QueueRules` that every message passes, with infinity in place of no limit."""
+
+    ttl_ms: float
+    length_max: float
+    bytes_max: float
+    rejects_overflow: bool
+
+
+def _limits_of(config: pb.QueueConfig) -> _Limits:
+    rules = rules_of(config)
+    limits = rules.message_ttl_ms, rules.length_max, rules.length_bytes_max
+    ttl_ms, length_max, bytes_max = (inf if limit is None else limit for limit in limits)
+    return _Limits(ttl_ms, length_max, bytes_max, rules.rejects_overflow)
+
+
+@dataclass(slots=True)
+class _Counts:
+    """Holds the terms of the queue's `Balance` that do not follow from its contents."""
+
+    since_ms: int
+    received: int = 0
+    acknowledged: int = 0
+    filtered: int = 0
+    letters_in_transit: int = 0
+    totals: Totals | None = None
 
 
 class InMemoryQueue:
@@ -125,13 +161,12 @@ class InMemoryQueue:
         self.name = target.name
         self.key = target.key
         self.declared = config
+        self.config = config  # with the settings of policies
         self.is_closed = False
         self.used_bytes = 0
         self.unsettled_count = 0
         self._host = host
-        self._created_at_ms = host.wall_ms()
-        self._received = self._acknowledged = self._filtered = self._letters_in_transit = 0
-        self._totals: Totals | None = None
+        self._counts = _Counts(since_ms=host.wall_ms())
         self._loop = asyncio.get_running_loop()
         self._ready = ReadyMessages()
         self._delayed = DelayedMessages(self._put_due)
@@ -144,19 +179,13 @@ class InMemoryQueue:
         self._targeted: TargetedConsumers | None = None
         self._is_wanted = record_predicate("", config.selector)
         self._has_exclusive_consumer = False
-        self._apply(config, (0, 0))
+        self._limits = _limits_of(config)
+        self._retry_delays_ms = 0, 0  # the first and the longest
         self._retrying: dict[HeldMessage, asyncio.TimerHandle] = {}  # for the retry delay
-        self._reserved_length = self._reserved_body_bytes = self._reserved_size = 0
+        self._reserved = Reservation(0, 0, 0)
         self._expiry: asyncio.TimerHandle | None = None
         self._expiry_at = inf
         self._idle: asyncio.TimerHandle | None = None
-
-    def _apply(self, config: pb.QueueConfig, retry_delays_ms: tuple[int, int]) -> None:
-        self.config, self._retry_delays_ms = config, retry_delays_ms
-        self._ttl_ms = config.message_ttl_ms if config.HasField("message_ttl_ms") else inf
-        self._length_max = config.length_max if config.HasField("length_max") else inf
-        self._bytes_max = config.length_bytes_max if config.HasField("length_bytes_max") else inf
-        self._rejects_overflow = config.overflow in _REJECTING
 
     def configure(self, config: pb.QueueConfig, retry_delays_ms: tuple[int, int]) -> None:
         """Takes the settings that policies give to the queue.
@@ -165,11 +194,15 @@ class InMemoryQueue:
         """
         if self.is_closed or (config, retry_delays_ms) == (self.config, self._retry_delays_ms):
             return
-        ttl_ms, idle_expiry_ms, now = self._ttl_ms, self.config.idle_expiry_ms, self._loop.time()
-        self._apply(config, retry_delays_ms)
-        if self._ttl_ms != ttl_ms:
-            self._ready.limit_expiry(now + self._ttl_ms / 1000)
-        if config.idle_expiry_ms != idle_expiry_ms:
+        now = self._loop.time()
+        limits = _limits_of(config)
+        if limits.ttl_ms != self._limits.ttl_ms:
+            self._ready.limit_expiry(now + limits.ttl_ms / 1000)
+        has_new_expiry = config.idle_expiry_ms != self.config.idle_expiry_ms
+        self.config = config
+        self._limits = limits
+        self._retry_delays_ms = retry_delays_ms
+        if has_new_expiry:
             self.touch()
         self._advance(now)
 
@@ -190,26 +223,27 @@ class InMemoryQueue:
         return bool(self._spilled.pages)
 
     def balance(self) -> Balance:
+        letters = len(self._dead_letters) + self._counts.letters_in_transit
         return Balance(
-            since_ms=self._created_at_ms,
-            received=self._received,
-            acknowledged=self._acknowledged,
+            since_ms=self._counts.since_ms,
+            received=self._counts.received,
+            acknowledged=self._counts.acknowledged,
             waiting=self.message_count + self.delayed_count,
-            in_flight=self.unsettled_count + len(self._dead_letters) + self._letters_in_transit,
-            totals=self._totals or {},
-            filtered=self._filtered,
+            in_flight=self.unsettled_count + letters,
+            totals=self._counts.totals or {},
+            filtered=self._counts.filtered,
         )
 
     def _count_removed(self, cause: Cause, count: int, *, is_dead_letter: bool = False) -> None:
         if count:
             now_ms = self._host.wall_ms()
-            self._totals = with_total(self._totals, cause, is_dead_letter, count, now_ms)
-            if not is_dead_letter:
-                self._host.report_drop(self, cause, count)
+            counts = self._counts
+            counts.totals = with_total(counts.totals, cause, is_dead_letter, count, now_ms)
             if is_dead_letter:
                 self._host.counters.dead_lettered_records += count
             else:
                 self._host.counters.removed_records += count
+                self._host.report_drop(self, cause, count)
 
     def reserve(self, data: bytes, *, is_alone: bool) -> Reservation | RequestRefused:
         """Makes room for a message of an open transaction, or returns why there is none.
@@ -221,26 +255,26 @@ class InMemoryQueue:
             return Reservation(0, 0, 0)
         size, refused = len(data) + MESSAGE_OVERHEAD_BYTES, None
         body_bytes = len(record.value)
-        if self._rejects_overflow and self._is_full(body_bytes):
+        if self._limits.rejects_overflow and self._is_full(body_bytes):
             # As in `put`, messages that go straight to a consumer do not count.
             is_awaited = is_alone and not self._ready and self._consumers.room(1, 1)
             refused = None if is_awaited else self._full()
-        total = self._reserved_size + size
+        total = self._reserved.size + size
         if refused is None and not host.budget.fits(total, self.used_bytes):
             is_delayed = record.delay_ms > 0
             refused = self._no_memory() if is_delayed else host.spill.refusal(self._spilled, total)
         if refused is not None:
             host.counters.transient_refused_messages += 1
             return refused
-        self._reserved_length += 1
-        self._reserved_body_bytes += body_bytes
-        self._reserved_size += size
+        self._reserved.length += 1
+        self._reserved.body_bytes += body_bytes
+        self._reserved.size += size
         return Reservation(1, body_bytes, size)
 
     def unreserve(self, reservation: Reservation) -> None:
-        self._reserved_length -= reservation.length
-        self._reserved_body_bytes -= reservation.body_bytes
-        self._reserved_size -= reservation.size
+        self._reserved.length -= reservation.length
+        self._reserved.body_bytes -= reservation.body_bytes
+        self._reserved.size -= reservation.size
 
     def put(self, data: bytes, *, is_committed: bool = False) -> RequestRefused | None:
         """Enqueues a serialized record, or returns why the queue refuses it.
@@ -249,7 +283,7 @@ class InMemoryQueue:
         """
         now, record = self._loop.time(), Record.FromString(data)
         if self._is_wanted is not None and not self._is_wanted(record):
-            self._filtered += 1
+            self._counts.filtered += 1
             return None
         if record.delay_ms > 0:
             return self._delay(data, now + record.delay_ms / 1000, is_committed)
@@ -258,11 +292,11 @@ class InMemoryQueue:
         body_bytes = len(record.value)  # A policy may limit their sum later.
         receiver = None
         # A message that goes straight to a consumer never counts towards the length.
-        is_over = self._rejects_overflow and not is_committed and self._is_full(body_bytes)
+        is_over = self._limits.rejects_overflow and not is_committed and self._is_full(body_bytes)
         if is_over and (self._ready or (receiver := self._consumers.next()) is None):
             return self._refuse_overflow(record)
         # A record cannot have a TTL of 0, so 1 stands for it.
-        ttl_ms = 0 if record.ttl_ms == 1 else min(self._ttl_ms, record.ttl_ms or inf)
+        ttl_ms = 0 if record.ttl_ms == 1 else min(self._limits.ttl_ms, record.ttl_ms or inf)
         priority = min(record.priority, self.config.priority_max)
         message = HeldMessage(
             data, self._ready.next_place(priority), body_bytes, now + ttl_ms / 1000
@@ -276,7 +310,7 @@ class InMemoryQueue:
             self._host.counters.transient_refused_messages += 1
             return refused
         self._host.counters.transient_enqueued_messages += 1
-        self._received += 1
+        self._counts.received += 1
         if receiver is not None:
             receiver.deliver(self._lease(message, data, is_auto_ack=receiver.is_auto_ack))
             return None
@@ -443,7 +477,7 @@ class InMemoryQueue:
             if self._targeted is not None:
                 self._targeted.settled(message)
             if disposition is Disposition.ACKNOWLEDGE:
-                self._acknowledged += 1
+                self._counts.acknowledged += 1
                 self._forget(message)
             elif disposition is Disposition.REJECT and reason in FINAL_REASONS:
                 cause, is_kept = FINAL_REASONS[reason]
@@ -457,7 +491,7 @@ class InMemoryQueue:
             elif config.HasField("delivery_limit") and message.deliveries > config.delivery_limit:
                 self._drop(message, pb.DEATH_REASON_DELIVERY_LIMIT)
             elif first_ms:
-                delay_ms = min(first_ms << min(message.deliveries - 1, 40), longest_ms)
+                delay_ms = backoff_ms(message.deliveries - 1, first_ms, longest_ms)
                 timer = self._loop.call_later(delay_ms / 1000, self._retry, message)
                 self._retrying[message] = timer
             else:
@@ -485,7 +519,8 @@ class InMemoryQueue:
             await self._host.await_removals()
 
     def _charge(self, size: int) -> None:
-        self._host.budget.charge(size)
+        """Counts memory for the queue and its node. A negative size releases it."""
+        self._host.counters.transient_bytes_now += size
         self.used_bytes += size
 
     def _delay(self, data: bytes, due_at: float, is_committed: bool) -> RequestRefused | None:
@@ -494,7 +529,7 @@ class InMemoryQueue:
             self._host.counters.transient_refused_messages += 1
             return self._no_memory()
         self._charge(size)
-        self._received += 1
+        self._counts.received += 1
         self._delayed.add(data, due_at, is_committed)
         return None
 
@@ -504,16 +539,14 @@ class InMemoryQueue:
 
     def _put_due(self, data: bytes, is_committed: bool) -> None:
         """Enqueues a delayed message as if it arrived now, so the queue may still refuse it."""
-        size = len(data) + MESSAGE_OVERHEAD_BYTES
-        self.used_bytes -= size
-        self._host.budget.release(size)
+        self._charge(-len(data) - MESSAGE_OVERHEAD_BYTES)
         record = Record.FromString(data)
         if record.ttl_ms:
             record.ttl_ms = max(1, record.ttl_ms - record.delay_ms)
         record.ClearField("due")
         self.touch()
         if self.put(record.SerializeToString(), is_committed=is_committed) is None:
-            self._received -= 1  # It was also counted when it arrived.
+            self._counts.received -= 1  # It was also counted when it arrived.
         else:
             self._count_removed(Cause.LENGTH_LIMIT, 1)
 
@@ -541,7 +574,7 @@ class InMemoryQueue:
                 continue
             if head.expires_at <= now:
                 reason = pb.DEATH_REASON_EXPIRED
-            elif not self._rejects_overflow and self._is_over(0, 0):
+            elif not self._limits.rejects_overflow and self._is_over(0, 0):
                 reason = pb.DEATH_REASON_MAXLEN
             else:
                 if head.expires_at < self._expiry_at:
@@ -622,8 +655,7 @@ class InMemoryQueue:
         if not self.is_closed:
             self._advance(self._loop.time())
         elif not self._dead_letters:
-            self._host.budget.release(self.used_bytes)
-            self.used_bytes = 0
+            self._charge(-self.used_bytes)
             self._host.spill.release_all(self._spilled)
         self._resumed.set()
 
@@ -640,13 +672,13 @@ class InMemoryQueue:
 
     def _is_over(self, count: int, body_bytes: int) -> bool:
         return (
-            len(self._ready) + count > self._length_max
-            or self._ready.body_bytes + body_bytes > self._bytes_max
+            len(self._ready) + count > self._limits.length_max
+            or self._ready.body_bytes + body_bytes > self._limits.bytes_max
         )
 
     def _is_full(self, body_bytes: int) -> bool:
         """Returns whether another message exceeds the limits, together with the reserved ones."""
-        return self._is_over(self._reserved_length + 1, self._reserved_body_bytes + body_bytes)
+        return self._is_over(self._reserved.length + 1, self._reserved.body_bytes + body_bytes)
 
     def _refuse_overflow(self, record: Record) -> RequestRefused:
         self._host.counters.transient_refused_messages += 1
@@ -664,7 +696,7 @@ class InMemoryQueue:
         self._host.counters.transient_delivered_messages += 1
         message.deliveries += 1
         if is_auto_ack:
-            self._acknowledged += 1
+            self._counts.acknowledged += 1
             self._forget(message)
         else:
             message.is_unsettled = True
@@ -699,7 +731,7 @@ class InMemoryQueue:
             elif (data := self._content(message)) is None:
                 return
             else:
-                self._letters_in_transit += 1
+                self._counts.letters_in_transit += 1
                 on_end = partial(self._letter_ended, _CAUSES[reason])
                 self._host.dead_letter(self, Record.FromString(data), reason, on_end)
             letters.popleft()
@@ -707,7 +739,7 @@ class InMemoryQueue:
         self._resume_after(0)
 
     def _letter_ended(self, cause: Cause, is_stored: bool) -> None:
-        self._letters_in_transit -= 1
+        self._counts.letters_in_transit -= 1
         self._count_removed(cause, 1, is_dead_letter=is_stored)
 
     def _forget(self, gone: HeldMessage | SpilledRun) -> None:
@@ -716,9 +748,7 @@ class InMemoryQueue:
         elif gone.page is not None:
             self._host.spill.release(gone.page, 1)
         else:
-            size = len(gone.data) + MESSAGE_OVERHEAD_BYTES
-            self.used_bytes -= size
-            self._host.budget.release(size)
+            self._charge(-len(gone.data) - MESSAGE_OVERHEAD_BYTES)
 
     def _deleted(self) -> RequestRefused:
         return RequestRefused("SUBSCRIPTION_NOT_FOUND", f"queue {self.name} was deleted")

@@ -34,7 +34,7 @@ UNWRITTEN_BYTES_MAX = 128 << 20
 
 _HANGS_S = 5.0
 _DELETIONS_AT_ONCE = 64
-_PASSING_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+_TEMPORARY_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 
 # Holds a serialized record, and the `body_bytes` and `expires_at` of its `HeldMessage`.
 PageEntry = tuple[bytes, int, float]
@@ -72,17 +72,9 @@ class SpillStore:
     read at once unless it is only on disk.
     """
 
-    def __init__(
-        self,
-        files: SpillFiles,
-        counters: NodeCounters,
-        tasks: TaskGroup,
-        *,
-        node_bytes_max: int = NODE_SPILL_BYTES_MAX,
-        queue_bytes_max: int = QUEUE_SPILL_BYTES_MAX,
-    ) -> None:
-        self.node_bytes_max = node_bytes_max
-        self.queue_bytes_max = queue_bytes_max
+    def __init__(self, files: SpillFiles, counters: NodeCounters, tasks: TaskGroup) -> None:
+        self.node_bytes_max = NODE_SPILL_BYTES_MAX
+        self.queue_bytes_max = QUEUE_SPILL_BYTES_MAX
         self._files = files
         self._counters = counters
         self._tasks = tasks
@@ -260,7 +252,7 @@ class SpillStore:
         try:
             data = await self._files.read(page.number)
         except OSError as error:
-            if error.errno in _PASSING_ERRORS:
+            if error.errno in _TEMPORARY_ERRORS:
                 await asyncio.sleep(SLOW_RETRY_S)
                 return
             text = "exclusive queue %r has lost %d messages: %s"

@@ -31,7 +31,8 @@ _STALE_MAX = 1_000
 
 @dataclass(slots=True, eq=False)
 class _Consumer:
-    """Holds the ready messages that a consumer has not refused yet. None stands for all."""
+    """Holds one consumer's state. `entries` has the ready messages that it has not refused yet, or
+    is None if it has to examine all of them again."""
 
     receiver: PushReceiver
     selector: Selector | None
@@ -46,6 +47,9 @@ class _Consumer:
 
 @dataclass(slots=True)
 class _Group:
+    """Assigns a message group to a consumer. Unless it `is_sticky`, the assignment ends when its
+    last message is settled."""
+
     owner: _Consumer
     unsettled: int = 0
     is_sticky: bool = True
@@ -87,7 +91,7 @@ class TargetedConsumers:
         self._consumers[receiver] = consumer = _Consumer(receiver, selector, options.takes_over)
         if selector is not None:
             consumer.indexed = IndexedSelector(selector, self._equalities, self._work)
-        self._queue_up(consumer)
+        self._move_to_back(consumer)
 
     def remove(self, receiver: PushReceiver) -> None:
         was_active = self._active() is self._consumers[receiver]
@@ -136,7 +140,7 @@ class TargetedConsumers:
     def delivered(self, receiver: PushReceiver, message: HeldMessage, record: Record) -> None:
         consumer = self._consumers[receiver]
         self._turns.remove(consumer)
-        self._queue_up(consumer)
+        self._move_to_back(consumer)
         if (key := group_of(record, by_key=self._by_key)) is not None:
             consumer.groups += key not in self._groups
             group = self._groups.setdefault(key, _Group(consumer))
@@ -184,7 +188,7 @@ class TargetedConsumers:
         )
         return min((finder, *rivals), key=lambda one: one.groups)
 
-    def _queue_up(self, consumer: _Consumer) -> None:
+    def _move_to_back(self, consumer: _Consumer) -> None:
         self._turns.append(consumer)
         self._turns.sort(key=lambda one: -one.receiver.priority)
 
@@ -214,6 +218,8 @@ class TargetedConsumers:
                 consumer.runs.add(entry)
 
     def _search(self, consumer: _Consumer) -> tuple[HeldMessage, Record] | None:
+        """Returns the first message that the consumer accepts. It returns None if there is none, if
+        a page must be loaded first, or if the work budget is spent."""
         if (entries := consumer.entries) is None:
             entries = consumer.entries = self._ready.entries()
             consumer.runs = {one for _, one in entries if isinstance(one, SpilledRun)}

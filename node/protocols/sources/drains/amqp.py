@@ -12,7 +12,7 @@ from typing import cast
 from node.api.broker import BrokerApi
 from node.api.mirrors.queue_sink import own_context
 from node.api.mirrors.sources import MirrorRun, SourceError
-from node.base.records.origin import exchange_field
+from node.base.records.headers import exchange_field
 from node.base.rpc.errors import bad_request
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.content import PartialMessage

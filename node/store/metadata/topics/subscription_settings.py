@@ -13,6 +13,7 @@ from node.base.filters.selector import SelectorError, compile_selector
 from node.base.records.ingest import HEADER_NAME_BYTES_MAX, SUBJECT_BYTES_MAX
 from node.base.rpc.errors import RequestRefused, check_within, not_enabled
 from node.base.rpc.field_masks import refuse_unknown_fields
+from node.partition.queues.turn import backoff_ms
 from node.store.metadata.partition_router import full_name
 from node.store.metadata.topics.model import SUBSCRIPTIONS_MAX
 from quorumq.v1 import admin_pb2 as pb
@@ -165,7 +166,7 @@ class QueueSettings:
 
     def retry_after_ms(self, failed_attempts: int) -> int:
         """Returns the retry delay without jitter, which doubles with each earlier failure."""
-        return min(self.retry_delay_ms << min(failed_attempts, 40), self.retry_delay_ms_max)
+        return backoff_ms(failed_attempts, self.retry_delay_ms, self.retry_delay_ms_max)
 
 
 _DERIVED_FIELDS = ("rules", "is_declared", "ack_timeout_ms", "by_policy")
@@ -315,7 +316,7 @@ def queue_settings(settings: bytes) -> QueueSettings:
     if not config.HasField("declared"):
         return QueueSettings(**values)
     declared = effective_config(config)
-    parsed = QueueSettings(**values, rules=_rules_of(declared), is_declared=True)
+    parsed = QueueSettings(**values, rules=rules_of(declared), is_declared=True)
     return with_ack_timeout(parsed, declared.ack_timeout_ms)
 
 
@@ -336,7 +337,8 @@ def effective_config(config: pb.SubscriptionConfig) -> QueueConfig:
     return effective
 
 
-def _rules_of(config: QueueConfig) -> QueueRules:
+def rules_of(config: QueueConfig) -> QueueRules:
+    """Returns the limits of a replicated or a transient queue."""
     given = {field.name: value for field, value in config.ListFields()}
     return QueueRules(**{f.name: given[f.name] for f in fields(QueueRules) if f.name in given})
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from node.log.events.pending import OF_KIND_MAX, SUMMARIES_MAX, PendingEvents
+from node.log.events.writer import OF_KIND_MAX, SUMMARIES_MAX, PendingEvents
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_codec import CATALOG_CODEC
 from node.store.metadata.events.model import (
