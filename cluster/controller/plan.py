@@ -77,8 +77,8 @@ def assign_groups(
 ) -> tuple[int, ...]:
     """Returns the `assignment` of new groups for apply_groups.create_groups.
 
-    It uses `eligible`, the live nodes with disk space, if there are enough. Otherwise it falls back to
-    all live nodes and then to all active ones, since a group can start with only a majority. See
+    It uses `eligible`, the live nodes with disk space, if there are enough. Otherwise it falls back
+    to all live nodes and then to all active ones, since a group can start with only a majority. See
     placement.assign for `rotation`. Raises ValueError if there are too few nodes.
     """
     workers = worker_loads(catalog, eligible)

@@ -144,8 +144,8 @@ def _permanent_blockers(
 
 
 def _lacks_target_node(catalog: Catalog, group: CatalogGroup, eligible: set[int]) -> bool:
-    """Returns whether the group lacks a replica although each machine in `eligible` already has one,
-    and all of those are voters."""
+    """Returns whether the group lacks a replica although each machine in `eligible` already has
+    one, and all of those are voters."""
     owner = catalog.owner(group.owner)
     assert owner is not None, f"group {group.group_id} belongs to nobody"
     there = [

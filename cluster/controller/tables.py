@@ -6,7 +6,7 @@ the owners of groups there.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
@@ -103,6 +103,10 @@ class Tables:
     def _add(self, table: Table[Row]) -> Table[Row]:
         self._tables[table.row_type] = table
         return table
+
+    def rows_of(self, row_type: type[Row]) -> Mapping[int, Row]:
+        """Returns the rows of one table by number."""
+        return self._tables[row_type].rows
 
     def tables(self) -> list[Table[Any]]:
         """Returns the tables in the order in which they were added."""

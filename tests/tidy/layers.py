@@ -38,7 +38,7 @@ _CONTROLLER_MACHINE = _each(
 _CATALOG_MACHINE = _each(
     "node.store.metadata",
     "catalog holding_queues restore routing security objects.apply objects.commands objects.model "
-    "copies events.model events.names events.tables mirrors policies.scope renaming sweeps "
+    "copies events.model events.names events.tables kinds mirrors policies.scope renaming sweeps "
     "shared topics.apply topics.commands topics.growth topics.model topics.slot_map topics.tables",
 )
 

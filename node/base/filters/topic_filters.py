@@ -6,13 +6,11 @@ or more, so `a/#` matches `a`. A wildcard in the first level does not match a le
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
+from operator import methodcaller
 
+from node.base.filters.wildcards import K, PatternTrie, V
 from node.base.records.ingest import SUBJECT_BYTES_MAX
 from node.base.work.steps import STEP_US, Steps, completed
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 TOPIC_BYTES_MAX = SUBJECT_BYTES_MAX  # A topic name becomes the subject of a record.
 TOPIC_LEVELS_MAX = 128
@@ -98,51 +96,13 @@ def _hides_dollar(topic_filter: str, other: str) -> bool:
     return other.startswith("$") and topic_filter.startswith(("+", "#"))
 
 
-class _Node(Generic[K, V]):
-    __slots__ = ("children", "values")
+class FilterTrie(PatternTrie[K, V]):
+    """Stores values under valid topic filters."""
+
+    __slots__ = ()
 
     def __init__(self) -> None:
-        self.children: dict[str, _Node[K, V]] = {}
-        self.values: dict[K, V] = {}
-
-
-class FilterTrie(Generic[K, V]):
-    """Stores values under valid topic filters. A key distinguishes the values of one filter."""
-
-    __slots__ = ("_count", "_root")
-
-    def __init__(self) -> None:
-        self._root: _Node[K, V] = _Node()
-        self._count = 0
-
-    def __len__(self) -> int:
-        return self._count
-
-    def add(self, topic_filter: str, key: K, value: V) -> None:
-        """Replaces the value that the filter has under this key, if any."""
-        node = self._root
-        for level in topic_filter.split("/"):
-            if level not in node.children:
-                node.children[level] = _Node()
-            node = node.children[level]
-        self._count += key not in node.values
-        node.values[key] = value
-
-    def remove(self, topic_filter: str, key: K) -> bool:
-        """Returns whether the filter had a value under this key."""
-        levels, path = topic_filter.split("/"), [self._root]
-        for level in levels:
-            if (child := path[-1].children.get(level)) is None:
-                return False
-            path.append(child)
-        if key not in path[-1].values:
-            return False
-        del path[-1].values[key]
-        self._count -= 1
-        while levels and not (path[-1].values or path[-1].children):
-            path.pop()
-            del path[-1].children[levels.pop()]
-        return True
+        super().__init__(methodcaller("split", "/"))
 
     def match(self, name: str) -> list[V]:
         """Returns the values of all filters that match a valid name. It visits no node twice."""
@@ -151,7 +111,9 @@ class FilterTrie(Generic[K, V]):
     def matching(self, name: str) -> Steps[list[V]]:
         """Does the same in steps. An ordinary match takes none."""
         found: list[V] = []
-        nodes, visits, takes_wildcards = [self._root], 0, not name.startswith("$")
+        nodes = [self.root]
+        visits = 0
+        takes_wildcards = not name.startswith("$")
         for level in name.split("/"):
             reached = []
             for node in nodes:

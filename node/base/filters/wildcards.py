@@ -3,10 +3,14 @@
 As in AMQP topic exchanges, dots separate words, `*` matches one word and `#` matches zero or more.
 The empty string has no words. A match follows all paths of the trie at once, so each word visits a
 node at most once, however many `#` a pattern has.
+
+MQTT's filters (topic_filters.py) are stored in the same trie. Each syntax has its own loop for
+matching, because MQTT allows `#` only at the end, and so needs no set of visited nodes.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Generic, TypeVar
 
 K = TypeVar("K")
@@ -27,32 +31,59 @@ class TrieNode(Generic[K, V]):
 NodeSet = dict[TrieNode[K, V], None]  # A dict keeps the order deterministic.
 
 
-class WildcardTrie(Generic[K, V]):
+class PatternTrie(Generic[K, V]):
     """Stores values under patterns. A key distinguishes the values of equivalent patterns.
+
+    `split` divides a pattern into the words that form its path.
+    """
+
+    __slots__ = ("_count", "_split", "root")
+
+    def __init__(self, split: Callable[[str], list[str]]) -> None:
+        self.root: TrieNode[K, V] = TrieNode(is_hash=False)
+        self._split = split
+        self._count = 0
+
+    def __len__(self) -> int:
+        return self._count
+
+    def add(self, pattern: str, key: K, value: V) -> None:
+        """Stores a value, in place of any that the pattern has under this key."""
+        node = self.root
+        for word in self._split(pattern):
+            if word not in node.children:
+                node.children[word] = TrieNode(is_hash=word == "#")
+            node = node.children[word]
+        self._count += key not in node.values
+        node.values[key] = value
+
+    def remove(self, pattern: str, key: K) -> bool:
+        """Removes a value and the nodes that only it needed. Returns whether it existed."""
+        words = self._split(pattern)
+        path = [self.root]
+        for word in words:
+            if word not in path[-1].children:
+                return False
+            path.append(path[-1].children[word])
+        if key not in path[-1].values:
+            return False
+        del path[-1].values[key]
+        self._count -= 1
+        while words and not (path[-1].values or path[-1].children):
+            path.pop()
+            del path[-1].children[words.pop()]
+        return True
+
+
+class WildcardTrie(PatternTrie[K, V]):
+    """Stores values under dotted patterns.
 
     To match a name, call `start` and then `advance` for each word; the resulting nodes hold the
     matching values. The caller owns this loop, so that it can count the work and pause.
     """
 
     def __init__(self) -> None:
-        self.root: TrieNode[K, V] = TrieNode(is_hash=False)
-
-    def add(self, pattern: str, key: K, value: V) -> None:
-        node = self.root
-        for word in pattern_words(pattern):
-            if word not in node.children:
-                node.children[word] = TrieNode(is_hash=word == "#")
-            node = node.children[word]
-        node.values[key] = value
-
-    def remove(self, pattern: str, key: K) -> None:
-        words, path = pattern_words(pattern), [self.root]
-        for word in words:
-            path.append(path[-1].children[word])
-        del path[-1].values[key]
-        while words and not (path[-1].values or path[-1].children):
-            path.pop()
-            del path[-1].children[words.pop()]
+        super().__init__(pattern_words)
 
     def start(self) -> NodeSet[K, V]:
         """Returns the nodes that match a name without words."""

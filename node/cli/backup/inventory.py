@@ -1,4 +1,9 @@
-"""Decides what a backup must contain, and names whatever it lacks."""
+"""Decides what a backup must contain, and names whatever it lacks.
+
+The *inventory* is stored with a backup. It has an item for each topic, subscription, object,
+exchange, binding and dead-letter target that existed. An item with an `omission` was left out for
+that reason; a backup that lacks any other item is damaged.
+"""
 
 from __future__ import annotations
 
@@ -8,16 +13,16 @@ from copy import deepcopy
 from node.cli.backup.errors import BackupDamaged
 from node.cli.backup.manifest import Manifest
 from node.cli.backup.topology import dead_letter_exchanges, kept_topology
-from node.store.metadata.objects.model import NODE_KIND, QUEUE_KIND
+from node.store.metadata.kinds import BINDING, EXCHANGE, OBJECT, SUBSCRIPTION, TOPIC
+from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE
 from node.v1.backup_pb2 import BackupCatalog, BackupInventory, InventoryItem
 from node.v1.catalog_pb2 import Topic
 from node.v1.objects_pb2 import QueueDefinition, StoredObject
 from quorumq.v1.admin_pb2 import SubscriptionConfig
 
-# Backups store these kinds, so they never change.
-_TOPIC, _SUBSCRIPTION, _OBJECT = "topic", "subscription", "object"
-_EXCHANGE, _BINDING, _TARGET = "exchange", "binding", "dead-letter target"
+# Besides the tags of rows, an inventory stores these kinds of items, so they never change.
+_TARGET = "dead-letter target"
 _SET = "a set"
 
 _DELETED = "was deleted during the backup"
@@ -41,8 +46,7 @@ def kept_rows(catalog: BackupCatalog) -> BackupCatalog:
         for row in catalog.objects
         if row.topic_id in topic_ids
         and row.subscription_id in subscription_ids
-        and row.kind != NODE_KIND  # These describe the nodes of this cluster.
-        and (row.topic_id or row.kind != QUEUE_KIND)  # These exist in a node's memory only.
+        and (row.topic_id or OBJECT.is_definition(row))
     )
     exchanges, bindings = kept_topology(rows, subscription_ids)
     del rows.exchanges[:], rows.bindings[:]
@@ -55,16 +59,16 @@ def take_inventory(first: BackupCatalog, last: BackupCatalog) -> BackupInventory
     """Lists what the catalog held at the end of a backup, and what it had lost since the start."""
     items = _items(kept_rows(last))
     # An exchange that is not durable may cease to belong in a backup without being deleted.
-    present = {(_EXCHANGE, row.number) for row in last.exchanges}
-    present.update((_BINDING, row.number) for row in last.bindings)
+    present = {(EXCHANGE.tag, row.number) for row in last.exchanges}
+    present.update((BINDING.tag, row.number) for row in last.bindings)
     for key, item in _items(kept_rows(first)).items():
         if key not in items and key not in present and item.kind != _TARGET:
             item.omission = _DELETED
             items[key] = item
     for topic in last.topics:
         if topic.is_hidden:
-            items[_TOPIC, topic.number] = InventoryItem(
-                kind=_TOPIC, number=topic.number, name=topic.name, omission=_BEING_RESTORED
+            items[TOPIC.tag, topic.number] = InventoryItem(
+                kind=TOPIC.tag, number=topic.number, name=topic.name, omission=_BEING_RESTORED
             )
     return BackupInventory(items=items.values())
 
@@ -115,10 +119,10 @@ def check_shared_against_cluster(
     backup: Manifest, catalog: BackupCatalog, live: Iterable[Topic], is_saved: Callable[[int], bool]
 ) -> None:
     """Does the same for shared topics. `is_saved` takes the number of one."""
-    omitted = {i.number for i in catalog.inventory.items if i.omission and i.kind == _TOPIC}
+    omitted = {i.number for i in catalog.inventory.items if i.omission and i.kind == TOPIC.tag}
     older = (row for row in live if row.created_at_ms < backup.began_at_ms and not row.restored_by)
     missing = [row.name for row in older if not is_saved(row.number) and row.number not in omitted]
-    _raise_if_missing(backup, "the cluster", [f"{_TOPIC} {name}" for name in missing])
+    _raise_if_missing(backup, "the cluster", [f"{TOPIC.tag} {name}" for name in missing])
 
 
 def target_names(rows: BackupCatalog) -> set[str]:
@@ -158,16 +162,18 @@ def _existing_at(backup: Manifest, catalog: BackupCatalog, live: BackupCatalog) 
         return is_recorded and created_at_ms < backup.began_at_ms and (kind, number) not in omitted
 
     subscriptions = [
-        row for row in live.subscriptions if existed(_SUBSCRIPTION, row.number, row.created_at_ms)
+        row
+        for row in live.subscriptions
+        if existed(SUBSCRIPTION.tag, row.number, row.created_at_ms)
     ]
     # A restored topic has the creation time of its original, so it needs further evidence.
     older = {row.topic for row in subscriptions}
-    older.update(row.number for row in live.topics if row.number <= last.get(_TOPIC, 0))
+    older.update(row.number for row in live.topics if row.number <= last.get(TOPIC.tag, 0))
     return BackupCatalog(
         topics=(
             row
             for row in live.topics
-            if existed(_TOPIC, row.number, row.created_at_ms)
+            if existed(TOPIC.tag, row.number, row.created_at_ms)
             and (not row.restored_by or row.number in older)
         ),
         subscriptions=subscriptions,
@@ -177,9 +183,11 @@ def _existing_at(backup: Manifest, catalog: BackupCatalog, live: BackupCatalog) 
             if row.kind == QUEUE_KIND and existed(_kind_of(row), row.number, row.created_at_ms)
         ),
         exchanges=(
-            row for row in live.exchanges if row.is_durable and row.number <= last.get(_EXCHANGE, 0)
+            row
+            for row in live.exchanges
+            if row.is_durable and row.number <= last.get(EXCHANGE.tag, 0)
         ),
-        bindings=(row for row in live.bindings if row.number <= last.get(_BINDING, 0)),
+        bindings=(row for row in live.bindings if row.number <= last.get(BINDING.tag, 0)),
     )
 
 
@@ -203,7 +211,7 @@ def _raise_if_missing(backup: Manifest, source: str, missing: list[str]) -> None
 
 def _items(rows: BackupCatalog) -> _Items:
     items = [
-        InventoryItem(kind=_TOPIC, number=row.number, name=row.name, partitions=row.partitions)
+        InventoryItem(kind=TOPIC.tag, number=row.number, name=row.name, partitions=row.partitions)
         for row in rows.topics
     ]
 
@@ -213,14 +221,14 @@ def _items(rows: BackupCatalog) -> _Items:
     topics = {row.number: row.name for row in rows.topics}
     names = {row.number: f"{row.name} of {topics.get(row.topic)}" for row in rows.subscriptions}
     for number, name in names.items():
-        add(_SUBSCRIPTION, number, name)
+        add(SUBSCRIPTION.tag, number, name)
     for stored in rows.objects:
         add(_kind_of(stored), stored.number, name_of(stored))
     for exchange in rows.exchanges:
-        add(_EXCHANGE, exchange.number, f"{exchange.namespace}/{exchange.name}")
+        add(EXCHANGE.tag, exchange.number, f"{exchange.namespace}/{exchange.name}")
     for row in rows.bindings:
         ends = f"{row.namespace}/{row.source} to {row.destination}"
-        add(_BINDING, row.number, f"from {ends} with key {row.routing_key!r}")
+        add(BINDING.tag, row.number, f"from {ends} with key {row.routing_key!r}")
     for number, target in _dead_letter_targets(rows, rows):
         add(_TARGET, number, f"{target} of subscription {names[number]}")
     return {(item.kind, item.number): item for item in items}
@@ -231,7 +239,7 @@ def _dead_letter_targets(rows: BackupCatalog, among: BackupCatalog) -> Iterator[
     topics = {row.name for row in among.topics}
     queues = topics | {name_of(row) for row in among.objects if row.kind == QUEUE_KIND}
     exchanges = {f"{row.namespace}/{row.name}" for row in among.exchanges}
-    known = {_TOPIC: topics, QUEUE_KIND: queues, _EXCHANGE: exchanges}
+    known = {TOPIC.tag: topics, QUEUE_KIND: queues, EXCHANGE.tag: exchanges}
     return ((number, name) for number, name, kind in _named_targets(rows) if name in known[kind])
 
 
@@ -241,15 +249,15 @@ def _named_targets(rows: BackupCatalog) -> Iterator[tuple[int, str, str]]:
     for row in rows.subscriptions:
         if (route := routed.get(row.number)) is None:
             if name := SubscriptionConfig.FromString(row.settings).dead_letter_topic:
-                yield row.number, name if "/" in name else f"default/{name}", _TOPIC
+                yield row.number, name if "/" in name else f"default/{name}", TOPIC.tag
         elif route.exchange == DEFAULT_EXCHANGE:
             yield row.number, f"{route.namespace}/{route.routing_key}", QUEUE_KIND
         else:
-            yield row.number, f"{route.namespace}/{route.exchange}", _EXCHANGE
+            yield row.number, f"{route.namespace}/{route.exchange}", EXCHANGE.tag
 
 
 def _kind_of(row: StoredObject) -> str:
-    return f"{_OBJECT} {row.kind}"
+    return f"{OBJECT.tag} {row.kind}"
 
 
 def name_of(row: StoredObject) -> str:
@@ -260,4 +268,4 @@ def name_of(row: StoredObject) -> str:
 
 
 def _shown(item: InventoryItem) -> str:
-    return f"{item.kind.removeprefix(f'{_OBJECT} ')} {item.name}"
+    return f"{item.kind.removeprefix(f'{OBJECT.tag} ')} {item.name}"

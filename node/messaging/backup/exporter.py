@@ -34,6 +34,7 @@ from node.messaging.backup.shared_exporter import SharedExporter
 from node.messaging.schedules.pending import outcome_of
 from node.messaging.transactions.service import TransactionService
 from node.partition.redis_streams.ids import pack_runs
+from node.store.metadata import kinds
 from node.store.metadata.catalog_access import CatalogAccess, shown
 from node.store.metadata.catalog_codec import CATALOG_CODEC
 from node.store.metadata.listing import scan_topics
@@ -42,9 +43,7 @@ from node.store.metadata.objects.group_records import exported_group
 from node.store.metadata.objects.model import GROUP_KIND, SCHEDULE_KIND, StoredObject
 from node.store.metadata.objects.schedule_sessions import awaited_session
 from node.store.metadata.partition_router import PartitionRouter
-from node.store.metadata.routing.model import StoredBinding, StoredExchange
-from node.store.metadata.security.model import StoredAcl, StoredQuota, StoredToken, StoredUser
-from node.store.metadata.topics.model import TOPICS_MAX, NamedProducer, Subscription, Topic
+from node.store.metadata.topics.model import TOPICS_MAX, Subscription, Topic
 from node.store.replica import codec
 from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
@@ -58,18 +57,6 @@ LETTER_HOLD_S = 30.0
 _SLICE_BATCHES = 100
 _CATALOG_PAGE_ROWS = 500
 _OFFSETS_MAX = 256
-_ROW_TYPES: dict[str, type[Any]] = {
-    "topics": Topic,
-    "subscriptions": Subscription,
-    "producers": NamedProducer,
-    "users": StoredUser,
-    "tokens": StoredToken,
-    "acls": StoredAcl,
-    "quotas": StoredQuota,
-    "objects": StoredObject,
-    "exchanges": StoredExchange,
-    "bindings": StoredBinding,
-}
 
 
 @dataclass(slots=True)
@@ -112,10 +99,10 @@ class BackupExporter:
     async def export_catalog(
         self, request: pb.ExportCatalogRequest, call: Call
     ) -> pb.ExportCatalogResponse:
-        if request.table not in _ROW_TYPES:
-            raise bad_request("table", f"must be one of {', '.join(_ROW_TYPES)}")
+        if request.table not in kinds.BY_TABLE:
+            raise bad_request("table", f"must be one of {', '.join(kinds.BY_TABLE)}")
         await self._access.current(Deadline.of(call))
-        catalog, row_type = self._access.catalog, _ROW_TYPES[request.table]
+        catalog, row_type = self._access.catalog, kinds.BY_TABLE[request.table].row_type
         shared = {} if request.omits_shared else await self._as_dedicated(row_type)
         response = pb.ExportCatalogResponse(
             cluster_id=shown(catalog.cluster_id),
@@ -123,7 +110,7 @@ class BackupExporter:
             active_nodes=catalog.active_machine_count(),
         )
         response.rows.next_producer_id = catalog.numbers.next_producer_id
-        (rows,) = (table.rows | shared for table in catalog.tables() if table.row_type is row_type)
+        rows = {**catalog.rows_of(row_type), **shared}
         if row_type is Topic:
             rows = {number: row for number, row in rows.items() if not row.is_internal}
         if request.omits_shared and (groups := catalog.shared_groups()) is not None:

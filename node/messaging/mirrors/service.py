@@ -20,7 +20,7 @@ from node.messaging.mirrors.context import MirrorContext
 from node.messaging.mirrors.coordinator import RETRY_S_MAX, MirrorCoordinator
 from node.messaging.mirrors.estimates import promotion_impact, refuse_loss_of_last_copy
 from node.messaging.mirrors.failback.extents import Extents
-from node.messaging.mirrors.failback.replacement import is_conflict, is_replacing
+from node.messaging.mirrors.failback.replacement import is_conflict
 from node.messaging.mirrors.feed.catalog import CatalogFeed, checked_selection
 from node.messaging.mirrors.feed.logs import LogFeed
 from node.messaging.mirrors.feed.streams import FeedStreams
@@ -46,6 +46,7 @@ from node.store.metadata.mirrors.model import (
     FOLLOWING_PHASES,
     OUTGOING_PHASES,
     SET_ASIDE_NAMESPACE,
+    Conflicts,
     MirrorPhase,
     StoredMirror,
 )
@@ -182,12 +183,12 @@ class MirrorService:
             new = replace(new, secrets=request.secrets.SerializeToString(deterministic=True))
         is_resumed = request.HasField("paused") and not request.paused
         if request.replace_conflicts and row.peer_cluster_id:  # Its driver does the work.
-            new = replace(new, rescans=(row.rescans + 1) | 1)
+            new = new.with_rescan(Conflicts.REPLACE)
         elif request.replace_conflicts:
             await self._set_conflicts_aside(row, Deadline.of(call))
-            new = replace(new, rescans=row.rescans + 2)
+            new = new.with_rescan(row.rescan.conflicts)
         elif is_resumed and self._catalog.row_problems(row.number, 1):
-            new = replace(new, rescans=row.rescans + 2)
+            new = new.with_rescan(row.rescan.conflicts)
         await self._context.change(new)
         return pb.AlterMirrorResponse(mirror=await describe(self.tools, self._find(row.name)))
 
@@ -216,7 +217,7 @@ class MirrorService:
             report.machine_version = self._catalog.counters.machine_version
             if request.force:
                 await describe(self.tools, row, report)
-            elif not is_replacing(row) and (obstacle := await self._obstacle(row, call)):
+            elif not row.is_replacing and (obstacle := await self._obstacle(row, call)):
                 raise _conflict(
                     row, f"has not copied everything ({obstacle}); solve that, or force it"
                 )

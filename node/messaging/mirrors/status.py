@@ -10,7 +10,7 @@ from itertools import islice
 from node.base.background.timing import wait_at_most
 from node.base.work.steps import slices
 from node.messaging.mirrors.failback.extents import Extents
-from node.messaging.mirrors.failback.replacement import conflicting_names, is_conflict, is_replacing
+from node.messaging.mirrors.failback.replacement import conflicting_names, is_conflict
 from node.messaging.mirrors.progress import LISTED_MAX
 from node.messaging.mirrors.promotion import followed_groups
 from node.messaging.mirrors.run import NOTHING_MATCHES, MirrorRun, MirrorTools, SourceError
@@ -75,7 +75,7 @@ async def describe(
             shown.is_copying = True
         if is_followed:
             _add_position(row, shown)
-        is_solving = is_replacing(row) and row.phase in COPYING_PHASES and report is None
+        is_solving = row.is_replacing and row.phase in COPYING_PHASES and report is None
         room = 0 if is_solving else max(0, LISTED_MAX - len(shown.problems))
         for problem in (problems := catalog.row_problems(row.number, room)):
             shown.problems.add(subject=problem.subject, message=problem.message)
@@ -142,7 +142,7 @@ def _add_position(row: StoredMirror, shown: pb.Mirror) -> None:
         shown.notices.add(message=_OLDER_SOURCE)
     elif not is_listed(position) or position.rescans != row.rescans or position.needs_survey:
         shown.is_copying = True
-    if is_replacing(row):
+    if row.is_replacing:
         shown.notices.add(message="what conflicts with the source is being replaced")
         shown.is_copying = True
 

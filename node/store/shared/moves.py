@@ -1,6 +1,6 @@
 """Carries out this node's part in moving shared topics to Raft groups of their own.
 
-    BeginMove ──► the reconciler seals ──► each founder copies ──► election ──► FinishMove ──► deletion
+    BeginMove ──► the leader seals ──► each founder copies ──► election ──► FinishMove ──► deletion
 
 A move only goes forward, and each step follows from replicated state. To the services, it looks
 like a change of leader.

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator
-from itertools import chain, islice
+from itertools import islice
 from typing import Any
 
 from node.base.work.steps import slices
 from node.messaging.mirrors.feed.catalog import KEYS_MAX, SelectedRows, checked_selection
 from node.messaging.mirrors.run import MirrorRun
 from node.messaging.mirrors.standby.link import SourceLink
+from node.store.metadata import kinds
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import shown
 from node.store.metadata.mirrors import keys
@@ -23,18 +24,11 @@ from node.store.metadata.mirrors.definitions import was_promoted_from
 from node.store.metadata.mirrors.model import MirrorPhase
 from node.store.metadata.mirrors.selection import Selection, selection_of
 from node.store.metadata.mirrors.tables import COPIED, FORMER_MIRRORS
-from node.store.metadata.objects.model import StoredObject
-from node.store.metadata.routing.model import StoredBinding, StoredExchange
-from node.store.metadata.security.model import StoredAcl, StoredQuota, StoredToken, StoredUser
 from node.store.metadata.topics.model import Topic
 from node.v1 import mirror_feed_pb2 as own
 from quorumq.methods import LIST_MIRRORS
 from quorumq.v1 import mirrors_pb2 as pb
 
-_TABLES = (
-    *(StoredObject, StoredExchange, StoredBinding),
-    *(StoredUser, StoredToken, StoredAcl, StoredQuota),
-)
 _NOT_COPYING = pb.MIRROR_STATE_PROMOTED, pb.MIRROR_STATE_OUTGOING, pb.MIRROR_STATE_HANDED_OVER
 
 
@@ -73,7 +67,7 @@ async def leftovers(
                 _is_selected(catalog, one, key, row) for one in selections
             )
             is_selected = was_common and _is_selected(catalog, run.selection, key, row)
-            if is_selected and not source_has(key, row) and not keeps_user(keys.principal_of(row)):
+            if is_selected and not source_has(key, row) and not keeps_user(kinds.principal_of(row)):
                 page.append((key, row))
         if page:
             yield page
@@ -82,19 +76,16 @@ async def leftovers(
 
 def _pages(catalog: TopicCatalog, *, with_shared: bool) -> Iterator[list[Any]]:
     """Omits the rows that belong to a topic. The catalog may change between two pages."""
-    tables = (table.rows.values() for table in catalog.tables() if table.row_type in _TABLES)
-    rows = [row for row in chain(catalog.topics(), *tables) if not _belongs_to_topic(row)]
+    rows: list[Any] = catalog.topics()
+    for table in catalog.tables():
+        kind = kinds.BY_TYPE.get(table.row_type)
+        if kind is not None and kind is not kinds.PRODUCER:
+            rows += filter(kind.is_definition, table.rows.values())
     yield from map(list, slices(rows, KEYS_MAX))
     after = 0
     while with_shared and (numbers := list(islice(catalog.shared.numbers(after), KEYS_MAX))):
         after = numbers[-1]
         yield list(filter(None, map(catalog.topic, numbers)))
-
-
-def _belongs_to_topic(row: object) -> bool:
-    if isinstance(row, StoredBinding):
-        return bool(row.queue_key)
-    return isinstance(row, StoredObject) and bool(row.topic_id)
 
 
 def _is_selected(catalog: TopicCatalog, selection: Selection, key: str, row: object) -> bool:

@@ -1,6 +1,6 @@
 """Carries out `replace_conflicts` for a quorumq source, on the controller's leader.
 
-The request is an odd `rescans` in the mirror's row. Every step may be repeated, and the last one
+The request is `Conflicts.REPLACE` in the mirror's row. Every step may be repeated, and the last one
 makes that number even, which restarts the followers and lists the source again.
 """
 
@@ -19,7 +19,12 @@ from node.messaging.mirrors.run import MirrorRun
 from node.messaging.mirrors.standby.link import SourceLink
 from node.store.metadata.mirrors import keys
 from node.store.metadata.mirrors.commands import NoteLeftovers, SetAside, SettleConflicts
-from node.store.metadata.mirrors.model import DIFFERS, LEFTOVER, MirrorPhase, StoredMirror
+from node.store.metadata.mirrors.model import (
+    DIFFERS,
+    LEFTOVER,
+    Conflicts,
+    MirrorPhase,
+)
 from node.store.metadata.mirrors.tables import COPIED, PROBLEM, RowProblem
 from node.store.metadata.topics.model import Topic
 from node.v1 import mirror_feed_pb2 as pb
@@ -27,10 +32,6 @@ from node.v1 import mirror_feed_pb2 as pb
 _TOPICS_PER_COMMAND = 64
 _AT_ONCE = 32
 _GONE = "TOPIC_NOT_FOUND", "TOPIC_REPLACED", "PARTITION_NOT_FOUND"
-
-
-def is_replacing(row: StoredMirror) -> bool:
-    return bool(row.peer_cluster_id) and row.rescans % 2 == 1
 
 
 def is_conflict(problem: RowProblem) -> bool:
@@ -85,7 +86,7 @@ class Replacement:
                 is_peer = row.peer_cluster_id == self._run.row.peer_cluster_id
                 if is_peer and row.phase is MirrorPhase.OUTGOING:
                     await self._context.change(row, phase=MirrorPhase.DELETING)
-        await self._context.change(self._run.row, rescans=self._run.row.rescans + 1)
+        await self._context.change(self._run.row.with_rescan(Conflicts.REPORT))
 
     async def change_source(self, cluster_id: str) -> None:
         """Gives up all copies, because another cluster has taken the source's place."""

@@ -1,4 +1,10 @@
-"""Serves the catalog to standbys, and keeps an outgoing mirror for each of them."""
+"""Serves the catalog to standbys, and keeps an outgoing mirror for each of them.
+
+A *standby* is a cluster that mirrors this one. It first *attaches*, which creates the outgoing
+mirror. Each of its reads then asks for any of three things: the rows that have changed since a
+count of changes, the next rows of a listing of the whole catalog, and the rows of keys that it
+wants verified. A key without a row tells it to remove its copy.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +20,7 @@ from cluster.controller.commands import Done
 from node.base.rpc.call import HOLD_S, Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.messaging.mirrors.context import MirrorContext
+from node.store.metadata import kinds
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import shown
 from node.store.metadata.catalog_codec import CATALOG_CODEC
@@ -26,14 +33,12 @@ from node.store.metadata.objects import model as objects
 from node.store.metadata.objects.group_records import record_of
 from node.store.metadata.objects.model import StoredObject
 from node.store.metadata.objects.schedule_sessions import awaited_session
-from node.store.metadata.routing.model import StoredBinding, StoredExchange
-from node.store.metadata.security.model import StoredAcl, StoredQuota, StoredToken, StoredUser
+from node.store.metadata.routing.model import StoredExchange
 from node.store.metadata.topics.model import (
     NamedProducer,
     Subscription,
     Topic,
     is_short_name,
-    namespace_of,
 )
 from node.v1 import mirror_feed_pb2 as pb
 from quorumq.v1.mirrors_pb2 import MirrorConfig
@@ -42,11 +47,8 @@ KEYS_MAX = 200  # of each kind in one request or response
 _KEYS_PER_STEP = 25
 _RESPONSE_BYTES = 2 << 20  # A response ends with the row that takes it beyond this.
 _WAIT_S_MAX = 30.0
-# The listing has the topics with their rows, and then these tables.
-_TABLES: tuple[type[Any], ...] = (
-    *(Topic, StoredObject, StoredExchange, StoredBinding, NamedProducer),
-    *(StoredUser, StoredToken, StoredAcl, StoredQuota),
-)
+# The listing has the topics with their rows, and then the other tables.
+_TABLES = [kind.row_type for kind in kinds.KINDS if kind is not kinds.SUBSCRIPTION]
 _Position = tuple[int, int, int, int]  # the fields of ScanPosition
 
 
@@ -62,9 +64,8 @@ async def attached_selection(context: MirrorContext, name: str) -> Selection:
     """Returns what an outgoing mirror copies. Raises RequestRefused."""
     if name not in context.catalog.mirror_by_name:
         await context.access.current(Deadline(HOLD_S))
-    if (
-        row := context.catalog.mirror_by_name.get(name)
-    ) is None or row.phase not in OUTGOING_PHASES:
+    row = context.catalog.mirror_by_name.get(name)
+    if row is None or row.phase not in OUTGOING_PHASES:
         raise RequestRefused("MIRROR_NOT_FOUND", f"there is no outgoing mirror {name[:200]}")
     return selection_of(row.config)
 
@@ -183,7 +184,7 @@ class CatalogFeed:
             for topic in filter(None, map(catalog.topic, heapq.merge(dedicated, shared))):
                 yield from (one for one in self._topic_rows(topic) if one[0] > after)
         for place, row_type in list(enumerate(_TABLES))[max(1, after[0]) :]:
-            (rows,) = (table.rows for table in catalog.tables() if table.row_type is row_type)
+            rows = catalog.rows_of(row_type)
             first = after[1] if place == after[0] else 0
             for number in heapq.nsmallest(KEYS_MAX, (n for n in rows if n > first)):
                 yield (place, number, 0, 0), rows[number]
@@ -244,7 +245,7 @@ class SelectedRows:
             self._response.rows.add(key=key)
 
     def _add_row(self, row: Any) -> bool:
-        """Returns whether the row is selected."""
+        """Adds a row once, after its parents. Returns whether it is to be copied."""
         if (key := keys.key_of(row)) is None:
             return False
         if self._added.get(key) != row:
@@ -266,57 +267,33 @@ class SelectedRows:
         return confines_copies(self._catalog) and bool(self._catalog.mirrors_of(row))
 
     def _add_parents(self, row: object) -> bool:
-        catalog, selection = self._catalog, self._selection
-        match row:
-            case Topic():
-                return selection.has_topic(row)
-            case Subscription():
-                return self._add_row(catalog.topic(row.topic))
-            case StoredObject():
-                return self._add_owner(row)
-            case StoredExchange():
-                return selection.has_namespace(row.namespace)
-            case StoredBinding():
-                return selection.has_namespace(row.namespace) and self._add_ends(row)
-            case NamedProducer():
-                return selection.has_namespace(namespace_of(row.name))
-            case StoredToken(user=user) | StoredQuota(principal=user) if user in catalog.users:
-                return self._add_row(catalog.users[user])
-            case StoredAcl() if row.rule.principal in catalog.users:
-                return self._add_row(catalog.users[row.rule.principal])
-        return selection.includes_security
+        """Adds the rows that must precede this one. Returns False if it is not to be copied."""
+        kind = kinds.kind_of(row)
+        if not self._is_selected(row):
+            return False
+        for parent in kind.parents(self._catalog, row):
+            if not self._add_row(parent):
+                return False
+        for reference in kind.references(self._catalog, row):
+            self._add_row(reference)
+        return True
 
-    def _add_owner(self, row: StoredObject) -> bool:
-        catalog = self._catalog
-        if row.kind == objects.SCHEDULE_KIND and awaited_session(row.value):
-            return False  # Only this cluster can learn the outcome of its transaction.
-        if row.subscription_id:
-            return self._add_row(catalog.subscription_by_id(row.subscription_id))
-        if row.topic_id:
-            return self._add_row(catalog.topic_by_id(row.topic_id))
-        if row.kind == objects.GROUP_KIND:
-            if is_selected := self._has_group(row):
-                self._add_row(catalog.object_by_name(objects.GROUP_CONFIG_KIND, row.name))
-            return is_selected
-        if row.kind == objects.GROUP_CONFIG_KIND:
-            # A mirror of everything also copies the configs of groups that do not exist yet.
-            group = catalog.object_by_name(objects.GROUP_KIND, row.name)
-            is_partial = self._selection.namespaces or self._selection.pattern_text
-            return not is_partial or (group is not None and self._has_group(group))
-        is_of_node = row.kind in (objects.NODE_KIND, objects.QUEUE_KIND)
-        return not is_of_node and self._selection.has_namespace(namespace_of(row.name))
+    def _is_selected(self, row: object) -> bool:
+        """Applies the rule of the row's kind, unless the content of an object decides."""
+        match row:
+            case StoredObject(kind=objects.SCHEDULE_KIND) if awaited_session(row.value):
+                return False  # Only this cluster can learn the outcome of its transaction.
+            case StoredObject(kind=objects.GROUP_KIND, topic_id=""):
+                return self._has_group(row)
+            case StoredObject(kind=objects.GROUP_CONFIG_KIND, topic_id=""):
+                # A mirror of everything also copies the configs of groups that do not exist yet.
+                group = self._catalog.object_by_name(objects.GROUP_KIND, row.name)
+                is_partial = self._selection.namespaces or self._selection.pattern_text
+                return not is_partial or (group is not None and self._has_group(group))
+        return kinds.kind_of(row).is_selected(self._selection, row)
 
     def _has_group(self, row: StoredObject) -> bool:
+        """Returns whether a consumer group reads any selected topic."""
         names = record_of(self._catalog, row).topics
         topics = filter(None, map(self._catalog.topic_by_name, names))
         return any(map(self._selection.has_topic, topics))
-
-    def _add_ends(self, row: StoredBinding) -> bool:
-        catalog = self._catalog
-        if row.queue_key:
-            if not self._add_row(catalog.subscription_by_id(row.subscription_id)):
-                return False
-            self._add_row(catalog.objects.get((objects.QUEUE_KIND, row.queue_key)))
-        for name in (row.source,) if row.queue_key else (row.source, row.destination):
-            self._add_row(keys.find(catalog, ["exchange", row.namespace, name]))
-        return True

@@ -14,7 +14,7 @@ from node.base.rpc.errors import bad_request
 from node.base.rpc.feed_methods import ATTACH, READ_CATALOG
 from node.messaging.mirrors.failback.extents import NOTHING_OWN, Extents
 from node.messaging.mirrors.failback.leftovers import leftovers, taken_over
-from node.messaging.mirrors.failback.replacement import Replacement, is_replacing
+from node.messaging.mirrors.failback.replacement import Replacement
 from node.messaging.mirrors.feed.catalog import KEYS_MAX
 from node.messaging.mirrors.older_sources import captures
 from node.messaging.mirrors.older_sources.catalog import ExportedCatalog, identify
@@ -132,7 +132,7 @@ class StandbyDriver:
             replacement = Replacement(run, link, self._extents)
             source = await _identified(run, link)
             if source.cluster_id != shown_peer(run.row):
-                if not is_replacing(run.row):
+                if not run.row.is_replacing:
                     raise SourceError(
                         f"the address leads to cluster {source.cluster_id}, which is not the source"
                         f" but may be restored from its backup; {_REMEDY}"
@@ -223,7 +223,7 @@ async def _copy_changes(
     except SourceRefused as refused:
         if _OUTDATED not in str(refused):
             raise
-        if not is_replacing(run.row):
+        if not run.row.is_replacing:
             text = f"a forced recovery of this cluster has lost changes of the mirror; {_REMEDY}"
             raise SourceError(text) from refused
         await run.context.change(run.row)  # This is repeated until the revision has caught up.
@@ -273,7 +273,7 @@ async def _copy_catalog(
         await replacement.survey()
         position.needs_survey = False
         await run.copy_rows((), position.SerializeToString())
-    if is_replacing(run.row):
+    if run.row.is_replacing:
         await replacement.replace()
         await _restarted()
     run.whole.is_copying = False
@@ -299,7 +299,7 @@ async def _copy_older(
             await run.copy_rows(_ordered(rows), None, last.next_producer_id)
             copied = present
         run.whole.problem, run.whole.behind_since_ms = "", asked_at_ms
-        if is_replacing(run.row):
+        if run.row.is_replacing:
             await replacement.replace()
             await _restarted()
         run.whole.is_copying = False
@@ -359,7 +359,7 @@ async def _copy_next(run: MirrorRun, link: SourceLink, position: pb.StandbyPosit
     heard_at_ms = run.context.now_ms()
     run.whole.silence_ms = lambda: max(0, run.context.now_ms() - heard_at_ms - _WAIT_MS)
     link.check_version(response.machine_version)
-    if _has_lost_changes(position, response) and not is_replacing(run.row):
+    if _has_lost_changes(position, response) and not run.row.is_replacing:
         text = "a forced recovery of the source's controller may have lost topics or other changes"
         raise SourceError(f"{text}; {_REMEDY}")
     position.changes, position.endpoints[:] = response.changes, response.endpoints
@@ -372,7 +372,7 @@ async def _copy_next(run: MirrorRun, link: SourceLink, position: pb.StandbyPosit
     else:
         position.ClearField("verified_key")
     is_listing = position.HasField("scan_after") or position.HasField("verified_key")
-    run.whole.is_copying = is_listing or position.needs_survey or is_replacing(run.row)
+    run.whole.is_copying = is_listing or position.needs_survey or run.row.is_replacing
     if response.rows or position.SerializeToString() != run.current.position:
         rows = [MirroredRow(key=r.key, row=r.row, topic_id=r.topic_id) for r in response.rows]
         await run.copy_rows(_ordered(rows), position.SerializeToString(), response.next_producer_id)

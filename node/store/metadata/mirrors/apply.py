@@ -12,13 +12,16 @@ from cluster.controller.commands import (
     CatalogReply,
     Done,
 )
+from node.store.metadata import kinds
 from node.store.metadata.copies import confines_copies
 from node.store.metadata.mirrors import commands as m
-from node.store.metadata.mirrors import definitions
-from node.store.metadata.mirrors.conflicts import note_leftovers, settle_conflicts
+from node.store.metadata.mirrors import definitions, keys
 from node.store.metadata.mirrors.model import (
+    DIFFERS,
+    LEFTOVER,
     MIRRORS_MAX,
     OUTGOING_PHASES,
+    SET_ASIDE_NAMESPACE,
     SET_ASIDE_TOPICS_MAX,
     MirrorCounters,
     MirrorPhase,
@@ -32,8 +35,9 @@ from node.store.metadata.mirrors.tables import (
     PRODUCER,
     UNRECORDED,
     MirrorTables,
+    RowProblem,
 )
-from node.store.metadata.mirrors.topics import delete_copy, release, set_aside
+from node.store.metadata.mirrors.topics import delete_copy, expire, release, set_aside
 from node.store.metadata.objects import commands as o
 from node.store.metadata.objects.model import SCHEDULE_KIND
 from node.store.metadata.renaming.commands import RenameTopic
@@ -42,7 +46,7 @@ from node.store.metadata.shared.model import SHARED_GROUPS
 from node.store.metadata.sweeps.model import WakeAll
 from node.store.metadata.sweeps.tables import wake_all
 from node.store.metadata.topics import commands as t
-from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.model import Topic, namespace_of
 
 _TIDIED_TOPICS, _TIDIED_PAGES = 32, 1_000  # by one command
 _TIDIED_DEFINITIONS = 100
@@ -97,6 +101,36 @@ def set_topics_aside(tables: MirrorTables, command: m.SetAside) -> CatalogReply:
             continue
         if topic.mirror in (0, command.mirror):
             set_aside(tables, topic, command.keep_ms)
+    return Done()
+
+
+def note_leftovers(tables: MirrorTables, command: m.NoteLeftovers) -> CatalogReply:
+    for key in command.keys if command.mirror in tables.mirrors else ():
+        if (row := keys.find(tables, keys.parts_of(key))) is not None:
+            topic_id = row.topic_id if isinstance(row, Topic) else ""
+            problem = RowProblem(" ".join(keys.label_of(key, row)), LEFTOVER, topic_id)
+            tables.put_problem(command.mirror, key, problem)
+    return Done()
+
+
+def settle_conflicts(tables: MirrorTables, command: m.SettleConflicts) -> CatalogReply:
+    if (mirror := command.mirror) not in tables.mirrors:
+        return Done()
+    for key in command.dropped_keys:
+        name = key.encode()
+        if (problem := tables.mirror_page(mirror, PROBLEM, name)) is not None:
+            tables.put_mirror_page(mirror, PROBLEM, name, None)
+            row = keys.find(tables, keys.parts_of(key))
+            is_copied = tables.mirror_page(mirror, COPIED, name) is not None
+            if row is not None and (not is_copied or DIFFERS.encode() in problem):
+                kinds.kind_of(row).remove(tables, row)
+    for topic_id, note in zip(command.topic_ids, command.notes, strict=True):
+        topic = tables.topic_by_id(topic_id)
+        if topic is None or topic.mirror or namespace_of(topic.name) != SET_ASIDE_NAMESPACE:
+            continue
+        tables.put_mirror_page(mirror, NOTE, topic.number.to_bytes(8), note.encode() or None)
+        if not note:
+            expire(tables, topic, mirror, command.keep_ms)
     return Done()
 
 

@@ -15,6 +15,7 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from cluster.controller.commands import CatalogCommand, CatalogRefused, CatalogReply
+from node.store.metadata import kinds
 from node.store.metadata.copies import confines_copies
 from node.store.metadata.mirrors import keys
 from node.store.metadata.mirrors.model import (
@@ -35,8 +36,7 @@ from node.store.metadata.objects.model import (
 from node.store.metadata.policies.scope import clear_scope
 from node.store.metadata.routing.commands import AddBindings
 from node.store.metadata.routing.model import StoredBinding, StoredExchange
-from node.store.metadata.security.apply import remove_user
-from node.store.metadata.security.commands import AddAcls, ChangeQuota, RemoveUser
+from node.store.metadata.security.commands import AddAcls, ChangeQuota
 from node.store.metadata.security.model import StoredQuota, StoredUser
 from node.store.metadata.topics.model import NamedProducer, namespace_of
 from node.v1.groups_pb2 import GroupRecord
@@ -55,7 +55,7 @@ def origin_of(tables: MirrorTables, mirror: StoredMirror, row: object) -> Origin
     if tables.mirrors_of(row):
         return Origin.MIRRORED
     # A user is followed only if it is the source's own, and then its credentials are too.
-    user = tables.users.get(keys.principal_of(row))
+    user = tables.users.get(kinds.principal_of(row))
     is_of_source = isinstance(row, StoredUser) or (user and tables.is_copied(mirror.number, user))
     if is_of_source or tables.is_source_of(mirror) or was_promoted_from(tables, mirror, row):
         return Origin.RETURNED
@@ -141,14 +141,6 @@ def _content(row: StoredObject) -> object:
     return policy
 
 
-def remove(tables: MirrorTables, row: object) -> None:
-    """A user's local tokens and rights would otherwise pass to the next user of its name."""
-    if isinstance(row, StoredUser) and confines_copies(tables):
-        remove_user(tables, RemoveUser(number=row.number))
-    else:
-        tables.drop(row)
-
-
 def record_older_origins(tables: MirrorTables) -> None:
     """Precedes every change of a mirror, which could alter what `unrecorded_origin` infers."""
     for number, mirror in sorted(tables.mirrors.items()):
@@ -187,20 +179,20 @@ def exported_scope(tables: MirrorTables, row: StoredObject) -> bytes:
 def conclude(tables: MirrorTables, mirror: StoredMirror, key: str) -> None:
     """Removes a definition with its unpromoted mirror, or notes the source of a promoted one."""
     row = keys.find(tables, keys.parts_of(key))
-    if not keys.is_definition(row) or keys.key_of(row) != key:
+    if not kinds.is_definition(row) or keys.key_of(row) != key:
         return
     origin = tables.origin(mirror, row)
     if not mirror.is_unpromoted:
         _make_own(tables, row, Origin.RETURNED)
         # A binding or an exchange can be dropped with another row, which would leave its page.
-        is_noted = isinstance(row, keys.SecurityRow | StoredObject) and origin is not Origin.LOCAL
+        is_noted = isinstance(row, kinds.SecurityRow | StoredObject) and origin is not Origin.LOCAL
         if is_noted and mirror.peer_cluster_id:
             source = mirror.peer_cluster_id.encode()
             tables.put_mirror_page(FORMER_MIRRORS, COPIED, key.encode(), source)
     elif origin is Origin.MIRRORED and not isinstance(row, NamedProducer):
         is_last = len(tables.mirrors_of(row)) == 1
         if is_last and may_change(tables, mirror, row):
-            remove(tables, row)
+            kinds.kind_of(row).remove(tables, row)
     tables.set_origin(mirror.number, row, None)
 
 
@@ -216,7 +208,7 @@ def defining(handler: _Handler) -> _Handler:
     def apply(tables: MirrorTables, command: CatalogCommand) -> CatalogReply:
         reply = handler(tables, command)
         if tables.mirrors and confines_copies(tables) and not isinstance(reply, CatalogRefused):
-            for row in filter(keys.is_definition, _defined_by(tables, command)):
+            for row in filter(kinds.is_definition, _defined_by(tables, command)):
                 _make_own(tables, row, Origin.LOCAL)
         return reply
 

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
-from typing import Any
 
 from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
+from node.store.metadata import kinds
 from node.store.metadata.copies import confines_copies
 from node.store.metadata.mirrors import definitions, keys
 from node.store.metadata.mirrors.commands import CopyRows, MirroredRow
@@ -25,7 +25,6 @@ from node.store.metadata.objects.model import (
     StoredObject,
 )
 from node.store.metadata.restore.apply import refuse_rows
-from node.store.metadata.restore.commands import ImportRows
 from node.store.metadata.routing.apply import import_topology
 from node.store.metadata.routing.commands import ImportTopology
 from node.store.metadata.routing.model import StoredBinding, StoredExchange
@@ -38,10 +37,9 @@ from node.store.metadata.security.model import (
 )
 from node.store.metadata.topics.apply import (
     create_subscription,
-    delete_subscription,
     subscription_limits,
 )
-from node.store.metadata.topics.commands import CreateSubscription, DeleteSubscription
+from node.store.metadata.topics.commands import CreateSubscription
 from node.store.metadata.topics.model import (
     PRODUCER_ID_MARGIN,
     NamedProducer,
@@ -49,11 +47,6 @@ from node.store.metadata.topics.model import (
     Topic,
     TopicCounters,
 )
-
-_NO_ROWS = ImportRows(
-    backup_id="", next_producer_id=0, producers=(), users=(), tokens=(), acls=(), quotas=()
-)
-_TABLES = {StoredUser: "users", StoredToken: "tokens", StoredAcl: "acls", StoredQuota: "quotas"}
 
 
 class _NoParent(Exception):
@@ -92,10 +85,12 @@ class _RowCopier:
         self._topics = TopicCopier(tables, command)
 
     def apply(self, one: MirroredRow) -> None:
-        tables, name, problem, row = self._tables, one.key.encode(), None, None
+        tables = self._tables
+        name = one.key.encode()
+        row = problem = None
         try:
             row = tables.decode_page(one.row) if one.row else None
-            if keys.is_definition(row) and confines_copies(tables):
+            if kinds.is_definition(row) and confines_copies(tables):
                 self._put_definition(row, one)
             elif one.row:
                 number = self._put(row, one)
@@ -180,7 +175,7 @@ class _RowCopier:
         tables = self._tables
         row = tables.subscription_by_name(topic.number, source.name)
         if row is not None and row.source_id != source.subscription_id:
-            delete_subscription(tables, DeleteSubscription(subscription_id=row.subscription_id))
+            kinds.SUBSCRIPTION.remove(tables, row)
             row = None
         if row is None:
             if not topic.is_shared:
@@ -259,7 +254,7 @@ class _RowCopier:
         """The copy keeps its id if it can. Otherwise a page has the id for the promotion."""
         tables, mirror = self._tables, self._tables.mirrors[self._mirror]
         if (row := tables.producer(source.name)) is None:
-            require(refuse_rows(tables, replace(_NO_ROWS, producers=(source,))))
+            require(refuse_rows(tables, [source]))
             producer_id = source.producer_id
             is_free = mirror.first_producer_id <= producer_id < mirror.end_producer_id
             if not is_free or tables.producer_by_id(producer_id):
@@ -269,7 +264,7 @@ class _RowCopier:
         name = source.producer_id.to_bytes(8)
         tables.put_mirror_page(self._mirror, PRODUCER, name, row.producer_id.to_bytes(8))
 
-    def _put_security(self, source: keys.SecurityRow, old: keys.SecurityRow | None) -> None:
+    def _put_security(self, source: kinds.SecurityRow, old: kinds.SecurityRow | None) -> None:
         tables = self._tables
         if isinstance(source, StoredUser):
             is_same = isinstance(old, StoredUser) and old.created_at_ms == source.created_at_ms
@@ -277,15 +272,14 @@ class _RowCopier:
                 raise NotCopied("this cluster has another user of that name, which is kept")
         elif not self._has_principal(source):
             raise _NoParent
-        added: dict[str, Any] = {_TABLES[type(source)]: (source,)}
-        require(refuse_rows(tables, replace(_NO_ROWS, **added)))
+        require(refuse_rows(tables, [source]))
         copy = replace(source, number=old.number if old else tables.take_row_number())
         if copy != old:
             tables.put(copy)
 
     def _has_principal(self, source: StoredToken | StoredAcl | StoredQuota) -> bool:
         """A local user gains the copied rights of `*`, so it gets the deny entries of its name."""
-        name = keys.principal_of(source)
+        name = kinds.principal_of(source)
         if (user := self._tables.users.get(name)) is None:
             return not is_user_principal(name)
         return self._is_copied(user) or (isinstance(source, StoredAcl) and source.rule.is_deny)
@@ -299,13 +293,13 @@ class _RowCopier:
             set_aside(tables, self._topic(parts[1]), self._keep_ms)
         elif parts[0] == keys.SUBSCRIPTION:
             if (one := tables.copied_subscription(mirror, parts[1])) is not None:
-                delete_subscription(tables, DeleteSubscription(subscription_id=one.subscription_id))
+                kinds.SUBSCRIPTION.remove(tables, one)
         elif (row := keys.find(tables, parts)) is not None and self._is_same(row, parts):
-            is_checked = keys.is_definition(row) and confines_copies(tables)
+            is_checked = kinds.is_definition(row) and confines_copies(tables)
             if is_checked and not definitions.may_change(tables, tables.mirrors[mirror], row):
                 tables.set_origin(mirror, row, None)
             else:
-                definitions.remove(tables, row)
+                kinds.kind_of(row).remove(tables, row)
 
     def _is_same(self, row: object, parts: list[str]) -> bool:
         """Returns whether a local row is still the copy of the deleted one."""

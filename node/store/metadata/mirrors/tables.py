@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 
 from cluster import features
 from cluster.controller.table import Table
+from node.store.metadata import kinds
 from node.store.metadata.events.tables import EventTables
 from node.store.metadata.mirrors import keys
 from node.store.metadata.mirrors.model import (
@@ -209,7 +210,7 @@ class MirrorTables(SweepTables, EventTables):
     def mirrors_of(self, row: object) -> list[StoredMirror]:
         if isinstance(row, Topic):
             return [self.mirrors[row.mirror]] if row.mirror else []
-        if not self.mirrors or not keys.is_definition(row):
+        if not self.mirrors or not kinds.is_definition(row):
             return []
         mirrors = (one for _, one in sorted(self.mirrors.items()))
         found = [one for one in mirrors if self.origin(one, row) is Origin.MIRRORED]
@@ -227,7 +228,7 @@ class MirrorTables(SweepTables, EventTables):
     def drop(self, row: object) -> None:
         """A later definition of the same name must not inherit the origin of this one."""
         super().drop(row)
-        if keys.is_definition(row) and self.counters.machine_version >= features.CONFINED_COPIES:
+        if kinds.is_definition(row) and self.counters.machine_version >= features.CONFINED_COPIES:
             for mirror in FORMER_MIRRORS, *sorted(self.mirrors):
                 self.put_mirror_page(mirror, COPIED, keys.page_name(row), None)
 

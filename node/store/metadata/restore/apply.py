@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import reduce
 
 from cluster.controller.catalog import Handlers
 from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
+from node.store.metadata import kinds
 from node.store.metadata.copies import history_of
 from node.store.metadata.objects.apply import import_objects
 from node.store.metadata.objects.commands import ImportObjects
 from node.store.metadata.restore import commands as r
+from node.store.metadata.routing.tables import RoutingTables
 from node.store.metadata.security.model import (
-    ACLS_MAX,
-    QUOTAS_MAX,
-    TOKENS_MAX,
-    USERS_MAX,
     is_user_principal,
 )
-from node.store.metadata.security.tables import SecurityTables
 from node.store.metadata.topics.apply import create_subscription, create_topic, delete_topic
 from node.store.metadata.topics.commands import (
     CreateTopic,
@@ -29,7 +28,6 @@ from node.store.metadata.topics.commands import (
 )
 from node.store.metadata.topics.growth import grown
 from node.store.metadata.topics.model import (
-    NAMED_PRODUCERS_MAX,
     NUMBER_MAX,
     NamedProducer,
     Topic,
@@ -37,7 +35,7 @@ from node.store.metadata.topics.model import (
 )
 
 
-def create_hidden_topic(tables: SecurityTables, command: r.CreateHiddenTopic) -> CatalogReply:
+def create_hidden_topic(tables: RoutingTables, command: r.CreateHiddenTopic) -> CatalogReply:
     name, mark = command.topic.name, r.restore_mark(command.backup_id, command.original_id)
     existing = tables.topic_by_name(name) or tables.hidden_topic(name)
     if existing is not None:
@@ -62,7 +60,7 @@ def create_hidden_topic(tables: SecurityTables, command: r.CreateHiddenTopic) ->
     return reply
 
 
-def end_hidden_topic(tables: SecurityTables, command: r.EndHiddenTopic) -> CatalogReply:
+def end_hidden_topic(tables: RoutingTables, command: r.EndHiddenTopic) -> CatalogReply:
     topic = tables.topic_by_id(command.topic_id)
     if command.discards:
         if topic is not None and not topic.is_hidden:
@@ -83,7 +81,7 @@ def end_hidden_topic(tables: SecurityTables, command: r.EndHiddenTopic) -> Catal
 
 
 def create_hidden_shared_topics(
-    tables: SecurityTables, command: r.CreateHiddenSharedTopics
+    tables: RoutingTables, command: r.CreateHiddenSharedTopics
 ) -> CatalogReply:
     for one in command.topics:
         if isinstance(reply := _create_hidden_shared(tables, command, one), CatalogRefused):
@@ -92,7 +90,7 @@ def create_hidden_shared_topics(
 
 
 def _create_hidden_shared(
-    tables: SecurityTables, command: r.CreateHiddenSharedTopics, one: r.HiddenSharedTopic
+    tables: RoutingTables, command: r.CreateHiddenSharedTopics, one: r.HiddenSharedTopic
 ) -> CatalogReply:
     create = CreateTopic(
         name=one.name,
@@ -126,7 +124,7 @@ def _create_hidden_shared(
     return import_objects(tables, ImportObjects(objects=queues))
 
 
-def end_hidden_topics(tables: SecurityTables, command: r.EndHiddenTopics) -> CatalogReply:
+def end_hidden_topics(tables: RoutingTables, command: r.EndHiddenTopics) -> CatalogReply:
     for number in command.numbers:
         if (topic := tables.topic(number)) is not None and topic.is_hidden:
             end = r.EndHiddenTopic(topic_id=topic.topic_id, discards=command.discards)
@@ -134,12 +132,12 @@ def end_hidden_topics(tables: SecurityTables, command: r.EndHiddenTopics) -> Cat
     return Done()
 
 
-def hidden_shared_count(tables: SecurityTables, restored: Topic) -> int:
+def hidden_shared_count(tables: RoutingTables, restored: Topic) -> int:
     """Returns how many shared topics are still hidden by the restore that created this topic."""
     return int.from_bytes(tables.pages.get(_hidden_page(restored)) or b"")
 
 
-def _count_hidden(tables: SecurityTables, topic: Topic, step: int) -> None:
+def _count_hidden(tables: RoutingTables, topic: Topic, step: int) -> None:
     if topic.is_shared:
         count = hidden_shared_count(tables, topic) + step
         tables.pages.put(_hidden_page(topic), count.to_bytes(8) if count > 0 else None)
@@ -149,8 +147,10 @@ def _hidden_page(restored: Topic) -> bytes:
     return b"h" + r.restore_of(restored).encode()
 
 
-def import_rows(tables: SecurityTables, command: r.ImportRows) -> CatalogReply:
-    if (refused := refuse_rows(tables, command)) is not None:
+def import_rows(tables: RoutingTables, command: r.ImportRows) -> CatalogReply:
+    owned = command.tokens + command.acls + command.quotas
+    rows = command.producers + command.users + owned
+    if refused := refuse_rows(tables, rows, command.next_producer_id):
         return refused
     if command.next_producer_id > tables.numbers.next_producer_id:
         tables.put(replace(tables.numbers, next_producer_id=command.next_producer_id))
@@ -160,27 +160,26 @@ def import_rows(tables: SecurityTables, command: r.ImportRows) -> CatalogReply:
     for user in command.users:
         if user.name not in tables.users:
             tables.put(replace(user, number=tables.take_row_number(), request_id=mark))
-
-    def is_restored(principal: str) -> bool:
-        """Excludes a user that already existed, who may be a different person of the same name."""
-        user = tables.users.get(principal)
-        return not is_user_principal(principal) or (user is not None and user.request_id == mark)
-
-    for token in command.tokens:
-        if is_restored(token.user) and token.token_id not in tables.tokens:
-            tables.put(replace(token, number=tables.take_row_number()))
-    for acl in command.acls:
-        # An existing user gains the restored rights of `*`, so it gets its deny entries too.
-        is_limit = acl.rule.is_deny and acl.rule.principal in tables.users
-        if (is_limit or is_restored(acl.rule.principal)) and acl.rule not in tables.acls:
-            tables.put(replace(acl, number=tables.take_row_number()))
-    for quota in command.quotas:
-        if is_restored(quota.principal) and (quota.principal, quota.namespace) not in tables.quotas:
-            tables.put(replace(quota, number=tables.take_row_number()))
+    for row in owned:
+        if _may_restore(tables, row, mark) and kinds.find_local(tables, row) is None:
+            tables.put(replace(row, number=tables.take_row_number()))
     return Done()
 
 
-def _import_producer(tables: SecurityTables, producer: NamedProducer) -> None:
+def _may_restore(tables: RoutingTables, row: object, mark: str) -> bool:
+    """Returns whether a token, an ACL entry or a quota may be given to its principal.
+
+    A user that existed before the restore may be a different person of the same name. It gains the
+    restored rights of `*`, so it gets the deny entries of its name, but nothing else.
+    """
+    principal = kinds.principal_of(row)
+    if not is_user_principal(principal):
+        return True
+    user = tables.users.get(principal)
+    return user is not None and (user.request_id == mark or kinds.kind_of(row) is kinds.DENY)
+
+
+def _import_producer(tables: RoutingTables, producer: NamedProducer) -> None:
     """Ensures that the name's next epoch is above the one that the restored partitions know."""
     known = tables.producer(producer.name)
     if known is None:
@@ -190,21 +189,17 @@ def _import_producer(tables: SecurityTables, producer: NamedProducer) -> None:
         tables.put(replace(known, epoch=producer.epoch))
 
 
-def refuse_rows(tables: SecurityTables, command: r.ImportRows) -> CatalogRefused | None:
-    producers = sum(tables.producer(row.name) is None for row in command.producers)
-    users = sum(row.name not in tables.users for row in command.users)
-    tokens = sum(row.token_id not in tables.tokens for row in command.tokens)
-    acls = sum(row.rule not in tables.acls for row in command.acls)
-    quotas = sum((row.principal, row.namespace) not in tables.quotas for row in command.quotas)
-    next_producer_id = max(command.next_producer_id, tables.numbers.next_producer_id)
-    for what, count, limit in (
-        ("producer ids", next_producer_id + producers, NUMBER_MAX),
-        ("named producers", tables.producer_count + producers, NAMED_PRODUCERS_MAX),
-        ("users", len(tables.users) + users, USERS_MAX),
-        ("tokens", len(tables.tokens) + tokens, TOKENS_MAX),
-        ("ACL entries", len(tables.acls) + acls, ACLS_MAX),
-        ("quotas", len(tables.quotas) + quotas, QUOTAS_MAX),
-    ):
+def refuse_rows(
+    tables: RoutingTables, rows: Sequence[object], next_producer_id: int = 0
+) -> CatalogRefused | None:
+    """Returns a refusal if a restore or a mirror would exceed a limit by adding these rows."""
+    added = Counter(type(row) for row in rows if kinds.find_local(tables, row) is None)
+    next_producer_id = max(next_producer_id, tables.numbers.next_producer_id)
+    usage = [(next_producer_id + added[NamedProducer], NUMBER_MAX, "producer ids")]
+    for kind in kinds.KINDS:
+        if kind.limit is not None:
+            usage.append((len(tables.rows_of(kind.row_type)) + added[kind.row_type], *kind.limit))
+    for count, limit, what in usage:
         if count > limit:
             message = f"a cluster can have {limit} {what} at most"
             return CatalogRefused(reason=CatalogReason.QUOTA, message=message)
