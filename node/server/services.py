@@ -78,8 +78,7 @@ from node.delivery.dead_letters.storing import LetterStore
 from node.delivery.kafka_groups.config_changes import GroupConfigChanges
 from node.delivery.kafka_groups.coordinator import GroupCoordinator
 from node.delivery.kafka_groups.share_offsets import ShareOffsets
-from node.delivery.kafka_groups.share_queues import ShareQueues
-from node.delivery.kafka_groups.share_topics import ShareTopics
+from node.delivery.kafka_groups.share_queues import ShareQueues, ShareTopics
 from node.delivery.redis_groups.service import RedisGroupService
 from node.delivery.service import ConsumeService
 from node.log.events.service import EventLog

@@ -1,4 +1,9 @@
-"""Admits the calls that add, read and remove the entries of Redis streams."""
+"""Admits the calls that add, read and remove the entries of Redis streams.
+
+A stream is one partition of a topic, and an entry is a record with a Redis id. To admit a call is
+to authenticate it and check its rights and quotas. That is too costly for every XADD, so a
+connection keeps an `EntryWriter` for each stream. A stream's deadline is the time set by EXPIRE.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import Concatenate, NamedTuple, ParamSpec, TypeVar
 
 from cluster import features
 from node.api.access.admission import AS_REFUSALS, REVIEW_EVERY_S, Admission
@@ -59,6 +64,8 @@ from quorumq.v1.messaging_pb2 import AckRequest
 from quorumq.v1.records_pb2 import Record
 
 T = TypeVar("T")
+P = ParamSpec("P")
+_StreamCall = Callable[Concatenate["StreamEntriesApi", str, P], Awaitable[T]]
 
 _DESCRIBE = AccessRule(Action.DESCRIBE)
 _DELETE = AccessRule(Action.DELETE)
@@ -142,7 +149,7 @@ class EntryWriter:
     def _accepts(self, size: int) -> bool:
         context = self._context
         return (
-            (self._catalog.version == self._catalog_version or self._is_unaffected())
+            (self._catalog.version == self._catalog_version or self._revalidate())
             and self._now() <= self._valid_until
             and self._service.has_room
             and size <= self.record_bytes_max
@@ -153,7 +160,8 @@ class EntryWriter:
             )
         )
 
-    def _is_unaffected(self) -> bool:
+    def _revalidate(self) -> bool:
+        """Adopts the catalog's new version, or returns False if its changes affect this writer."""
         catalog = self._catalog
         if catalog.edits != self._edits or catalog.topic(self.topic.number) is not self.topic:
             return False
@@ -172,6 +180,21 @@ class AdmittedExpiry(NamedTuple):
     topic: Topic
     rules: Sequence[pb.ExpiryRule]
     outcomes: list[int]
+
+
+def _retried_in_successor(method: _StreamCall[P, T]) -> _StreamCall[P, T]:
+    """Repeats a call whose stream has expired or was renamed, as another may have its name now."""
+
+    async def call(api: StreamEntriesApi, name: str, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        known = api._router.catalog.topic_by_name(name)
+        try:
+            return await method(api, name, *args, **kwargs)
+        except RequestRefused as refused:
+            if known is None or refused.reason != "TOPIC_NOT_FOUND":
+                raise
+        return await method(api, name, *args, **kwargs)
+
+    return call
 
 
 class StreamEntriesApi:
@@ -265,16 +288,11 @@ class StreamEntriesApi:
                 await self._trim_committed(writer, entries, added, context)
             return outcomes
 
+    @_retried_in_successor
     async def change(
         self, topic: str, partition: int, change: pb.EntryChange, context: RequestContext
     ) -> pb.EntryResult:
         """Makes any change other than an addition."""
-        ask = partial(self._change, topic, partition, change, context)
-        return await self._in_current(topic, ask)
-
-    async def _change(
-        self, topic: str, partition: int, change: pb.EntryChange, context: RequestContext
-    ) -> pb.EntryResult:
         deadline = Deadline.of(context)
 
         def send(found: Topic, group_id: int) -> Awaitable[pb.EntryResult]:
@@ -301,17 +319,11 @@ class StreamEntriesApi:
             return deleted_at_once(0)
         return deleted_at_once(catalog.count_subscriptions(SubscriptionKind.QUEUE, found.number))
 
+    @_retried_in_successor
     async def read(
         self, topic: str, partition: int, request: pb.ReadEntriesRequest, context: RequestContext
     ) -> pb.EntryPage:
         """Returns one page. It has every entry that was acknowledged before the call."""
-        return await self._in_current(
-            topic, partial(self._read, topic, partition, request, context)
-        )
-
-    async def _read(
-        self, topic: str, partition: int, request: pb.ReadEntriesRequest, context: RequestContext
-    ) -> pb.EntryPage:
         with AS_REFUSALS, await self._admission.admit("Read", context) as ticket:
             found, group_id = await self._find(ticket, topic, partition, (READ_TOPIC,))
             quotas = self._admission.quotas
@@ -325,16 +337,11 @@ class StreamEntriesApi:
                 quotas.charge(context.principal, Traffic.CONSUME, page.ByteSize())
             return page
 
+    @_retried_in_successor
     async def describe(
         self, topic: str, partition: int, context: RequestContext, *, entries_max: int = 0
     ) -> pb.EntriesDescription:
         """Returns only the length and the ids, unless entries are asked for."""
-        ask = partial(self._describe, topic, partition, context, entries_max)
-        return await self._in_current(topic, ask)
-
-    async def _describe(
-        self, topic: str, partition: int, context: RequestContext, entries_max: int
-    ) -> pb.EntriesDescription:
         with AS_REFUSALS, await self._admission.admit("ListOffsets", context) as ticket:
             rule = READ_TOPIC if entries_max else _DESCRIBE
             _, group_id = await self._find(ticket, topic, partition, (rule,))
@@ -361,23 +368,13 @@ class StreamEntriesApi:
         if version < features.KEY_EXPIRY or key_of_stream(topic) is None:
             return pb.StreamDeadline()
 
-        async def ask() -> pb.StreamDeadline:
-            current = await self._router.topic(topic.name, None, deadline)
-            return await self._service.deadline(current.group_ids[0], deadline)
-
-        deadline = Deadline.of(context)
         with AS_REFUSALS:
-            return await self._in_current(topic.name, ask)
+            return await self._read_deadline(topic.name, Deadline.of(context))
 
-    async def _in_current(self, name: str, run: Callable[[], Awaitable[T]]) -> T:
-        """Runs again if the stream has expired or was renamed, because it may have a successor."""
-        known = self._router.catalog.topic_by_name(name)
-        try:
-            return await run()
-        except RequestRefused as refused:
-            if known is None or refused.reason != "TOPIC_NOT_FOUND":
-                raise
-        return await run()
+    @_retried_in_successor
+    async def _read_deadline(self, name: str, deadline: Deadline) -> pb.StreamDeadline:
+        topic = await self._router.topic(name, None, deadline)
+        return await self._service.deadline(topic.group_ids[0], deadline)
 
     async def _find(
         self,

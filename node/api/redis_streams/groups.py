@@ -1,4 +1,9 @@
-"""Defines the calls with which Redis clients use queue subscriptions as consumer groups."""
+"""Defines the calls with which Redis clients use queue subscriptions as consumer groups.
+
+A step (`GroupStep`) is one operation on a group, such as a read, a claim or an acknowledgement.
+This module checks rights and quotas and resolves names. `RedisGroupService` takes the step to the
+partition's leader.
+"""
 
 from __future__ import annotations
 
@@ -28,9 +33,9 @@ from node.delivery.redis_groups.proposer import READ_ENTRIES_MAX
 from node.delivery.redis_groups.service import (
     REPLY_BYTES_MAX,
     Group,
-    Line,
     RedisGroupService,
     StepReply,
+    WaitQueue,
 )
 from node.log.redis_streams.pages import UNRESERVED_BYTES_MAX, ReplyRoom
 from node.partition.redis_groups.group import PENDING_LEASE_ID
@@ -310,13 +315,13 @@ class StreamGroupApi:
         """The timeout interrupts only the wait, because a read that has begun delivers entries."""
         backoff_s = 0.0
         while True:
-            lines = {_line(one, ticket.context): one for one in reversed(reads)}
-            wait = partial(self._service.wait, list(lines), since_ms, reads[0].step.count)
+            queues = {_wait_queue(one, ticket.context): one for one in reversed(reads)}
+            wait = partial(self._service.wait, list(queues), since_ms, reads[0].step.count)
             woken = None
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(until):
                     await asyncio.sleep(backoff_s)
-                    woken = lines[await ticket.guard(wait)]
+                    woken = queues[await ticket.guard(wait)]
             if woken is None or not await self._read(woken, ticket, is_woken=True):
                 return
             if woken.has_reply:
@@ -421,8 +426,8 @@ def _queue_id(row: Subscription) -> str:
     return row.subscription_id
 
 
-def _line(read: StreamRead, context: RequestContext) -> Line:
+def _wait_queue(read: StreamRead, context: RequestContext) -> WaitQueue:
     assert read.group is not None, "a read that was not tried"
     has_claim = read.step.HasField("min_idle_ms")
     topic = full_name(context.qualify(read.ref.topic))
-    return Line(topic, read.group, read.step.min_idle_ms if has_claim else None)
+    return WaitQueue(topic, read.group, read.step.min_idle_ms if has_claim else None)

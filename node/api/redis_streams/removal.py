@@ -25,9 +25,10 @@ T = TypeVar("T")
 async def authorize_removal(
     admission: Admission, ticket: Ticket, name: str, found: Topic | None = None
 ) -> None:
-    """Judges by the topic that was `found`, or else by what this node knows under the name.
+    """Checks the right to remove entries, which depends on whether Redis clients created the topic.
 
-    Only the former is final. The latter keeps a caller without rights from looking for topics.
+    Only the check with the `found` topic is final. An earlier one by name alone keeps a caller
+    without rights from probing which topics exist.
     """
     if ticket.context.authorizer is not None:
         name = full_name(ticket.context.qualify(name))

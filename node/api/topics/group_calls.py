@@ -16,6 +16,7 @@ from typing import TypeVar
 from node.api.access.admission import Admission
 from node.api.access.group_rights import (
     is_denied_by_topic,
+    is_granted,
     may_stay,
     may_use,
     topic_rights,
@@ -33,7 +34,7 @@ from node.delivery.kafka_groups.model import (
     MemberClaim,
     PartitionName,
 )
-from node.delivery.kafka_groups.term import CoordinatorTerm
+from node.delivery.kafka_groups.terms import CoordinatorTerm
 from node.store.metadata.objects.model import GROUP_KIND
 from node.store.metadata.topics.names import escape
 from node.v1.objects_pb2 import AuditedObject
@@ -79,26 +80,22 @@ class GroupCalls:
             await term.load(key)
             with term.open(key, name) as group:
                 if action is not None and not may_use(action, group, context, claims):
-                    is_beat = operation.endswith("GroupHeartbeat")
-                    if is_beat or commits:
+                    if commits or operation.endswith("GroupHeartbeat"):
                         stays = may_stay(group, claims[0].member_id, context)
                         self._require_member(operation, context, group, (), stays)
                     elif claims:
-                        self._require_member(operation, context, group, (), False)
+                        self._require_member(operation, context, group, (), is_allowed=False)
                     else:
-                        self._require(operation, context, False)
+                        self._require(operation, context, is_allowed=False)
                 yield term, group
 
     def _may_commit(
         self, key: str, partitions: Collection[PartitionName], context: RequestContext
     ) -> bool:
         """Returns whether this node's catalog already has all that a commit needs."""
-        rights = (
-            Permission(Action.CONSUME, topic, key) for topic in {name for name, _ in partitions}
-        )
-        return self._coordinator.has_subscriptions(key, partitions) and all(
-            map(context.has, rights)
-        )
+        topics = {name for name, _ in partitions}
+        has_rights = (context.has(Permission(Action.CONSUME, topic, key)) for topic in topics)
+        return self._coordinator.has_subscriptions(key, partitions) and all(has_rights)
 
     async def _audited(
         self,
@@ -131,6 +128,15 @@ class GroupCalls:
             text = f"{context.principal.name} lacks a right on the consumer group or on its topics"
             self._admission.record_denial(operation, context, refused := denied(text))
             raise refused
+
+    def _require_offset_deletion(
+        self, operation: str, context: RequestContext, group: HostedGroup
+    ) -> Action:
+        """Checks the right on the group, and returns the action that each topic needs besides."""
+        if is_granted(Action.DELETE, group, context):
+            return Action.DESCRIBE
+        self._require(operation, context, may_use(Action.ADMIN, group, context))
+        return Action.ADMIN
 
     def _require_member(
         self,

@@ -13,6 +13,7 @@ from node.api.context import RequestContext
 from node.api.events.changes import caller_of
 from node.api.events.settings import describe_difference
 from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import PacedItems
 from node.delivery.kafka_groups.config_changes import ConfigEdit, GroupConfigChanges
 from node.delivery.kafka_groups.configs import (
@@ -58,9 +59,7 @@ class GroupConfigApi:
         with await self._admission.admit("ListConfigResources", context):
             await self._changes.refresh(Deadline.of(context))
             if not context.has(needed := Permission(Action.DESCRIBE_CONFIGS)):
-                refused = missing_right(context, needed)
-                self._admission.record_denial("ListConfigResources", context, refused)
-                raise refused
+                self._deny("ListConfigResources", context, missing_right(context, needed))
             rows = PacedItems(list(self._catalog.objects_of(GROUP_CONFIG_KIND)), _GROUPS_PER_TURN)
             return sorted([GroupConfigs.FromString(row.value).name async for row in rows])
 
@@ -118,22 +117,25 @@ class GroupConfigApi:
             return False
         if authorizer is None or authorizer.allows_group(context.principal, action, key):
             return True
-        record = stored_group(self._catalog, key)
-        rights = [Permission(Action.ADMIN, one, key) for one in (record.topics if record else ())]
+        rights = self._topic_rights(Action.ADMIN, key)
         on_cluster = Permission(Action.ADMIN if action is Action.ALTER_CONFIGS else action)
         return context.has(on_cluster) or (bool(rights) and all(map(context.has, rights)))
 
     def _require_reading(self, key: str, context: RequestContext) -> None:
         """Covers the group's present topics. `admit_share_target` decides on each later one."""
+        if not all(map(context.has, self._topic_rights(Action.CONSUME, key))):
+            text = f"{context.principal.name} lacks 'consume' on a topic of the group"
+            self._deny("AlterGroupConfigs", context, denied(text))
+
+    def _topic_rights(self, action: Action, key: str) -> list[Permission]:
         record = stored_group(self._catalog, key)
-        topics = record.topics if record else ()
-        if not all(context.has(Permission(Action.CONSUME, one, key)) for one in topics):
-            refused = denied(f"{context.principal.name} lacks 'consume' on a topic of the group")
-            self._admission.record_denial("AlterGroupConfigs", context, refused)
-            raise refused
+        return [Permission(action, topic, key) for topic in record.topics] if record else []
 
     def _require(self, operation: str, action: Action, name: str, context: RequestContext) -> None:
         if not self.allows(action, name, context):
             text = f"{context.principal.name} lacks a right on the group or on its topics"
-            self._admission.record_denial(operation, context, refused := denied(text))
-            raise refused
+            self._deny(operation, context, denied(text))
+
+    def _deny(self, operation: str, context: RequestContext, refused: RequestRefused) -> None:
+        self._admission.record_denial(operation, context, refused)
+        raise refused

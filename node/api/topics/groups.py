@@ -19,7 +19,6 @@ from functools import partial
 from node.api.access.admission import Admission
 from node.api.access.group_rights import (
     consumable,
-    is_granted,
     may_delete,
     may_join,
     may_stay,
@@ -49,7 +48,8 @@ from node.delivery.kafka_groups.epoch_member import (
     HeartbeatAnswer,
     OwnedPartitions,
 )
-from node.delivery.kafka_groups.heartbeats import GroupHeartbeats, HeartbeatRules, TopicOpener
+from node.delivery.kafka_groups.heartbeats import GroupHeartbeats, HeartbeatRules
+from node.delivery.kafka_groups.membership import TopicOpener
 from node.delivery.kafka_groups.model import (
     CONSUMER_PROTOCOL_TYPE,
     GROUP_PROTOCOLS_MAX,
@@ -203,9 +203,9 @@ class GroupApi(GroupCalls):
             rights = member_principal(context)
             request = replace(request, principal=rights, session_timeout_ms=timeout_ms)
             answer = await self._heartbeats.beat(term, group, request, rules)
-            return answer, min(
-                interval_ms, _WAITING_INTERVAL_MS
-            ) if answer.is_waiting else interval_ms
+            if answer.is_waiting:
+                interval_ms = min(interval_ms, _WAITING_INTERVAL_MS)
+            return answer, interval_ms
 
     async def describe_epochs(
         self, name: str, machine: type[EpochGroup], context: RequestContext
@@ -215,9 +215,8 @@ class GroupApi(GroupCalls):
             if not group.exists:
                 raise GroupRefused(GroupError.GROUP_ID_NOT_FOUND, f"there is no group {name}")
             found = group.machine_of(machine, GroupError.GROUP_ID_NOT_FOUND)
-            if not all(
-                map(context.has, topic_rights(Action.DESCRIBE, group, found.active_topics()))
-            ):
+            rights = topic_rights(Action.DESCRIBE, group, found.active_topics())
+            if not all(map(context.has, rights)):
                 text = "the group reads a topic that the caller may not describe"
                 raise GroupRefused(GroupError.TOPIC_AUTHORIZATION_FAILED, text)
             return found.describe_epochs()
@@ -324,25 +323,18 @@ class GroupApi(GroupCalls):
         """Deletes a group without members, together with its subscriptions."""
         async with self._open("DeleteGroup", name, context, None) as (term, group):
             self._require("DeleteGroup", context, may_delete(group, context))
-            removal = self._coordinator.removal
-            await self._audited(
-                "DeleteGroup", group, context, lambda: removal.delete_group(term, group)
-            )
+            delete = partial(self._coordinator.removal.delete_group, term, group)
+            await self._audited("DeleteGroup", group, context, delete)
 
     async def delete_offsets(
         self, name: str, partitions: Sequence[PartitionName], context: RequestContext
     ) -> Failures:
         async with self._open("OffsetDelete", name, context, None) as (term, group):
-            may_delete_any = is_granted(Action.DELETE, group, context)
-            is_allowed = may_delete_any or may_use(Action.ADMIN, group, context)
-            self._require("OffsetDelete", context, is_allowed)
-            action = Action.DESCRIBE if may_delete_any else Action.ADMIN
+            action = self._require_offset_deletion("OffsetDelete", context, group)
             failures = self._denied_partitions("OffsetDelete", context, action, group, partitions)
             allowed = [one for one in partitions if one not in failures]
-            removal = self._coordinator.removal
-            return failures | await self._audited(
-                "OffsetDelete", group, context, lambda: removal.delete_offsets(term, group, allowed)
-            )
+            delete = partial(self._coordinator.removal.delete_offsets, term, group, allowed)
+            return failures | await self._audited("OffsetDelete", group, context, delete)
 
 
 def _join_of(request: GroupHeartbeat, topics: tuple[str, ...]) -> GroupJoin:

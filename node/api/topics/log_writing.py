@@ -1,4 +1,8 @@
-"""Admits batches for a partition that the client chose, from producers that fence themselves."""
+"""Admits batches for a partition that the client chose, from producers that fence themselves.
+
+These are Kafka's idempotent producers, which raise their own epoch to invalidate their earlier
+batches. The token is what such a client knows as its producer id.
+"""
 
 from __future__ import annotations
 

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 from node.api.access.admission import Admission
-from node.api.access.group_rights import is_granted, may_use, topic_rights
+from node.api.access.group_rights import topic_rights
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
 from node.api.topics.group_calls import GroupCalls
 from node.delivery.kafka_groups.commits import Failure, Failures
 from node.delivery.kafka_groups.coordinator import GroupCoordinator
-from node.delivery.kafka_groups.heartbeats import TopicOpener
+from node.delivery.kafka_groups.membership import TopicOpener
 from node.delivery.kafka_groups.model import GroupError, GroupRefused, PartitionName
 from node.delivery.kafka_groups.share_group import ShareGroupMachine
 from node.delivery.kafka_groups.share_offsets import ShareOffset, ShareOffsets
@@ -58,13 +59,9 @@ class ShareGroupApi(GroupCalls):
             others = [key for key in starts if key[0] not in readable and key not in denied]
             denied |= self._denied_partitions(operation, context, Action.ADMIN, group, others)
             allowed = {key: start for key, start in starts.items() if key not in denied}
-            return denied | await self._audited(
-                operation,
-                group,
-                context,
-                lambda: self._offsets.alter(term, group, allowed, principal, context),
-                {topic for topic, _ in allowed},
-            )
+            alter = partial(self._offsets.alter, term, group, allowed, principal, context)
+            altered_topics = {topic for topic, _ in allowed}
+            return denied | await self._audited(operation, group, context, alter, altered_topics)
 
     async def delete_offsets(
         self, name: str, topics: Sequence[str], context: RequestContext
@@ -72,19 +69,13 @@ class ShareGroupApi(GroupCalls):
         """Deletes the group's queues on the topics, and returns the topics that failed."""
         operation, removal = "DeleteShareGroupOffsets", self._coordinator.removal
         async with self._open(operation, name, context, None) as (term, group):
-            may_delete_any = is_granted(Action.DELETE, group, context)
-            is_allowed = may_delete_any or may_use(Action.ADMIN, group, context)
-            self._require(operation, context, is_allowed)
-            action, named = (
-                Action.DESCRIBE if may_delete_any else Action.ADMIN,
-                [(t, 0) for t in topics],
-            )
+            action = self._require_offset_deletion(operation, context, group)
+            named = [(topic, 0) for topic in topics]  # Any partition stands for its topic.
             denied = self._denied_partitions(operation, context, action, group, named)
             failures = {topic: why for (topic, _), why in denied.items()}
             allowed = [topic for topic in topics if topic not in failures]
-            deleted = await self._audited(
-                operation, group, context, lambda: removal.delete_queues(term, group, allowed)
-            )
+            delete = partial(removal.delete_queues, term, group, allowed)
+            deleted = await self._audited(operation, group, context, delete)
             text = "the group has no offsets in this topic"
             missing = GroupRefused(GroupError.UNKNOWN_TOPIC_OR_PARTITION, text)
             return failures | dict.fromkeys(set(allowed).difference(deleted), missing)

@@ -1,4 +1,8 @@
-"""Admits the members of share groups to the queues of their group's name."""
+"""Admits the members of share groups to the queues of their group's name.
+
+A source (`FetchSource`) is one partition of such a queue. `QueueFetcher` leases its records, and
+this module adds the rights, the quota and the group's settings.
+"""
 
 from __future__ import annotations
 

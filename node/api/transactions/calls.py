@@ -1,4 +1,9 @@
-"""Defines the calls of TransactionService, and the transactions of protocol adapters."""
+"""Defines the calls of TransactionService, and the transactions of protocol adapters.
+
+A transaction consists of numbered steps, each a `TransactRequest` with records, acknowledgements or
+positions. It belongs either to a transactional id, which survives its process, or to a session,
+which is a name that the caller chooses.
+"""
 
 from __future__ import annotations
 
@@ -240,20 +245,12 @@ class TransactionApi:
     async def _open(
         self, request: pb.OpenTransactionalProducerRequest, context: RequestContext
     ) -> pb.OpenTransactionalProducerResponse:
-        caller = named_caller(request.namespace, request.transactional_id, context)
+        name = request.namespace, request.transactional_id
         with auditing_denial(self._admission, Ticket("OpenTransactionalProducer", context)):
-            deadline = Deadline.of(context)
-            try:
-                opened = await self.fenced.new_epoch(caller, TIMEOUT_MS, None, deadline)
-            except RequestRefused as refused:
-                if refused.reason != "PERMISSION_DENIED":
-                    raise
-                await self._admission.refresh_rights()
-                caller = named_caller(request.namespace, request.transactional_id, context)
-                opened = await self.fenced.new_epoch(caller, TIMEOUT_MS, None, deadline)
+            opened = await self.fenced.new_epoch(*name, TIMEOUT_MS, None, context)
         producer = pb.TransactionalProducer(
             transactional_id=request.transactional_id,
-            namespace=caller.key.partition("/")[0],
+            namespace=id_key(*name, context).partition("/")[0],
             producer_id=opened.producer_id,
             epoch=opened.epoch,
         )

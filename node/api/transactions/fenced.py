@@ -12,7 +12,7 @@ from node.api.access.transaction_callers import id_key, id_right, named_caller
 from node.api.auth.permissions import Action
 from node.api.context import RequestContext
 from node.base.rpc.call import Deadline
-from node.base.rpc.errors import check_within
+from node.base.rpc.errors import check_within, ignoring
 from node.messaging.transactions.coordinators import Caller, Coordinators
 from node.messaging.transactions.participants import ref_of
 from node.messaging.transactions.steps import TIMEOUT_MS_MAX
@@ -56,17 +56,31 @@ class FencedTransactionApi:
         """Aborts the open transaction and begins a new epoch. With `current`, it fails if another
         producer has taken the id over."""
         with AS_REFUSALS, await self._admission.admit("OpenTransactionalProducer", context) as held:
-            caller = await self._caller(held, transactional_id)
+            await self._authorize(held, transactional_id)
             check_within("timeout_ms", timeout_ms, 1, TIMEOUT_MS_MAX)
-            return await self.new_epoch(caller, timeout_ms, current, Deadline.of(context))
+            return await self.new_epoch("", transactional_id, timeout_ms, current, context)
 
     async def new_epoch(
-        self, caller: Caller, timeout_ms: int, current: ProducerEpoch | None, deadline: Deadline
+        self,
+        namespace: str,
+        name: str,
+        timeout_ms: int,
+        current: ProducerEpoch | None,
+        context: RequestContext,
     ) -> ProducerEpoch:
         """Serves an admitted caller, once the id's last transaction has ended in all partitions."""
-        command = self._command(caller, current)
-        command.open.timeout_ms = timeout_ms
-        return _producer(await self._coordinators.ask(command, deadline))
+        deadline = Deadline.of(context)
+
+        async def attempt() -> ProducerEpoch:
+            command = self._command(named_caller(namespace, name, context), current)
+            command.open.timeout_ms = timeout_ms
+            return _producer(await self._coordinators.ask(command, deadline))
+
+        with ignoring("PERMISSION_DENIED"):
+            return await attempt()
+        # The id has another owner, but this node may have missed a grant that overrides that.
+        await self._admission.refresh_rights()
+        return await attempt()
 
     async def join(
         self,
@@ -81,7 +95,7 @@ class FencedTransactionApi:
         """Adds partitions to the open transaction, or to a new one if it `may_begin` one. With
         `must_exist`, it only verifies that. The calls that write check the rights on topics."""
         with AS_REFUSALS, await self._admission.admit("Transact", context) as ticket:
-            caller = await self._caller(ticket, transactional_id)
+            caller = await self._authorize(ticket, transactional_id)
             command, deadline = self._command(caller, producer), Deadline.of(context)
             command.join.only_verifies, command.join.never_begins = must_exist, not may_begin
             for name, partition in partitions:
@@ -104,7 +118,7 @@ class FencedTransactionApi:
 
         With a `number`, this raises OPERATION_CONFLICT if another transaction is open."""
         with AS_REFUSALS, await self._admission.admit("Transact", context) as ticket:
-            caller = await self._caller(ticket, transactional_id)
+            caller = await self._authorize(ticket, transactional_id)
             command = self._command(caller, producer)
             command.decide.commit, command.decide.raises_epoch = commit, raises_epoch
             command.decide.number = number
@@ -122,7 +136,7 @@ class FencedTransactionApi:
         leadership = topic and self._router.leadership(group_among(topic.group_ids, key))
         return leadership[0] if leadership else 0
 
-    async def _caller(self, ticket: Ticket, transactional_id: str) -> Caller:
+    async def _authorize(self, ticket: Ticket, transactional_id: str) -> Caller:
         context = ticket.context
         right = id_right(Action.PRODUCE, f"{context.namespace}/{transactional_id}")
         await self._admission.authorize(ticket, None, lambda *_: (right,))

@@ -19,11 +19,12 @@ from node.delivery.kafka_groups.model import (
     PartitionName,
 )
 from node.delivery.kafka_groups.offsets import GroupOffsets, leader_epoch_of, used_by_others
-from node.delivery.kafka_groups.term import STEP_S, CoordinatorTerm
+from node.delivery.kafka_groups.terms import STEP_S, CoordinatorTerm
 from node.partition.commands import POSITION_METADATA_BYTES_MAX, TransactionRef
 from node.partition.commands.positions import NO_LEADER_EPOCH
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.read_only import read_only_refusal
+from node.store.metadata.topics.model import SubscriptionKind
 from node.store.replica.codec import encode_transaction
 from node.v1.groups_pb2 import GroupOffset, GroupOffsetRequest
 
@@ -165,7 +166,9 @@ class GroupCommits:
 
         async def read(name: PartitionName) -> CommittedOffset:
             found = self._offsets.find(group.key, name[0])
-            if group.machine.members and self._offsets.is_queue(group.key, name[0]):
+            if group.machine.members and self._offsets.find(
+                group.key, name[0], SubscriptionKind.QUEUE
+            ):
                 conflicts[name] = used_by_others(group.key, name[0])
             if found is None or not 0 <= name[1] < found[0].partitions:
                 return CommittedOffset()

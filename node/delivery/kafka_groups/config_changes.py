@@ -32,9 +32,7 @@ class GroupConfigChanges:
         self._objects = objects
         self._catalog = objects.catalog
         self._queues = queues
-
-    async def refresh(self, deadline: Deadline) -> None:
-        await self._objects.refresh(deadline)
+        self.refresh = objects.refresh
 
     async def check(self, key: str, edit: ConfigEdit) -> GroupConfigs:
         """Returns what the configs would become."""

@@ -2,6 +2,9 @@
 
 A partition moves in two steps. Its holder is told to give it up, and keeps its epoch until it
 reports that it has. Only then does the next heartbeat of the new owner get the partition.
+
+A member therefore has three sets of partitions: `target` is what the assignor wants, `assigned` is
+what the member has been told, and `held` is what it may still be reading.
 """
 
 from __future__ import annotations

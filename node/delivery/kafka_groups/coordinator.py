@@ -1,4 +1,9 @@
-"""Coordinates the groups whose shard this node leads, and cleans up those that are abandoned."""
+"""Assembles a node's coordinator of Kafka groups, and runs its background work.
+
+Groups are divided among shards, which are the partitions of an internal topic. This module creates
+that topic on first use, keeps a term running for each shard that the node should coordinate, and
+deletes abandoned groups. A group's key is its escaped name.
+"""
 
 from __future__ import annotations
 
@@ -33,8 +38,7 @@ from node.delivery.kafka_groups.model import (
 from node.delivery.kafka_groups.offsets import GroupOffsets
 from node.delivery.kafka_groups.records import READ_RECORDS, records_here
 from node.delivery.kafka_groups.removal import GroupRemoval
-from node.delivery.kafka_groups.term import STEP_S, CoordinatorTerm, is_kept
-from node.delivery.kafka_groups.terms import CoordinatorTerms
+from node.delivery.kafka_groups.terms import STEP_S, CoordinatorTerm, CoordinatorTerms
 from node.delivery.unused import expires_in_ms, reap
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.coordinator_placement import CoordinatorPlacement, TopicPlanner
@@ -76,7 +80,7 @@ class GroupCoordinator:
         self._creating = asyncio.Lock()
         self._creation_pause = Deadline(0)
         self._is_placed = asyncio.Event()
-        self._duties = KeyedTasks(tasks, "consumer groups")
+        self._background = KeyedTasks(tasks, "consumer groups")
         self._checked_changes = 0
         self._next_sweep = Deadline(_SWEEP_S)
         self._cleaned: dict[str, GroupSummary] = {}  # the groups that a cleanup has spared
@@ -160,12 +164,12 @@ class GroupCoordinator:
         return [shard for shard in locator.shards if locator.node_at(shard) == node_id]
 
     @property
-    def _is_old(self) -> bool:
+    def _has_old_nodes(self) -> bool:
         return self._objects.catalog.counters.machine_version < features.GROUP_COORDINATORS
 
     async def _place(self) -> None:
         """Creates the partitions. If that fails, the controller goes on coordinating."""
-        if self._placement.known is not None or self._is_old:
+        if self._placement.known is not None or self._has_old_nodes:
             return
         async with self._creating:
             if self._placement.known is None and not self._creation_pause.left_s():
@@ -186,18 +190,20 @@ class GroupCoordinator:
                 self._watch()
 
     async def _lead_controller(self) -> None:
-        """Coordinates all groups until the partitions exist. It creates those for the groups that
-        have members, which have no reason to look for a coordinator."""
-        catalog, next_check, ticks = self._objects.catalog, Deadline(0), 0
+        """Coordinates all groups until the partitions exist. It creates those as soon as a group
+        has members, because connected members send no FindCoordinator that would."""
+        catalog = self._objects.catalog
+        next_check = Deadline(0)
+        ticks = 0
         async for _ in every(_WATCH_S):
             if self._placement.known is not None or not self.locator.is_enabled:
                 continue
             self._watch()
-            if not self._is_old and not next_check.left_s():
+            if not self._has_old_nodes and not next_check.left_s():
                 next_check = Deadline(_SWEEP_S)
                 if any(one.has_members for one in group_summaries(catalog).values()):
                     await self._place()
-            is_needed = self._is_old or self._creation_pause.left_s()
+            is_needed = self._has_old_nodes or self._creation_pause.left_s()
             if (ticks := ticks + 1) % _HAND_OVER_TICKS == 0 and is_needed:
                 await self._move_to_a_listener()
 
@@ -222,7 +228,7 @@ class GroupCoordinator:
             self._terms.end(shard)
         for shard in shards:
             if (term := terms.get(shard)) is None or not term.is_loaded or term.store.is_remote:
-                self._duties.start(shard, self._keep, shard)
+                self._background.start(shard, self._load_shard, shard)
         if self._checked_changes != (changes := self._objects.catalog.object_changes):
             self._checked_changes = changes
             for term in self.terms():
@@ -230,9 +236,9 @@ class GroupCoordinator:
                     group.check_row()
         if not self._next_sweep.left_s():
             self._next_sweep = Deadline(_SWEEP_S)
-            self._duties.start("cleanup", self._sweep)
+            self._background.start("cleanup", self._sweep)
 
-    async def _keep(self, shard: int) -> None:
+    async def _load_shard(self, shard: int) -> None:
         """Loads the groups with members, so that those time out even if none of them returns."""
         with suppress(GroupRefused):
             term = await self._terms.at(shard)
@@ -251,8 +257,8 @@ class GroupCoordinator:
             term.is_loaded = True
 
     def _has_subscription(self, key: str, summary: GroupSummary) -> bool:
-        catalog, group_type = self._objects.catalog, GroupType(summary.stored_type)
-        return any(is_kept(catalog, self._offsets, key, group_type, t) for t in summary.topics)
+        group_type = GroupType(summary.stored_type)
+        return any(self._offsets.is_kept(key, group_type, topic) for topic in summary.topics)
 
     async def _sweep(self) -> None:
         """Cleans up the groups that have been empty for EMPTY_GROUP_MS."""

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping
 from copy import copy
-from typing import ClassVar
 
 from node.base.work.steps import Steps, weighed
 from node.delivery.kafka_groups.assignors import ASSIGNORS, DEFAULT_ASSIGNOR, Assignor, TopicShape
@@ -31,7 +30,6 @@ from node.delivery.kafka_groups.model import (
     GroupError,
     GroupRefused,
     GroupState,
-    GroupType,
     MemberClaim,
     MemberDescription,
 )
@@ -53,7 +51,6 @@ class EpochGroup(Machine):
     Here a member gets its target at once, so a partition may have two readers for a while.
     """
 
-    group_type: ClassVar[GroupType]
     members: dict[str, EpochMember]
 
     def __init__(self, record: GroupRecord, now_ms: int) -> None:
@@ -212,7 +209,8 @@ class EpochGroup(Machine):
         return known
 
     def observe(self, version: int, shape_of: ShapeOf) -> None:
-        """Looks at the members' topics if the catalog has a new version, or they have new ones."""
+        """Raises the epoch if a subscribed topic has appeared, grown or gone by this catalog
+        version."""
         if version == self._observed_version:
             return
         shapes = {name: shape_of(name) for name in self._readers}

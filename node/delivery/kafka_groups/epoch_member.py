@@ -57,13 +57,9 @@ class MemberProfile:
         return self.names, self.regex, self.principal
 
     def size(self, topics: Iterable[str]) -> int:
-        texts = (
-            self.instance_id or "",
-            self.rack_id or "",
-            self.client_id,
-            self.regex,
-            self.principal,
-        )
+        """Estimates the member's memory in bytes."""
+        ids = self.instance_id or "", self.rack_id or "", self.client_id
+        texts = *ids, self.regex, self.principal
         names = (*texts, *self.protocols, *{*self.names, *topics})
         name_bytes = sum(map(len, names)) + _NAME_OVERHEAD_BYTES * len(names)
         return MEMBER_OVERHEAD_BYTES + name_bytes + sum(map(len, self.protocols.values()))

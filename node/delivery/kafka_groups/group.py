@@ -28,6 +28,7 @@ from node.delivery.kafka_groups.model import (
     GroupState,
     GroupSync,
     GroupSynced,
+    GroupType,
     MemberClaim,
 )
 from node.v1.groups_pb2 import GroupAssignment, GroupRecord
@@ -45,6 +46,7 @@ class GroupMachine(Machine):
     request or assignment, whether or not that has to be saved.
     """
 
+    group_type = GroupType.CLASSIC
     members: dict[str, GroupMember]
 
     def __init__(

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
-from typing import Protocol
 
 from cluster import features
 from node.base.rpc.call import Deadline
 from node.base.work.runners import PacedItems
 from node.base.work.steps import in_turns
 from node.delivery.kafka_groups.classic_members import check_upgrade, upgrade_steps
-from node.delivery.kafka_groups.commits import Failure
 from node.delivery.kafka_groups.consumer_group import ConsumerGroupMachine
 from node.delivery.kafka_groups.epoch_group import EpochGroup
 from node.delivery.kafka_groups.epoch_member import (
@@ -24,30 +22,19 @@ from node.delivery.kafka_groups.epoch_member import (
 )
 from node.delivery.kafka_groups.group import GroupMachine
 from node.delivery.kafka_groups.hosted import HostedGroup
-from node.delivery.kafka_groups.membership import GroupMembership
+from node.delivery.kafka_groups.membership import GroupMembership, TopicOpener
 from node.delivery.kafka_groups.model import (
     GROUP_TEXT_BYTES_MAX,
     GROUP_TOPICS_MAX,
     GroupError,
     GroupRefused,
 )
-from node.delivery.kafka_groups.term import STEP_S, CoordinatorTerm
+from node.delivery.kafka_groups.terms import STEP_S, CoordinatorTerm
 from node.delivery.kafka_groups.topic_patterns import Spelling, TopicPatterns
 from node.store.metadata.catalog import TopicCatalog
 
 _RIGHTS_PER_TURN = 250
-
-
-class TopicOpener(Protocol):
-    """Prepares the subscriptions of a group, as GroupMembership does for consumer groups."""
-
-    def unopened(self, group: HostedGroup, topics: Sequence[str]) -> list[str]:
-        """Returns the existing topics whose subscription is not the one in `group.opened`."""
-
-    async def open(
-        self, group: HostedGroup, topics: Sequence[str]
-    ) -> tuple[dict[str, str], dict[str, Failure]]:
-        """Returns the ids of the subscriptions, and why the group cannot have each other topic."""
+_CHECK_AGAIN = -1  # No catalog has this version.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -140,7 +127,7 @@ class GroupHeartbeats:
                 await stack.enter_async_context(group.opening)
             member, is_complete = await self._subscribe(term, group, request, rules, topics)
         # A topic may become free without a change of the catalog, so a refused one is tried again.
-        member.checked_version = version if is_complete else -1
+        member.checked_version = version if is_complete else _CHECK_AGAIN
 
     async def _resolve(self, profile: MemberProfile, rules: HeartbeatRules) -> tuple[str, ...]:
         """Returns the topics that the member may consume, or more than the limit allows."""

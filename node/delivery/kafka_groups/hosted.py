@@ -1,4 +1,9 @@
-"""Connects the state machine of a group with its stored record."""
+"""Connects the state machine of a Kafka group with its stored record.
+
+The record has two places. The catalog object, called `row` here, has the name, owner and topics.
+The `GroupStore` has the members. The group is unsaved while the machine's count of changes exceeds
+the count at the last save.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +19,6 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.steps import in_turns
 from node.delivery.kafka_groups.machine import Machine
-from node.delivery.kafka_groups.machine_types import type_of
 from node.delivery.kafka_groups.model import (
     GROUP_TOPICS_MAX,
     GROUPS_MAX,
@@ -61,19 +65,19 @@ class HostedGroup:
         self.machine = machine
         self._has_subscription = is_kept
         self.topics = set(filter(self.is_kept, record.topics)) | self.machine.active_topics()
-        # The cleanup need not look at these topics. An error only leaves one to its idle expiry.
+        # The cleanup can skip these topics. A mistake only leaves one to its idle expiry.
         self.committed_topics = self.topics.intersection(record.committed_topics)
-        # These are the subscriptions, by topic, of which native consumers are known to be out.
+        # These subscription ids, by topic, are known to have no native consumers.
         self.opened: dict[str, str] = {}
-        self.opening = asyncio.Lock()
-        self.converting = asyncio.Lock()
-        self.commits: dict[asyncio.Future[None], None] = {}
+        self.opening = asyncio.Lock()  # held while a request adds to `opened`
+        self.converting = asyncio.Lock()  # held while the group changes its protocol
+        self.commits: dict[asyncio.Future[None], None] = {}  # offset commits in progress
         self.is_deleting = False
-        self.users = 0
-        self.counted_bytes = 0
+        self.users = 0  # requests and background saves that keep the group in memory
+        self.counted_bytes = 0  # its share of the term's `used_bytes`
         self._objects = objects
         self._store = store
-        self._claims: Counter[str] = Counter()
+        self._claims: Counter[str] = Counter()  # topics that running requests are about to add
         self._saved_changes = 0
         self._saving = asyncio.Lock()
         self._revision = self._row_revision()
@@ -87,7 +91,7 @@ class HostedGroup:
 
     @property
     def group_type(self) -> GroupType:
-        return type_of(type(self.machine))
+        return self.machine.group_type
 
     @property
     def exists(self) -> bool:
@@ -111,7 +115,7 @@ class HostedGroup:
     def machine_to_join(self, wanted: type[M], now_ms: int, otherwise: GroupError) -> M:
         """Like `machine_of`, but first changes the type of a group that is new, or that is empty
         and keeps offsets under both types. The result is valid only until the next await."""
-        has_offsets = GroupType.SHARE not in (type_of(wanted), self.group_type)
+        has_offsets = GroupType.SHARE not in (wanted.group_type, self.group_type)
         may_change = not self.machine.members and (has_offsets or not self.exists)
         if may_change and not isinstance(self.machine, wanted):
             record = GroupRecord(generation=self.machine.to_record().generation)

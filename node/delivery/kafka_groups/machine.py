@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
+from typing import ClassVar
 
 from node.base.work.steps import Steps
 from node.delivery.kafka_groups.model import (
     GroupDescription,
     GroupError,
     GroupRefused,
+    GroupType,
     MemberClaim,
 )
 from node.v1.groups_pb2 import GroupRecord
@@ -21,6 +23,8 @@ class Machine(ABC):
     `changes` rises whenever `to_record` must be saved before a client learns the result. The
     owner calls `expire` when `due_ms` has passed.
     """
+
+    group_type: ClassVar[GroupType]
 
     changes: int
     due_ms: int

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import uuid
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, closing, suppress
 from dataclasses import replace
@@ -35,10 +36,16 @@ from node.delivery.kafka_groups.model import (
     GroupSynced,
     MemberClaim,
 )
-from node.delivery.kafka_groups.offsets import GroupOffsets, has_owner, used_by_others
-from node.delivery.kafka_groups.term import STEP_S, CoordinatorTerm
+from node.delivery.kafka_groups.offsets import (
+    GroupOffsets,
+    find_subscription,
+    has_owner,
+    used_by_others,
+)
+from node.delivery.kafka_groups.terms import STEP_S, CoordinatorTerm
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.read_only import read_only_refusal
+from node.store.metadata.topics.model import SubscriptionKind
 
 T = TypeVar("T")
 
@@ -46,11 +53,51 @@ T = TypeVar("T")
 _PROBE_S = 1.0
 
 
-class GroupMembership:
-    """Answers a member only when what it learns has been saved."""
+class TopicOpener(ABC):
+    """Opens topics for a group: it creates the group's subscription and prepares each partition."""
+
+    def __init__(self, catalog: TopicCatalog, kind: SubscriptionKind) -> None:
+        self._catalog = catalog
+        self._kind = kind
+
+    def unopened(self, group: HostedGroup, topics: Sequence[str]) -> list[str]:
+        """Returns the existing topics whose subscription is not the one in `group.opened`."""
+
+        def is_open(name: str) -> bool:
+            found = find_subscription(self._catalog, group.key, name, self._kind)
+            return found is not None and found[1].subscription_id == group.opened.get(name)
+
+        return [name for name in topics if self._catalog.topic_by_name(name) and not is_open(name)]
+
+    async def open(
+        self, group: HostedGroup, topics: Sequence[str]
+    ) -> tuple[dict[str, str], dict[str, Failure]]:
+        """Returns the ids of the subscriptions, and why the group cannot have each other topic.
+        Raises RequestRefused if a retry may help."""
+        deadline = Deadline(STEP_S)
+
+        async def attempt(name: str) -> str | Failure:
+            try:
+                return await self._open_topic(group.key, name, deadline)
+            except (GroupRefused, RequestRefused) as refused:
+                if isinstance(refused, RequestRefused) and refused.reason != "QUOTA":
+                    raise
+                return refused
+
+        answers = dict(zip(topics, await ask_each(topics, attempt), strict=True))
+        opened = {name: one for name, one in answers.items() if isinstance(one, str)}
+        return opened, {name: one for name, one in answers.items() if not isinstance(one, str)}
+
+    @abstractmethod
+    async def _open_topic(self, key: str, name: str, deadline: Deadline) -> str:
+        """Returns the id of the subscription. Raises GroupRefused or RequestRefused."""
+
+
+class GroupMembership(TopicOpener):
+    """Serves the classic group protocol, and answers only when the answer has been saved."""
 
     def __init__(self, catalog: TopicCatalog, offsets: GroupOffsets, random: RandomSource) -> None:
-        self._catalog = catalog
+        super().__init__(catalog, SubscriptionKind.STREAM)
         self._offsets = offsets
         self._random = random
 
@@ -176,41 +223,16 @@ class GroupMembership:
             return ClassicMembers(machine)
         return group.machine_of(GroupMachine, GroupError.UNKNOWN_MEMBER_ID)
 
-    def unopened(self, group: HostedGroup, topics: Sequence[str]) -> list[str]:
-        """Returns the existing topics whose subscription the members do not have to themselves."""
-
-        def is_open(name: str) -> bool:
-            found = self._offsets.find(group.key, name)
-            return found is not None and found[1].subscription_id == group.opened.get(name)
-
-        return [name for name in topics if self._catalog.topic_by_name(name) and not is_open(name)]
-
-    async def open(
-        self, group: HostedGroup, topics: Sequence[str]
-    ) -> tuple[dict[str, str], dict[str, Failure]]:
-        """Returns the ids of the subscriptions that no native consumer is using, and the reason why
-        the group cannot have each other topic. Raises RequestRefused if a retry may help."""
-        deadline = Deadline(STEP_S)
-
-        async def open_topic(name: str) -> str | Failure:
-            try:
-                topic, row = await self._offsets.ensure(group.key, name, deadline)
-            except (GroupRefused, RequestRefused) as refused:
-                if isinstance(refused, RequestRefused) and refused.reason != "QUOTA":
-                    raise
-                return refused
-            if has_owner(await self._offsets.begin(topic, row, Deadline(_PROBE_S))):
-                return used_by_others(group.key, name)
-            return row.subscription_id
-
-        answers = dict(zip(topics, await ask_each(topics, open_topic), strict=True))
-        opened = {name: one for name, one in answers.items() if isinstance(one, str)}
-        return opened, {name: one for name, one in answers.items() if not isinstance(one, str)}
+    async def _open_topic(self, key: str, name: str, deadline: Deadline) -> str:
+        topic, row = await self._offsets.ensure(key, name, deadline)
+        if has_owner(await self._offsets.begin(topic, row, Deadline(_PROBE_S))):
+            raise used_by_others(key, name)
+        return row.subscription_id
 
     async def _exclude_others(
         self, term: CoordinatorTerm, group: HostedGroup, opened: dict[str, str], member_id: str
     ) -> None:
-        """Saves the record, which keeps native consumers out, and looks for one that was faster."""
+        """Saves the record, which keeps native consumers out, and checks that none was faster."""
         group.machine.changes += 1
         try:
             await group.save(Deadline(STEP_S))

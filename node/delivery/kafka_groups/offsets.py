@@ -1,15 +1,21 @@
-"""Keeps a group's offsets as the positions of one stream subscription per topic."""
+"""Keeps a group's offsets as the positions of one stream subscription per topic.
+
+A commit carries a mark: the coordinator's epoch and a sequence number. The partition ignores a
+commit with an older mark, so a late or repeated one has no effect. A position has an owner while a
+native consumer reads it, and is staged while an open transaction may replace it.
+"""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from functools import partial
 
 from cluster import features
 from cluster.controller.commands import Done
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring, of_reply
-from node.delivery.kafka_groups.model import NO_OFFSET, GroupError, GroupRefused
+from node.delivery.kafka_groups.model import NO_OFFSET, GroupError, GroupRefused, GroupType
 from node.log.queue_opening import accounts_version
 from node.partition.accounts.account import Cause
 from node.partition.commands import (
@@ -29,6 +35,7 @@ from node.store.metadata.read_only import stored_id
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import subscription_settings
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.store.metadata.topics.tables import TopicTables
 from node.store.replica.codec import decode_transaction
 from node.store.replica.local import LocalReplica
 from node.v1.groups_pb2 import GroupOffset, GroupOffsetRequest
@@ -57,27 +64,13 @@ class GroupOffsets:
         self._catalog = access.catalog
         self._read = router.offer("group.read_offset", self._read_here, relays=True)
         self._write = router.offer(
-            "group.write_offset",
-            self._write_here,
-            changes=True,
-            relays=True,
+            "group.write_offset", self._write_here, changes=True, relays=True
         )
+        self.find = partial(find_subscription, self._catalog)
 
-    def find(
-        self, key: str, name: str, kind: SubscriptionKind = SubscriptionKind.STREAM
-    ) -> tuple[Topic, Subscription] | None:
-        topic = self._catalog.topic_by_name(name)
-        row = topic and self._catalog.subscription_by_name(topic.number, key)
-        return (topic, row) if topic and row and row.kind is kind else None
-
-    def is_queue(self, key: str, name: str) -> bool:
-        topic = self._catalog.topic_by_name(name)
-        row = self._catalog.subscription_by_name(topic.number, key) if topic else None
-        return row is not None and row.kind is not SubscriptionKind.STREAM
-
-    def is_kept(self, key: str, name: str) -> bool:
+    def is_kept(self, key: str, group_type: GroupType, name: str) -> bool:
         """Returns whether the group has a subscription, or may get one from a running restore."""
-        return bool(self.find(key, name) or self._catalog.hidden_topic(name))
+        return bool(self.find(key, name, kind_of(group_type)) or self._catalog.hidden_topic(name))
 
     async def ensure(self, key: str, name: str, deadline: Deadline) -> tuple[Topic, Subscription]:
         """Creates the subscription if it is missing. Raises GroupRefused if it is a queue."""
@@ -156,6 +149,19 @@ class GroupOffsets:
         if result.reason is Reason.STALE_GENERATION and epoch > request.epoch:
             return GroupOffset(epoch=epoch)
         raise of_reply(result)
+
+
+def kind_of(group_type: GroupType) -> SubscriptionKind:
+    return SubscriptionKind.QUEUE if group_type is GroupType.SHARE else SubscriptionKind.STREAM
+
+
+def find_subscription(
+    catalog: TopicTables, key: str, name: str, kind: SubscriptionKind = SubscriptionKind.STREAM
+) -> tuple[Topic, Subscription] | None:
+    """Returns a topic and the group's subscription on it, if this node knows one of this kind."""
+    topic = catalog.topic_by_name(name)
+    row = topic and catalog.subscription_by_name(topic.number, key)
+    return (topic, row) if topic and row and row.kind is kind else None
 
 
 async def _propose_commit(

@@ -23,9 +23,10 @@ from node.delivery.kafka_groups.offsets import (
     is_automatic,
     is_staged,
     is_unused,
+    kind_of,
 )
-from node.delivery.kafka_groups.term import STEP_S, CoordinatorTerm
-from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.delivery.kafka_groups.terms import STEP_S, CoordinatorTerm
+from node.store.metadata.topics.model import Subscription, Topic
 
 _PROBE_S = 1.0
 
@@ -122,7 +123,7 @@ class GroupRemoval:
                 continue
             with exclusively(group):
                 deadline = Deadline(STEP_S)
-                # A commit may have come and gone during the first look.
+                # A commit may have begun and ended during the first read.
                 if is_unused(await self._offsets.read_all(topic, row, deadline)):
                     await term.confirm(deadline)
                     await self._offsets.delete(row, deadline)
@@ -130,8 +131,7 @@ class GroupRemoval:
     def _subscriptions(
         self, group: HostedGroup, topics: set[str]
     ) -> list[tuple[Topic, Subscription]]:
-        is_shared = group.group_type is GroupType.SHARE
-        kind = SubscriptionKind.QUEUE if is_shared else SubscriptionKind.STREAM
+        kind = kind_of(group.group_type)
         return list(filter(None, (self._offsets.find(group.key, n, kind) for n in sorted(topics))))
 
 

@@ -14,7 +14,7 @@ from node.delivery.kafka_groups.model import GroupError, GroupRefused, GroupType
 from node.delivery.kafka_groups.removal import exclusively
 from node.delivery.kafka_groups.share_group import ShareGroupMachine
 from node.delivery.kafka_groups.share_queues import QueueAdmin, ShareQueues
-from node.delivery.kafka_groups.term import STEP_S, CoordinatorTerm
+from node.delivery.kafka_groups.terms import STEP_S, CoordinatorTerm
 from quorumq.v1 import admin_pb2 as pb
 
 

@@ -4,24 +4,34 @@ and `name` the full name of a topic."""
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import Protocol
 
 from cluster import features
-from node.base.rpc.call import Call, Deadline
+from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.background.timing import RETRY_S, every
+from node.base.rpc.call import HOLD_S, Call, Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
+from node.delivery.kafka_groups.commits import Failure
 from node.delivery.kafka_groups.configs import (
     DEAD_LETTER_CONFIG,
     GroupSettings,
     group_settings,
     reset_age_ms,
 )
+from node.delivery.kafka_groups.hosted import HostedGroup
+from node.delivery.kafka_groups.membership import TopicOpener
 from node.delivery.kafka_groups.model import GroupError, GroupRefused
+from node.delivery.kafka_groups.offsets import find_subscription
+from node.delivery.kafka_groups.share_group import ShareGroupMachine
+from node.delivery.kafka_groups.terms import STEP_S
+from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import subscription_settings
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
-from node.store.metadata.topics.tables import TopicTables
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.messaging_pb2 import StartPosition
 
@@ -34,6 +44,9 @@ QUEUE_CONFIGS = {
     "share.partition.max.record.locks": "leased_records_max",
     DEAD_LETTER_CONFIG: "dead_letter_topic",
 }
+
+# A partition without a leader delays a heartbeat by this much, and gets its queue later.
+_PROBE_S = 1.0
 
 
 class QueueAdmin(Protocol):
@@ -50,13 +63,6 @@ class QueueAdmin(Protocol):
     async def describe_subscription(
         self, request: admin.DescribeSubscriptionRequest, call: Call
     ) -> admin.DescribeSubscriptionResponse: ...
-
-
-def share_queue(catalog: TopicTables, key: str, name: str) -> tuple[Topic, Subscription] | None:
-    """Returns the group's queue on a topic, as far as this node's catalog knows it."""
-    topic = catalog.topic_by_name(name)
-    row = topic and catalog.subscription_by_name(topic.number, key)
-    return (topic, row) if topic and row and row.kind is SubscriptionKind.QUEUE else None
 
 
 class ShareQueues:
@@ -79,6 +85,8 @@ class ShareQueues:
         self._subscriptions = subscriptions
         self._wall_ms = wall_ms
         self._admit_target = admit_target
+        self._find = partial(find_subscription, self._catalog, kind=SubscriptionKind.QUEUE)
+        self.begin = subscriptions.begin  # This opens a queue in each partition that lacks it.
 
     def require_available(self) -> None:
         if self._catalog.counters.machine_version < features.SHARE_GROUPS:
@@ -90,14 +98,10 @@ class ShareQueues:
         topic = self._access.topic_here(name, None)
         if self._catalog.subscription_by_name(topic.number, key) is None:
             await self._create(key, topic, deadline)
-        if (found := share_queue(self._catalog, key, name)) is None:
+        if (found := self._find(key, name)) is None:
             text = f"subscription {key} of {name} is a stream, and a share group needs a queue"
             raise GroupRefused(GroupError.INCONSISTENT_GROUP_PROTOCOL, text)
         return found
-
-    async def begin(self, topic: Topic, row: Subscription, deadline: Deadline) -> None:
-        """Opens the queue in each partition that lacks it. Raises RequestRefused."""
-        await self._subscriptions.begin(topic, row, deadline)
 
     async def configure(
         self, key: str, name: str, configs: Collection[str], deadline: Deadline
@@ -105,7 +109,7 @@ class ShareQueues:
         """Gives the queue, if there is one, the present values of these group configs."""
 
         def make() -> t.AlterSubscription:
-            if (found := share_queue(self._catalog, key, name)) is None:
+            if (found := self._find(key, name)) is None:
                 raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"{name} has no queue {key}")
             config = self._config(key, name)
             request = admin.AlterSubscriptionRequest(topic=name, config=config)
@@ -166,3 +170,49 @@ def queue_config(settings: GroupSettings, name: str) -> admin.SubscriptionConfig
     if settings.errors_deadletterqueue_topic_name not in ("", name):
         config.dead_letter_topic = settings.errors_deadletterqueue_topic_name
     return config
+
+
+class ShareTopics(TopicOpener):
+    """Opens the topics of share groups. Their queues may have other consumers too."""
+
+    def __init__(self, catalog: TopicCatalog, queues: ShareQueues, tasks: TaskGroup) -> None:
+        super().__init__(catalog, SubscriptionKind.QUEUE)
+        self._queues = queues
+        self._tasks = tasks
+        self._incomplete: set[str] = set()  # the queues that a task is still opening
+
+    async def open(
+        self, group: HostedGroup, topics: Sequence[str]
+    ) -> tuple[dict[str, str], dict[str, Failure]]:
+
+        if new := [name for name in topics if self._lacks_subscription(group.key, name)]:
+            # The group's record comes first, so that changes of its configs and its deletion find
+            # every queue, even if this coordinator stops here.
+            group.machine_of(ShareGroupMachine, GroupError.GROUP_ID_NOT_FOUND)
+            group.use(new)
+            await group.save(Deadline(STEP_S))
+        return await super().open(group, topics)
+
+    def _lacks_subscription(self, key: str, name: str) -> bool:
+        topic = self._catalog.topic_by_name(name)
+        return topic is not None and self._catalog.subscription_by_name(topic.number, key) is None
+
+    async def _open_topic(self, key: str, name: str, deadline: Deadline) -> str:
+        topic, row = await self._queues.ensure(key, name, deadline)
+        if row.subscription_id in self._incomplete:
+            return row.subscription_id
+        try:
+            await self._queues.begin(topic, row, Deadline(_PROBE_S))
+        except RequestRefused:
+            with suppress(TaskGroupClosing):
+                self._tasks.start(self._complete(topic, row), name="open a share group's queue")
+                self._incomplete.add(row.subscription_id)
+        return row.subscription_id
+
+    async def _complete(self, topic: Topic, row: Subscription) -> None:
+        async for _ in every(RETRY_S):
+            with suppress(RequestRefused):
+                if self._catalog.subscription_by_id(row.subscription_id) is not None:
+                    await self._queues.begin(topic, row, Deadline(HOLD_S))
+                break
+        self._incomplete.discard(row.subscription_id)

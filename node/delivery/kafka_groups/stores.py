@@ -1,28 +1,45 @@
-"""Stores the members of groups for one term of a coordinator, and fences the earlier terms."""
+"""Stores the members of Kafka groups for one term of a coordinator, and fences earlier terms.
+
+Members are normally rows of an internal partition (`GroupRowStore`). Until those partitions exist,
+they are part of each group's catalog object (`ControllerStore`). A coordinator usually leads its
+partition, but acts through the leader if that has no Kafka port.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections import deque
 from collections.abc import Collection
 from contextlib import suppress
-from typing import NamedTuple
 
-from cluster.api import Group, NotLeader
+from cluster import features
+from cluster.api import (
+    Group,
+    NotLeader,
+    ProposalLost,
+    ProposalOutcomeUnknown,
+    Throttled,
+    Transferring,
+)
 from cluster.tasks import TaskGroup
-from node.base.background.coalescer import Coalescer, batch_length
 from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.delivery.kafka_groups.locator import CoordinatorLocator
 from node.delivery.kafka_groups.model import GroupError, GroupRefused
-from node.delivery.kafka_groups.partitions import PAGE_BYTES, PartitionLink
 from node.delivery.kafka_groups.records import record_of_rows
+from node.store.metadata.fenced_rows import PAGE_BYTES, FencedRowWriter, propose_rows
+from node.store.metadata.partition_router import PartitionOperation, PartitionRouter
 from node.store.metadata.topics.model import GROUPS_TOPIC
 from node.store.metadata.topics.tables import TopicTables
-from node.v1.group_rows_pb2 import GroupRow, GroupRowsChange, ReadGroupRows
+from node.store.replica.local import LocalReplica
+from node.v1.group_rows_pb2 import GroupRow, GroupRows, GroupRowsChange, ReadGroupRows
 from node.v1.groups_pb2 import GroupRecord
+from quorumq.channel import Q
 
 _WRITE_S = 5.0
-_SAVES_PER_WRITE = 256
+_STEPS_PER_WRITE = 512  # A save has two steps.
+
+_NOT_LED = (NotLeader, ProposalLost, ProposalOutcomeUnknown, Throttled, Transferring)
 
 
 class GroupStore(ABC):
@@ -86,11 +103,6 @@ class ControllerStore(GroupStore):
         self.check()
 
 
-class _Save(NamedTuple):
-    rows: list[GroupRow]
-    done: asyncio.Future[None]
-
-
 class GroupRowStore(GroupStore):
     """Keeps a copy of a partition's rows, and writes those that differ from it.
 
@@ -100,22 +112,25 @@ class GroupRowStore(GroupStore):
 
     has_rows = True
 
-    def __init__(self, link: PartitionLink, tasks: TaskGroup) -> None:
-        self.epoch = 0
-        self.is_remote = not link.is_local
-        self._link = link
+    def __init__(self, partitions: GroupPartitions, shard: int, tasks: TaskGroup) -> None:
+        self._partitions = partitions
+        self._router = partitions.router
+        self._shard = shard
+        # The store lasts only while the partition keeps this leader.
+        self._leadership = self._router.leadership(shard)
+        self._raft_term = self._router.elected_term(shard)  # 0 if another node leads
+        self.is_remote = not self._raft_term
+        # Row 0 of a group is its record without members. Each member has one further row.
         self._rows: dict[str, dict[int, bytes]] = {}
-        self._numbers: dict[str, dict[str, int]] = {}  # by key and member id
-        self._sequence = 0
-        self._saves = Coalescer[None, _Save](tasks, "save groups", self._write, self._abandon)
+        self._numbers: dict[str, dict[str, int]] = {}  # row numbers, by key and member id
+        self._writer = FencedRowWriter(self._send, tasks, steps_max=_STEPS_PER_WRITE)
 
     async def begin(self, deadline: Deadline) -> None:
         """Fences the earlier terms, and then reads what they have saved."""
-        self.epoch = await self._link.change(GroupRowsChange(), deadline)
+        self.epoch = self._writer.term = await self._change(GroupRowsChange(), deadline)
         request = ReadGroupRows(after="")
         while self.epoch:
-            page = await self._link.read(request, deadline)
-            self._note(page.epoch)
+            page = await self._read(request, deadline)
             for row in page.rows:
                 self._rows.setdefault(row.key, {})[row.number] = row.value
             if not page.has_more:
@@ -126,11 +141,14 @@ class GroupRowStore(GroupStore):
 
     @property
     def is_current(self) -> bool:
-        self._has_ended |= not self._link.is_intact
-        return not self._has_ended
+        if self.is_remote:
+            self._has_ended |= self._router.leadership(self._shard) != self._leadership
+        else:
+            self._has_ended |= self._router.elected_term(self._shard) != self._raft_term
+        return not (self._has_ended or self._writer.has_ended)
 
     async def confirm(self, deadline: Deadline) -> None:
-        self._note((await self._link.read(ReadGroupRows(), deadline)).epoch)
+        await self._read(ReadGroupRows(), deadline)
 
     @property
     def keys(self) -> Collection[str]:
@@ -158,34 +176,70 @@ class GroupRowStore(GroupStore):
             head = {f.name: value for f, value in record.ListFields() if f.name != "members"}
             new[0] = GroupRecord(**head).SerializeToString(deterministic=True)
         changed = [number for number in sorted(old | new) if old.get(number) != new.get(number)]
-        rows = [GroupRow(key=key, number=number, value=new.get(number)) for number in changed]
+        self._writer.add([GroupRow(key=key, number=n, value=new.get(n)) for n in changed])
         # Even without rows it must wait, since the caller of an earlier save may have given up.
-        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._saves[None].append(_Save(rows, done))
-        await done
+        with suppress(NotLeader):
+            await self._writer.committed()
         self.check()
 
-    async def _write(self, _: None, waiting: deque[_Save]) -> None:
-        sizes = (sum(row.ByteSize() for row in save.rows) for save in waiting)
-        count = batch_length(sizes, _SAVES_PER_WRITE, PAGE_BYTES)
-        self._sequence += 1
-        change = GroupRowsChange(epoch=self.epoch, sequence=self._sequence)
-        for at in range(count):
-            change.rows.extend(waiting[at].rows)
-        if change.rows and self.is_current:
-            epoch = 0
-            with suppress(GroupRefused):
-                epoch = await self._link.change(change, Deadline(_WRITE_S))
-            self._has_ended |= epoch != self.epoch
-        for _at in range(count):
-            if not (done := waiting.popleft().done).done():
-                done.set_result(None)
+    async def _send(self, change: GroupRowsChange) -> int:
+        try:
+            self.check()
+            return await self._change(change, Deadline(_WRITE_S))
+        except GroupRefused as refused:
+            raise NotLeader(str(refused)) from refused
 
-    def _abandon(self, save: _Save) -> None:
-        self.end()
-        if not save.done.done():
-            save.done.set_result(None)
+    async def _change(self, change: GroupRowsChange, deadline: Deadline) -> int:
+        change.node_id = self._router.node_id
+        return (await self._ask(self._partitions.change, change, deadline)).epoch
 
-    def _note(self, epoch: int) -> None:
-        self._has_ended |= epoch != self.epoch
+    async def _read(self, request: ReadGroupRows, deadline: Deadline) -> GroupRows:
+        """Returns a page of rows, or ends the term if the partition has a later epoch."""
+        page = await self._ask(self._partitions.read, request, deadline)
+        self._has_ended |= page.epoch != self.epoch
         self.check()
+        return page
+
+    async def _ask(
+        self, operation: PartitionOperation[Q, GroupRows], request: Q, deadline: Deadline
+    ) -> GroupRows:
+        try:
+            if self.is_remote:
+                return await self._router.ask(self._shard, operation, request, deadline)
+            # The router would wait for the next leader, and the clients with it.
+            if self.is_current and (local := self._router.led_here(self._shard)) is not None:
+                async with asyncio.timeout_at(deadline.at):
+                    return await operation.run(local, request)
+        except (RequestRefused, TimeoutError, *_NOT_LED) as error:
+            raise GroupRefused(GroupError.NOT_COORDINATOR, str(error)) from error
+        raise GroupRefused(GroupError.NOT_COORDINATOR)
+
+
+class GroupPartitions:
+    """Exists on every node, and runs the operations of the partitions that are led there."""
+
+    def __init__(self, router: PartitionRouter, locator: CoordinatorLocator) -> None:
+        self.router = router
+        self.change = router.offer("group.change_rows", self._change_here, changes=True)
+        self.read = router.offer("group.read_rows", self._read_here)
+        self._locator = locator
+
+    async def _change_here(self, local: LocalReplica, change: GroupRowsChange) -> GroupRows:
+        # Nodes may disagree about who is reachable, and must not take a partition from each other.
+        if not change.epoch and change.node_id != self._locator.node_at(local.group_id):
+            return GroupRows()
+        await self.router.ensure_machine_version(local, features.GROUP_COORDINATORS)
+        return GroupRows(epoch=await propose_rows(local, change))
+
+    async def _read_here(self, local: LocalReplica, request: ReadGroupRows) -> GroupRows:
+        await local.group.read_index()
+        table = local.store.machine.group_rows
+        page, size = GroupRows(epoch=table.epoch), 0
+        keys = table.groups if request.HasField("after") else ()
+        for key in sorted(key for key in keys if key > request.after):
+            if size >= PAGE_BYTES:
+                page.has_more = True
+                break
+            for number, value in sorted(table.groups[key].items()):
+                size += page.rows.add(key=key, number=number, value=value).ByteSize()
+        return page

@@ -1,7 +1,14 @@
-"""Answers the requests for consumer groups on the leader of their partition."""
+"""Answers the requests for Redis consumer groups on the leader of their partition.
+
+A group is a queue subscription, and a step is one operation on it. Steps go through the log (see
+`proposer`). The machine postpones a read whose window is outdated, and the leader then plans it
+again. A result has only ids and offsets, so the leader adds the records, called bodies.
+"""
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -11,20 +18,21 @@ from google.protobuf.empty_pb2 import Empty
 
 from cluster import features
 from cluster.tasks import TaskGroup
+from node.base.records.batches import records_of
 from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import WorkPace
+from node.delivery.queue.coverage import PacedFilter, precedes_start
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.delivery.queue.leader.lifetime import abandoned
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.leader.viewing import view_queue
-from node.delivery.redis_groups.ahead import count_expected
 from node.delivery.redis_groups.early_read import EarlyRead
-from node.delivery.redis_groups.forcing import drop_uncovered
 from node.delivery.redis_groups.proposer import StepProposer
 from node.delivery.redis_groups.reports import describe_group, pending_page
 from node.delivery.redis_groups.window import (
     WAIT_S,
     WINDOW_BATCHES,
+    count_expected,
     count_readable,
     fetch_window,
     is_stopped_by_group,
@@ -35,9 +43,10 @@ from node.log.redis_streams.pages import fill_at
 from node.partition.commands import QUEUE_ROWS_MAX, SESSIONS_MAX
 from node.partition.queues.queue import Queue
 from node.partition.redis_groups.group import PENDING_MAX
-from node.partition.redis_groups.ids import id_message, id_of
+from node.partition.redis_groups.ids import columns_of, id_message, id_of, ids_of
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter
 from node.store.metadata.read_only import stored_id
+from node.store.metadata.topics.model import Subscription
 from node.store.replica.fetching import Fetcher, OptionalFetcher
 from node.store.replica.local import LocalReplica
 from node.store.tiering.errors import NotCached
@@ -53,6 +62,8 @@ _LIMITS = {
     "pending_entries_per_group": (PENDING_MAX, "pending entries; acknowledge some"),
     "rows_per_queue": (QUEUE_ROWS_MAX, "rows of waiting records"),
 }
+
+_IDS_PER_TURN = 50
 
 
 class RedisGroupLeader:
@@ -247,3 +258,37 @@ async def _admit_reader(local: LocalReplica, leader: QueueLeader) -> None:
 
 def _min_idle_ms(request: pb.GroupWaitRequest) -> int | None:
     return request.min_idle_ms if request.HasField("min_idle_ms") else None
+
+
+async def drop_uncovered(leader: QueueLeader, row: Subscription, request: pb.StepRequest) -> None:
+    """Keeps the option FORCE from adding records that the subscription would not deliver.
+
+    It removes their ids from the request, unless they are already pending. An id that the stream
+    lacks goes too, because it could be added before the step is applied.
+    """
+    queue, store, filters = leader.queue, leader.reader.store, PacedFilter(leader.settings())
+    if filters.is_empty and not request.is_confined:
+        return
+    asked = list(ids_of(request.step.entries))
+    covered, batch = set[int](), -1
+    bodies: Sequence[bytes] = ()
+    ids, fetcher = sorted(set(asked)), Fetcher()
+    for entry_id, offset in zip(ids, await index.offsets_of_ids(store, ids), strict=True):
+        if queue.group is None or queue.group.pending.get(entry_id) is None:
+            if (stored := await fetcher.read(store.find, offset)) is None:
+                continue
+            # A seek can make older records due again.
+            is_passed = request.is_confined and queue.settled.holds_all(offset, 1)
+            if is_passed and precedes_start(row, queue, stored, offset):
+                continue
+            if not filters.is_empty:
+                if batch != stored.base_offset:
+                    batch = stored.base_offset
+                    bodies = records_of(await fetcher.read(store.batch, stored))
+                    await asyncio.sleep(0)
+                if await filters.excludes(bodies[offset - batch]):
+                    continue
+        covered.add(entry_id)
+        if not len(covered) % _IDS_PER_TURN:
+            await asyncio.sleep(0)
+    request.step.entries.CopyFrom(columns_of([one for one in asked if one in covered]))

@@ -17,8 +17,12 @@ from cluster.tasks import TaskGroup
 from node.base.background.coalescer import Coalescer
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.queue_leader import QueueLeader
-from node.delivery.redis_groups.ahead import add_entries_ahead
-from node.delivery.redis_groups.window import add_stream_facts, needs_scheduler, plan_window
+from node.delivery.redis_groups.window import (
+    add_entries_ahead,
+    add_stream_facts,
+    needs_scheduler,
+    plan_window,
+)
 from node.log.redis_streams import index
 from node.log.redis_streams.batch import deleted_at_once
 from node.log.redis_streams.subscribers import add_needed_offset

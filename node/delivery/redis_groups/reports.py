@@ -1,4 +1,8 @@
-"""Describes groups and their pending entries from a replica's applied state."""
+"""Describes Redis consumer groups and their pending entries, for XINFO and XPENDING.
+
+An id may be in the remote store. Reading it raises NotCached, and the description starts again
+after a fetch. If the fetch fails, `may_fetch` becomes false, and local state gives an estimate.
+"""
 
 from __future__ import annotations
 
@@ -31,16 +35,16 @@ async def describe_group(
     fetcher: OptionalFetcher,
 ) -> None:
     """Lists the consumers too if `seen` is given, which has the times of their empty reads."""
-    uses_store = True
+    may_fetch = True
     while True:
         try:
-            for cost_us in _describe(store, queue, seen, response, uses_store):
+            for cost_us in _describe(store, queue, seen, response, may_fetch):
                 await pace.spend(cost_us)
             return
         except NotCached as miss:
-            if not uses_store:
+            if not may_fetch:
                 raise
-            uses_store = await fetcher.fetch(miss)
+            may_fetch = await fetcher.fetch(miss)
 
 
 def _describe(
@@ -48,13 +52,13 @@ def _describe(
     queue: Queue,
     seen: Mapping[bytes, int] | None,
     response: pb.GroupInfoResponse,
-    uses_store: bool,
+    may_fetch: bool,
 ) -> Steps[None]:
     """A miss leaves the response unchanged."""
     group = queue.group or StreamGroup(queue.settled)
-    last_id = yield from _last_delivered_id(store, queue, group, uses_store)
+    last_id = yield from _last_delivered_id(store, queue, group, may_fetch)
     yield from group.pending.update_counts()
-    facts = index.facts(store, needs_first_id=uses_store and not group.is_shared)
+    facts = index.facts(store, needs_first_id=may_fetch and not group.is_shared)
     pending = group.pending
     info = response.groups.add(
         subscription_id=queue.subscription_id,
@@ -66,7 +70,7 @@ def _describe(
     if group.is_shared:
         info.lag = queue.backlog_records(store.machine.stable_offset)
     elif (lag := facts.lag(group.entries_read, group.last_id or 0)) is not None:
-        info.lag = lag if uses_store else min(lag, facts.length)
+        info.lag = lag if may_fetch else min(lag, facts.length)
     info.last_id.CopyFrom(id_message(last_id))
     if pending.count:
         info.first_pending.CopyFrom(id_message(next(pending.scan()).id))
@@ -85,7 +89,7 @@ def _describe(
 
 
 def _last_delivered_id(
-    store: PartitionStore, queue: Queue, group: StreamGroup, uses_store: bool
+    store: PartitionStore, queue: Queue, group: StreamGroup, may_fetch: bool
 ) -> Steps[int]:
     """Returns an id below every entry that a read has yet to deliver, since clients trim up to it.
 
@@ -98,7 +102,7 @@ def _last_delivered_id(
         some = rows[at : at + _ROWS_PER_STEP]
         first = min(first, *(row.base_offset + first_bit(row.bits) for row in some))
         yield len(some)
-    if not uses_store and first <= store.machine.local_offset:
+    if not may_fetch and first <= store.machine.local_offset:
         return last_id if first == cursor else 0
     is_ahead = first < cursor and last_id >= (index.id_at(store, first) or 0)
     if not (is_ahead or group.is_shared):

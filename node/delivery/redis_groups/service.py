@@ -1,4 +1,9 @@
-"""Sends the commands of consumer groups from any node to the leader of their partition."""
+"""Sends the commands of consumer groups from any node to the leader of their partition.
+
+A step is one operation on a Redis consumer group. Blocked readers of the same group form a
+`WaitQueue`, which makes one call to the leader for all of them. A `ReplyRoom` reserves memory
+before a large reply is loaded.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +56,7 @@ class Group(NamedTuple):
     subscription_id: str
 
 
-class Line(NamedTuple):
+class WaitQueue(NamedTuple):
     """Identifies the blocked readers that wait for the same event. `topic` is a full name."""
 
     topic: str
@@ -62,7 +67,7 @@ class Line(NamedTuple):
 class _BlockedReader(NamedTuple):
     since_ms: int
     records: int
-    woken: asyncio.Future[Line]
+    woken: asyncio.Future[WaitQueue]
 
 
 class StepReply(NamedTuple):
@@ -153,14 +158,13 @@ class RedisGroupService:
         while True:
             part.count = min(left, size)
             try:
-                found = await self._step(
-                    group, part, room, False, encode if whole is None else None
-                )
+                found = await self._step(group, part, room, is_confined=False, encode=encode)
             except RequestRefused as refused:
                 if whole is None or not refused.error.outcome_known:
                     raise
                 return whole
             whole = found if whole is None else _joined(whole, found)
+            encode = None  # Only a reply of one part can be encoded early.
             # XAUTOCLAIM also uses up its count by examining entries.
             left -= part.count if step.kind == _AUTO_CLAIM else len(found.result.entries.ms)
             bytes_max = READ_BYTES if step.kind == _READ_NEW else REPLY_BYTES_MAX
@@ -176,6 +180,7 @@ class RedisGroupService:
         is_confined: bool,
         encode: PageEncoder | None = None,
     ) -> StepReply:
+        """Sends one numbered step, and then fetches the records that its answer had no room for."""
         self._caller = self._caller or self._random.randrange(1, 1 << 64)
         awaited, sequence = self._awaited.setdefault(group, {}), next(self._sequences)
         awaited[sequence] = None
@@ -183,10 +188,8 @@ class RedisGroupService:
         request.step.CopyFrom(step)
         request.step.caller, request.step.sequence = self._caller, sequence
         request.step.floor = next(iter(awaited))
-        early, early_reads = (
-            None if encode is None else EarlyRead(encode),
-            self._operations.early_reads,
-        )
+        early = None if encode is None else EarlyRead(encode)
+        early_reads = self._operations.early_reads
         if early is not None:
             early_reads[self._caller, sequence] = early
         try:
@@ -216,9 +219,8 @@ class RedisGroupService:
                 raise RequestRefused("OUTCOME_UNKNOWN", text) from refused
             pages.append(more.page)
             done, size = done + more.done, size + more.page.ByteSize()
-        return StepReply(
-            result, pages, done, size, has_more, None if early is None else early.encoded
-        )
+        encoded = None if early is None else early.encoded
+        return StepReply(result, pages, done, size, has_more, encoded)
 
     async def read_new(
         self,
@@ -247,10 +249,10 @@ class RedisGroupService:
                 del self._drained[next(iter(self._drained))]
         return outcome
 
-    async def wait(self, lines: Sequence[Line], since_ms: int, count: int) -> Line:
-        """Returns the line in which a read may now succeed, or will report an error."""
+    async def wait(self, queues: Sequence[WaitQueue], since_ms: int, count: int) -> WaitQueue:
+        """Returns the queue in which a read may now succeed, or will report an error."""
         reader = _BlockedReader(since_ms, count, asyncio.get_running_loop().create_future())
-        joined = [self._blocked[line] for line in lines]
+        joined = [self._blocked[queue] for queue in queues]
         for readers in joined:
             insort(readers, reader, key=lambda one: one.since_ms)
         try:
@@ -259,27 +261,27 @@ class RedisGroupService:
             for readers in joined:
                 readers.remove(reader)
 
-    async def _wait_at_leader(self, line: Line, readers: deque[_BlockedReader]) -> None:
-        """Makes one call for all readers of a line, and wakes the one that has waited longest."""
+    async def _wait_at_leader(self, queue: WaitQueue, readers: deque[_BlockedReader]) -> None:
+        """Makes one call for all readers of a queue, and wakes the one that has waited longest."""
         request = pb.GroupWaitRequest(
-            subscription_id=line.group.subscription_id,
+            subscription_id=queue.group.subscription_id,
             since_ms=readers[0].since_ms,
             count=readers[0].records,
-            min_idle_ms=line.min_idle_ms,
+            min_idle_ms=queue.min_idle_ms,
         )
-        topic = self.router.catalog.topic_by_name(line.topic)
-        should_read = topic is None or line.group.group_id not in topic.group_ids  # after RENAME
+        topic = self.router.catalog.topic_by_name(queue.topic)
+        should_read = topic is None or queue.group.group_id not in topic.group_ids  # after RENAME
         try:
             if not should_read:
-                answer = await self._ask(line.group, self._operations.wait, request)
+                answer = await self._ask(queue.group, self._operations.wait, request)
                 should_read = answer.should_read
         except RequestRefused as refused:
             if not (should_read := refused.reason != "NO_LEADER"):
                 await asyncio.sleep(RETRY_S)
         first = next((one for one in readers if not one.woken.done()), None)
         if should_read and first is not None:
-            first.woken.set_result(line)
-        await asyncio.sleep(0)  # This lets the reader leave its lines.
+            first.woken.set_result(queue)
+        await asyncio.sleep(0)  # This lets the reader leave its queues.
 
     def _ask(self, group: Group, operation: PartitionOperation[Q, R], request: Q) -> Awaitable[R]:
         return self.router.ask(group.group_id, operation, request, Deadline(HOLD_S))

@@ -1,6 +1,11 @@
-"""Chooses the entries that a group's reads may deliver, and looks up their ids.
+"""Plans the window of a Redis consumer group: the entries that its next reads may deliver.
 
-The state machine knows offsets but not ids, and it does not judge filters or due times.
+The state machine knows offsets but not ids, and evaluates neither filters nor due times, so the
+leader lists the entries in the command. Waiting entries come first: the queue's cursor has passed
+them, but they are ready for delivery. Fresh entries follow from the cursor on.
+
+A group that has read everything may also take entries ahead, from an XADD that is still
+replicating. That saves one Raft round.
 """
 
 from __future__ import annotations
@@ -10,6 +15,7 @@ from heapq import merge
 from itertools import islice
 from math import inf
 
+from cluster import features
 from node.base.records.compression import COMPRESSED
 from node.delivery.dead_letters.targets import named_subscriptions
 from node.delivery.queue.leader.queue_leader import QueueLeader
@@ -23,6 +29,7 @@ from node.partition.redis_groups.reads import idle_entries
 from node.partition.redis_groups.table import ANY_STAMP
 from node.store.metadata.catalog import TopicCatalog
 from node.store.replica.fetching import Fetcher
+from node.store.replica.local import LocalReplica, ProposedEntries
 from node.store.replica.store import row_bytes, row_features
 from node.store.storage.record_index import RecordRow
 from node.store.tiering.errors import NotCached
@@ -84,12 +91,10 @@ def is_stopped_by_group(leader: QueueLeader, catalog: TopicCatalog) -> bool:
     """Returns whether the next entry belongs to a message group, before which each window ends."""
     if not leader.scheduler.groups.are_seen:
         return False
-    allowed, unlimited = pb.ReadWindow(), pb.ReadWindow()
+    allowed, whole = pb.ReadWindow(), pb.ReadWindow()
     plan_window(leader, 1, allowed, catalog)
-    plan_window(leader, 1, unlimited, None)
-    return len(allowed.rows or allowed.fresh.offsets) < len(
-        unlimited.rows or unlimited.fresh.offsets
-    )
+    plan_window(leader, 1, whole, None)
+    return len(allowed.rows or allowed.fresh.offsets) < len(whole.rows or whole.fresh.offsets)
 
 
 def _before_groups(
@@ -102,11 +107,8 @@ def _before_groups(
         return offsets
     own = catalog.subscription_by_id(leader.queue.subscription_id)
     topic = None if own is None else catalog.topic(own.topic)
-    if (
-        topic
-        and not leader.settings().message_groups
-        and own not in named_subscriptions(catalog, topic)
-    ):
+    has_groups = leader.settings().message_groups
+    if topic and not has_groups and own not in named_subscriptions(catalog, topic):
         return offsets
     keys = groups.at(row, [offset - row.base_offset for offset in offsets])
     return offsets[: next((at for at, key in enumerate(keys) if key is not None), None)]
@@ -167,7 +169,8 @@ def _add_fresh(
 ) -> bool:
     """Returns whether the window reaches the end of the stream."""
     queue, store, settings = leader.queue, leader.reader.store, leader.settings()
-    machine, first, is_complete = store.machine, queue.cursor, False
+    machine = store.machine
+    first = queue.cursor
     window.fresh.SetInParent()
     last_id = None if queue.group is None else queue.group.last_id
     offsets = window.fresh.offsets
@@ -175,7 +178,7 @@ def _add_fresh(
     while (row := next(rows, None)) is not None:
         batches += bool(offsets)
         if len(offsets) == count or room_bytes <= 0 or batches == WINDOW_BATCHES:
-            break
+            return False
         known, base = index.row_ids(store, row), row.base_offset
         live = index.live_offsets(machine, row, first, machine.stable_offset)
         if live and last_id and not offsets and known[live[0] - base] <= last_id:
@@ -184,7 +187,7 @@ def _add_fresh(
             window.first_offset, rows, last_id = first, leader.reader.scan(first), None
             continue
         if needs_classification(row_features(row), settings):
-            break
+            return False
         _check_cached(leader, row)
         taken = live[: min(count - len(offsets), 1 + room_bytes // entry_bytes(row))]
         taken = _before_groups(leader, catalog, row, taken)
@@ -192,10 +195,8 @@ def _add_fresh(
         add_ids(window.fresh, index.ids_at(known, base, taken))
         room_bytes -= len(taken) * entry_bytes(row)
         if len(taken) < len(live):
-            break
-    else:
-        is_complete = True
-    return is_complete
+            return False
+    return True
 
 
 def _check_cached(leader: QueueLeader, row: RecordRow) -> None:
@@ -211,3 +212,36 @@ async def fetch_window(
     queue = leader.queue
     if queue.done_below < leader.reader.store.machine.local_offset:
         await fetcher.read(lambda: plan_window(leader, count, pb.ReadWindow(), catalog))
+
+
+def count_expected(
+    local: LocalReplica, leader: QueueLeader, min_idle_ms: int | None
+) -> tuple[int, float]:
+    """Works like `count_readable`, but includes the entries that a read can take ahead."""
+    if (adding := _readable_ahead(local, leader)) is not None:
+        return adding.append.record_count, inf
+    return count_readable(leader, min_idle_ms)
+
+
+def add_entries_ahead(local: LocalReplica, leader: QueueLeader, window: pb.ReadWindow) -> None:
+    if (adding := _readable_ahead(local, leader)) is not None:
+        ahead = window.ahead
+        ahead.writer, ahead.entry_index = adding.writer, adding.index
+        ahead.first_offset = leader.queue.cursor
+
+
+def _readable_ahead(local: LocalReplica, leader: QueueLeader) -> ProposedEntries | None:
+    """Returns the XADD in flight if its entries are plain and the next that the group reads."""
+    adding, machine, queue = local.adding, local.store.machine, leader.queue
+    if adding is None or adding.index <= machine.applied_index:
+        return None
+    append = adding.append
+    is_next = not queue.waiting and queue.cursor == machine.stable_offset == machine.next_offset
+    is_readable = (
+        is_next
+        and machine.machine_version >= features.GRANT_TERMS
+        and len(append.batch) <= READ_BYTES
+        and not needs_classification(append.features, leader.settings())
+        and not leader.scheduler.groups.may_be_in(append)
+    )
+    return adding if is_readable else None

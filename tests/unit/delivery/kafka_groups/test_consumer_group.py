@@ -14,7 +14,6 @@ from node.delivery.kafka_groups.classic_members import (
 )
 from node.delivery.kafka_groups.consumer_group import ConsumerGroupMachine
 from node.delivery.kafka_groups.epoch_member import GroupHeartbeat, OwnedPartitions
-from node.delivery.kafka_groups.machine_types import loading_steps
 from node.delivery.kafka_groups.model import (
     GROUP_MEMBERS_MAX,
     GroupJoin,
@@ -23,6 +22,7 @@ from node.delivery.kafka_groups.model import (
     GroupSync,
     MemberClaim,
 )
+from node.delivery.kafka_groups.terms import loading_steps
 from node.v1.groups_pb2 import GroupRecord
 from tests.simulation.groups.harness import fails
 
