@@ -7,8 +7,8 @@ from functools import partial
 from importlib import import_module
 
 from node.api.broker import BrokerApi
-from node.api.mirrors.sources import SourceDriver
 from node.base.rpc.errors import RequestRefused
+from node.messaging.mirrors.run import SourceDriver
 
 # By scheme: the module of node/protocols/sources/ and its class, which takes the broker API.
 _DRIVERS = {

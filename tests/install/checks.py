@@ -23,7 +23,7 @@ EXTRAS = {
     "node.protocols.sources.drains.sqs": "botocore",
     **{
         f"node.protocols.sources.redis.{name}": "redis"
-        for name in ("driver", "link", "plan", "replies", "stream", "watch")
+        for name in ("driver", "link", "replies", "stream", "watch")
     },
     "node.testing": "pytest",
     "quorumq.otel": "opentelemetry",

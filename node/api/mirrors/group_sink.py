@@ -31,7 +31,7 @@ from node.v1.groups_pb2 import STORED_GROUP_TYPE_SHARE, GroupRecord
 from quorumq.v1.messaging_pb2 import StartPosition
 
 _EARLIEST = StartPosition(earliest={}).SerializeToString()
-_ROW_US, _LOOK_US = 100, 10
+_ROW_US, _CHECK_US = 100, 10
 _NOT_UPGRADED = "all nodes of this cluster must be upgraded first"
 
 Place = tuple[str, str]  # a topic's id at the source, and a group's key
@@ -68,19 +68,19 @@ class GroupSink:
         rows = self._subscriptions().items()
         return {place: row.kind is SubscriptionKind.QUEUE for place, row in rows}
 
-    def obstacle(self, key: str, *, is_shared: bool) -> str:
+    def blocker(self, key: str, *, is_shared: bool) -> str:
         """Says why a group cannot be copied, or returns an empty string."""
         catalog = self._catalog
         if is_shared and catalog.counters.machine_version < features.SHARE_GROUPS:
             return _NOT_UPGRADED
         if (known := stored_group(catalog, key)) is None or _is_shared(known) == is_shared:
             return ""
-        others = (catalog.topic_by_name(t) for t in known.topics if self._topics.is_taken(t))
+        others = (catalog.topic_by_name(t) for t in known.topics if self._run.is_name_taken(t))
         is_used = any(one and catalog.subscription_by_name(one.number, key) for one in others)
         text = "this cluster has a group of that name and another type"
         return text if is_used or has_members(known) else ""
 
-    def config_obstacle(self, key: str, configs: GroupConfigs) -> str:
+    def config_blocker(self, key: str, configs: GroupConfigs) -> str:
         """Says why a group's configs cannot be copied, or returns an empty string."""
         if self._catalog.counters.machine_version < features.SHARE_GROUPS:
             return _NOT_UPGRADED
@@ -95,7 +95,7 @@ class GroupSink:
         for row in list(self._catalog.objects_of(GROUP_CONFIG_KIND)):
             if (key := key_of(row)) not in configs and key not in kept and self._is_copied(row):
                 rows.append(MirroredRow(key=mirrored_row(row).key))
-            await self._pace.spend(_LOOK_US)
+            await self._pace.spend(_CHECK_US)
         for key, one in configs.items():
             value = values[key] = one.SerializeToString(deterministic=True)
             known = config_row(self._catalog, key)
@@ -114,7 +114,7 @@ class GroupSink:
         known, rows, wanted, sent = self._subscriptions(), [], set(), set()
         topics = defaultdict[str, set[str]](set)
         for topic_id, key in sorted(places):
-            old, topic = known.get((topic_id, key)), self._topics.copy_of(topic_id)
+            old, topic = known.get((topic_id, key)), self._run.copy_of(topic_id)
             if topic is None or key not in groups:
                 wanted.add(old.source_id if old else "")
                 continue
@@ -126,7 +126,7 @@ class GroupSink:
             if not is_stored and state not in self._sent:
                 rows.append(self._subscription_row(topic_id, key, is_shared, settings))
             topics[key].add(topic.name)
-            await self._pace.spend(_LOOK_US if is_stored and not is_shared else _ROW_US)
+            await self._pace.spend(_CHECK_US if is_stored and not is_shared else _ROW_US)
         for key, used in sorted(topics.items()):
             rows += self._group_rows(key, groups[key], used)
             await self._pace.spend(_ROW_US)

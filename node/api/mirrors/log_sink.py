@@ -20,7 +20,7 @@ from node.log.topics import stored_settings
 from node.messaging.mirrors.context import OWN_STAMP
 from node.messaging.mirrors.run import MirrorRun, mirrored_row
 from node.partition import commands as c
-from node.partition.commands import Command
+from node.partition.commands import Command as Command
 from node.partition.commands.positions import NO_LEADER_EPOCH
 from node.partition.offset_bits import bits_at
 from node.store.metadata.mirrors import keys
@@ -28,29 +28,13 @@ from node.store.metadata.mirrors.commands import MirroredRow
 from node.store.metadata.mirrors.tables import PROBLEM
 from node.store.metadata.topics.growth import grown
 from node.store.metadata.topics.kafka_configs import with_kafka_configs
-from node.store.metadata.topics.model import (
-    GROWTHS_MAX,
-    PARTITIONS_PER_TOPIC_MAX,
-    TOPICS_MAX,
-    Topic,
-    TopicGrowth,
-)
+from node.store.metadata.topics.model import GROWTHS_MAX, TOPICS_MAX, Topic, TopicGrowth
+from node.store.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX as PARTITIONS_PER_TOPIC_MAX
 from node.store.metadata.topics.topic_settings import feature_level_of
 from node.v1.definitions_pb2 import KafkaConfig
 from node.v1.mirror_feed_pb2 import MirrorWritten
 from node.v1.wire_pb2 import OpaqueRecordBatch
 from quorumq.v1.admin_pb2 import TopicConfig
-
-__all__ = [
-    "PARTITIONS_PER_TOPIC_MAX",
-    "Command",
-    "CopiedBatch",
-    "CopiedOffset",
-    "CopiedTopic",
-    "LogSink",
-    "PartitionSink",
-    "subscription_id",
-]
 
 # The source has accepted the records, perhaps compressed or under other settings.
 _LIMITS = BatchLimits(BYTES_LIMIT, BYTES_LIMIT)
@@ -99,17 +83,10 @@ class LogSink:
         self._sent: dict[str, CopiedTopic] = {}
         self._pace = WorkPace()
 
-    def copy_of(self, topic_id: str) -> Topic | None:
-        return self._catalog.copied_topic(self._run.row.number, topic_id)
-
     def copies(self) -> list[Topic]:
-        """A dry run has no copies, and the number 0 that all ordinary topics have too."""
+        """Returns the mirror's topics. A dry run has the number 0, like ordinary topics, and
+        none."""
         return self._catalog.dedicated_copies(number) if (number := self._run.row.number) else []
-
-    def is_taken(self, name: str) -> bool:
-        """Returns whether a topic that is not this mirror's has the name."""
-        topic = self._catalog.topic_by_name(name)
-        return topic is not None and not 0 < topic.mirror == self._run.row.number
 
     def first_refusal(self) -> str:
         """Says what the catalog has refused, or returns an empty string."""
@@ -160,7 +137,7 @@ class LogSink:
             settings_version=1,
             created_at_ms=self._run.row.created_at_ms,
         )
-        copy = self.copy_of(topic_id)
+        copy = self._run.copy_of(topic_id)
         return mirrored_row(row if copy is None else _with_growths(row, copy))
 
 
@@ -247,6 +224,7 @@ class PartitionSink:
         return commands
 
     def note(self, lineage: str, cursor_index: int, missed_records: int) -> Command:
+        """Returns a command that stores the driver's own values in `stored`."""
         mirror = self._run.row.number
         return c.MoveCursor(OWN_STAMP, mirror, cursor_index, lineage, missed_records=missed_records)
 
@@ -281,12 +259,13 @@ class PartitionSink:
             commands.append(c.DropPositions(OWN_STAMP, ids))
         for place in gone:
             del self._committed[place]
-        self._committed.update(dict.fromkeys(changed, _IN_DOUBT))
+        self._committed.update(dict.fromkeys(changed, _UNKNOWN_OFFSET))
         if commands:
             await self._run.write(self.topic, self._partition, commands)
         self._committed.update(changed)
 
     def _storable(self, given: CopiedOffset) -> CopiedOffset:
+        """Limits an offset to the copied records, and to what the machine version can store."""
         offset = min(given.offset, self.stored.next_offset)
         if given.is_shared:
             offset = max(offset, self.stored.first_offset)
@@ -295,11 +274,12 @@ class PartitionSink:
         return given._replace(offset=offset)
 
 
-_IN_DOUBT = CopiedOffset(NO_OFFSET - 1)  # differs from every offset, so it is written again
+_UNKNOWN_OFFSET = CopiedOffset(NO_OFFSET - 1)  # differs from every offset, so it is written again
 
 
 def subscription_id(topic_id: str, name: str, is_shared: bool) -> str:
-    """Makes up the id at the source. A group that changes its type gets other subscriptions."""
+    """Derives the source id of a group's subscription, since Kafka has none. A group that changes
+    its type gets another id."""
     digest = blake2b(f"{topic_id}/{name}".encode(), digest_size=12).hexdigest()
     return ("q" if is_shared else "g") + digest
 

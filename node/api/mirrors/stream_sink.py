@@ -71,18 +71,10 @@ class StreamSink:
     async def note_listed(self) -> None:
         await self._run.copy_rows((), _LISTED)
 
-    def topic(self, name: str) -> Topic | None:
-        return self._catalog.copied_topic(self._run.row.number, name)
-
-    def is_taken(self, name: str) -> bool:
-        """Returns whether a topic that is not this mirror's has the name."""
-        holder = self._catalog.topic_by_name(f"{self.namespace}/{name}")
-        return holder is not None and not (holder.mirror and holder.mirror == self._run.row.number)
-
     def copied_keys(self) -> Iterator[bytes]:
         """Yields the keys that have copies. The catalog may change meanwhile."""
         for kind, source_id in map(keys.parts_of, self._row_keys(COPIED)):
-            topic = self.topic(source_id) if kind == keys.TOPIC else None
+            topic = self._run.copy_of(source_id) if kind == keys.TOPIC else None
             if topic is not None and (key := key_of_stream(topic)) is not None:
                 yield key
 
@@ -127,7 +119,7 @@ class StreamSink:
             is_shared=is_shared,
         )
         await self._store([copied := mirrored_row(row)])
-        if (topic := self.topic(name)) is None or topic.created_at_ms != row.created_at_ms:
+        if (topic := self._run.copy_of(name)) is None or topic.created_at_ms != row.created_at_ms:
             raise self._not_copied(copied)
         return topic
 

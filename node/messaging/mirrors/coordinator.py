@@ -20,6 +20,7 @@ from node.messaging.mirrors.run import (
     PromotionStuck,
     SourceDriver,
     SourceError,
+    problem_of,
 )
 from node.messaging.mirrors.tidying import Tidier
 from node.store.metadata.mirrors.model import COPYING_PHASES, MirrorPhase, StoredMirror
@@ -132,7 +133,3 @@ class MirrorCoordinator:
         report.notes.add(message=text)
         promotion = report.SerializeToString()
         await self._context.change(row, phase=MirrorPhase.RUNNING, promotion=promotion)
-
-
-def problem_of(error: Exception) -> str:
-    return error.error.message if isinstance(error, RequestRefused) else str(error)

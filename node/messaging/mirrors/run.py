@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -13,7 +14,8 @@ from google.protobuf.message import DecodeError
 from cluster.api import RaftRefused, peer_method
 from cluster.controller.commands import Done
 from node.base.rpc.call import HOLD_S, Deadline
-from node.base.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused, bad_request
+from node.base.tls.mirror_login import tls_context
 from node.log.copying.capture_reader import Caller, CaptureReader
 from node.log.placement.choice import default_factor, shared_creation, shared_factors
 from node.messaging.mirrors.context import MirrorContext, MirrorWriter
@@ -191,6 +193,26 @@ class MirrorRun:
         """A drain fills ordinary queues, so its driver has to report that it has none."""
         return not (self.config.drain or self.row.topics or self.current.topics)
 
+    def ssl_context(self) -> ssl.SSLContext | None:
+        """Returns a new context that verifies the source and presents the mirror's certificate, or
+        None if the mirror uses plaintext. Raises RequestRefused."""
+        return tls_context(self.config, self.secrets)
+
+    def refuse_settings(self, what: str, *names: str) -> None:
+        """Raises RequestRefused if the mirror sets a field that its kind of source ignores."""
+        for name in ("namespaces", "include_security", *names):
+            if getattr(self.config, name):
+                raise bad_request(f"config.{name}", f"does not apply to {what}")
+
+    def copy_of(self, source_id: str) -> Topic | None:
+        """Returns the local copy of the topic that has this id at the source."""
+        return self.context.catalog.copied_topic(self.row.number, source_id)
+
+    def is_name_taken(self, name: str) -> bool:
+        """Returns whether a topic that is not this mirror's has the full name."""
+        topic = self.context.catalog.topic_by_name(name)
+        return topic is not None and not 0 < topic.mirror == self.row.number
+
     @contextmanager
     def showing(self, part: Progress) -> Iterator[Progress]:
         """Includes a part in the mirror's status and metrics."""
@@ -271,7 +293,7 @@ class MirrorRun:
     def _new_partitions(self, row: object) -> int:
         if not isinstance(row, Topic) or row.is_shared or row.partitions > PARTITIONS_PER_TOPIC_MAX:
             return 0
-        known = self.context.catalog.copied_topic(self.row.number, row.topic_id)
+        known = self.copy_of(row.topic_id)
         is_same = known is not None and known.created_at_ms == row.created_at_ms
         return max(0, row.partitions - (known.partitions if known and is_same else 0))
 
@@ -296,3 +318,8 @@ def _checked_row(one: MirroredRow) -> object:
     except (ValueError, DecodeError) as error:
         raise SourceError(f"this release cannot read {one.key[:200]}: {error}") from error
     return row
+
+
+def problem_of(error: Exception) -> str:
+    """Returns the text with which the mirror's status reports an error."""
+    return error.error.message if isinstance(error, RequestRefused) else str(error)

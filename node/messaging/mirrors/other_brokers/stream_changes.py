@@ -1,33 +1,117 @@
-"""Finds the entries and the parts of a group in which a copy differs from its Redis source."""
+"""Compares the copy of a Redis stream with a part of its source.
+
+The source is described by entry ids, and the difference by the offsets of the partition. A consumer
+group of Redis is a queue of the partition.
+"""
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterator
 from itertools import islice
+from typing import NamedTuple
+from zlib import crc32
 
 from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import WorkPace
 from node.log.redis_streams import index
 from node.log.redis_streams.batch import deleted_at_once
+from node.log.redis_streams.pages import fill_between
+from node.partition.machine import PartitionMachine
+from node.partition.offset_bits import bits_at, runs
 from node.partition.redis_groups.chunk import Pending
 from node.partition.redis_groups.consumers import Consumer
 from node.partition.redis_groups.group import StreamGroup
+from node.partition.redis_streams.aborts import entries_added
+from node.partition.redis_streams.copying import COPY_WRITER
 from node.partition.redis_streams.ids import ID_MAX, id_text, pack_id, unpack_id, unpack_ids
 from node.store.replica.fetching import Fetcher
 from node.store.replica.store import PartitionStore
 from node.v1 import stream_copy_pb2 as pb
+from node.v1.entries_pb2 import EntryPage
 
 _SETTLED_MAX, _CONSUMERS_MAX = 1_000, 500  # in one command
 _SEARCH_US, _STEP_US = 200, 20
-_Outcome = pb.CopiedStream
+_UNCHANGED = pb.CopiedStream.OUTCOME_UNSPECIFIED
+_CHANGED = pb.CopiedStream.OUTCOME_CHANGED
+# One command may not hold the whole difference, so the driver sends the same part again.
+_PARTIAL = pb.CopiedStream.OUTCOME_PARTIAL
 
 
-class Diverged(Exception):
+class _Diverged(Exception):
     """The source has something that cannot follow from what was copied."""
 
 
-async def id_removals(store: PartitionStore, source: pb.SourceIds) -> list[int]:
+class Difference(NamedTuple):
+    """Holds the result of a comparison. The defaults mean that the copy is equal."""
+
+    change: pb.StreamCopy | None = None  # what has to be logged
+    outcome: pb.CopiedStream.Outcome = _UNCHANGED
+    divergence: str = ""  # the evidence that the source has replaced the stream
+
+
+async def compare(store: PartitionStore, request: pb.CopyStreamRequest) -> Difference:
+    """Compares the copy with the part of the source that the request describes."""
+    try:
+        if request.HasField("entries"):
+            return await _compare_entries(store, request.entries)
+        if request.HasField("group"):
+            group, outcome = await _group_change(store, request.group)
+            return Difference(None if group is None else pb.StreamCopy(group=group), outcome)
+    except _Diverged as error:
+        return Difference(None, pb.CopiedStream.OUTCOME_DIVERGED, str(error))
+    if request.HasField("ids"):
+        removed = await _deleted_ranges(store, request.ids)
+        return Difference(pb.StreamCopy(removed=removed), _PARTIAL) if removed else Difference()
+    kept = set(request.group_ids.subscription_ids)
+    dropped = [q.subscription_id for q in store.machine.queues if q.subscription_id not in kept]
+    change = pb.StreamCopy(dropped_subscription_ids=dropped)
+    return Difference(change, _CHANGED) if dropped else Difference()
+
+
+def step_of(machine: PartitionMachine) -> int:
+    """Returns how many changes the mirror has logged in the copy."""
+    latest = machine.entries.writers.get(COPY_WRITER)
+    return 0 if latest is None else latest.number
+
+
+def head_of(machine: PartitionMachine) -> pb.StreamHead:
+    """Returns the counters and settings of the copy, as Redis reports them for a stream."""
+    return pb.StreamHead(
+        last_id=pack_id(machine.entries.last_id),
+        entries_added=entries_added(machine),
+        max_deleted_id=pack_id(machine.entries.max_deleted_id),
+        deadline_ms=machine.entries.expiry.deadline_ms,
+        idempotence_duration_s=machine.idempotence.duration_s,
+        idempotence_size_max=machine.idempotence.size_max,
+    )
+
+
+async def _compare_entries(store: PartitionStore, entries: pb.SourceEntries) -> Difference:
+    """Finds what has been added and trimmed. `removed` has the first and end offset of ranges."""
+    machine = store.machine
+    # A key that was deleted and created again may reuse ids, but then their content differs.
+    for known, checksum in zip(unpack_ids(entries.known_ids), entries.known_checksums, strict=True):
+        page = EntryPage()
+        await fill_between(page, store, known, known, 1)
+        if not page.records or crc32(page.records[0]) != checksum:
+            raise _Diverged(f"entry {id_text(known)} is not the one that was copied")
+    change = pb.StreamCopy(head=entries.head, missed_entries=entries.missed_entries)
+    last_trimmed_id = unpack_id(entries.first_id) - 1 if entries.first_id else ID_MAX
+    first_kept = index.offset_after(store, last_trimmed_id)
+    if first_kept > machine.live_offset(0):
+        change.removed.extend((0, first_kept))
+    # A deleted entry that is still pending needs an offset, so it is added and removed at once.
+    if vacant := list(entries.vacant_places):
+        for first, last in runs(machine.next_offset, bits_at(vacant, vacant[-1] + 1)):
+            change.removed.extend((first, last + 1))
+    has_same_head = step_of(machine) > 0 and entries.head == head_of(machine)
+    if has_same_head and not entries.batch and not change.removed:
+        return Difference()
+    return Difference(change, _CHANGED)
+
+
+async def _deleted_ranges(store: PartitionStore, source: pb.SourceIds) -> list[int]:
     """Returns the bounds of the first ranges of offsets whose entries the source has deleted."""
     machine, kept, pace = store.machine, set(unpack_ids(source.ids)), WorkPace()
     offset = index.offset_after(store, unpack_id(source.first_id) - 1)
@@ -41,7 +125,10 @@ async def id_removals(store: PartitionStore, source: pb.SourceIds) -> list[int]:
         for one in index.live_offsets(machine, row, offset, end):
             if room and ids[one - row.base_offset] not in kept:
                 room -= 1
-                removed[-1:] = [one + 1] if removed[-1:] == [one] else [*removed[-1:], one, one + 1]
+                if removed and removed[-1] == one:
+                    removed[-1] += 1
+                else:
+                    removed += one, one + 1
         offset = row.next_offset
         await pace.spend(_SEARCH_US + row.record_count)
     if removed and not machine.compacted.has_room_for_aborts:
@@ -49,14 +136,15 @@ async def id_removals(store: PartitionStore, source: pb.SourceIds) -> list[int]:
     return removed
 
 
-async def group_change(
+async def _group_change(
     store: PartitionStore, source: pb.SourceGroup
 ) -> tuple[pb.GroupCopy | None, pb.CopiedStream.Outcome]:
-    """Returns None if the copy has the same page. Raises Diverged."""
+    """Compares one page of a group's pending entries and, with the last page, its position and
+    consumers. The change is None if they are equal. Raises _Diverged."""
     wanted, queue = source.group, store.machine.queues.get(source.group.subscription_id)
     if queue is None or (group := queue.group) is None:
         change = pb.GroupCopy(subscription_id=wanted.subscription_id)
-        return change, _Outcome.OUTCOME_PARTIAL
+        return change, _PARTIAL
     change = pb.GroupCopy(
         subscription_id=wanted.subscription_id,
         last_id=pack_id(group.last_id or 0),
@@ -70,7 +158,7 @@ async def group_change(
         elif len(change.settled_offsets) < _SETTLED_MAX:
             change.settled_offsets.append(entry.offset)
         else:
-            return change, _Outcome.OUTCOME_PARTIAL
+            return change, _PARTIAL
     await _add_pending(store, group, source, known, change)
     has_changed = bool(change.settled_offsets or change.pending)
     if source.is_last_page:
@@ -86,10 +174,10 @@ async def group_change(
         # A deleted consumer goes once the entries that it had are settled or have moved.
         is_left = has_changed and any(_deleted_consumers(group, wanted))
         if is_left or len(change.consumers) == _CONSUMERS_MAX:
-            return change, _Outcome.OUTCOME_PARTIAL
+            return change, _PARTIAL
     if has_changed:
-        return change, _Outcome.OUTCOME_CHANGED
-    return change if change.consumers else None, _Outcome.OUTCOME_UNSPECIFIED
+        return change, _CHANGED
+    return change if change.consumers else None, _UNCHANGED
 
 
 async def _add_pending(
@@ -99,10 +187,11 @@ async def _add_pending(
     known: dict[int, Pending],
     change: pb.GroupCopy,
 ) -> None:
-    """An entry whose record is gone takes the lowest offset that keeps the list in order.
+    """Adds the pending entries that are new or have changed, each with its offset.
 
-    That is never above the one that it had, or that was reserved for it. No lower entry can need it
-    later, because a deleted entry cannot become pending.
+    An entry whose record is gone takes the lowest offset that keeps the list in order. That is
+    never above the offset that it had. No lower entry can need it later, because a deleted entry
+    cannot become pending.
     """
     search, pace, settled = _RisingSearch(store), WorkPace(), set(change.settled_offsets)
     previous, fetcher = _offset_before(group, unpack_id(source.first_id)), Fetcher()
@@ -116,7 +205,7 @@ async def _add_pending(
                 end, live = offset, index.last_live_offset(store.machine, offset)
                 offset = max(previous, -1 if live is None else live) + 1
                 if offset >= end or (group.pending.at_offset(offset) and offset not in settled):
-                    raise Diverged(f"the deleted entry {id_text(entry_id)} has become pending")
+                    raise _Diverged(f"the deleted entry {id_text(entry_id)} has become pending")
         previous = offset
         if entry is None or not _is_same_delivery(group, entry, row, source.tolerance_ms):
             change.pending.append(row)
@@ -169,7 +258,8 @@ def _is_same_delivery(
 
 
 def _add_consumers(group: StreamGroup, source: pb.SourceGroup, change: pb.GroupCopy) -> bool:
-    """Returns whether more has changed than the times of reads that found nothing."""
+    """Adds the changed and deleted consumers. Returns whether more has changed than the times of
+    reads that found nothing."""
     busy, has_changed = group.pending.by_consumer, False
     deleted = (
         one.name for one in _deleted_consumers(group, source.group) if one.number not in busy

@@ -15,10 +15,10 @@ from node.base.background.timing import RETRY_S, backoff_s
 from node.base.rpc.errors import RequestRefused
 from node.log.copying.capture_reader import CaptureOutdated
 from node.messaging.mirrors.context import MirrorWriter
-from node.messaging.mirrors.coordinator import RETRY_S_MAX, problem_of
+from node.messaging.mirrors.coordinator import RETRY_S_MAX
 from node.messaging.mirrors.places import CopiedPlaces
 from node.messaging.mirrors.progress import Progress
-from node.messaging.mirrors.run import MirrorRun, SourceError
+from node.messaging.mirrors.run import MirrorRun, SourceError, problem_of
 from node.messaging.mirrors.standby.copier import Diverged, PartitionCopier, located
 from node.messaging.mirrors.standby.driver import is_listed
 from node.messaging.mirrors.standby.link import SourceLink

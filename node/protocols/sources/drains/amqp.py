@@ -75,7 +75,7 @@ class _Rabbitmq(SourceBroker):
                 lacking.setdefault((one.kind, one.name), one.problem)
         for queue in queues:
             problem = lacking.pop(("queue", queue.name), "")
-            yield plan_item(queue._replace(obstacle=queue.obstacle or problem))
+            yield plan_item(queue._replace(blocker=queue.blocker or problem))
         for (kind, name), problem in lacking.items():
             yield MirrorPlanItem(kind=kind, name=name, obstacle=problem)
         items = [one.item for one in plan.exchanges] + [one.item for one in plan.policies]
@@ -178,9 +178,9 @@ def _taken(message: PartialMessage, has_unique_ids: bool) -> TakenMessage:
     )
     if message.is_too_large:
         text = f"its {message.body_size} bytes exceed the limit of {MESSAGE_BYTES_MAX}"
-        return TakenMessage(tag, obstacle=text)
+        return TakenMessage(tag, blocker=text)
     if len(message.properties) > FRAME_BYTES_MAX:
-        return TakenMessage(tag, obstacle=f"its properties exceed {FRAME_BYTES_MAX} bytes")
+        return TakenMessage(tag, blocker=f"its properties exceed {FRAME_BYTES_MAX} bytes")
     try:
         values = split_properties(message.properties)
         if is_redelivered and (table := values.get(BasicProperty.HEADERS)):
@@ -195,7 +195,7 @@ def _taken(message: PartialMessage, has_unique_ids: bool) -> TakenMessage:
             reply_address=lambda: None,
         )
     except (AmqpError, MalformedTable) as error:
-        return TakenMessage(tag, obstacle=f"it is invalid here: {error}")
+        return TakenMessage(tag, blocker=f"it is invalid here: {error}")
     record = Record.FromString(envelope.record_fields + exchange_field(envelope.exchange))
     record.value = bytes(message.body)
     if has_unique_ids and (message_id := values.get(BasicProperty.MESSAGE_ID)):
@@ -206,7 +206,7 @@ def _taken(message: PartialMessage, has_unique_ids: bool) -> TakenMessage:
 
 
 def _names(queues: Sequence[SourceQueue]) -> set[str]:
-    return {queue.name for queue in queues if not queue.obstacle}
+    return {queue.name for queue in queues if not queue.blocker}
 
 
 class AmqpSource(DrainDriver):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import cached_property
 from typing import TypeVar
 
 from node.api.mirrors.queue_sink import refuse_own_cluster
@@ -33,10 +32,6 @@ class AmqpConnection(SourceConnection[AmqpMethod | PartialMessage]):
 
     HEARTBEAT = HEARTBEAT
     _message: PartialMessage | None = None
-
-    @cached_property
-    def _buffer(self) -> bytearray:
-        return bytearray()
 
     def tell(self, method: AmqpMethod, channel: int = _CHANNEL) -> None:
         self.send(method_frame(channel, method))
@@ -80,9 +75,6 @@ class AmqpConnection(SourceConnection[AmqpMethod | PartialMessage]):
     async def _log_out(self) -> None:
         await self.call(m.ChannelClose(reply_code=200), m.ChannelCloseOk)
         await self.call(m.ConnectionClose(reply_code=200), m.ConnectionCloseOk, 0)
-
-    def _feed(self, data: bytes) -> None:
-        self._buffer.extend(data)
 
     def _parse(self) -> AmqpMethod | PartialMessage | None:
         buffer = self._buffer

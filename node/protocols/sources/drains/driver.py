@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Sequence
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Iterator, Sequence
+from contextlib import aclosing, contextmanager
 from typing import ClassVar
 
 from cluster.tasks import TaskGroup
 from node.api.broker import BrokerApi
 from node.api.mirrors.queue_sink import own_context
 from node.api.mirrors.sources import NOTHING_MATCHES, MirrorRun, SourceError
-from node.base.rpc.errors import bad_request
 from node.base.rpc.fan_out import ask_each
 from node.protocols.sources.drains.model import FAILURES, SourceBroker, SourceQueue
 from node.protocols.sources.drains.queue_drain import QueueDrain
@@ -31,34 +30,32 @@ class DrainDriver:
     def __init__(self, api: BrokerApi) -> None:
         self._api = api
 
-    async def check(self, run: MirrorRun) -> str:
-        for name in ("namespaces", "include_security", "replication_factor"):
-            if getattr(run.config, name):
-                raise bad_request(f"config.{name}", "does not apply to a mirror that drains queues")
+    @contextmanager
+    def _broker(self, run: MirrorRun) -> Iterator[SourceBroker]:
+        """Yields the source, and removes the mirror's secrets from its errors."""
         broker = self.BROKER(self._api, run)
         try:
-            await broker.log_in()
-            await broker.queues()
+            yield broker
         except SourceError as error:
             raise SourceError(broker.problem_of(error)) from None
+
+    async def check(self, run: MirrorRun) -> str:
+        run.refuse_settings("a mirror that drains queues", "replication_factor")
+        with self._broker(run) as broker:
+            await broker.log_in()
+            await broker.queues()
         return ""
 
     async def plan(self, run: MirrorRun) -> AsyncGenerator[MirrorPlanItem, None]:
-        broker = self.BROKER(self._api, run)
-        try:
+        with self._broker(run) as broker:
             async with aclosing(broker.plan()) as items:
                 async for item in items:
                     yield item
-        except SourceError as error:
-            raise SourceError(broker.problem_of(error)) from None
 
     async def estimate(self, run: MirrorRun) -> PolicyImpact:
-        broker = self.BROKER(self._api, run)
-        try:
-            queues = [queue for queue in await broker.queues() if not queue.obstacle]
+        with self._broker(run) as broker:
+            queues = [queue for queue in await broker.queues() if not queue.blocker]
             backlogs = await ask_each(queues[:QUEUES_MAX], broker.backlog)
-        except SourceError as error:
-            raise SourceError(broker.problem_of(error)) from None
         return await run.context.arrivals.of_backlogs(own_context(run).namespace, backlogs)
 
     async def copy(self, run: MirrorRun) -> None:
@@ -74,7 +71,7 @@ class DrainDriver:
 
 
 class _Drains:
-    """The drains continue while the queues cannot be listed."""
+    """Keeps one drain for each listed queue. They continue while the listing fails."""
 
     def __init__(self, broker: SourceBroker, tasks: TaskGroup) -> None:
         self._broker = broker
@@ -89,9 +86,9 @@ class _Drains:
             try:
                 queues = await broker.queues()
                 notices = await broker.copy_topology(queues)
-                notices += (f"{q.name} is left out: {q.obstacle}" for q in queues if q.obstacle)
+                notices += (f"{q.name} is left out: {q.blocker}" for q in queues if q.blocker)
                 run.whole.notice = _summary(notices if queues else [NOTHING_MATCHES, *notices])
-                self._follow([queue for queue in queues if not queue.obstacle])
+                self._follow([queue for queue in queues if not queue.blocker])
                 await asyncio.sleep(0)  # The new drains now show their lag.
                 run.whole.is_copying = False
             except FAILURES as error:

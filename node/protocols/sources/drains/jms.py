@@ -6,9 +6,9 @@ import hashlib
 import re
 from abc import abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import asynccontextmanager
 from functools import cached_property
-from typing import Protocol
+from typing import Any, ClassVar
 
 from node.api.mirrors.queue_sink import UnstorableMessage, own_context
 from node.api.mirrors.sources import SourceError
@@ -29,6 +29,7 @@ from node.protocols.sources.drains.model import (
     TakenMessage,
     plan_item,
 )
+from node.protocols.sources.drains.transport import F, SourceConnection
 from quorumq.v1.mirrors_pb2 import MirrorPlanItem
 
 BROWSED_MAX = 200
@@ -38,9 +39,15 @@ _BROWSERS_MAX = 8
 _GENERATED_ID = re.compile(r"ID:.+:-?[0-9]+:-?[0-9]+:[0-9]+")
 
 
-class JmsConnection(Protocol):
-    """Serves one purpose: it consumes, or it lists, or it browses."""
+class JmsConnection(SourceConnection[F], QueueReader):
+    """Is opened for one purpose: to list destinations, to browse a queue, or to consume it.
 
+    `waiting` stays 0, because ActiveMQ does not tell its clients the length of a queue.
+    """
+
+    _queue = ""  # the one that it consumes
+
+    @abstractmethod
     async def announced(self, topic: str) -> list[str]:
         """Returns the names of the destinations that an advisory topic announces.
 
@@ -48,30 +55,33 @@ class JmsConnection(Protocol):
         second subscriber serves as one.
         """
 
+    @abstractmethod
     async def browse(self, queue: str, count: int) -> list[str]:
-        """Returns the obstacle, or an empty string, for each of the first messages."""
+        """Returns the blocker, or an empty string, for each of the first messages."""
 
-    async def consume(self, queue: str, window: int) -> None: ...
+    @abstractmethod
+    async def consume(self, queue: str, window: int) -> None:
+        """Subscribes, after which the connection serves as the queue's reader."""
 
-    async def take(self, wait_s: float) -> TakenMessage | None: ...
+    async def keep(self, _messages: Sequence[TakenMessage]) -> None:
+        await self.read_ahead()
 
-    def acknowledge(self, messages: Sequence[TakenMessage]) -> None: ...
-
-    async def read_ahead(self) -> None: ...
+    async def is_empty(self) -> bool:
+        async with self.opened(self.broker) as browser:
+            return not await browser.browse(self._queue, 1)
 
 
 class Activemq(SourceBroker):
-    """A subclass supplies the connections."""
+    """Represents an ActiveMQ broker. A subclass names the class of its connections."""
 
-    @abstractmethod
-    def connected(self) -> AbstractAsyncContextManager[JmsConnection]: ...
+    CONNECTION: ClassVar[type[JmsConnection[Any]]]
 
     @cached_property
     def _targets(self) -> SendTargets:
         return SendTargets(self.api.destinations, self.api.work)
 
     async def log_in(self) -> None:
-        async with self.connected():
+        async with self.CONNECTION.opened(self):
             pass
 
     async def queues(self) -> list[SourceQueue]:
@@ -79,7 +89,7 @@ class Activemq(SourceBroker):
         if not (names := names or await self._announced("Queue")):
             raise SourceError("the source announces no queues; name them in the option `queues`")
         selected = filter(self.run.selection.has_name, sorted(set(names)))
-        return [SourceQueue(name, obstacle=_name_obstacle(name)) for name in selected]
+        return [SourceQueue(name, blocker=_name_blocker(name)) for name in selected]
 
     async def plan(self) -> AsyncGenerator[MirrorPlanItem, None]:
         for queue in await ask_all(await self.queues(), self._examined, at_once=_BROWSERS_MAX):
@@ -87,8 +97,8 @@ class Activemq(SourceBroker):
             yield plan_item(queue)
         for name in [] if self.option("queues") else await self._announced("Topic"):
             if self.run.selection.has_name(name) and not name.startswith(ADVISORY_PREFIX):
-                obstacle = "only queues are drained; let its durable subscribers finish there"
-                yield MirrorPlanItem(kind="topic", name=name, obstacle=obstacle)
+                blocker = "only queues are drained; let its durable subscribers finish there"
+                yield MirrorPlanItem(kind="topic", name=name, obstacle=blocker)
 
     async def create(self, name: str) -> str:
         try:
@@ -101,58 +111,37 @@ class Activemq(SourceBroker):
 
     @asynccontextmanager
     async def reader(self, queue: SourceQueue, window: int) -> AsyncIterator[QueueReader]:
-        async with self.connected() as connection:
+        async with self.CONNECTION.opened(self) as connection:
             await connection.consume(queue.name, window)
-            yield _JmsReader(self, connection, queue.name)
+            yield connection
 
     async def _announced(self, kind: str) -> list[str]:
-        async with self.connected() as connection:
+        async with self.CONNECTION.opened(self) as connection:
             return await connection.announced(ADVISORY_PREFIX + kind)
 
     async def _examined(self, queue: SourceQueue) -> SourceQueue:
-        if queue.obstacle:
+        """Browses the first messages of a queue, to count them and to find one that blocks it."""
+        if queue.blocker:
             return queue
         try:
-            async with self.connected() as connection:
+            async with self.CONNECTION.opened(self) as connection:
                 found = await connection.browse(queue.name, BROWSED_MAX)
         except UnstorableMessage as error:
-            return queue._replace(obstacle=f"it would stop at a message, because {error}")
+            return queue._replace(blocker=f"it would stop at a message, because {error}")
         detail = f"{'at least ' * (len(found) == BROWSED_MAX)}{len(found)} messages"
-        obstacles = (
+        blockers = (
             f"it would stop at message {n}, because {why}" for n, why in enumerate(found, 1) if why
         )
-        return queue._replace(detail=detail, obstacle=next(obstacles, ""))
-
-
-class _JmsReader(QueueReader):
-    """Knows of no waiting messages, because ActiveMQ tells its clients no length of a queue."""
-
-    def __init__(self, broker: Activemq, connection: JmsConnection, name: str) -> None:
-        self._broker = broker
-        self._connection = connection
-        self._name = name
-
-    async def take(self, wait_s: float) -> TakenMessage | None:
-        return await self._connection.take(wait_s)
-
-    async def keep(self, _messages: Sequence[TakenMessage]) -> None:
-        await self._connection.read_ahead()
-
-    async def acknowledge(self, messages: Sequence[TakenMessage]) -> None:
-        self._connection.acknowledge(messages)
-
-    async def is_empty(self) -> bool:
-        async with self._broker.connected() as connection:
-            return not await connection.browse(self._name, 1)
+        return queue._replace(detail=detail, blocker=next(blockers, ""))
 
 
 def taken_message(receipt: object, message: Message) -> TakenMessage:
     try:
         record = record_of(message, message.destination)
     except DestinationError as error:
-        return TakenMessage(receipt, obstacle=f"it is invalid here: {error.text}")
+        return TakenMessage(receipt, blocker=f"it is invalid here: {error.text}")
     if record.ByteSize() > BYTES_LIMIT:
-        return TakenMessage(receipt, obstacle=f"it exceeds the limit of {BYTES_LIMIT} bytes")
+        return TakenMessage(receipt, blocker=f"it exceeds the limit of {BYTES_LIMIT} bytes")
     if _GENERATED_ID.fullmatch(message.message_id):
         # The copies of a message have the same id, and can meet in a dead-letter queue.
         origin = message.original_destination, message.properties.get(FAILURE_CAUSE)
@@ -161,7 +150,7 @@ def taken_message(receipt: object, message: Message) -> TakenMessage:
     return TakenMessage(receipt, record, max(0, message.timestamp_ms))
 
 
-def _name_obstacle(name: str) -> str:
+def _name_blocker(name: str) -> str:
     queue = Destination(Kind.QUEUE, name)
     try:
         is_plain = members_of(queue) == (queue,) and not queue.is_pattern

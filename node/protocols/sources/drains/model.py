@@ -1,4 +1,8 @@
-"""Defines what each kind of source gives to the common drain loop."""
+"""Defines what each kind of source gives to the common drain loop.
+
+A drain moves the messages of another broker's queue into a queue here. A *blocker* is a text for
+operators that says why a queue or a message cannot be moved.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +15,7 @@ from urllib.parse import unquote, urlsplit
 
 from node.api.broker import BrokerApi
 from node.api.mirrors.queue_sink import SourceHistory
-from node.api.mirrors.sources import Backlog, MirrorRun, SourceError
-from node.api.mirrors.tls import ssl_context
+from node.api.mirrors.sources import Backlog, MirrorRun, SourceError, problem_of
 from node.base.rpc.errors import RequestRefused, bad_request
 from quorumq.v1.mirrors_pb2 import MirrorPlanItem
 from quorumq.v1.queues_pb2 import QueueConfig
@@ -20,19 +23,19 @@ from quorumq.v1.records_pb2 import Record
 
 
 class SourceQueue(NamedTuple):
-    """Describes a queue at the source. One with an `obstacle` is left alone."""
+    """Describes a queue at the source. One with a `blocker` is left alone."""
 
     name: str
     messages: int = 0  # if the listing tells
     detail: str = ""
-    obstacle: str = ""
+    blocker: str = ""
     size: int = 0  # of the messages, if the listing tells
     config: QueueConfig | None = None  # See Backlog.
 
 
 @dataclass(slots=True)
 class TakenMessage:
-    """Holds a message that the source still has. With an `obstacle`, its record is empty.
+    """Holds a message that the source still has. With a `blocker`, its record is empty.
 
     The record has a dedup id only if the source never gives that id to another message.
     """
@@ -40,7 +43,7 @@ class TakenMessage:
     receipt: object
     record: Record = field(default_factory=Record)
     sent_at_ms: int = 0
-    obstacle: str = ""
+    blocker: str = ""
     history: SourceHistory = field(default_factory=SourceHistory)
 
 
@@ -76,7 +79,7 @@ class SourceBroker(ABC):
     def __init__(self, api: BrokerApi, run: MirrorRun) -> None:
         self.api = api
         self.run = run
-        self.tls = ssl_context(run)
+        self.tls = run.ssl_context()
         address = urlsplit(run.config.source)
         try:
             self.port = address.port or self.PORTS[self.tls is not None]
@@ -101,8 +104,8 @@ class SourceBroker(ABC):
         return f"{'https' if self.tls else 'http'}://{host}:{port}"
 
     def problem_of(self, error: Exception) -> str:
-        """A source's error may quote the login."""
-        text = error.error.message if isinstance(error, RequestRefused) else str(error)
+        """Returns the text of an error without the secrets, which a source may quote."""
+        text = problem_of(error)
         for secret in filter(None, (self.run.secrets.password, self.run.secrets.token)):
             text = text.replace(secret, "***")
         return text[:1_000]
@@ -138,7 +141,7 @@ class SourceBroker(ABC):
 
 def plan_item(queue: SourceQueue) -> MirrorPlanItem:
     return MirrorPlanItem(
-        kind="queue", name=queue.name, detail=queue.detail, obstacle=queue.obstacle
+        kind="queue", name=queue.name, detail=queue.detail, obstacle=queue.blocker
     )
 
 

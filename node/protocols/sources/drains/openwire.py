@@ -5,7 +5,6 @@ from __future__ import annotations
 import secrets
 from collections import deque
 from collections.abc import Sequence
-from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import cached_property
 from typing import cast
@@ -34,18 +33,17 @@ from node.protocols.sources.drains.jms import (
     taken_message,
 )
 from node.protocols.sources.drains.model import TakenMessage
-from node.protocols.sources.drains.transport import ANSWER_S, SourceConnection
+from node.protocols.sources.drains.transport import ANSWER_S
 from quorumq import __version__
 
 _ADVISORY_PREFETCH = 32_766
 _OTHER_PROTOCOL = "the source does not speak OpenWire here, or it expects TLS"
 
 
-class _OpenWireConnection(SourceConnection[c.Structure]):
-    """Implements JmsConnection."""
+class _OpenWireConnection(JmsConnection[c.Structure]):
+    """Acts as a client of ActiveMQ, with one request at a time."""
 
     HEARTBEAT = encode_frame(c.KeepAliveInfo())
-    _queue = ""
     _has_consumer = False
     _skipping = 0  # the bytes of an oversized frame that are still to come
 
@@ -56,10 +54,6 @@ class _OpenWireConnection(SourceConnection[c.Structure]):
     @cached_property
     def _consumer(self) -> c.ConsumerId:
         return c.ConsumerId(self._id, 1, 1)
-
-    @cached_property
-    def _buffer(self) -> bytearray:
-        return bytearray()
 
     @cached_property
     def _early(self) -> deque[c.MessageDispatch]:
@@ -87,7 +81,7 @@ class _OpenWireConnection(SourceConnection[c.Structure]):
             if isinstance(frame, c.MessageDispatch):
                 if frame.message is None:
                     break
-                found.append((await self._taken(frame.message, queue)).obstacle)
+                found.append((await self._taken(frame.message, queue)).blocker)
         return found
 
     async def consume(self, queue: str, window: int) -> None:
@@ -99,12 +93,12 @@ class _OpenWireConnection(SourceConnection[c.Structure]):
         try:
             dispatch = await self._dispatch(wait_s)
         except UnstorableMessage as error:  # The messages before it are still moved.
-            return TakenMessage(None, obstacle=str(error))
+            return TakenMessage(None, blocker=str(error))
         if dispatch is None or dispatch.message is None:
             return None
         return await self._taken(dispatch.message, self._queue)
 
-    def acknowledge(self, messages: Sequence[TakenMessage]) -> None:
+    async def acknowledge(self, messages: Sequence[TakenMessage]) -> None:
         head = c.WireQueue(self._queue), None, self._consumer, c.AckType.INDIVIDUAL
         ids = (cast("c.MessageId", message.receipt) for message in messages)
         self.send(b"".join(encode_frame(c.MessageAck(*head, one, one, 1)) for one in ids))
@@ -112,14 +106,14 @@ class _OpenWireConnection(SourceConnection[c.Structure]):
     async def _taken(self, wire: c.WireMessage, queue: str) -> TakenMessage:
         receipt = wire.message_id
         if isinstance(wire, c.BlobMessage):
-            return TakenMessage(receipt, obstacle="it is a blob message, which is not supported")
+            return TakenMessage(receipt, blocker="it is a blob message, which is not supported")
         frame = encode_frame(wire)[INT.size :]
         try:
             head = read_message_head(reader := WireReader(frame, COMMAND_HEAD.size))
             parts = read_message(frame, head, reader.at, Destination(Kind.QUEUE, queue))
             await self.broker.api.work.run(filling(*parts))
         except (MalformedFrame, JmsError) as error:
-            return TakenMessage(receipt, obstacle=f"it is invalid here: {error}")
+            return TakenMessage(receipt, blocker=f"it is invalid here: {error}")
         message = parts[0]
         if receipt is not None and receipt.text:
             message.message_id = receipt.text
@@ -202,9 +196,7 @@ class _OpenWireConnection(SourceConnection[c.Structure]):
 class _OpenWireBroker(Activemq):
     PORTS = (61616, 61617)
     OPTIONS = ("queues",)
-
-    def connected(self) -> AbstractAsyncContextManager[JmsConnection]:
-        return _OpenWireConnection.opened(self)
+    CONNECTION = _OpenWireConnection
 
 
 class OpenWireSource(DrainDriver):

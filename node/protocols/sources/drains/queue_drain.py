@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
+from enum import Enum, auto
 
 from node.api.mirrors.queue_sink import QueueSink, UnstorableMessage
 from node.api.mirrors.sources import Progress
@@ -32,11 +33,17 @@ LIMITED_WINDOW = 10
 _IDLE_S, _PROMOTING_IDLE_S = 20.0, 1.0
 _FINISH_S = 3.0
 _RECONNECT_S_MAX = 5.0
-_QUIET_FAILURES = 4  # A shorter obstacle is no problem yet.
+_QUIET_FAILURES = 4  # So many refusals in a row are not reported yet.
+
+
+class _State(Enum):
+    DISCONNECTED = auto()
+    READING = auto()
+    EMPTY = auto()  # The source has confirmed that, during a planned promotion.
 
 
 class QueueDrain:
-    """Runs until it is cancelled."""
+    """Drains one queue until it is cancelled. `opening` limits concurrent connection attempts."""
 
     def __init__(
         self, broker: SourceBroker, queue: SourceQueue, opening: asyncio.Semaphore
@@ -47,17 +54,18 @@ class QueueDrain:
         self._opening = opening
         self._part = Progress(queue.name, self._run.context.now_ms(), queue.messages)
         self._sink: QueueSink | None = None
-        self._is_reading = self._is_empty = self._was_refused = False
+        self._state = _State.DISCONNECTED
+        self._was_refused = False  # The queue here has refused the last batch.
         self._failures = 0
 
     @property
     def is_done(self) -> bool:
-        """The listing also counts the messages that other clients hold."""
-        return self._is_empty and not self._queue.messages
+        """Whether nothing is left. The listing also counts messages that other clients hold."""
+        return self._state is _State.EMPTY and not self._queue.messages
 
     def listed(self, queue: SourceQueue) -> None:
         self._queue = queue
-        if queue.messages and not self._is_reading:
+        if queue.messages and self._state is _State.DISCONNECTED:
             self._part.lag_records = queue.messages
 
     async def run(self) -> None:
@@ -90,12 +98,12 @@ class QueueDrain:
                 self._sink = sink = self._sink or QueueSink(broker.api, self._run, name_here)
                 window = await self._window(sink)
                 reader = await stack.enter_async_context(broker.reader(self._queue, window))
-            self._is_reading, self._part.problem = True, ""
+            self._state, self._part.problem = _State.READING, ""
             try:
                 while True:
                     await self._move_batch(reader, sink)
             finally:
-                self._is_reading = self._is_empty = False
+                self._state = _State.DISCONNECTED
 
     async def _window(self, sink: QueueSink) -> int:
         """Returns how many messages to hold. Raises RequestRefused if none should be taken yet."""
@@ -125,17 +133,17 @@ class QueueDrain:
         if not batch:
             await self._note_idle(reader)
             return
-        self._is_empty, part.notice = False, ""
+        self._state, part.notice = _State.READING, ""
         now_ms = self._run.context.now_ms()
         part.behind_since_ms = min(now_ms, batch[0].sent_at_ms or part.behind_since_ms or now_ms)
-        storable = batch[:-1] if batch[-1].obstacle else batch
+        storable = batch[:-1] if batch[-1].blocker else batch
         moved = 0
         while moved < len(storable):
             part.lag_records = reader.waiting + len(batch) - moved
             moved += await self._move_some(reader, sink, storable[moved:])
         part.lag_records = reader.waiting + len(batch) - moved
-        if batch[-1].obstacle:
-            raise UnstorableMessage(batch[-1].obstacle)
+        if batch[-1].blocker:
+            raise UnstorableMessage(batch[-1].blocker)
         self._failures = 0
         # Waiting afterwards keeps the messages from being held meanwhile.
         await self._run.spend(sum(one.record.ByteSize() for one in batch))
@@ -144,10 +152,11 @@ class QueueDrain:
 
     async def _note_idle(self, reader: QueueReader) -> None:
         self._failures, self._part.lag_records = 0, reader.waiting
-        if self._run.is_draining and not self._is_empty:
-            self._is_empty = await reader.is_empty()
+        if self._run.is_draining and self._state is _State.READING:
+            if await reader.is_empty():
+                self._state = _State.EMPTY
             held = "the source has messages that are delayed, or that other consumers hold"
-            self._part.notice = "" if self._is_empty else held
+            self._part.notice = "" if self._state is _State.EMPTY else held
 
     async def _move_some(
         self, reader: QueueReader, sink: QueueSink, messages: Sequence[TakenMessage]
@@ -171,19 +180,21 @@ class QueueDrain:
 
 
 async def _take_batch(reader: QueueReader, wait_s: float) -> list[TakenMessage]:
-    """Only the last message can have an obstacle."""
+    """Only the last message can have a blocker."""
     batch, size = list[TakenMessage](), 0
     while len(batch) < BATCH_MAX and size < reader.batch_bytes_max:
         if (message := await reader.take(0 if batch else wait_s)) is None:
             break
         batch.append(message)
         size += message.record.ByteSize()
-        if message.obstacle:
+        if message.blocker:
             break
     return batch
 
 
 async def _commit(reader: QueueReader, sink: QueueSink, messages: Sequence[TakenMessage]) -> int:
+    """Stores messages here, acknowledges them at the source, and returns their number."""
+
     async def attempt() -> int:
         stored = await sink.store(
             [one.record for one in messages], [one.history for one in messages]

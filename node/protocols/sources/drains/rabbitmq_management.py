@@ -83,22 +83,20 @@ class RabbitmqManagement:
 
 
 def _queue(item: dict[str, Any]) -> SourceQueue:
-    messages, obstacle = int(item.get("messages") or 0), ""
+    messages, blocker = int(item.get("messages") or 0), ""
     config, kind = _config(item), item.get("type") or "classic"
     if item.get("exclusive"):
-        obstacle = "it is exclusive to one connection"
+        blocker = "it is exclusive to one connection"
     elif kind == "stream":
-        obstacle = "it is a stream, from which consumers remove nothing"
+        blocker = "it is a stream, from which consumers remove nothing"
     elif kind not in ("classic", "quorum"):
-        obstacle = f"its type {kind} does not exist here"
+        blocker = f"its type {kind} does not exist here"
     elif 0 in _given(item, "max-length", int):
-        obstacle = "its length limit is 0, so it has no backlog and could take none here"
+        blocker = "its length limit is 0, so it has no backlog and could take none here"
     elif item.get("auto_delete"):
-        obstacle = (
-            "it is auto-delete, and would vanish with its messages if the mirror disconnected"
-        )
+        blocker = "it is auto-delete, and would vanish with its messages if the mirror disconnected"
     elif item["name"].startswith("amq."):
-        obstacle = "its name was chosen by RabbitMQ, and is reserved here"
+        blocker = "its name was chosen by RabbitMQ, and is reserved here"
     detail = f"{messages:,} messages"
     if consumers := item.get("consumers"):
         detail += f"; it is drained when its {consumers} consumers have left"
@@ -109,7 +107,7 @@ def _queue(item: dict[str, Any]) -> SourceQueue:
     size = int(item.get("message_bytes") or 0)
     if size > max(1, messages) * MESSAGE_BYTES_MAX:
         detail += f"; it will stop at a message of more than {MESSAGE_BYTES_MAX} bytes"
-    return SourceQueue(item["name"], messages, detail, obstacle, size, config)
+    return SourceQueue(item["name"], messages, detail, blocker, size, config)
 
 
 def _config(item: dict[str, Any]) -> QueueConfig:

@@ -26,8 +26,8 @@ from node.api.broker import BrokerApi
 from node.api.mirrors.queue_sink import SourceHistory, own_context, refuse_own_cluster
 from node.api.mirrors.sources import Backlog, MirrorRun, SourceError
 from node.base.background.timing import wait_at_most
-from node.base.rpc.errors import RequestRefused, bad_request
-from node.base.rpc.fan_out import ask_all
+from node.base.rpc.errors import bad_request
+from node.base.rpc.fan_out import ask_each
 from node.protocols.sources.drains.driver import DrainDriver
 from node.protocols.sources.drains.model import (
     QueueReader,
@@ -139,14 +139,13 @@ class _Sqs(SourceBroker):
     async def plan(self) -> AsyncGenerator[MirrorPlanItem, None]:
         queues = await self.queues()
         async with http_session(self.tls) as session:
-            found = await ask_all(queues, lambda queue: self.attributes(session, queue.name))
+            found = await ask_each(queues, lambda queue: self.attributes(session, queue.name))
         for queue, attributes in zip(queues, found, strict=True):
-            assert not isinstance(attributes, RequestRefused)
             yield plan_item(queue._replace(detail=f"{_count(attributes):,} messages"))
             for name in filter(attributes.get, _NOT_COPIED):
-                obstacle = "it has no effect here, and is not copied"
+                blocker = "it has no effect here, and is not copied"
                 yield MirrorPlanItem(
-                    kind="attribute", name=f"{queue.name} {name}", obstacle=obstacle
+                    kind="attribute", name=f"{queue.name} {name}", obstacle=blocker
                 )
 
     async def backlog(self, queue: SourceQueue) -> Backlog:
@@ -287,7 +286,7 @@ def _taken(received: dict[str, Any], here: SqsQueue, now_ms: int) -> TakenMessag
     receipt, message_id = received["ReceiptHandle"], received["MessageId"]
     system, attributes = received.get("Attributes", {}), received.get("MessageAttributes", {})
     if ENCODING_ATTRIBUTE in attributes:
-        return TakenMessage(receipt, obstacle="it has a binary body, which SQS cannot carry")
+        return TakenMessage(receipt, blocker="it has a binary body, which SQS cannot carry")
     ids = {
         key: system[key] for key in ("MessageGroupId", "MessageDeduplicationId") if key in system
     }
@@ -295,7 +294,7 @@ def _taken(received: dict[str, Any], here: SqsQueue, now_ms: int) -> TakenMessag
         entry = {"MessageBody": received.get("Body"), "MessageAttributes": attributes, **ids}
         message, _ = parse_message(entry)
     except SqsError as error:
-        return TakenMessage(receipt, obstacle=f"it is invalid here: {error.message}")
+        return TakenMessage(receipt, blocker=f"it is invalid here: {error.message}")
     digest = hashlib.blake2b(message_id.encode(), digest_size=UUID_BYTES)
     message.message_id = digest.digest()
     with suppress(ValueError):

@@ -10,7 +10,7 @@ import html
 import re
 from collections import deque
 from collections.abc import Sequence
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import suppress
 from functools import cached_property
 from typing import cast
 
@@ -38,7 +38,7 @@ from node.protocols.sources.drains.jms import (
     taken_message,
 )
 from node.protocols.sources.drains.model import TakenMessage
-from node.protocols.sources.drains.transport import ANSWER_S, HEARTBEAT_S, SourceConnection
+from node.protocols.sources.drains.transport import ANSWER_S, HEARTBEAT_S
 from quorumq.channel import CLUSTER_ID_HEADER
 
 _COMMANDS = {name: name for name in ("CONNECTED", "MESSAGE", "RECEIPT", "ERROR")}
@@ -51,12 +51,11 @@ _OPAQUE = f"it may have a map, stream or object body, which STOMP cannot carry {
 _GROUPED = f"it has a JMSXGroupID, which ActiveMQ does not send over STOMP {_ADVICE}"
 
 
-class _StompConnection(SourceConnection[Frame]):
-    """Implements JmsConnection."""
+class _StompConnection(JmsConnection[Frame]):
+    """Acts as a client of ActiveMQ, with one request at a time."""
 
     HEARTBEAT = HEARTBEAT
-    _is_wary = False  # The source omits bodies and groups, and that is not accepted.
-    _queue = ""
+    _avoids_loss = False  # The source omits bodies and groups, and that is not accepted.
 
     @cached_property
     def _parser(self) -> FrameParser:
@@ -93,7 +92,7 @@ class _StompConnection(SourceConnection[Frame]):
         self._queue = queue
         headers = {"id": "0", "destination": f"/queue/{queue}", "ack": "client-individual"}
         headers |= {"activemq.exclusive": "true", "activemq.prefetchSize": str(window)}
-        if self._is_wary:
+        if self._avoids_loss:
             headers["selector"] = "JMSXGroupID IS NULL"
         await self._call("SUBSCRIBE", headers)
 
@@ -101,13 +100,13 @@ class _StompConnection(SourceConnection[Frame]):
         try:
             frame = await self._next(wait_s)
         except UnstorableMessage as error:  # The messages before it are still moved.
-            return TakenMessage(None, obstacle=str(error))
-        if frame is None and wait_s and self._is_wary:
+            return TakenMessage(None, blocker=str(error))
+        if frame is None and wait_s and self._avoids_loss:
             async with self.opened(self.broker) as other:
                 await other._refuse_groups(self._queue)
         return None if frame is None else self._taken(frame, self._queue)
 
-    def acknowledge(self, messages: Sequence[TakenMessage]) -> None:
+    async def acknowledge(self, messages: Sequence[TakenMessage]) -> None:
         ids = ({"id": cast("str", message.receipt)} for message in messages)
         self.send(b"".join(encode_frame("ACK", one, b"", Version.V1_2) for one in ids))
 
@@ -115,7 +114,9 @@ class _StompConnection(SourceConnection[Frame]):
         return self._early.popleft() if self._early else await self.receive(wait_s)
 
     async def _refuse_groups(self, queue: str) -> None:
-        if self._is_wary and await self._browse(queue, 1, {"selector": "JMSXGroupID IS NOT NULL"}):
+        if self._avoids_loss and await self._browse(
+            queue, 1, {"selector": "JMSXGroupID IS NOT NULL"}
+        ):
             raise UnstorableMessage(_GROUPED)
 
     async def _browse(self, queue: str, count: int, headers: dict[str, str]) -> list[str]:
@@ -128,24 +129,24 @@ class _StompConnection(SourceConnection[Frame]):
             if frame.headers.get("browser") == "end" and frame.headers.get("message-id") == "0":
                 await self._call("UNSUBSCRIBE", {"id": name})
                 break
-            found.append(self._taken(frame, queue).obstacle)
+            found.append(self._taken(frame, queue).blocker)
         return found
 
     def _taken(self, frame: Frame, queue: str) -> TakenMessage:
         headers, names = frame.headers, DestinationNames("")
         receipt, original = headers.pop("ack", ""), headers.pop("original-destination", None)
         has_length = "content-length" in headers
-        is_hollow = self._is_wary and not (frame.body or has_length)
+        may_lack_body = self._avoids_loss and not (frame.body or has_length)
         # quorumq marks such a body, and sends it in OpenWire's encoding.
         is_marked = has_length and "transformation-error" in headers
-        if is_hollow or (is_marked and "transformation" not in headers):
-            return TakenMessage(receipt, obstacle=_OPAQUE)
+        if may_lack_body or (is_marked and "transformation" not in headers):
+            return TakenMessage(receipt, blocker=_OPAQUE)
         headers["destination"] = f"/queue/{queue}"
         try:
             message = message_of(frame, names, headers.get("message-id", ""), 0)
             message.original_destination = names.parse_reply_to(original) if original else None
         except (StompError, DestinationError) as error:
-            return TakenMessage(receipt, obstacle=f"it is invalid here: {error}")
+            return TakenMessage(receipt, blocker=f"it is invalid here: {error}")
         message.user_id = headers.get("JMSXUserID")
         if message.body_type is BodyType.TEXT:
             with suppress(ValueError):  # ActiveMQ sends the text of a JMS client in Java's UTF-8.
@@ -171,7 +172,7 @@ class _StompConnection(SourceConnection[Frame]):
         if server.get("server", "").startswith("ActiveMQ/"):
             # It gives a text no content-length, even if that contains NUL.
             self._parser.body_end = b"\0\n"
-        self._is_wary = cluster_id is None and not allows_loss
+        self._avoids_loss = cluster_id is None and not allows_loss
         self._parser.version, self._parser.is_trusted = Version.V1_2, True
 
     async def _log_out(self) -> None:
@@ -195,9 +196,7 @@ class _StompConnection(SourceConnection[Frame]):
 class _StompBroker(Activemq):
     PORTS = (61613, 61612)
     OPTIONS = ("queues", "allow_loss")
-
-    def connected(self) -> AbstractAsyncContextManager[JmsConnection]:
-        return _StompConnection.opened(self)
+    CONNECTION = _StompConnection
 
 
 class StompSource(DrainDriver):

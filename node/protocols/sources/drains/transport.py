@@ -45,6 +45,7 @@ class SourceConnection(ABC, Generic[F]):
         self._reader, self._writer = reader, writer
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
+        self._buffer = bytearray()  # received and not yet parsed
         self._silent_s = 0.0
         self._ahead: deque[F | UnstorableMessage] = deque()
         self._ahead_bytes = 0  # read since that was last empty
@@ -74,8 +75,8 @@ class SourceConnection(ABC, Generic[F]):
     async def _log_out(self) -> None:
         """Returns when the source has processed all acknowledgements."""
 
-    @abstractmethod
-    def _feed(self, data: bytes) -> None: ...
+    def _feed(self, data: bytes) -> None:
+        self._buffer.extend(data)
 
     @abstractmethod
     def _parse(self) -> F | None:

@@ -32,7 +32,12 @@ _BATCH_BYTES, _RECORD_BYTES = 500, 32  # Their fixed costs equal those of so man
 
 
 class BatchConverter:
-    """Serves one response. `batches` has the result so far, each with its leader epoch."""
+    """Converts one response. `batches` has the result so far, each with its leader epoch.
+
+    Records collect in an unfinished batch until `flush` completes it. Small uncompressed batches of
+    the source are first only listed, because decoding many at once is cheaper. Every generator
+    yields the cost of its steps in bytes.
+    """
 
     def __init__(self, position: int) -> None:
         self.batches: list[tuple[int, CopiedBatch]] = []
@@ -74,15 +79,11 @@ class BatchConverter:
                     yield from self._add_all(
                         steps, base_offset, header.attributes & CODEC_MASK, time_ms
                     )
-                elif self._small:
+                else:
+                    if not self._small:
+                        self._small_first_ms = self._small_last_ms = time_ms
                     self._small.append(batch)
                     self._small_last_ms = max(self._small_last_ms, time_ms)
-                else:
-                    self._small, self._small_first_ms, self._small_last_ms = (
-                        [batch],
-                        time_ms,
-                        time_ms,
-                    )
             self._listed_end = end
             if number % _BATCHES_PER_STEP == 0:
                 yield from self._decode_small()
@@ -118,23 +119,23 @@ class BatchConverter:
         self._base = batch.next_offset
 
     def _add_all(self, steps: _Steps, base_offset: int, codec: int, time_ms: int) -> Iterator[int]:
+        """Adds decoded records, and begins a new batch if the codec, time or size requires it."""
         if self._records and (codec != self._codec or time_ms > self._first_ms + _MERGED_MS):
             yield from self.flush()
         self._codec = codec
         for deltas, records in steps:
             size = sum(map(len, records))
-            yield (
-                4 * _BATCH_BYTES + _RECORD_BYTES * len(records) + size
-                if records
-                else RUN_BYTES // 4
-            )
-            if self._records and self._size + size > _MERGED_BYTES and records:
+            if not records:  # The step has only decompressed.
+                yield RUN_BYTES // 4
+                continue
+            yield 4 * _BATCH_BYTES + _RECORD_BYTES * len(records) + size
+            if self._records and self._size + size > _MERGED_BYTES:
                 yield from self.flush()
-            if records:
-                yield from self._add([base_offset + one for one in deltas], records, time_ms)
-                self._size += size
+            yield from self._add([base_offset + one for one in deltas], records, time_ms)
+            self._size += size
 
     def _add(self, offsets: list[int], records: list[bytes], time_ms: int) -> Iterator[int]:
+        """Adds records, and begins a new batch whenever one would span too many offsets."""
         at = bisect_left(offsets, self._end)  # A fetch may begin within a batch.
         while at < len(offsets):
             if offsets[at] >= self._base + _SPAN_MAX:

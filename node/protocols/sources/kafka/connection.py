@@ -10,6 +10,7 @@ import asyncio
 import math
 import re
 import struct
+from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
@@ -18,7 +19,6 @@ from kafka.net.sasl.scram import ScramClient
 from kafka.protocol import admin, consumer, metadata, sasl
 
 from node.api.mirrors.sources import MirrorRun, SourceError
-from node.api.mirrors.tls import ssl_context
 from node.base.rpc.errors import bad_request
 from node.protocols.kafka.messages import shares
 
@@ -63,7 +63,7 @@ class Login:
         self.bootstrap = [
             _address(one) for one in config.source.partition("://")[2].rstrip("/").split(",")
         ]
-        self.tls = ssl_context(run)
+        self.tls = run.ssl_context()
         self.user, self.password, self.token = config.user, run.secrets.password, run.secrets.token
         # PLAIN would show the password to the network.
         default = "PLAIN" if config.tls else "SCRAM-SHA-256"
@@ -217,11 +217,19 @@ class Brokers:
         return self.at(self.addresses[node_id])
 
     def serves(self, kind: Any, version: int) -> bool:
-        """Speaks for the broker that has answered `ask_any` last."""
+        """Returns whether the broker that answered `ask_any` last offers this version."""
         return self.at(self._preferred).serves(kind, version)
 
+    async def describe_configs(self, resource_type: int, names: Iterable[str]) -> Any:
+        """Returns the result of DescribeConfigs for each of the topics or groups."""
+        resource = admin.DescribeConfigsRequest.DescribeConfigsResource
+        named = partial(resource, resource_type=resource_type, configuration_keys=None)
+        request = admin.DescribeConfigsRequest(resources=[named(resource_name=n) for n in names])
+        return (await self.ask_any(request)).results
+
     async def ask_any(self, request: Any) -> Any:
-        """Stays with the broker that answered last, whose view never moves backward."""
+        """Asks the first broker that answers. It prefers the one that answered last, whose view of
+        the cluster never moves backward."""
         failures = []
         known = self._preferred, *self.addresses.values(), *self.login.bootstrap
         for address in dict.fromkeys(known):

@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from cluster.tasks import TaskGroup
 from node.api.mirrors.group_sink import CopiedGroup, GroupSink
 from node.api.mirrors.log_sink import LogSink, PartitionSink
-from node.api.mirrors.sources import MirrorRun, Progress, SourceError
+from node.api.mirrors.sources import MirrorRun, Progress, SourceError, problem_of
 from node.base.background.timing import wait_at_most
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each
@@ -20,8 +20,7 @@ from node.protocols.kafka.errors import KafkaCode
 from node.protocols.sources.kafka import fetcher
 from node.protocols.sources.kafka.connection import Address, Brokers, code_name
 from node.protocols.sources.kafka.fetcher import Fetcher
-from node.protocols.sources.kafka.group_configs import CONFIGS_S
-from node.protocols.sources.kafka.group_survey import GroupSurvey
+from node.protocols.sources.kafka.group_survey import CONFIGS_S, GroupSurvey
 from node.protocols.sources.kafka.groups import SourceGroup
 from node.protocols.sources.kafka.partition import PartitionCopy, QueuedBytes
 from node.protocols.sources.kafka.topics import SourceTopic, SourceTopics
@@ -105,7 +104,7 @@ class KafkaCopier:
         await self._check_position()
         await (topics.describe(_POLL_S) if run.is_draining else topics.describe())
         listed = list(topics.by_name.values())
-        problems = {topic.name: topic.obstacle for topic in listed if topic.obstacle}
+        problems = {topic.name: topic.blocker for topic in listed if topic.blocker}
         deleted, wanted = await self._deleted(listed, problems), {}
         for topic in listed:
             if (copied := topic.copied()) is not None:
@@ -137,7 +136,7 @@ class KafkaCopier:
         for copy in self.sink.copies():
             if (topic := by_local_name.get(copy.name)) is None:
                 missing[self.topics.source_name(copy.name)] = copy.source_id
-            elif topic.topic_id != copy.source_id and not topic.obstacle:
+            elif topic.topic_id != copy.source_id and not topic.blocker:
                 deleted.append(copy.source_id)
         now, before = asyncio.get_running_loop().time(), self._missing_since
         codes = await self.topics.errors_of(list(missing)) if missing else {}
@@ -155,7 +154,7 @@ class KafkaCopier:
         """Gives each partition a task that stores it, and a fetcher at its leader."""
         copies, led = {}, defaultdict[Address, list[PartitionCopy]](list)
         for topic in listed:
-            if (row := self.sink.copy_of(topic.topic_id)) is None:
+            if (row := self._run.copy_of(topic.topic_id)) is None:
                 continue
             for index, (node_id, _) in enumerate(topic.leaders[: row.partitions]):
                 copy = self.copies.get((topic.topic_id, index))
@@ -231,7 +230,3 @@ class KafkaCopier:
 def _named(subject: str, text: str) -> str:
     """A note with a subject of its own would be listed among the partitions."""
     return f"{subject}: {text}" if subject else text
-
-
-def problem_of(error: Exception) -> str:
-    return error.error.message if isinstance(error, RequestRefused) else str(error)

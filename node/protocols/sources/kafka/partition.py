@@ -1,7 +1,8 @@
 """Copies one partition of a Kafka source: converts what is fetched, and stores it in order.
 
-The partition here is the only record of the position. Its note has the leader epoch of the last
-batch, with which the source detects a truncation, and counts the offsets that were missed.
+The end of the local partition is the only record of the position. The partition also stores a
+*note*, which has the leader epoch of the last batch, by which the source detects a truncation, and
+the number of offsets that were missed.
 """
 
 from __future__ import annotations
@@ -11,9 +12,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from itertools import groupby
-from operator import itemgetter
-from typing import Any, NamedTuple
+from typing import Any
 
 from node.api.mirrors.log_sink import Command, PartitionSink
 from node.api.mirrors.sources import MirrorRun, Progress, SourceError
@@ -24,8 +23,7 @@ from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 from node.protocols.kafka.log_offsets import EARLIEST, LATEST
 from node.protocols.sources.kafka.batches import BatchConverter
 from node.protocols.sources.kafka.connection import Brokers, code_name
-from node.protocols.sources.kafka.offsets import list_offsets
-from node.protocols.sources.kafka.topics import SourceTopic
+from node.protocols.sources.kafka.topics import SourceTopic, list_offsets
 
 logger = logging.getLogger(__name__)
 
@@ -38,11 +36,45 @@ _SAMPLES_MAX = 200
 _BYTES_PER_US = 100
 
 
-class _Write(NamedTuple):
+@dataclass(slots=True)
+class _Write:
+    """Holds commands that are stored together, after which the copy ends at `next_offset`."""
+
     commands: list[Command]
     next_offset: int
     size: int = 0
-    time_ms: int = 0
+    time_ms: int = 0  # the latest timestamp
+    epoch: int = NO_EPOCH  # the leader epoch of its batches
+
+
+class _LagEstimator:
+    """Derives the lag of a copy from the ends that the source's partition had at earlier times."""
+
+    def __init__(self) -> None:
+        self.complete_ms = 0  # The copy has all that the source had at this time.
+        self._source_end = 0
+        self._samples: deque[tuple[int, int]] = deque()  # unreached ends, with their times
+
+    def add_sample(self, end: int, at_ms: int) -> None:
+        self._source_end = end
+        if len(self._samples) == _SAMPLES_MAX:
+            self._samples = deque(list(self._samples)[::2])
+        if self._samples and self._samples[-1][0] == end:
+            self._samples.pop()
+        self._samples.append((end, at_ms))
+
+    def update(self, progress: Progress, next_offset: int, time_ms: int) -> None:
+        """Until the copy has reached a sample, its last timestamp `time_ms` tells its age."""
+        while self._samples and self._samples[0][0] <= next_offset:
+            self.complete_ms = self._samples.popleft()[1]
+        progress.next_offset = next_offset
+        progress.lag_records = max(0, self._source_end - next_offset)
+        if self.complete_ms:
+            is_current = not (progress.lag_records or progress.problem)
+            progress.behind_since_ms = None if is_current else self.complete_ms
+        elif self._samples and 0 < time_ms < self._samples[0][1]:
+            progress.behind_since_ms = time_ms
+        progress.is_copying = not self.complete_ms
 
 
 @dataclass(slots=True)
@@ -53,8 +85,11 @@ class QueuedBytes:
 
 
 class PartitionCopy:
-    """`position` is the next offset to fetch, or None while the end of the copy is not known.
-    `changed` is called whenever it may have become ready for a fetch."""
+    """Receives fetched data from a fetcher, and queues it for its own task, which runs `store`.
+
+    `position` is the next offset to fetch, or None while the end of the copy is not known.
+    `changed` is called whenever it may have become ready for a fetch.
+    """
 
     def __init__(
         self,
@@ -77,13 +112,14 @@ class PartitionCopy:
         self._queued = queued
         self._writes: deque[_Write] = deque()
         self._has_writes = asyncio.Event()
-        self._is_begun = False
-        self._first_offset = self._missed = self._missed_until = self._source_end = 0
-        self._samples: deque[tuple[int, int]] = deque()  # ends of the source, with their times
-        self._complete_ms = 0  # The copy has all that the source had at this time.
+        self._is_begun = False  # A note is stored or queued.
+        self._first_offset = 0
+        self._missed = 0  # The source deleted so many offsets before they were copied,
+        self._missed_until = 0  # all of them below this one.
+        self._lag = _LagEstimator()
         self._failures = 0
         self._is_unwritable = False
-        self.progress.silence_ms = lambda: run.context.now_ms() - self._complete_ms
+        self.progress.silence_ms = lambda: run.context.now_ms() - self._lag.complete_ms
         self.progress.behind_since_ms = run.context.now_ms()
 
     @property
@@ -110,7 +146,7 @@ class PartitionCopy:
     # --- storing ---------------------------------------------------------------------------------
 
     async def store(self) -> None:
-        """Runs until it is cancelled. After any doubt it asks the partition where it ends."""
+        """Writes until it is cancelled. After a failure, it asks the partition where it ends."""
         with self._run.showing(self.progress):
             while True:
                 try:
@@ -166,18 +202,9 @@ class PartitionCopy:
         return self.sink.note(str(lineage), self._missed_until, self._missed)
 
     def _show(self, time_ms: int = 0) -> None:
-        """Without a sample that the copy has reached, its last timestamp tells its age."""
+        """Updates the partition's part of the mirror's status."""
         progress, stored = self.progress, self.sink.stored
-        while self._samples and self._samples[0][0] <= stored.next_offset:
-            self._complete_ms = self._samples.popleft()[1]
-        progress.next_offset = stored.next_offset
-        progress.lag_records = max(0, self._source_end - stored.next_offset)
-        if self._complete_ms:
-            is_level = not (progress.lag_records or progress.problem)
-            progress.behind_since_ms = None if is_level else self._complete_ms
-        elif self._samples and 0 < time_ms < self._samples[0][1]:
-            progress.behind_since_ms = time_ms
-        progress.is_copying = not self._complete_ms
+        self._lag.update(progress, stored.next_offset, time_ms)
         if stored.missed_records:
             progress.notice = (
                 f"the source deleted {stored.missed_records} offsets below {stored.cursor_index}"
@@ -216,27 +243,22 @@ class PartitionCopy:
             self.fail(str(error))
 
     def _sample(self, end: int, asked_ms: int) -> None:
-        samples, self._source_end = self._samples, end
-        if len(samples) == _SAMPLES_MAX:
-            self._samples = samples = deque(list(samples)[::2])
-        if samples and samples[-1][0] == end:
-            samples.pop()
-        samples.append((end, asked_ms))
+        self._lag.add_sample(end, asked_ms)
         if not self._is_unwritable or self.sink.stored.next_offset == end:
             self._failures, self.progress.problem = 0, ""
         self._show()
 
     async def _accept(self, fetched: Any, position: int, pace: WorkPace) -> None:
-        writes: list[tuple[int, _Write]] = []
+        writes: list[_Write] = []
         if fetched.records:
             for cost_us in self._convert(fetched, position, writes):
                 await pace.spend(cost_us)
         if self.position != position:
             return
-        for epoch, write in writes:
-            if epoch != self.epoch or not self._is_begun:
-                self.epoch = epoch
-                write.commands.insert(0, self._note(epoch))
+        for write in writes:
+            if write.epoch != self.epoch or not self._is_begun:
+                self.epoch = write.epoch
+                write.commands.insert(0, self._note(self.epoch))
             self._queue(write)
         if not self._is_begun:
             self._queue(_Write([self._note(self.epoch)], position))
@@ -244,10 +266,9 @@ class PartitionCopy:
             self._first_offset = fetched.log_start_offset
             self._queue(_Write([self.sink.trim(self._first_offset)], self.position))
 
-    def _convert(
-        self, fetched: Any, position: int, into: list[tuple[int, _Write]]
-    ) -> Iterator[int]:
-        """Adds the writes, each with its epoch, up to the first record that cannot be stored."""
+    def _convert(self, fetched: Any, position: int, into: list[_Write]) -> Iterator[int]:
+        """Adds writes up to the first record that cannot be stored. Yields the cost of each
+        step."""
         converter, why = BatchConverter(position), ""
         try:
             for size in converter.steps(fetched.records, fetched.aborted_transactions or ()):
@@ -256,20 +277,15 @@ class PartitionCopy:
             why = str(refused)
         yield from (size // _BYTES_PER_US for size in converter.flush())
         try:
-            for epoch, batches in groupby(converter.batches, itemgetter(0)):
-                write = _Write([], position)
-                for _, batch in batches:
-                    command = yield from self.sink.append(batch)
-                    if not write.commands or write.size > _WRITE_BYTES:
-                        write = _Write([], position)
-                    else:
-                        into.pop()
-                    write.commands.append(command)
-                    position, size = batch.next_offset, write.size + len(batch.batch)
-                    write = _Write(
-                        write.commands, position, size, max(write.time_ms, batch.time_ms)
-                    )
-                    into.append((epoch, write))
+            for epoch, batch in converter.batches:
+                command = yield from self.sink.append(batch)
+                if not into or into[-1].epoch != epoch or into[-1].size > _WRITE_BYTES:
+                    into.append(_Write([], position, epoch=epoch))
+                write = into[-1]
+                write.commands.append(command)
+                write.next_offset = position = batch.next_offset
+                write.size += len(batch.batch)
+                write.time_ms = max(write.time_ms, batch.time_ms)
         except RequestRefused as refused:
             why = refused.error.message
         if why:
@@ -277,6 +293,7 @@ class PartitionCopy:
             self.fail(text, _UNSTORABLE_RETRY_S)
 
     async def _find_range(self, position: int, brokers: Brokers) -> None:
+        """Handles OFFSET_OUT_OF_RANGE: stops after a truncation, and skips deleted records."""
         place = self.topic, self.index
         first = (await list_offsets(brokers, [place], EARLIEST))[place]
         end = (await list_offsets(brokers, [place], LATEST))[place]

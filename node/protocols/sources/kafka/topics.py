@@ -1,14 +1,15 @@
-"""Reads which topics a Kafka source has, and translates their names and configs."""
+"""Reads the topics of a Kafka source and their offsets, and translates their names and configs."""
 
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 from uuid import UUID
 
-from kafka.protocol.admin import DescribeConfigsRequest
+from kafka.protocol.consumer import ListOffsetsRequest
 from kafka.protocol.metadata import MetadataRequest
 
 from node.api.context import DEFAULT_NAMESPACE
@@ -36,20 +37,22 @@ _INHERITED = (
     *(POLICY, "retention.ms", "retention.bytes", "delete.retention.ms", "min.compaction.lag.ms"),
     *(_MESSAGE_BYTES, "message.timestamp.type", *LOCAL_FIELDS),
 )
+_PARTITIONS_PER_REQUEST = 500
+_Topic = ListOffsetsRequest.ListOffsetsTopic
 
 
 @dataclass(eq=False)
 class SourceTopic:
     """Describes a selected topic. `leaders` has the node id and the epoch for each partition.
 
-    `obstacle` says why it cannot be copied, and `omissions` what of its configs cannot be.
+    `blocker` says why it cannot be copied, and `omissions` what of its configs cannot be.
     """
 
     name: str
     uuid: UUID | None
     leaders: list[tuple[int, int]] = field(default_factory=list)
     local_name: str = ""
-    obstacle: str = ""
+    blocker: str = ""
     configs: TopicConfigs | None = None
     omissions: list[str] = field(default_factory=list)
     described_at: float = 0.0
@@ -60,10 +63,13 @@ class SourceTopic:
         return self.uuid.hex if self.uuid else self.name
 
     def copied(self) -> CopiedTopic | None:
-        if self.obstacle or self.configs is None:
+        if self.blocker or self.configs is None:
             return None
         settings, stored = self.configs.settings, self.configs.stored()
         return CopiedTopic(self.local_name, len(self.leaders), settings, stored)
+
+
+Place = tuple[SourceTopic, int]  # with the number of a partition
 
 
 class SourceTopics:
@@ -101,20 +107,14 @@ class SourceTopics:
         due = [
             topic
             for topic in self.by_name.values()
-            if not topic.obstacle and (not topic.configs or topic.described_at + max_age_s <= now)
+            if not topic.blocker and (not topic.configs or topic.described_at + max_age_s <= now)
         ]
-        resource = DescribeConfigsRequest.DescribeConfigsResource
         for topics in slices(due, _TOPICS_PER_REQUEST):
             asked = {topic.name: topic for topic in topics}
-            resources = [
-                resource(resource_type=_TOPIC_RESOURCE, resource_name=n, configuration_keys=None)
-                for n in asked
-            ]
-            response = await self._brokers.ask_any(DescribeConfigsRequest(resources=resources))
-            for result in response.results:
+            for result in await self._brokers.describe_configs(_TOPIC_RESOURCE, asked):
                 topic = asked[result.resource_name]
                 if result.error_code:
-                    topic.obstacle = f"its configs cannot be read: {code_name(result.error_code)}"
+                    topic.blocker = f"its configs cannot be read: {code_name(result.error_code)}"
                 else:
                     topic.configs, topic.omissions = _translated(result.configs)
                     topic.described_at = now
@@ -138,15 +138,15 @@ class SourceTopics:
         topic = self.by_name.get(listed.name)
         if topic is None or (topic.uuid != uuid and not listed.error_code):
             topic = SourceTopic(listed.name, uuid)
-        topic.obstacle = ""
+        topic.blocker = ""
         try:
             topic.local_name = topic_name(self.prefix + listed.name)
         except RequestRefused as refused:
-            topic.obstacle = refused.error.message
+            topic.blocker = refused.error.message
         if listed.error_code or not listed.partitions:
-            topic.obstacle = f"the source does not describe it: {code_name(listed.error_code)}"
+            topic.blocker = f"the source does not describe it: {code_name(listed.error_code)}"
         elif len(listed.partitions) > PARTITIONS_PER_TOPIC_MAX:
-            topic.obstacle = f"it has more than {PARTITIONS_PER_TOPIC_MAX} partitions"
+            topic.blocker = f"it has more than {PARTITIONS_PER_TOPIC_MAX} partitions"
         else:
             partitions = sorted(listed.partitions, key=lambda one: one.partition_index)
             topic.leaders = [(one.leader_id, one.leader_epoch) for one in partitions]
@@ -178,3 +178,26 @@ def _translated(described: Iterable[Any]) -> tuple[TopicConfigs, list[str]]:
         given = {name: value for name, value in given.items() if name not in TIERING_CONFIGS}
         omissions.append(f"the configs of tiered storage are not copied: {refused}")
         return new_configs(given, partitions=1), omissions
+
+
+async def list_offsets(brokers: Brokers, places: Iterable[Place], which: int) -> dict[Place, int]:
+    """Returns the EARLIEST or LATEST offsets, with open transactions. Raises SourceError."""
+    by_leader, found = defaultdict[int, list[Place]](list), {}
+    for topic, index in places:
+        by_leader[topic.leaders[index][0]].append((topic, index))
+    for node_id, led in by_leader.items():
+        for part in slices(led, _PARTITIONS_PER_REQUEST):
+            asked = {(topic.name, index): (topic, index) for topic, index in part}
+            partitions = defaultdict(list)
+            for name, index in asked:
+                one = _Topic.ListOffsetsPartition(partition_index=index, timestamp=which)
+                partitions[name].append(one)
+            topics = [_Topic(name=name, partitions=some) for name, some in partitions.items()]
+            request = ListOffsetsRequest(replica_id=-1, isolation_level=0, topics=topics)
+            for listed in (await brokers.node(node_id).ask(request)).topics:
+                for one in listed.partitions:
+                    if one.error_code:
+                        why = code_name(one.error_code)
+                        raise SourceError(f"the offsets of {listed.name} cannot be read: {why}")
+                    found[asked[listed.name, one.partition_index]] = one.offset
+    return found

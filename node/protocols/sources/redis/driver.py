@@ -2,21 +2,37 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, suppress
 
 from node.api.broker import BrokerApi
 from node.api.mirrors.sources import MirrorRun
 from node.api.mirrors.stream_sink import StreamSink
+from node.api.redis_streams.entries import ID_MAX
 from node.base.records.ingest import BYTES_LIMIT
+from node.base.rpc.call import Deadline
 from node.base.rpc.errors import bad_request
+from node.protocols.redis.entry_ids import format_id
+from node.protocols.redis.names import name_of
+from node.protocols.sources.redis import replies
 from node.protocols.sources.redis.link import Link
-from node.protocols.sources.redis.plan import plan_items
-from node.protocols.sources.redis.stream import Parts
-from node.protocols.sources.redis.watch import SourceWatch
+from node.protocols.sources.redis.replies import StaleView, StreamBlocked, StreamView
+from node.protocols.sources.redis.stream import (
+    FIRST_PAGE_ENTRIES,
+    RedisMirror,
+    next_page_entries,
+    stream_blocker,
+    too_large,
+)
+from node.protocols.sources.redis.watch import SourceWatch, scanned
 from quorumq.v1 import mirrors_pb2 as pb
+from quorumq.v1.mirrors_pb2 import MirrorPlanItem
 
 _SIZE_OPTION, _RECORD_BYTES_MIN = "record_bytes_max", 1 << 20
+_LISTING_S, _VIEWING_S, _READING_S = 2.0, 4.0, 2.0  # The call has a deadline.
+_OTHER_KEYS_MAX = 20
+_NO_STREAM = "only streams can be copied"
 
 
 class RedisSource:
@@ -26,32 +42,30 @@ class RedisSource:
         self._api = api
 
     async def check(self, run: MirrorRun) -> str:
-        for name in "namespaces", "include_security", "drain":
-            if getattr(run.config, name):
-                raise bad_request(f"config.{name}", "does not apply to a Redis source")
-        async with self._connected(run) as parts:
-            await parts.link.change_mark()
-            await parts.link.call("TIME")
-            await parts.link.call("SCAN", 0, "COUNT", 1, "TYPE", "stream")
+        run.refuse_settings("a Redis source", "drain")
+        async with self._connected(run) as mirror:
+            await mirror.link.change_mark()
+            await mirror.link.call("TIME")
+            await mirror.link.call("SCAN", 0, "COUNT", 1, "TYPE", "stream")
         return ""
 
     async def plan(self, run: MirrorRun) -> AsyncGenerator[pb.MirrorPlanItem, None]:
-        async with self._connected(run) as parts, aclosing(plan_items(parts)) as items:
+        async with self._connected(run) as mirror, aclosing(plan_items(mirror)) as items:
             async for item in items:
                 yield item
 
     async def copy(self, run: MirrorRun) -> None:
-        async with self._connected(run) as parts:
-            await SourceWatch(parts).copy()
+        async with self._connected(run) as mirror:
+            await SourceWatch(mirror).copy()
 
     async def forget(self, run: MirrorRun) -> None:
         """Does nothing, because the mirror leaves nothing at the source."""
 
     @asynccontextmanager
-    async def _connected(self, run: MirrorRun) -> AsyncIterator[Parts]:
+    async def _connected(self, run: MirrorRun) -> AsyncIterator[RedisMirror]:
         sink = StreamSink(self._api.mirrors, run, _record_bytes_max(run.config))
         async with aclosing(Link(run)) as link:
-            yield Parts(run, link, sink, self._api.work)
+            yield RedisMirror(run, link, sink, self._api.work)
 
 
 def _record_bytes_max(config: pb.MirrorConfig) -> int | None:
@@ -66,3 +80,81 @@ def _record_bytes_max(config: pb.MirrorConfig) -> int | None:
         text = f"{_SIZE_OPTION} must be a number from {_RECORD_BYTES_MIN} to {BYTES_LIMIT}"
         raise bad_request("config.options", text)
     return int(value)
+
+
+async def plan_items(mirror: RedisMirror) -> AsyncGenerator[MirrorPlanItem, None]:
+    """Yields the keys of other types first, because the list may be cut."""
+    link, selection = mirror.link, mirror.run.selection
+    streams, others, listing = dict[bytes, None](), Counter[str](), Deadline(_LISTING_S)
+    async for page in scanned(link):
+        keys = [key for key in page if selection.has_name(key.decode(errors="replace"))]
+        kinds = await link.ask(*(("TYPE", key) for key in keys)) if keys else []
+        for key, kind in zip(keys, kinds, strict=True):
+            if kind == b"stream" or not isinstance(kind, bytes):
+                streams[key] = None
+            elif kind != b"none":
+                others[text := replies.shown(kind)] += 1
+                if others[text] <= _OTHER_KEYS_MAX:
+                    yield MirrorPlanItem(kind=text, name=replies.shown(key), obstacle=_NO_STREAM)
+        if not listing.left_s():
+            yield MirrorPlanItem(kind="keys", detail="there are too many to list them all")
+            break
+    for text, count in sorted(others.items()):
+        if count > _OTHER_KEYS_MAX:
+            detail = f"{count - _OTHER_KEYS_MAX} more keys"
+            yield MirrorPlanItem(kind=text, detail=detail, obstacle=_NO_STREAM)
+    viewing, reading = Deadline(_VIEWING_S), Deadline(_READING_S)
+    for key in sorted(streams):
+        if not viewing.left_s():
+            yield MirrorPlanItem(kind="stream", name=replies.shown(key), detail="not examined")
+            continue
+        with suppress(StaleView):
+            for item in await _stream_items(mirror, key, reading):
+                yield item
+
+
+async def _stream_items(mirror: RedisMirror, key: bytes, reading: Deadline) -> list[MirrorPlanItem]:
+    name = replies.shown(key)
+    items = [stream := MirrorPlanItem(kind="stream", name=name)]
+    try:
+        if (view := replies.view_of(0, await mirror.link.ask(*replies.view_commands(key)))) is None:
+            return []
+        stream.detail, stream.obstacle = f"{view.length} entries", stream_blocker(key, view)
+        for group in view.groups:
+            detail = f"{group.consumers} consumers, {group.pending} pending entries"
+            label = f"{name} {replies.shown(group.name)}"
+            items.append(MirrorPlanItem(kind="group", name=label, detail=detail))
+        if view.idempotent_ids:
+            detail, why = f"{view.idempotent_ids} ids", "Redis does not reveal the ids of XADD IDMP"
+            items.append(MirrorPlanItem(kind="idempotence", name=name, detail=detail, obstacle=why))
+        if stream.obstacle:
+            return items
+        if mirror.run.is_name_taken(f"{mirror.sink.namespace}/{name_of(key)}"):
+            stream.obstacle = "this cluster has another topic of that name"
+        elif not await _check_sizes(mirror, key, view, reading):
+            stream.detail += ", of which not all sizes were checked"
+    except StreamBlocked as blocker:
+        stream.obstacle = str(blocker)
+    return items
+
+
+async def _check_sizes(
+    mirror: RedisMirror, key: bytes, view: StreamView, reading: Deadline
+) -> bool:
+    """Returns False if the time is up. Raises StreamBlocked."""
+    first, count, bytes_max = 0, FIRST_PAGE_ENTRIES, mirror.sink.limits.record_bytes_max
+    while view.length and first <= min(view.last_id, ID_MAX):
+        if not reading.left_s():
+            return False
+        (reply,) = await mirror.link.ask(("XRANGE", key, format_id(first), "+", "COUNT", count))
+        page = replies.entries_of(reply)
+        for entry in page:
+            # No form of a record needs as much around a field.
+            if sum(map(len, entry.fields)) + 32 * len(entry.fields) > bytes_max:
+                record = await mirror.work.run(replies.stored_record(entry.fields, bytes_max))
+                if len(record) > bytes_max:
+                    raise StreamBlocked(too_large(entry.id, len(record), bytes_max))
+        if len(page) < count:
+            break
+        first, (count, _) = page[-1].id + 1, next_page_entries(page, count, mirror.run)
+    return True

@@ -14,7 +14,6 @@ from redis.asyncio import Connection
 from redis.exceptions import AuthenticationError, RedisError, ResponseError
 
 from node.api.mirrors.sources import MirrorRun, SourceError
-from node.api.mirrors.tls import ssl_context
 from node.base.rpc.errors import bad_request
 
 Command = Sequence[bytes | str | int]
@@ -59,7 +58,7 @@ class Link:
     """Never reconnects, because the server may then have other data. Raises SourceError."""
 
     def __init__(self, run: MirrorRun) -> None:
-        address, tls = address_of(run.config.source), ssl_context(run)
+        address, tls = address_of(run.config.source), run.ssl_context()
         self._password = run.secrets.password or run.secrets.token
         self._failure = ""
         self._connections = [

@@ -20,11 +20,11 @@ TIME: Command = ("TIME",)
 _IDEMPOTENCE_DEFAULT = 100  # of both settings, which Redis has since 8.6
 
 
-class Obstacle(Exception):
+class StreamBlocked(Exception):
     """A stream cannot be copied as it is. The message is shown to operators."""
 
 
-class Moved(Exception):
+class StaleView(Exception):
     """The stream, a group or the copy has changed between two steps, which have to start over."""
 
 
@@ -69,7 +69,7 @@ def view_commands(key: bytes) -> list[Command]:
 
 
 def view_of(at_ms: int, replies: Sequence[Any]) -> StreamView | None:
-    """Returns None if the key is not a stream. Raises Obstacle and Moved."""
+    """Returns None if the key is not a stream. Raises StreamBlocked and StaleView."""
     if _is_missing(replies[1]):
         return None
     groups, stream, deadline_ms = map(checked, replies)
@@ -142,11 +142,11 @@ def time_of(reply: Any) -> int:
 
 
 def checked(reply: Any) -> Any:
-    """Raises Moved and Obstacle."""
+    """Raises StaleView and StreamBlocked."""
     if _is_missing(reply):
-        raise Moved
+        raise StaleView
     if isinstance(reply, ResponseError):
-        raise Obstacle(f"Redis has refused to describe it: {str(reply)[:300]}")
+        raise StreamBlocked(f"Redis has refused to describe it: {str(reply)[:300]}")
     return reply
 
 

@@ -31,7 +31,14 @@ from node.protocols.redis.group_names import CONSUMER_NAME_BYTES_MAX
 from node.protocols.redis.names import KEY_BYTES_MAX, name_of
 from node.protocols.sources.redis import replies
 from node.protocols.sources.redis.link import Link
-from node.protocols.sources.redis.replies import TIME, Entry, Group, Moved, Obstacle, StreamView
+from node.protocols.sources.redis.replies import (
+    TIME,
+    Entry,
+    Group,
+    StaleView,
+    StreamBlocked,
+    StreamView,
+)
 from node.v1 import stream_copy_pb2 as pb
 
 logger = logging.getLogger(__name__)
@@ -46,7 +53,7 @@ _UNCOUNTED = "its count of added entries has gone back"
 _Outcome = pb.CopiedStream
 
 
-class Parts(NamedTuple):
+class RedisMirror(NamedTuple):
     """Holds what the streams of a mirror share."""
 
     run: MirrorRun
@@ -73,7 +80,7 @@ class StreamCopier:
     """Serves one key. A stream `is_late` if it was created while the mirror existed, so that all
     its entries should have been copied. `changes` counts the differences that it has removed."""
 
-    parts: Parts
+    mirror: RedisMirror
     key: bytes
     is_late: bool
     is_gone: bool = False
@@ -102,32 +109,32 @@ class StreamCopier:
             )
         )
 
-    def doubt_pending(self) -> None:
+    def recheck_pending(self) -> None:
         """Makes the next turn read the pending lists, whose summaries miss a repeated XNACK."""
         self._groups = {name: one for name, one in self._groups.items() if not one.group.pending}
 
     def note_lag(self, view: StreamView) -> None:
         if self.state is not None and self.state.step:
             self.lag_entries = max(0, view.head.entries_added - self.state.head.entries_added)
-        elif len(self.key) > KEY_BYTES_MAX or not self.parts.sink.topic(name_of(self.key)):
+        elif len(self.key) > KEY_BYTES_MAX or not self.mirror.run.copy_of(name_of(self.key)):
             self.lag_entries = view.length
 
     async def take_turn(self) -> float | None:
         """Copies a page of entries and, after the last, all else. Returns None if the copy has all
         that the source had before the call, and otherwise the seconds until the next turn.
 
-        Raises Obstacle, RequestRefused and SourceError.
+        Raises StreamBlocked, RequestRefused and SourceError.
         """
         try:
             return await self._take_turn()
-        except Moved:
+        except StaleView:
             self._forget()
         except _Diverged as sign:
             self.replacement = f"has replaced the stream, or lost a part of it ({sign})"
             self._log(self.replacement)
             replaced, self.changes, self.is_late = self._topic, self.changes + 1, False
             self._forget()
-            await self.parts.sink.create(name_of(self.key), self.key, replaced)
+            await self.mirror.sink.create(name_of(self.key), self.key, replaced)
         except BaseException:
             self._forget()
             raise
@@ -138,17 +145,17 @@ class StreamCopier:
         self._groups = {}
 
     def _log(self, what: str) -> None:
-        name, key = self.parts.run.row.name, replies.shown(self.key)
+        name, key = self.mirror.run.row.name, replies.shown(self.key)
         logger.warning("mirror %s: key %r: the source %s", name, key, what)
 
     async def _take_turn(self) -> float | None:
-        sink, key = self.parts.sink, self.key
+        sink, key = self.mirror.sink, self.key
         name = name_of(key) if len(key) <= KEY_BYTES_MAX else ""
-        if self.state is None and (topic := sink.topic(name)) is not None:
+        if self.state is None and (topic := self.mirror.run.copy_of(name)) is not None:
             self._topic, self.state = topic, await sink.copy(topic, pb.CopyStreamRequest())
         count = self._page_entries + 1  # The page begins with the last entry of the copy.
         read = ("XRANGE", key, format_id(self.last_id), "+", "COUNT", count)
-        now, *described, page = await self.parts.link.ask(TIME, *replies.view_commands(key), read)
+        now, *described, page = await self.mirror.link.ask(TIME, *replies.view_commands(key), read)
         view = replies.view_of(replies.time_of(now), described)
         self.is_gone = view is None
         if view is None:
@@ -159,13 +166,13 @@ class StreamCopier:
             self._forget()
             return None
         self.note_lag(view)
-        if obstacle := stream_obstacle(key, view):
-            raise Obstacle(obstacle)
+        if blocker := stream_blocker(key, view):
+            raise StreamBlocked(blocker)
         if self._topic is None:
             self._topic = await sink.create(name, key)
             self.state = await sink.copy(self._topic, pb.CopyStreamRequest())
             if self.state.step:  # A deposed driver has been faster, and may have a later view.
-                raise Moved
+                raise StaleView
         if view.entries_mark != self._entries_mark:
             self._entries_mark, entries = None, replies.entries_of(page)
             if not await self._copy_entries(view, entries, is_all=len(entries) < count):
@@ -183,9 +190,9 @@ class StreamCopier:
         assert self._topic is not None, "a stream without a copy"
         while True:
             request.step = self._copy.step
-            self.state = await self.parts.sink.copy(self._topic, request)
+            self.state = await self.mirror.sink.copy(self._topic, request)
             if (outcome := self._copy.outcome) == _Outcome.OUTCOME_STALE:
-                raise Moved
+                raise StaleView
             if outcome == _Outcome.OUTCOME_DIVERGED:
                 raise _Diverged(self._copy.divergence)
             self.changes += bool(outcome)
@@ -200,7 +207,7 @@ class StreamCopier:
         known = [one for one in (*view.ends, *page[:1]) if one.id <= after]
         new = [one for one in page if after < one.id <= view.last_id]
         await self._spend(page)
-        records = await self.parts.work.run(self._records(new))
+        records = await self.mirror.work.run(self._records(new))
         is_all = len(records) == len(new) and (is_all or page[-1].id >= view.last_id)
         end = view.last_id if is_all else max(records, default=after)
         if (unseen := view.head.entries_added - added - len(records)) < 0:
@@ -220,7 +227,7 @@ class StreamCopier:
             missed_entries=added if self.is_late and not self._copy.step else 0,
         )
         for entry_id, fields in dict(known).items():
-            record = await self.parts.work.run(replies.stored_record(fields, self._bytes_max))
+            record = await self.mirror.work.run(replies.stored_record(fields, self._bytes_max))
             part.known_ids += pack_id(entry_id)
             part.known_checksums.append(crc32(record))
         if is_all := is_all and end == view.last_id:
@@ -252,7 +259,7 @@ class StreamCopier:
 
     @property
     def _bytes_max(self) -> int:
-        return self.parts.sink.limits.record_bytes_max
+        return self.mirror.sink.limits.record_bytes_max
 
     def _records(self, entries: list[Entry]) -> Steps[dict[int, bytes]]:
         """Returns the records of the first entries that fit into a batch, by id."""
@@ -262,13 +269,13 @@ class StreamCopier:
             if records and len(record) > min(room, self._bytes_max):
                 break
             if len(record) > self._bytes_max:
-                raise Obstacle(too_large(entry.id, len(record), self._bytes_max))
+                raise StreamBlocked(too_large(entry.id, len(record), self._bytes_max))
             records[entry.id], room = record, room - len(record)
         return records
 
     async def _spend(self, page: list[Entry]) -> None:
         """Keeps to the rate limit, and adapts the pages to the size of the entries."""
-        run = self.parts.run
+        run = self.mirror.run
         self._page_entries, size = next_page_entries(page, self._page_entries, run)
         await run.spend(size)
 
@@ -277,7 +284,7 @@ class StreamCopier:
     ) -> tuple[list[int], int]:
         """Returns the ids without an entry that a group has pending, and the id up to which that is
         all. They need offsets between those of their neighbours. No other can become pending."""
-        link, key, vacant = self.parts.link, self.key, set[int]()
+        link, key, vacant = self.mirror.link, self.key, set[int]()
         (listed,) = await link.ask(("XINFO", "GROUPS", key))
         for group in replies.groups_of(listed):
             if group.pending:
@@ -297,7 +304,7 @@ class StreamCopier:
             while first <= last and self._copy.length > view.length:
                 count = self._page_entries
                 read = ("XREVRANGE", self.key, format_id(last), format_id(first), "COUNT", count)
-                page = replies.entries_of((await self.parts.link.ask(read))[0])
+                page = replies.entries_of((await self.mirror.link.ask(read))[0])
                 await self._spend(page)
                 lowest = page[-1].id if len(page) == count else first
                 ids = b"".join(pack_id(one.id) for one in page)
@@ -310,10 +317,10 @@ class StreamCopier:
     async def _copy_groups(self, view: StreamView) -> float | None:
         assert self._topic is not None, "a stream without a copy"
         now, topic = asyncio.get_running_loop().time, self._topic
-        if (rest_s := self._groups_due_at - now()) > 0 and not self.parts.run.is_draining:
+        if (rest_s := self._groups_due_at - now()) > 0 and not self.mirror.run.is_draining:
             return rest_s
         began, names = now(), [name_of(group.name) for group in view.groups]
-        self.changes += await self.parts.sink.put_groups(topic, names)
+        self.changes += await self.mirror.sink.put_groups(topic, names)
         ids = [subscription_id(topic, name) for name in names]
         known, pages = self._groups, 0
         self._groups = {one.name: known[one.name] for one in view.groups if one.name in known}
@@ -331,21 +338,21 @@ class StreamCopier:
         known = self._groups.get(group.name)
         if known is None or (known.group, known.consumers_mark) != (group, mark):
             return False
-        is_waiting = not (group.pending or self.parts.run.is_draining)
+        is_waiting = not (group.pending or self.mirror.run.is_draining)
         since_ms = known.at_ms + (_SEEN_TOLERANCE_MS if is_waiting else -_TOLERANCE_MS)
         return all(one.seen_at_ms < since_ms for one in consumers)
 
     async def _copy_group(self, group: Group, group_id: str) -> int:
         """Returns the number of pages. The position follows the pending entries, so that a forced
         promotion never takes one of them for acknowledged."""
-        link, run, key = self.parts.link, self.parts.run, self.key
+        link, run, key = self.mirror.link, self.mirror.run, self.key
         before, listed, after = await link.ask(TIME, ("XINFO", "CONSUMERS", key, group.name), TIME)
         at_ms = replies.time_of(before)
         consumers, mark = replies.consumers_of(listed, at_ms)
         if self._is_group_equal(group, consumers, mark):
             return 0
         if any(len(one.name) > CONSUMER_NAME_BYTES_MAX for one in consumers):
-            raise Obstacle(f"a consumer's name has more than {CONSUMER_NAME_BYTES_MAX} bytes")
+            raise StreamBlocked(f"a consumer's name has more than {CONSUMER_NAME_BYTES_MAX} bytes")
         first, pages, spread_ms = 0, 0, replies.time_of(after) - at_ms
         while True:
             part, pages = pb.SourceGroup(first_id=pack_id(first)), pages + 1
@@ -382,7 +389,7 @@ def next_page_entries(page: list[Entry], count: int, run: MirrorRun) -> tuple[in
     return max(1, min(PAGE_ENTRIES, 8 * count, bytes_max * len(page) // size)), size
 
 
-def stream_obstacle(key: bytes, view: StreamView) -> str:
+def stream_blocker(key: bytes, view: StreamView) -> str:
     """Returns the limit that a stream exceeds, if any."""
     if max(map(len, (key, *(group.name for group in view.groups)))) > KEY_BYTES_MAX:
         return f"its key or the name of a group has more than {KEY_BYTES_MAX} bytes"

@@ -1,6 +1,8 @@
 """Finds the streams that differ from their copies, and gives them turns.
 
-A sweep lists the keys and looks at every stream. None is needed while the server's counters show no
+A *turn* is one call of `StreamCopier.take_turn`, which copies at most a page of entries.
+
+A *sweep* lists the keys and checks every stream. None is needed while the server's counters show no
 write. Sweeps of many streams are slowed down, and XREAD finds new entries meanwhile.
 """
 
@@ -22,14 +24,14 @@ from node.base.work.steps import slices
 from node.protocols.redis.entry_ids import format_id
 from node.protocols.sources.redis import replies
 from node.protocols.sources.redis.link import Link
-from node.protocols.sources.redis.replies import TIME, Moved, Obstacle, StreamView
-from node.protocols.sources.redis.stream import Parts, StreamCopier
+from node.protocols.sources.redis.replies import TIME, StaleView, StreamBlocked, StreamView
+from node.protocols.sources.redis.stream import RedisMirror, StreamCopier
 
 QUIET_S = 3.0  # A promotion ends when the source has not changed for so long.
-_POLL_S, _RETRY_S, _OBSTACLE_RETRY_S = 0.25, 0.5, 5.0
+_POLL_S, _RETRY_S, _BLOCKED_RETRY_S = 0.25, 0.5, 5.0
 _TURNS_AT_ONCE, _TURN_S = 32, 0.05
 _SCANNED_AT_ONCE, _VIEWS_AT_ONCE, _READS_AT_ONCE = 1_000, 50, 500
-# Looking for changes rests this many times as long as it works, once a sweep is no longer short.
+# The search for changes rests this many times as long as it works, once a sweep is no longer short.
 _SWEEP_REST, _READ_REST, _IDLE_REST = 3, 10, 100
 _SHORT_SWEEP_S, _READ_EVERY_S = 0.05, 0.5
 _IDLE_SWEEP_S = 30.0  # The counters miss a few changes, such as a consumer's last attempt.
@@ -40,7 +42,7 @@ class _Phase(Enum):
     QUEUED = auto()
     RUNNING = auto()
     OVERTAKEN = auto()  # It is running, but a sweep that began later relies on it.
-    RESTING = auto()
+    RESTING = auto()  # It waits for `due_at`.
 
 
 @dataclass(slots=True)
@@ -72,10 +74,10 @@ class SourceWatch:
     """Serves one connection to the source. Only streams that are behind or have a notice are parts
     of the mirror's status."""
 
-    def __init__(self, parts: Parts) -> None:
-        self._parts = parts
-        self._run, self._link, self._whole = parts.run, parts.link, parts.run.whole
-        self._now, self._now_ms = asyncio.get_running_loop().time, parts.run.context.now_ms
+    def __init__(self, mirror: RedisMirror) -> None:
+        self._mirror = mirror
+        self._run, self._link, self._whole = mirror.run, mirror.link, mirror.run.whole
+        self._now, self._now_ms = asyncio.get_running_loop().time, mirror.run.context.now_ms
         self._streams: dict[bytes, StreamCopier] = {}
         self._behind: dict[bytes, _Behind] = {}
         self._shown: dict[bytes, _Shown] = {}
@@ -87,7 +89,7 @@ class SourceWatch:
 
     async def copy(self) -> None:
         """Returns only if the mirror is draining. Raises SourceError and RequestRefused."""
-        whole, sink = self._whole, self._parts.sink
+        whole, sink = self._whole, self._mirror.sink
         if whole.behind_since_ms is None:  # Nothing is known about an earlier driver.
             whole.behind_since_ms, whole.is_copying = self._now_ms(), True
         self._swept_ms = whole.behind_since_ms
@@ -95,7 +97,7 @@ class SourceWatch:
         whole.problem = ""
         await sink.forget_problems()
         async for key in PacedItems(sink.copied_keys(), 100):
-            self._streams[key] = StreamCopier(self._parts, key, sink.is_listed)
+            self._streams[key] = StreamCopier(self._mirror, key, sink.is_listed)
         try:
             async with TaskGroup("redis") as tasks:
                 workers = [tasks.start(self._work(), name=str(n)) for n in range(_TURNS_AT_ONCE)]
@@ -132,7 +134,7 @@ class SourceWatch:
             await self._link.change_mark()
             if began >= self._changed_at + QUIET_S:
                 async for stream in PacedItems(list(self._streams.values()), 1_000):
-                    stream.doubt_pending()
+                    stream.recheck_pending()
             await self._sweep()
             await self._note_swept(began_ms)
             # A stream whose producers outrun the mirror would never end its turns.
@@ -160,7 +162,7 @@ class SourceWatch:
             )
 
     async def _note_swept(self, began_ms: int) -> None:
-        whole, sink = self._whole, self._parts.sink
+        whole, sink = self._whole, self._mirror.sink
         self._swept_ms, whole.behind_since_ms, whole.lag_records = began_ms, None, 0
         whole.silence_ms = lambda: self._now_ms() - self._swept_ms
         whole.is_copying = whole.is_copying and self._has_unverified()
@@ -178,13 +180,13 @@ class SourceWatch:
 
     async def _sweep(self) -> None:
         selection, streams = self._run.selection, self._streams
-        is_late = self._sweeps > 0 or self._parts.sink.is_listed
+        is_late = self._sweeps > 0 or self._mirror.sink.is_listed
         self._worked_s, began = 0.0, self._now()
         self._read_at = max(self._read_at, began + _READ_EVERY_S)
         async for keys in scanned(self._link, "TYPE", "stream"):
             for key in keys:
                 if key not in streams and selection.has_name(key.decode(errors="replace")):
-                    streams[key] = StreamCopier(self._parts, key, is_late)
+                    streams[key] = StreamCopier(self._mirror, key, is_late)
             began = await self._rest(began)
         for some in slices(list(streams.values()), _VIEWS_AT_ONCE):
             await self._compare(some)
@@ -192,7 +194,7 @@ class SourceWatch:
         self._sweeps += 1
 
     async def _rest(self, began: float) -> float:
-        """Takes and returns the time at which a step of a sweep begins."""
+        """Pauses after a step of a long sweep. Returns the time at which the next step begins."""
         worked_s = self._now() - began
         self._worked_s += worked_s
         if self._sweeps and self._worked_s > _SHORT_SWEEP_S and not self._run.is_draining:
@@ -203,11 +205,12 @@ class SourceWatch:
         return self._now()
 
     async def _compare(self, streams: Sequence[StreamCopier]) -> None:
+        """Schedules a turn for each of the streams that is not certainly equal to its copy."""
         commands = [one for stream in streams for one in replies.view_commands(stream.key)]
         asked_ms, (now, *described) = self._now_ms(), await self._link.ask(TIME, *commands)
         views: dict[StreamCopier, StreamView] = {}
         for stream, own in zip(streams, slices(described, 3), strict=True):
-            with suppress(Moved, Obstacle):
+            with suppress(StaleView, StreamBlocked):
                 if (view := replies.view_of(0, own)) is not None:
                     stream.note_lag(view)
                     views[stream] = view
@@ -217,11 +220,11 @@ class SourceWatch:
         if commands:
             now, *consumers = await self._link.ask(TIME, *commands)
         equal, rest = set[StreamCopier](), iter(consumers)
-        with suppress(Obstacle):  # Each stream will report that.
+        with suppress(StreamBlocked):  # Each stream will report that.
             self._note_clock(asked_ms, at_ms := replies.time_of(now))
             for stream, view in known.items():
                 own, view.at_ms = list(islice(rest, len(view.groups))), at_ms
-                with suppress(Moved, Obstacle):
+                with suppress(StaleView, StreamBlocked):
                     if stream.is_equal(view, own):
                         equal.add(stream)
         for stream in streams:
@@ -249,6 +252,7 @@ class SourceWatch:
     # --- turns -----------------------------------------------------------------------------------
 
     def _wake(self, stream: StreamCopier) -> None:
+        """Makes sure that the stream gets a turn that begins after this call."""
         if self._streams.get(key := stream.key) is not stream:
             return
         if (shown := self._shown.get(key)) is None:
@@ -267,16 +271,17 @@ class SourceWatch:
             self._queue.put_nowait(stream)
 
     async def _work(self) -> None:
+        """Runs the turns of queued streams, and queues each again until it is equal."""
         while True:
             stream = await self._queue.get()
             behind, part = self._behind[stream.key], self._shown[stream.key].part
             behind.phase, began_ms, changes = _Phase.RUNNING, self._now_ms(), stream.changes
             try:
                 wait_s, part.problem = await stream.take_turn(), ""
-            except Obstacle as obstacle:
-                wait_s, part.problem = _OBSTACLE_RETRY_S, str(obstacle)
+            except StreamBlocked as blocker:
+                wait_s, part.problem = _BLOCKED_RETRY_S, str(blocker)
             except RequestRefused as refused:
-                wait_s = _OBSTACLE_RETRY_S if refused.reason == "BAD_CONFIG" else _RETRY_S
+                wait_s = _BLOCKED_RETRY_S if refused.reason == "BAD_CONFIG" else _RETRY_S
                 part.problem = refused.error.message
             behind.has_had_turn = True
             if stream.changes != changes:
