@@ -14,6 +14,7 @@ import quorumq
 from quorumq.testing import MemoryBroker
 from quorumq.testing.in_process import InProcessServer
 from tests.simulation.cluster import SimCluster
+from tests.simulation.harness import simulated
 from tests.simulation.loop import run_simulation
 
 
@@ -71,17 +72,23 @@ def in_memory(scenario: DeliveryScenario) -> None:
     run_simulation(main, seed=1, until_s=600)
 
 
-def in_cluster(scenario: DeliveryScenario, *, nodes: int = 3) -> None:
-    async def main(random: Random) -> None:
-        cluster = SimCluster(random, nodes=nodes)
-        await cluster.start()
-        await scenario(ClusterBackend(cluster))
-        await cluster.close()
-
-    run_simulation(main, seed=1, until_s=600)
+@simulated(until_s=600).extend
+async def with_backend(cluster):
+    yield ClusterBackend(cluster)
 
 
-BACKENDS = {"memory": in_memory, "node": partial(in_cluster, nodes=1), "cluster": in_cluster}
+@simulated.extend
+async def with_client(cluster):
+    """Passes the cluster and a native client of it."""
+    async with await ClusterBackend(cluster).connect() as client:
+        yield cluster, client
+
+
+BACKENDS = {
+    "memory": in_memory,
+    "node": partial(with_backend.run, nodes=1),
+    "cluster": with_backend.run,
+}
 
 
 def as_parameters(runners: Mapping[str, object]) -> list[object]:

@@ -12,11 +12,11 @@ import pytest
 
 from quorumq import RecordOptions, TransactionState, errors, methods
 from quorumq.channel import CallFailed
-from tests.conformance.delivery_backends import in_cluster, in_memory
+from tests.conformance.delivery_backends import in_memory, with_backend
 
 _RUNNERS = [
     pytest.param(in_memory, id="memory"),
-    pytest.param(functools.partial(in_cluster, nodes=1), id="node", marks=pytest.mark.longer),
+    pytest.param(functools.partial(with_backend.run, nodes=1), id="node", marks=pytest.mark.longer),
 ]
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from random import Random
 from typing import TypeVar
 
 import pytest
@@ -14,22 +13,11 @@ from quorumq.errors import QuorumqError, from_status
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import messaging_pb2, records_pb2
 from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import run_simulation
 
 Q = TypeVar("Q")
 R = TypeVar("R")
 
 Scenario = Callable[[SimCluster], Awaitable[None]]
-
-
-def play(scenario: Scenario, *, seed: int = 1, nodes: int = 3, workers: int = 1) -> None:
-    async def whole(random: Random) -> None:
-        cluster = SimCluster(random, nodes=nodes, workers=workers)
-        await cluster.start()
-        await scenario(cluster)
-        await cluster.close()
-
-    run_simulation(whole, seed=seed)
 
 
 async def ask(

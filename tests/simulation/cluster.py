@@ -1,12 +1,5 @@
 """A whole cluster in one process on virtual time: real brokers on memory engines and the simulated
-network. Used by the tests beside it, and the ground for every larger simulated experiment.
-
-    async def scenario(random):
-        cluster = SimCluster(random, nodes=3)
-        await cluster.start()
-        ...
-    run_simulation(scenario, seed=7)
-"""
+network. Tests start one through harness.py."""
 
 from __future__ import annotations
 

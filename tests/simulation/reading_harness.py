@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from random import Random
 from typing import Any
 
 import grpc
@@ -18,27 +17,18 @@ from quorumq.records import decompressed
 from quorumq.v1 import errors_pb2, messaging_pb2, records_pb2
 from tests.simulation.admin_harness import ask
 from tests.simulation.cluster import SimCluster, SimNode
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import simulated
 
 Scenario = Callable[[SimCluster], Awaitable[None]]
 Response = messaging_pb2.ReadResponse
 
 
-def play(
-    scenario: Scenario, *, seed: int = 1, nodes: int = 3, partitions: int = 1, copies: int = 3
-) -> None:
+@simulated.extend
+async def with_topic(cluster, *, partitions=1, copies=3):
     """The topic is `t`; partition p has its replicas on `copies` nodes from node p + 1 on."""
-
-    async def whole(random: Random) -> None:
-        cluster = SimCluster(random, nodes=nodes)
-        await cluster.start()
-        await cluster.create_topic(
-            "default/t", partitions=partitions, replication_factor=min(copies, nodes)
-        )
-        await scenario(cluster)
-        await cluster.close()
-
-    run_simulation(whole, seed=seed)
+    copies = min(copies, len(cluster.nodes))
+    await cluster.create_topic("default/t", partitions=partitions, replication_factor=copies)
+    yield cluster
 
 
 def group_of(cluster: SimCluster, partition: int = 0) -> int:

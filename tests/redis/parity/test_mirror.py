@@ -185,7 +185,7 @@ def test_writes_between_any_two_reads_of_the_mirror(blocking_source, monkeypatch
 
     traffic = Traffic(source, seed)
     monkeypatch.setattr(Link, "ask", ask)
-    two_sites(scenario, nodes=(1, 1), seed=seed)
+    two_sites.run(scenario, nodes=1, seed=seed)
 
 
 async def test_streams_move_under_traffic_and_kills(cluster, addresses, tmp_path) -> None:

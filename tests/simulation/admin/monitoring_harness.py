@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
-from random import Random
+from collections.abc import Sequence
 from typing import Any
 
 import quorumq
 from quorumq.v1 import admin_pb2 as pb
-from tests.conformance.delivery_backends import ClusterBackend
+from tests.conformance.delivery_backends import with_client
 from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import run_simulation
 
 
 class Shop:
@@ -67,25 +65,10 @@ class Shop:
         return next(leaders).router.node_id
 
 
-def shop(
-    *, partitions: int = 1, copies: int = 3, dead_copies: int = 3, **config: Any
-) -> Callable[[Callable[[Shop], Awaitable[None]]], Callable[[], None]]:
-    """Turns a scenario into a test. `config` holds further settings of `jobs`."""
-
-    def decorate(scenario: Callable[[Shop], Awaitable[None]]) -> Callable[[], None]:
-        async def main(random: Random) -> None:
-            cluster = SimCluster(random, nodes=3)
-            await cluster.start()
-            async with await ClusterBackend(cluster).connect() as client:
-                create = client.admin.create_topic
-                await create("jobs", partitions=partitions, replication_factor=copies, **config)
-                await create("dead", partitions=partitions, replication_factor=dead_copies)
-                await scenario(Shop(cluster, client))
-            await cluster.close()
-
-        def test() -> None:
-            run_simulation(main, seed=1, until_s=3_600)
-
-        return test
-
-    return decorate
+@with_client(until_s=3_600).extend
+async def shop(cluster, client, *, partitions=1, copies=3, dead_copies=3, **config):
+    """`config` holds further settings of `jobs`."""
+    create = client.admin.create_topic
+    await create("jobs", partitions=partitions, replication_factor=copies, **config)
+    await create("dead", partitions=partitions, replication_factor=dead_copies)
+    yield Shop(cluster, client)

@@ -10,18 +10,18 @@ from quorumq import RemovalCause
 from quorumq.v1 import admin_pb2 as pb
 from tests.accounts import terms
 from tests.conformance.delivery_backends import ClusterBackend
-from tests.simulation.api.adapters import ANYONE, api_of, simulated
+from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import Declared, declared, numbers
 from tests.simulation.api.test_queue_limits import REJECT
-from tests.simulation.backup.harness import play
+from tests.simulation.backup.harness import with_backups
 from tests.simulation.damage import instance_keys
 from tests.simulation.matrix import creators, senders
-from tests.simulation.matrix.clients import simulate
+from tests.simulation.matrix.clients import with_every_client
 from tests.simulation.matrix.receivers import RECEIVERS
 from tests.simulation.mirrors.harness import two_sites
 from tests.simulation.mirrors.test_standby import PLACEMENTS, create_queue, finish, send
 from tests.simulation.observability.test_replica_metrics import by_subscription
-from tests.simulation.redis.harness import simulate as simulate_redis
+from tests.simulation.redis.harness import with_redis
 from tests.simulation.shared.harness import restart_all
 from tests.simulation.shared.test_salvage import checkpoint, salvage
 
@@ -41,7 +41,7 @@ async def traced(cluster, topic, offset):
     return (await api_of(cluster).admin.trace_record(request, ANYONE)).traces[0]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_each_cause_is_counted_and_traced(cluster):
     queue = await declared(cluster, length_max=10, delivery_limit=0)
     await queue.publish(b"brief", ttl_ms=100)
@@ -72,7 +72,7 @@ async def test_each_cause_is_counted_and_traced(cluster):
     ]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_dead_letter_without_a_route_or_room_is_a_removal(cluster):
     queue = await declared(cluster, dead_letter_exchange="", dead_letter_routing_key="dead")
     await queue.publish(b"unroutable", ttl_ms=100)
@@ -89,102 +89,92 @@ async def test_a_dead_letter_without_a_route_or_room_is_a_removal(cluster):
     assert await counted(queue) == dict(received=8, waiting=2, **losses)
 
 
-def test_retention_is_told_from_a_purge_of_the_topic():
-    async def scenario(scene):
-        admin = scene.client.admin
-        await admin.create_topic("t", retention_ms=60_000)
-        for kind in ("queue", "stream"):
-            await admin.create_subscription("t", kind, kind=kind)
-        await send(scene, "t", range(5))
-        await admin.delete_records("t", {0: 2})
-        await asyncio.sleep(90)
-        for kind in ("queue", "stream"):
-            account = await account_of(scene.cluster, "t", kind)
-            assert terms(account) == dict(received=5, purge=2, retention=3)
-        for offset, cause in ((1, "by a purge"), (2, "by retention")):
-            trace = await traced(scene.cluster, "t", offset)
-            assert f"deleted {cause}" in trace.notes[0]
-            assert [cause in one.deliveries[0].notes[0] for one in trace.subscriptions] == [
-                True
-            ] * 2
-
-    play(scenario)
+@with_backups
+async def test_retention_is_told_from_a_purge_of_the_topic(scene):
+    admin = scene.client.admin
+    await admin.create_topic("t", retention_ms=60_000)
+    for kind in ("queue", "stream"):
+        await admin.create_subscription("t", kind, kind=kind)
+    await send(scene, "t", range(5))
+    await admin.delete_records("t", {0: 2})
+    await asyncio.sleep(90)
+    for kind in ("queue", "stream"):
+        account = await account_of(scene.cluster, "t", kind)
+        assert terms(account) == dict(received=5, purge=2, retention=3)
+    for offset, cause in ((1, "by a purge"), (2, "by retention")):
+        trace = await traced(scene.cluster, "t", offset)
+        assert f"deleted {cause}" in trace.notes[0]
+        assert [cause in one.deliveries[0].notes[0] for one in trace.subscriptions] == [True] * 2
 
 
 @pytest.mark.longer
-def test_the_consumers_of_every_protocol_are_counted():
-    async def scenario(clients):
-        for kind in RECEIVERS:
-            queue = await creators.declared(clients, kind.__name__)
-            for send_one in senders.SENDERS:
-                await send_one(clients, queue, "text")
-            named, count = Declared(clients.cluster, queue.name), len(senders.SENDERS)
-            async with kind(clients, queue) as receiver:
-                while await receiver.receive():
-                    pass
-                assert await counted(named) == dict(received=count, in_flight=count)
-                await receiver.acknowledge()
-            assert await counted(named) == dict(received=count, acknowledged=count)
-
-    simulate(scenario)
+@with_every_client
+async def test_the_consumers_of_every_protocol_are_counted(clients):
+    for kind in RECEIVERS:
+        queue = await creators.declared(clients, kind.__name__)
+        for send_one in senders.SENDERS:
+            await send_one(clients, queue, "text")
+        named, count = Declared(clients.cluster, queue.name), len(senders.SENDERS)
+        async with kind(clients, queue) as receiver:
+            while await receiver.receive():
+                pass
+            assert await counted(named) == dict(received=count, in_flight=count)
+            await receiver.acknowledge()
+        assert await counted(named) == dict(received=count, acknowledged=count)
 
 
-def test_an_exclusive_queue_has_an_account():
-    async def scenario(clients):
-        channel, queue = clients.amqp, Declared(clients.cluster, "own")
-        letters = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
-        await channel.declare("own", {"x-max-length": 4, **letters}, exclusive=True)
-        for _ in range(6):
-            channel.publish("own")
-        assert await counted(queue) == dict(received=6, waiting=4, length_limit=2)
-        await channel.declare("dead")
-        for _ in range(3):
-            await channel.get("own")
-        channel.ack(1)
-        channel.send(m.BasicReject(delivery_tag=2, requeue=False))
-        await channel.call(m.QueuePurge(queue="own"))
-        gone = dict(acknowledged=1, length_limit=2, purge=1, dead_rejection=1)
-        assert await counted(queue) == dict(received=6, in_flight=1, **gone)
-
-    simulate(scenario)
+@with_every_client
+async def test_an_exclusive_queue_has_an_account(clients):
+    channel, queue = clients.amqp, Declared(clients.cluster, "own")
+    letters = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
+    await channel.declare("own", {"x-max-length": 4, **letters}, exclusive=True)
+    for _ in range(6):
+        channel.publish("own")
+    assert await counted(queue) == dict(received=6, waiting=4, length_limit=2)
+    await channel.declare("dead")
+    for _ in range(3):
+        await channel.get("own")
+    channel.ack(1)
+    channel.send(m.BasicReject(delivery_tag=2, requeue=False))
+    await channel.call(m.QueuePurge(queue="own"))
+    gone = dict(acknowledged=1, length_limit=2, purge=1, dead_rejection=1)
+    assert await counted(queue) == dict(received=6, in_flight=1, **gone)
 
 
-def test_a_redis_group_counts_what_commands_take_from_it():
-    async def scenario(cluster):
-        call = cluster.connect().call
-        await call("XGROUP", "CREATE", "s", "g", "$", "MKSTREAM")
-        for number in range(1, 13):
-            await call("XADD", "s", number, "f", "v")
-        await call("XREADGROUP", "GROUP", "g", "me", "COUNT", 5, "STREAMS", "s", ">")
-        await call("XTRIM", "s", "MAXLEN", 11)
-        await call("XACK", "s", "g", 1, 2)
-        await call("XTRIM", "s", "MINID", 4)
-        await call("XDEL", "s", 11)
-        await call("XGROUP", "SETID", "s", "g", 8)
-        await call("XGROUP", "DELCONSUMER", "s", "g", "me")
-        gone = dict(acknowledged=1, length_limit=1, retention=1, seek=3, cancellation=3)
-        assert terms(await account_of(cluster, "s", "g")) == dict(received=12, waiting=3, **gone)
-        assert "MAXLEN" in (await traced(cluster, "s", 0)).notes[0]
-        assert "a Redis client" in (await traced(cluster, "s", 10)).notes[0]
-
-    simulate_redis(scenario, nodes=1)
+@with_redis(nodes=1)
+async def test_a_redis_group_counts_what_commands_take_from_it(cluster):
+    call = cluster.connect().call
+    await call("XGROUP", "CREATE", "s", "g", "$", "MKSTREAM")
+    for number in range(1, 13):
+        await call("XADD", "s", number, "f", "v")
+    await call("XREADGROUP", "GROUP", "g", "me", "COUNT", 5, "STREAMS", "s", ">")
+    await call("XTRIM", "s", "MAXLEN", 11)
+    await call("XACK", "s", "g", 1, 2)
+    await call("XTRIM", "s", "MINID", 4)
+    await call("XDEL", "s", 11)
+    await call("XGROUP", "SETID", "s", "g", 8)
+    await call("XGROUP", "DELCONSUMER", "s", "g", "me")
+    gone = dict(acknowledged=1, length_limit=1, retention=1, seek=3, cancellation=3)
+    assert terms(await account_of(cluster, "s", "g")) == dict(received=12, waiting=3, **gone)
+    assert "MAXLEN" in (await traced(cluster, "s", 0)).notes[0]
+    assert "a Redis client" in (await traced(cluster, "s", 10)).notes[0]
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("loses_state", [False, True])
-def test_a_salvage_counts_lost_records_or_admits_that_the_counts_are_lost(loses_state):
-    async def scenario(cluster):
-        queue = await declared(cluster)
-        for value in numbers(3):
-            await queue.publish(value)
-        await checkpoint(cluster)
-        kind, at = (b"", 0) if loses_state else (b"e", 1)
-        await salvage(cluster, lost=[instance_keys(cluster.nodes[1], "q", kind)[at]])
-        left = dict(waiting=3) if loses_state else dict(waiting=2, damage=1)
-        assert await counted(queue) == dict(received=3, **left)
-        assert (await queue.info()).account.began_late == loses_state
-
-    simulate_redis(scenario, nodes=1, checkpoint_entries_max=1_000)
+@with_redis(nodes=1, checkpoint_entries_max=1_000)
+async def test_a_salvage_counts_lost_records_or_admits_that_the_counts_are_lost(
+    cluster, *, loses_state
+):
+    queue = await declared(cluster)
+    for value in numbers(3):
+        await queue.publish(value)
+    await checkpoint(cluster)
+    kind, at = (b"", 0) if loses_state else (b"e", 1)
+    await salvage(cluster, lost=[instance_keys(cluster.nodes[1], "q", kind)[at]])
+    left = dict(waiting=3) if loses_state else dict(waiting=2, damage=1)
+    assert await counted(queue) == dict(received=3, **left)
+    assert (await queue.info()).account.began_late == loses_state
 
 
 async def use(site, placement):
@@ -210,54 +200,48 @@ async def both_accounts(client):
 
 @pytest.mark.longer
 @PLACEMENTS
-def test_accounts_survive_a_restore_a_move_a_restart_and_a_failover(placement):
-    async def scenario(scene):
-        await use(scene, placement)
-        before = await both_accounts(scene.client)
-        await scene.create()
-        async with scene.restored() as client:
-            assert await both_accounts(client) == before
-        await scene.client.admin.alter_topic("t", placement="dedicated")
-        await restart_all(scene.cluster)
-        await asyncio.sleep(10)
-        await Declared(scene.cluster, "t").leader_node.crash()
-        await asyncio.sleep(10)
-        assert await both_accounts(scene.client) == before
-
-    play(scenario, nodes=3)
+@with_backups(nodes=3)
+async def test_accounts_survive_a_restore_a_move_a_restart_and_a_failover(scene, *, placement):
+    await use(scene, placement)
+    before = await both_accounts(scene.client)
+    await scene.create()
+    async with scene.restored() as client:
+        assert await both_accounts(client) == before
+    await scene.client.admin.alter_topic("t", placement="dedicated")
+    await restart_all(scene.cluster)
+    await asyncio.sleep(10)
+    await Declared(scene.cluster, "t").leader_node.crash()
+    await asyncio.sleep(10)
+    assert await both_accounts(scene.client) == before
 
 
 @pytest.mark.longer
 @PLACEMENTS
-def test_the_accounts_of_an_older_backup_begin_at_its_restore(placement):
-    async def scenario(scene):
-        await use(scene, placement)
-        assert not (await account_of(scene.cluster, "t", "queue")).since_ms
-        await scene.create()
-        async with scene.restored() as client:
-            for name in ("queue", "stream"):
-                account = (await client.admin.describe_subscription("t", name)).account
-                assert (terms(account), account.began_late) == (dict(received=5, waiting=5), True)
-
-    play(scenario, version=features.ACCOUNTS - 1)
+@with_backups(machine_version=features.ACCOUNTS - 1)
+async def test_the_accounts_of_an_older_backup_begin_at_its_restore(scene, *, placement):
+    await use(scene, placement)
+    assert not (await account_of(scene.cluster, "t", "queue")).since_ms
+    await scene.create()
+    async with scene.restored() as client:
+        for name in ("queue", "stream"):
+            account = (await client.admin.describe_subscription("t", name)).account
+            assert (terms(account), account.began_late) == (dict(received=5, waiting=5), True)
 
 
 @pytest.mark.longer
 @PLACEMENTS
-def test_a_standby_has_the_accounts_of_its_source(placement):
-    async def scenario(source, standby):
-        await use(source, placement)
-        before = await both_accounts(source.client)
-        await standby.mirror()
-        await standby.caught_up()
-        assert await both_accounts(standby.client) == before
-        await standby.promote()
-        assert await both_accounts(standby.client) == before
-
-    two_sites(scenario, nodes=(1, 1))
+@two_sites(nodes=1)
+async def test_a_standby_has_the_accounts_of_its_source(source, standby, *, placement):
+    await use(source, placement)
+    before = await both_accounts(source.client)
+    await standby.mirror()
+    await standby.caught_up()
+    assert await both_accounts(standby.client) == before
+    await standby.promote()
+    assert await both_accounts(standby.client) == before
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_cancellation_is_traced_after_a_seek(cluster):
     await (await declared(cluster)).publish(*numbers(9))
     async with await ClusterBackend(cluster).connect() as client:

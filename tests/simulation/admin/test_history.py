@@ -1,7 +1,6 @@
 """Checks the history that nodes keep against what was done, also while they fail."""
 
 import asyncio
-from dataclasses import replace
 from itertools import pairwise
 from unittest.mock import patch
 
@@ -15,35 +14,18 @@ from node.store.storage import keys
 from node.v1.monitoring_pb2 import HistoryPoint
 from quorumq.errors import QuorumqError
 from quorumq.v1 import admin_pb2 as pb
-from tests.conformance.delivery_backends import ClusterBackend
+from tests.conformance.delivery_backends import with_client
 from tests.simulation.api.adapters import ANYONE, api_of
-from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import run_simulation
 from tests.simulation.machines import WORKER_ID_STEP
 
 DAY_MS = 86_400_000
 
 
-def recording(**options):
-    """Turns `scenario(cluster, client)` into a test. The topic `jobs` has the queue `q`."""
-
-    def decorate(scenario):
-        async def main(random):
-            cluster = SimCluster(random, **options)
-            cluster.service_options = replace(cluster.service_options, records_history=True)
-            await cluster.start()
-            async with await ClusterBackend(cluster).connect() as client:
-                await client.admin.create_topic("jobs", partitions=2)
-                await client.admin.create_subscription("jobs", "q", kind="queue")
-                await scenario(cluster, client)
-            await cluster.close()
-
-        def test():
-            run_simulation(main, seed=1, until_s=3_600)
-
-        return test
-
-    return decorate
+@with_client(until_s=3_600, services={"records_history": True}).extend
+async def recording(cluster, client):
+    await client.admin.create_topic("jobs", partitions=2)
+    await client.admin.create_subscription("jobs", "q", kind="queue")
+    yield cluster, client
 
 
 async def send(client, count, topic="jobs"):

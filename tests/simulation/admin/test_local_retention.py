@@ -1,9 +1,7 @@
 """Checks which topics accept a local retention, and what the admin API shows of tiered ones."""
 
 import asyncio
-from contextlib import asynccontextmanager
 from random import Random
-from unittest.mock import patch
 
 import pytest
 
@@ -13,34 +11,17 @@ from node.protocols.rabbitmq_import.definitions import Definition
 from node.protocols.rabbitmq_import.policy_json import policy_item, policy_of
 from quorumq import errors
 from quorumq.v1 import policies_pb2
-from tests.conformance.delivery_backends import ClusterBackend
+from tests.conformance.delivery_backends import with_client
 from tests.integration.backups import values
-from tests.simulation.backup.harness import BackupScene, inline
+from tests.simulation.backup.harness import BackupScene
 from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import run_simulation
 from tests.simulation.mirrors.harness import two_sites
 from tests.simulation.policies.harness import effective
 
 VALUES = [Random(number).randbytes(1_000) for number in range(20)]
 
 
-@asynccontextmanager
-async def started(random, *, remote_store=True, version=features.MACHINE_VERSION):
-    cluster = SimCluster(random, nodes=1, remote_store=remote_store)
-    cluster.nodes[1].machine_version_max = version
-    await cluster.start()
-    async with await ClusterBackend(cluster).connect() as client:
-        yield cluster, client
-    await cluster.close()
-
-
-def simulate(scenario, **options):
-    async def main(random):
-        async with started(random, **options) as (cluster, client):
-            await scenario(cluster, client)
-
-    with patch.object(asyncio, "to_thread", inline):
-        run_simulation(main, seed=1, until_s=900)
+with_remote_store = with_client(nodes=1, remote_store=True, until_s=900)
 
 
 async def refusal(call):
@@ -68,27 +49,23 @@ async def offloaded(client, topic, partition=0):
     return found
 
 
-def test_contradicting_settings_are_refused_in_either_order():
-    async def scenario(_cluster, client):
-        create, alter = client.admin.create_topic, client.admin.alter_topic
-        await create("table", compaction=True)
-        await create("log", local_retention_ms=60_000, retention_ms=60_000)
-        for call in (
-            create("both", compaction=True, local_retention_bytes=1),
-            alter("table", local_retention_ms=5),
-            alter("log", compaction=True),
-        ):
-            assert "both tiered and compacted" in await refusal(call)
-        assert "above retention_ms 59999" in await refusal(alter("log", retention_ms=59_999))
-        large = {"retention_bytes": 2 << 20, "local_retention_bytes": 3 << 20}
-        assert "above retention_bytes" in await refusal(
-            client.policies.set_policy("p", "", **large)
-        )
-        config = (await alter("log", local_retention_ms=0, compaction=True)).topic.config
-        assert config.compaction
-        assert not config.HasField("local_retention_ms")
-
-    simulate(scenario)
+@with_remote_store
+async def test_contradicting_settings_are_refused_in_either_order(_cluster, client):
+    create, alter = client.admin.create_topic, client.admin.alter_topic
+    await create("table", compaction=True)
+    await create("log", local_retention_ms=60_000, retention_ms=60_000)
+    for call in (
+        create("both", compaction=True, local_retention_bytes=1),
+        alter("table", local_retention_ms=5),
+        alter("log", compaction=True),
+    ):
+        assert "both tiered and compacted" in await refusal(call)
+    assert "above retention_ms 59999" in await refusal(alter("log", retention_ms=59_999))
+    large = {"retention_bytes": 2 << 20, "local_retention_bytes": 3 << 20}
+    assert "above retention_bytes" in await refusal(client.policies.set_policy("p", "", **large))
+    config = (await alter("log", local_retention_ms=0, compaction=True)).topic.config
+    assert config.compaction
+    assert not config.HasField("local_retention_ms")
 
 
 @pytest.mark.parametrize(
@@ -109,34 +86,32 @@ def test_tiering_needs_a_store_and_its_machine_version(options, error):
             with pytest.raises(error):
                 await call
 
-    simulate(scenario, **options)
+    with_remote_store.run(scenario, **options)
 
 
-def test_a_policy_skips_the_topics_that_its_own_setting_would_move_or_break():
-    async def scenario(cluster, client):
-        async def limit_of(topic):
-            return (await effective(cluster, topic=topic)).get("local_retention_ms")
+@with_remote_store
+async def test_a_policy_skips_the_topics_that_its_own_setting_would_move_or_break(cluster, client):
+    async def limit_of(topic):
+        return (await effective(cluster, topic=topic)).get("local_retention_ms")
 
-        await client.policies.set_policy("p", "", local_retention_ms=5_000)
-        create = client.admin.create_topic
-        await create("log", local_retention_ms=1_000)
-        await create("table", compaction=True, retention_ms=60_000)
-        await create("small", placement="shared")
-        assert await limit_of("log") == (5_000, "POLICY")
-        assert (await limit_of("table"), await limit_of("small")) == (None, None)
-        done = await client.policies.set_policy("o", "", is_operator=True, local_retention_ms=2_000)
-        assert "compacted queues and topics: 'table', 'small'" in " ".join(done.impact.warnings)
-        assert await limit_of("log") == (2_000, "OPERATOR_POLICY")
+    await client.policies.set_policy("p", "", local_retention_ms=5_000)
+    create = client.admin.create_topic
+    await create("log", local_retention_ms=1_000)
+    await create("table", compaction=True, retention_ms=60_000)
+    await create("small", placement="shared")
+    assert await limit_of("log") == (5_000, "POLICY")
+    assert (await limit_of("table"), await limit_of("small")) == (None, None)
+    done = await client.policies.set_policy("o", "", is_operator=True, local_retention_ms=2_000)
+    assert "compacted queues and topics: 'table', 'small'" in " ".join(done.impact.warnings)
+    assert await limit_of("log") == (2_000, "OPERATOR_POLICY")
 
-        both = create("both", placement="shared", local_retention_ms=1_000)
-        assert "a shared topic cannot be tiered" in await refusal(both)
-        await produce(client, "small", [b"kept"])
-        moved = await client.admin.alter_topic("small", local_retention_bytes=1 << 30)
-        assert not moved.topic.config.placement
-        assert await limit_of("small") == (2_000, "OPERATOR_POLICY")
-        assert await values(client, "small") == [b"kept"]
-
-    simulate(scenario)
+    both = create("both", placement="shared", local_retention_ms=1_000)
+    assert "a shared topic cannot be tiered" in await refusal(both)
+    await produce(client, "small", [b"kept"])
+    moved = await client.admin.alter_topic("small", local_retention_bytes=1 << 30)
+    assert not moved.topic.config.placement
+    assert await limit_of("small") == (2_000, "OPERATOR_POLICY")
+    assert await values(client, "small") == [b"kept"]
 
 
 def test_definitions_carry_the_local_retention_of_a_policy():
@@ -175,28 +150,26 @@ def test_an_existing_topic_is_tiered_grows_and_keeps_its_remote_records_when_tur
         await admin.delete_records("t", {one.partition: one.local_offset for one in parts})
         await admin.alter_topic("t", compaction=True)
 
-    simulate(scenario)
+    with_remote_store.run(scenario)
     assert {"local", "remote"} <= set(capsys.readouterr().out.lower().split())
 
 
 @pytest.mark.parametrize("has_store", [False, pytest.param(True, marks=pytest.mark.longer)])
-def test_a_restore_keeps_the_settings(has_store):
-    async def scenario(cluster, client):
-        await client.admin.create_topic("t", local_retention_ms=1_000)
-        await produce(client, "t", VALUES)
-        await offloaded(client, "t")
-        await (scene := BackupScene(cluster, client)).create()
-        async with started(Random(2), remote_store=has_store) as (_, target):
-            warnings = await scene.restore(target)
-            assert any("remote_store" in one for one in warnings) != has_store
-            await target.admin.create_topic("t", local_retention_ms=1_000)
-            altered = await target.admin.alter_topic("t", retention_ms=86_400_000)
-            assert altered.topic.config.local_retention_ms == 1_000
-            if has_store:
-                await offloaded(target, "t")
-            assert await values(target, "t") == VALUES
-
-    simulate(scenario)
+@with_remote_store
+async def test_a_restore_keeps_the_settings(cluster, client, *, has_store):
+    await client.admin.create_topic("t", local_retention_ms=1_000)
+    await produce(client, "t", VALUES)
+    await offloaded(client, "t")
+    await (scene := BackupScene(cluster, client)).create()
+    async with with_remote_store.start(Random(2), remote_store=has_store) as (_, target):
+        warnings = await scene.restore(target)
+        assert any("remote_store" in one for one in warnings) != has_store
+        await target.admin.create_topic("t", local_retention_ms=1_000)
+        altered = await target.admin.alter_topic("t", retention_ms=86_400_000)
+        assert altered.topic.config.local_retention_ms == 1_000
+        if has_store:
+            await offloaded(target, "t")
+        assert await values(target, "t") == VALUES
 
 
 @pytest.mark.longer
@@ -220,4 +193,4 @@ def test_a_standby_keeps_the_settings(has_store):
     def cluster(random, nodes):
         return SimCluster(random, nodes=nodes, remote_store=next(stores))
 
-    two_sites(scenario, nodes=(1, 1), cluster=cluster)
+    two_sites.run(scenario, nodes=1, kind=cluster)

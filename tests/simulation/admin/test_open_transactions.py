@@ -9,7 +9,7 @@ from node.server.observability.replica_metrics import replica_metrics
 from node.store.replica.open_transactions import LISTED_MAX
 from quorumq.v1 import admin_pb2 as pb
 from tests.conformance.delivery_backends import ClusterBackend
-from tests.simulation.api.adapters import ANYONE, simulated
+from tests.simulation.api.adapters import ANYONE, with_api
 from tests.simulation.coordinator.harness import ABORT, COMMIT, Client, ack, records, step
 
 
@@ -32,7 +32,7 @@ def named(waits):
     return [(one.reason, one.transaction_id) for one in waits if one.transaction_id]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_all_views_name_the_transaction_that_holds_a_partition_back(cluster):
     steps = Client(cluster)
     await steps.topics("a", queue="q", stream="s", partitions=1)
@@ -75,7 +75,7 @@ async def test_all_views_name_the_transaction_that_holds_a_partition_back(cluste
         assert (found["open_transactions"], found.get("topic_withheld_records")) == (0, None)
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_trace_names_the_transaction_of_a_prepared_input(cluster):
     steps = Client(cluster)
     await steps.topics("a", queue="q", stream="s", partitions=1)
@@ -93,7 +93,7 @@ async def test_a_trace_names_the_transaction_of_a_prepared_input(cluster):
 
 
 @pytest.mark.longer
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_long_list_includes_the_transaction_at_the_stable_offset(cluster):
     steps = Client(cluster)
     await steps.topics("a", stream="s", partitions=1)
@@ -108,7 +108,7 @@ async def test_a_long_list_includes_the_transaction_at_the_stable_offset(cluster
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_a_transaction_whose_outcome_a_forced_recovery_lost_is_aborted(cluster):
     steps = Client(cluster)
     await steps.topics("a", partitions=1)

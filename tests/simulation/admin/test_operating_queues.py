@@ -16,7 +16,7 @@ from quorumq.v1 import messaging_pb2 as messaging
 from tests.simulation.admin_harness import ask
 from tests.simulation.cluster import SimCluster
 from tests.simulation.consuming_harness import SimConsumer, create_queue, settlement
-from tests.simulation.reading_harness import Writer, leading_node, play
+from tests.simulation.reading_harness import Writer, leading_node, with_topic
 
 PARTITIONS = 2
 Place = tuple[int, int]
@@ -78,36 +78,34 @@ async def operate(cluster: SimCluster, cancelled: set[Place]) -> None:
 
 @pytest.mark.longer
 @pytest.mark.parametrize("seed", range(3))
-def test_every_record_is_processed_or_cancelled(seed: int) -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await create_queue(cluster)
-        done: set[Place] = set()
-        cancelled: set[Place] = set()
-        writers = [Writer(cluster, partition) for partition in range(PARTITIONS)]
-        async with TaskGroup("operating") as tasks:
-            for node_id in (1, 2):
-                tasks.start(work(cluster, node_id, done), name=f"worker {node_id}")
-            for _ in range(10):
-                for writer in writers:
-                    await writer.write(6)
-                with contextlib.suppress(QuorumqError):  # a node is down, or a session was over
-                    await operate(cluster, cancelled)
-                if cluster.random.random() < 0.3:
-                    leader = leading_node(cluster, cluster.random.randrange(PARTITIONS))
-                    await leader.crash()
-                    await asyncio.sleep(cluster.random.uniform(0.0, 1.0))
-                    leader.start()
-            described = pb.DescribeSubscriptionRequest(topic="t", name="q")
+@with_topic(partitions=PARTITIONS)
+async def test_every_record_is_processed_or_cancelled(cluster: SimCluster, *, seed: int) -> None:
+    await create_queue(cluster)
+    done: set[Place] = set()
+    cancelled: set[Place] = set()
+    writers = [Writer(cluster, partition) for partition in range(PARTITIONS)]
+    async with TaskGroup("operating") as tasks:
+        for node_id in (1, 2):
+            tasks.start(work(cluster, node_id, done), name=f"worker {node_id}")
+        for _ in range(10):
+            for writer in writers:
+                await writer.write(6)
+            with contextlib.suppress(QuorumqError):  # a node is down, or a session was over
+                await operate(cluster, cancelled)
+            if cluster.random.random() < 0.3:
+                leader = leading_node(cluster, cluster.random.randrange(PARTITIONS))
+                await leader.crash()
+                await asyncio.sleep(cluster.random.uniform(0.0, 1.0))
+                leader.start()
+        described = pb.DescribeSubscriptionRequest(topic="t", name="q")
 
-            for _ in range(120):
-                answer = await ask(cluster, 3, methods.DESCRIBE_SUBSCRIPTION, described)
-                if [row.ack_floor for row in answer.partitions] == [60, 60]:
-                    break
-                await asyncio.sleep(1.0)
-            else:
-                raise AssertionError(f"left: {answer.partitions}")
-            tasks.cancel()
-        everything = {(p, offset) for p in range(PARTITIONS) for offset in range(60)}
-        assert everything - cancelled <= done
-
-    play(scenario, seed=seed, partitions=PARTITIONS)
+        for _ in range(120):
+            answer = await ask(cluster, 3, methods.DESCRIBE_SUBSCRIPTION, described)
+            if [row.ack_floor for row in answer.partitions] == [60, 60]:
+                break
+            await asyncio.sleep(1.0)
+        else:
+            raise AssertionError(f"left: {answer.partitions}")
+        tasks.cancel()
+    everything = {(p, offset) for p in range(PARTITIONS) for offset in range(60)}
+    assert everything - cancelled <= done

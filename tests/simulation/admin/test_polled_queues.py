@@ -29,7 +29,7 @@ async def polled(shop):
 
 
 @pytest.mark.exhaustive
-@shop()
+@shop
 async def test_a_queue_is_polled_for_five_minutes_after_a_pull_or_a_basic_get(shop):
     pulled, got, watched = [await declared(shop.cluster, n) for n in ("pulled", "got", "watched")]
     assert await polled(shop) == []

@@ -17,7 +17,7 @@ from tests.simulation.admin_harness import ask, produce, refused
 from tests.simulation.cluster import SimCluster
 from tests.simulation.consume.test_consuming_order import create_newest
 from tests.simulation.consuming_harness import SimConsumer, create_queue, settlement
-from tests.simulation.reading_harness import batch_of, play, record, store, store_values
+from tests.simulation.reading_harness import batch_of, record, store, store_values, with_topic
 
 SETTLED = messaging.SETTLEMENT_OUTCOME_SETTLED
 ALREADY_SETTLED = messaging.SETTLEMENT_OUTCOME_ALREADY_SETTLED
@@ -42,39 +42,36 @@ async def cancel(
     return [result.outcome for result in answer.results]
 
 
-def test_a_cancelled_record_is_not_delivered_wherever_it_is() -> None:
+@with_topic(partitions=2)
+async def test_a_cancelled_record_is_not_delivered_wherever_it_is(cluster: SimCluster) -> None:
     """Held, waiting for another try, and far ahead."""
-
-    async def scenario(cluster: SimCluster) -> None:
-        await create_queue(cluster)
-        await store_values(cluster, 6)
-        await store_values(cluster, 3, partition=1)
-        async with SimConsumer(cluster, 1, window_records=2, partitions=[0]) as first:
-            await first.until(2)
-            held = {r.first: one for one in first.received for r in one.ranges}
-            retry = settlement(held[0], [(0, 0)], retry=messaging.Retry(delay_ms=60_000))
-            assert await first.settle([retry]) == [SETTLED]
-            await first.until(3)
-            wanted = ((0, 0), (0, 1), (0, 4), (1, 1), (0, 9))
-            assert await cancel(cluster, 2, *wanted) == [SETTLED] * 4 + [NOT_FOUND]
-            assert await cancel(cluster, 3, *wanted) == [ALREADY_SETTLED] * 4 + [NOT_FOUND]
-            ack = settlement(held[1 if 1 in held else 0], [(1, 1)])
-            assert await first.settle([ack]) == [ALREADY_SETTLED]
-            await first.until(4)  # what was cancelled counts no more against its window
-        async with SimConsumer(cluster, 3, window_records=20) as other:
-            await other.until(2, partition=1)
-            await asyncio.sleep(1.0)
-            assert other.offsets(1) == [0, 2]
-            await first_session_ends(cluster, first)
-            await other.until(3)
-            assert sorted(other.offsets(0)) == [2, 3, 5]
-            await other.ack()
-        described = pb.DescribeSubscriptionRequest(topic="t", name="q")
-        answer = await ask(cluster, 1, methods.DESCRIBE_SUBSCRIPTION, described)
-        assert [row.ack_floor for row in answer.partitions] == [6, 3]
-        assert [row.backlog_records for row in answer.partitions] == [0, 0]
-
-    play(scenario, partitions=2)
+    await create_queue(cluster)
+    await store_values(cluster, 6)
+    await store_values(cluster, 3, partition=1)
+    async with SimConsumer(cluster, 1, window_records=2, partitions=[0]) as first:
+        await first.until(2)
+        held = {r.first: one for one in first.received for r in one.ranges}
+        retry = settlement(held[0], [(0, 0)], retry=messaging.Retry(delay_ms=60_000))
+        assert await first.settle([retry]) == [SETTLED]
+        await first.until(3)
+        wanted = ((0, 0), (0, 1), (0, 4), (1, 1), (0, 9))
+        assert await cancel(cluster, 2, *wanted) == [SETTLED] * 4 + [NOT_FOUND]
+        assert await cancel(cluster, 3, *wanted) == [ALREADY_SETTLED] * 4 + [NOT_FOUND]
+        ack = settlement(held[1 if 1 in held else 0], [(1, 1)])
+        assert await first.settle([ack]) == [ALREADY_SETTLED]
+        await first.until(4)  # what was cancelled counts no more against its window
+    async with SimConsumer(cluster, 3, window_records=20) as other:
+        await other.until(2, partition=1)
+        await asyncio.sleep(1.0)
+        assert other.offsets(1) == [0, 2]
+        await first_session_ends(cluster, first)
+        await other.until(3)
+        assert sorted(other.offsets(0)) == [2, 3, 5]
+        await other.ack()
+    described = pb.DescribeSubscriptionRequest(topic="t", name="q")
+    answer = await ask(cluster, 1, methods.DESCRIBE_SUBSCRIPTION, described)
+    assert [row.ack_floor for row in answer.partitions] == [6, 3]
+    assert [row.backlog_records for row in answer.partitions] == [0, 0]
 
 
 async def first_session_ends(cluster: SimCluster, consumer: SimConsumer) -> None:
@@ -85,22 +82,20 @@ async def first_session_ends(cluster: SimCluster, consumer: SimConsumer) -> None
     await ask(cluster, 1, methods.KICK_SESSION, request)
 
 
-def test_a_record_is_cancelled_by_the_id_that_it_was_produced_with() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await create_queue(cluster)
-        for number in range(3):
-            await produce(cluster, "t", number % 2, b"v", dedup_id=f"job {number}")
-        outcomes = await cancel(cluster, 2, dedup_ids=("job 2", "job 7"))
-        assert outcomes == [SETTLED, NOT_FOUND]
-        async with SimConsumer(cluster, 1, window_records=20) as consumer:
-            await consumer.until(1, partition=1)
-            await consumer.until(1, partition=0)
-            await asyncio.sleep(1.0)
-            assert (consumer.offsets(0), consumer.offsets(1)) == ([0], [0])
-        nothing = pb.CancelRecordsRequest(topic="t", subscription="q")
-        assert (await refused(cluster, 1, methods.CANCEL_RECORDS, nothing)).reason == "BAD_REQUEST"
-
-    play(scenario, partitions=2)
+@with_topic(partitions=2)
+async def test_a_record_is_cancelled_by_the_id_that_it_was_produced_with(cluster: SimCluster):
+    await create_queue(cluster)
+    for number in range(3):
+        await produce(cluster, "t", number % 2, b"v", dedup_id=f"job {number}")
+    outcomes = await cancel(cluster, 2, dedup_ids=("job 2", "job 7"))
+    assert outcomes == [SETTLED, NOT_FOUND]
+    async with SimConsumer(cluster, 1, window_records=20) as consumer:
+        await consumer.until(1, partition=1)
+        await consumer.until(1, partition=0)
+        await asyncio.sleep(1.0)
+        assert (consumer.offsets(0), consumer.offsets(1)) == ([0], [0])
+    nothing = pb.CancelRecordsRequest(topic="t", subscription="q")
+    assert (await refused(cluster, 1, methods.CANCEL_RECORDS, nothing)).reason == "BAD_REQUEST"
 
 
 async def browse(cluster: SimCluster, node_id: int, **fields: object) -> list[pb.BrowsedRecord]:
@@ -134,104 +129,94 @@ async def store_keyed(cluster: SimCluster, count: int) -> list[records_pb2.Recor
     return records
 
 
-def test_records_are_seen_in_their_states() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await create_queue(cluster)
-        records = await store_keyed(cluster, 9)
-        await store_values(cluster, 2)
-        async with SimConsumer(cluster, 1, window_records=6, partitions=[1]) as consumer:
-            await consumer.until(6, partition=1)
-            (lease,) = consumer.received
-            assert consumer.opened is not None
-            await consumer.say(set_window=messaging.SetWindow(window_records=1))
-            retry = messaging.Retry(delay_ms=60_000)
-            settled = [
-                settlement(lease, [(1, 1)]),
-                settlement(lease, [(0, 0), (3, 3)], retry=retry),
+@with_topic(partitions=2)
+async def test_records_are_seen_in_their_states(cluster: SimCluster) -> None:
+    await create_queue(cluster)
+    records = await store_keyed(cluster, 9)
+    await store_values(cluster, 2)
+    async with SimConsumer(cluster, 1, window_records=6, partitions=[1]) as consumer:
+        await consumer.until(6, partition=1)
+        (lease,) = consumer.received
+        assert consumer.opened is not None
+        await consumer.say(set_window=messaging.SetWindow(window_records=1))
+        retry = messaging.Retry(delay_ms=60_000)
+        settled = [
+            settlement(lease, [(1, 1)]),
+            settlement(lease, [(0, 0), (3, 3)], retry=retry),
+        ]
+        assert await consumer.settle(settled) == [SETTLED] * 3
+        await cancel(cluster, 1, (1, 7))
+        for node_id in cluster.nodes:
+            found = await browse(cluster, node_id)
+            assert [(row.partition, row.offset, row.state) for row in found] == [
+                (0, 0, WAITING),
+                (0, 1, WAITING),
+                (1, 0, DELAYED),
+                (1, 2, LEASED),
+                (1, 3, DELAYED),
+                (1, 4, LEASED),
+                (1, 5, LEASED),
+                (1, 6, WAITING),
+                (1, 8, WAITING),
             ]
-            assert await consumer.settle(settled) == [SETTLED] * 3
-            await cancel(cluster, 1, (1, 7))
-            for node_id in cluster.nodes:
-                found = await browse(cluster, node_id)
-                assert [(row.partition, row.offset, row.state) for row in found] == [
-                    (0, 0, WAITING),
-                    (0, 1, WAITING),
-                    (1, 0, DELAYED),
-                    (1, 2, LEASED),
-                    (1, 3, DELAYED),
-                    (1, 4, LEASED),
-                    (1, 5, LEASED),
-                    (1, 6, WAITING),
-                    (1, 8, WAITING),
-                ]
-            delayed, leased = found[2:4]
-            assert (delayed.delivery_count, delayed.failed_attempts) == (1, 1)
-            assert delayed.due_at_ms > cluster.clock.wall_ms()
-            assert leased.session_id == consumer.opened.session_id
-            assert leased.lease_id == lease.lease_id
-            assert leased.record == records[2]
-            some = await browse(cluster, 2, partition=1, states=[WAITING, DELAYED])
-            assert [row.offset for row in some] == [0, 3, 6, 8]
-
-    play(scenario, partitions=2)
+        delayed, leased = found[2:4]
+        assert (delayed.delivery_count, delayed.failed_attempts) == (1, 1)
+        assert delayed.due_at_ms > cluster.clock.wall_ms()
+        assert leased.session_id == consumer.opened.session_id
+        assert leased.lease_id == lease.lease_id
+        assert leased.record == records[2]
+        some = await browse(cluster, 2, partition=1, states=[WAITING, DELAYED])
+        assert [row.offset for row in some] == [0, 3, 6, 8]
 
 
-def test_a_record_that_is_due_at_the_end_of_time_says_so() -> None:
+@with_topic
+async def test_a_record_that_is_due_at_the_end_of_time_says_so(cluster: SimCluster) -> None:
     """Due times are rounded up, and every number of the contract is at most 2^53-1."""
-
-    async def scenario(cluster: SimCluster) -> None:
-        await create_newest(cluster)
-        await store(cluster, batch_of([record(b"never", deliver_at_ms=NUMBER_MAX)]))
-        async with SimConsumer(cluster, 1, window_records=1):
-            await asyncio.sleep(1.0)
-            (found,) = await browse(cluster, 2)
-        assert (found.state, found.due_at_ms) == (DELAYED, NUMBER_MAX)
-
-    play(scenario)
+    await create_newest(cluster)
+    await store(cluster, batch_of([record(b"never", deliver_at_ms=NUMBER_MAX)]))
+    async with SimConsumer(cluster, 1, window_records=1):
+        await asyncio.sleep(1.0)
+        (found,) = await browse(cluster, 2)
+    assert (found.state, found.due_at_ms) == (DELAYED, NUMBER_MAX)
 
 
-def test_records_are_found_by_key_and_header() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await create_queue(cluster)
-        await store_keyed(cluster, 9)
+@with_topic(partitions=2)
+async def test_records_are_found_by_key_and_header(cluster: SimCluster) -> None:
+    await create_queue(cluster)
+    await store_keyed(cluster, 9)
 
-        async def offsets(**fields: object) -> list[int]:
-            return [row.offset for row in await browse(cluster, 2, **fields)]
+    async def offsets(**fields: object) -> list[int]:
+        return [row.offset for row in await browse(cluster, 2, **fields)]
 
-        assert await offsets(key=b"k1") == [1, 3, 5, 7]
-        assert await offsets(header_name="kind") == list(range(9))
-        assert await offsets(header_name="kind", header_value=b"h2") == [2, 5, 8]
-        assert await offsets(header_name="kind", header_value=b"h2", key=b"k1") == [5]
-        assert await offsets(header_name="other") == []
-
-    play(scenario, partitions=2)
+    assert await offsets(key=b"k1") == [1, 3, 5, 7]
+    assert await offsets(header_name="kind") == list(range(9))
+    assert await offsets(header_name="kind", header_value=b"h2") == [2, 5, 8]
+    assert await offsets(header_name="kind", header_value=b"h2", key=b"k1") == [5]
+    assert await offsets(header_name="other") == []
 
 
 @pytest.mark.longer
-def test_browsing_goes_on_through_very_many_rows() -> None:
+@with_topic(partitions=2)
+async def test_browsing_goes_on_through_very_many_rows(cluster: SimCluster) -> None:
     """2,500 records of one batch with a past of their own each, and two rounds of looking."""
-
-    async def scenario(cluster: SimCluster) -> None:
-        await create_queue(cluster)
-        await store_keyed(cluster, 2_500)
-        async with SimConsumer(cluster, 1, window_records=2_500, partitions=[1]) as consumer:
-            await consumer.until(2_500, partition=1)
-            (lease,) = consumer.received
-            await consumer.say(set_window=messaging.SetWindow(window_records=0))
-            backwards = [(n, n) for n in reversed(range(0, 2_500, 2))]
-            released = settlement(lease, backwards, release=messaging.Release())
-            assert set(await consumer.settle([released])) == {SETTLED}
-            request = pb.BrowseRecordsRequest(topic="t", subscription="q", page_size=1_000)
-            found: list[pb.BrowsedRecord] = []
-            while not found or request.page_token:
-                page = await ask(cluster, 3, methods.BROWSE_RECORDS, request)
-                assert page.records
-                found += page.records
-                request.page_token = page.next_page_token
-            assert [row.offset for row in found] == list(range(2_500))
-            assert [row.state for row in found] == [WAITING, LEASED] * 1_250
-
-    play(scenario, partitions=2)
+    await create_queue(cluster)
+    await store_keyed(cluster, 2_500)
+    async with SimConsumer(cluster, 1, window_records=2_500, partitions=[1]) as consumer:
+        await consumer.until(2_500, partition=1)
+        (lease,) = consumer.received
+        await consumer.say(set_window=messaging.SetWindow(window_records=0))
+        backwards = [(n, n) for n in reversed(range(0, 2_500, 2))]
+        released = settlement(lease, backwards, release=messaging.Release())
+        assert set(await consumer.settle([released])) == {SETTLED}
+        request = pb.BrowseRecordsRequest(topic="t", subscription="q", page_size=1_000)
+        found: list[pb.BrowsedRecord] = []
+        while not found or request.page_token:
+            page = await ask(cluster, 3, methods.BROWSE_RECORDS, request)
+            assert page.records
+            found += page.records
+            request.page_token = page.next_page_token
+        assert [row.offset for row in found] == list(range(2_500))
+        assert [row.state for row in found] == [WAITING, LEASED] * 1_250
 
 
 @pytest.mark.longer
@@ -259,4 +244,4 @@ def test_browsing_answers_in_time_though_each_look_takes_long(
                 return
             request.page_token = page.next_page_token
 
-    play(scenario)
+    with_topic.run(scenario)

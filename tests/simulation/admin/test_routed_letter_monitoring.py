@@ -4,7 +4,7 @@ import asyncio
 
 from node.delivery.dead_letters.targets import partition_of_key
 from quorumq.v1 import admin_pb2 as pb
-from tests.simulation.api.adapters import ANYONE, api_of, simulated, stored
+from tests.simulation.api.adapters import ANYONE, api_of, stored, with_api
 from tests.simulation.api.declared import Declared, declared, numbers
 from tests.simulation.api.test_queue_limits import into
 from tests.simulation.api.test_routed_letters import create, grow, keyed, reject
@@ -16,7 +16,7 @@ async def trace(cluster, topic, partition, offset):
     return await api_of(cluster).admin.trace_record(request, ANYONE)
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_statistics_count_unsettled_failures_but_no_delays(cluster):
     dead, work = await declared(cluster, "dead"), await declared(cluster, "work", **into("dead"))
     delay = await declared(cluster, "delay", message_ttl_ms=100, **into("work"))
@@ -44,7 +44,7 @@ async def test_statistics_count_unsettled_failures_but_no_delays(cluster):
     assert sum(broker.counters.routed_dead_letters for broker in cluster.brokers()) == 4
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_trace_follows_a_letter_through_an_exchange_and_back(cluster):
     await declared(cluster, "dead")
     source = await declared(cluster, **into("dead"))
@@ -67,7 +67,7 @@ async def test_a_trace_follows_a_letter_through_an_exchange_and_back(cluster):
     assert states == [(pb.TRACE_STATE_REDRIVEN, 2), (pb.TRACE_STATE_WAITING, 4)]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_trace_follows_a_copy_to_an_added_partition(cluster):
     await create(cluster, "dead", partitions=1)
     await create(cluster, "q", partitions=1, queue={"dead_letter_topic": "dead"})

@@ -72,7 +72,7 @@ async def test_only_the_selected_positions_are_redriven_and_only_once(s):
         await s.redrive(records=[(0, n) for n in range(1_001)])
 
 
-@shop()
+@shop
 async def test_a_selection_is_rejected_while_a_node_lacks_the_calls_for_it(s):
     for broker in s.cluster.brokers():
         del broker.cluster.calls._served["redrive.knows_selections"]

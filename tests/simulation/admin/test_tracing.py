@@ -20,7 +20,7 @@ def positions(traces):
     return [(trace.topic, trace.partition, trace.offset) for trace in traces]
 
 
-@shop()
+@shop
 async def test_a_record_is_followed_through_failures_a_dead_letter_and_a_redrive(s):
     await s.queue(failed_attempts_max=2, retry_delay_ms=5_000)
     await s.send(b"a", b"b")
@@ -71,7 +71,7 @@ async def test_a_record_is_followed_through_failures_a_dead_letter_and_a_redrive
         assert (response.traces[0].origin.kind, list(response.originals)) == (kind, [trace])
 
 
-@shop()
+@shop
 async def test_equal_records_and_other_subscriptions_are_not_confused(s):
     await s.queue("q")
     await s.queue("r")
@@ -104,7 +104,7 @@ async def test_equal_records_and_other_subscriptions_are_not_confused(s):
     assert (await s.current(0)).dead_letter.reason == "new"
 
 
-@shop()
+@shop
 async def test_a_waiting_record_says_why(s):
     await s.queue("keys", ordered_by_key=True)
     await s.queue("window")
@@ -134,7 +134,7 @@ async def test_a_waiting_record_says_why(s):
         assert await s.waits(1, "limit") == ["LEASE_LIMIT"]
 
 
-@shop()
+@shop
 async def test_an_oversized_record_and_a_missing_dead_letter_topic_are_named(s):
     await s.queue(dead_letter_topic="missing")
     await s.client.send("jobs", bytes(200_000))
@@ -155,7 +155,7 @@ async def test_an_oversized_record_and_a_missing_dead_letter_topic_are_named(s):
         assert await s.waits(3) == ["PAUSED_BY_DEAD_LETTERS", "NO_CONSUMER"]
 
 
-@shop()
+@shop
 async def test_skipped_records_are_told_from_settled_ones_only_where_that_is_certain(s):
     await s.send(b"old", subject="eu.order")
     await asyncio.sleep(1)
@@ -266,7 +266,7 @@ async def test_an_unreadable_dead_letter_topic_is_never_reported_as_success(s):
     assert (await s.admin.trace("dead", key=b"a")).scanned[0].HasField("error")
 
 
-@shop()
+@shop
 async def test_without_a_majority_the_local_replica_answers(s):
     await s.queue()
     await s.send(b"a", delay_ms=600_000)
@@ -280,7 +280,7 @@ async def test_without_a_majority_the_local_replica_answers(s):
     assert (trace.record.key, await s.waits(0)) == (b"a", ["NOT_DUE"])
 
 
-@shop()
+@shop
 async def test_bad_requests_are_rejected(s):
     for arguments in (
         {"offset": 0},

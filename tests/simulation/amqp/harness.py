@@ -1,9 +1,7 @@
 """Runs the AMQP server on simulated nodes."""
 
-from dataclasses import replace
-
 from tests.simulation.amqp.client import AmqpClient
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import simulated
 from tests.simulation.protocol_servers import ProtocolCluster
 
 
@@ -25,19 +23,4 @@ class AmqpCluster(ProtocolCluster):
         return await (await self.connect(node_id, **options)).channel()
 
 
-def simulate(scenario, *, seed=1, security=None, produce=None, **options):
-    """Runs `await scenario(cluster)` on a started AmqpCluster."""
-
-    async def run(random):
-        cluster = AmqpCluster(random, **options)
-        if security is not None:
-            cluster.service_options = replace(cluster.service_options, security=security)
-        if produce is not None:
-            cluster.service_options = replace(cluster.service_options, produce=produce)
-        try:
-            await cluster.start()
-            return await scenario(cluster)
-        finally:
-            await cluster.close()
-
-    return run_simulation(run, seed=seed)
+with_amqp = simulated(kind=AmqpCluster)

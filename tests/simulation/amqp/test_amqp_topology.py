@@ -4,7 +4,7 @@ import asyncio
 
 from node.protocols.amqp import methods as m
 from tests.simulation.amqp.client import closes
-from tests.simulation.amqp.harness import simulate
+from tests.simulation.amqp.harness import with_amqp
 
 
 def queue(arguments=None, **fields):
@@ -67,68 +67,60 @@ ACCEPTED = [
 ]
 
 
-def test_refusals_have_the_codes_and_texts_of_rabbitmq():
-    async def scenario(cluster):
-        owner, client = await cluster.channel(), await cluster.connect()
-        for method in (queue(), m.QueueBind(exchange="amq.direct"), exchange()):
-            await owner.call(method)
-        await owner.call(m.QueueBind(exchange="e"))
-        await owner.declare("theirs", exclusive=True)
-        await owner.declare("used")
-        await owner.consume("used")
-        owner.publish("q", exchange="amq.direct")
-        assert await owner.count("q") == 1
-        for method, code, text in REFUSED:
-            with closes("channel", code, text) as caught:
-                await (await client.channel()).call(method)
-            assert caught.value.ids == method.IDS
-        channel = await client.channel()
-        for method in ACCEPTED:
-            assert f"{method.NAME}-ok" == (await channel.call(method)).NAME
-
-    simulate(scenario, nodes=1)
+@with_amqp(nodes=1)
+async def test_refusals_have_the_codes_and_texts_of_rabbitmq(cluster):
+    owner, client = await cluster.channel(), await cluster.connect()
+    for method in (queue(), m.QueueBind(exchange="amq.direct"), exchange()):
+        await owner.call(method)
+    await owner.call(m.QueueBind(exchange="e"))
+    await owner.declare("theirs", exclusive=True)
+    await owner.declare("used")
+    await owner.consume("used")
+    owner.publish("q", exchange="amq.direct")
+    assert await owner.count("q") == 1
+    for method, code, text in REFUSED:
+        with closes("channel", code, text) as caught:
+            await (await client.channel()).call(method)
+        assert caught.value.ids == method.IDS
+    channel = await client.channel()
+    for method in ACCEPTED:
+        assert f"{method.NAME}-ok" == (await channel.call(method)).NAME
 
 
-def test_topology_methods_see_the_earlier_publishes_of_their_channel():
-    async def scenario(cluster):
-        channel = await cluster.channel(2)
-        for name, is_exclusive in (("", True), ("", False), ("celery@host/ü|x", False)):
-            name = (await channel.declare(name, exclusive=is_exclusive)).queue
-            channel.send(m.QueueBind(exchange="amq.fanout", nowait=True))
-            channel.publish("", exchange="amq.fanout")
-            channel.send(m.QueueUnbind(exchange="amq.fanout"))
-            channel.publish("", exchange="amq.fanout")
-            assert await channel.reply() == m.QueueUnbindOk()
-            channel.publish(name)
-            assert await channel.count(name) == 2
-            channel.publish(name)
-            assert await channel.call(m.QueuePurge()) == m.QueuePurgeOk(message_count=3)
-            channel.publish(name)
-            assert await channel.call(m.QueueDelete()) == m.QueueDeleteOk(message_count=1)
-
-    simulate(scenario)
+@with_amqp
+async def test_topology_methods_see_the_earlier_publishes_of_their_channel(cluster):
+    channel = await cluster.channel(2)
+    for name, is_exclusive in (("", True), ("", False), ("celery@host/ü|x", False)):
+        name = (await channel.declare(name, exclusive=is_exclusive)).queue
+        channel.send(m.QueueBind(exchange="amq.fanout", nowait=True))
+        channel.publish("", exchange="amq.fanout")
+        channel.send(m.QueueUnbind(exchange="amq.fanout"))
+        channel.publish("", exchange="amq.fanout")
+        assert await channel.reply() == m.QueueUnbindOk()
+        channel.publish(name)
+        assert await channel.count(name) == 2
+        channel.publish(name)
+        assert await channel.call(m.QueuePurge()) == m.QueuePurgeOk(message_count=3)
+        channel.publish(name)
+        assert await channel.call(m.QueueDelete()) == m.QueueDeleteOk(message_count=1)
 
 
-def test_vhosts_are_separate_and_exclusive_queues_end_with_their_connection():
-    async def scenario(cluster):
-        owner, other = await cluster.channel(vhost="/prod"), await cluster.channel(vhost="shop")
-        await owner.declare("q", exclusive=True)
-        assert (await other.declare("q")).queue == "q"
-        await owner.client.close()
-        with closes("channel", 404, "no queue 'q' in vhost '/prod'"):
-            await (await cluster.channel(vhost="/prod")).count("q")
-
-    simulate(scenario, nodes=1)
+@with_amqp(nodes=1)
+async def test_vhosts_are_separate_and_exclusive_queues_end_with_their_connection(cluster):
+    owner, other = await cluster.channel(vhost="/prod"), await cluster.channel(vhost="shop")
+    await owner.declare("q", exclusive=True)
+    assert (await other.declare("q")).queue == "q"
+    await owner.client.close()
+    with closes("channel", 404, "no queue 'q' in vhost '/prod'"):
+        await (await cluster.channel(vhost="/prod")).count("q")
 
 
-def test_declarations_wait_for_an_election():
-    async def scenario(cluster):
-        leader = cluster.nodes[1].broker.controller.leader_node
-        client = await cluster.connect(leader % 3 + 1)
-        methods = [queue(), queue(queue="", exclusive=True), exchange()]
-        channels = [await client.channel() for _ in methods]
-        await cluster.nodes[leader].crash()
-        answers = await asyncio.gather(*map(type(channels[0]).call, channels, methods))
-        assert [answer.NAME for answer in answers] == [f"{one.NAME}-ok" for one in methods]
-
-    simulate(scenario)
+@with_amqp
+async def test_declarations_wait_for_an_election(cluster):
+    leader = cluster.nodes[1].broker.controller.leader_node
+    client = await cluster.connect(leader % 3 + 1)
+    methods = [queue(), queue(queue="", exclusive=True), exchange()]
+    channels = [await client.channel() for _ in methods]
+    await cluster.nodes[leader].crash()
+    answers = await asyncio.gather(*map(type(channels[0]).call, channels, methods))
+    assert [answer.NAME for answer in answers] == [f"{one.NAME}-ok" for one in methods]

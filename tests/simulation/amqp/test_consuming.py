@@ -6,7 +6,7 @@ import pytest
 
 from node.protocols.amqp import methods as m
 from tests.simulation.amqp.client import closes
-from tests.simulation.amqp.harness import simulate
+from tests.simulation.amqp.harness import with_amqp
 
 QUIET_S = 0.5  # Whatever is going to be delivered arrives within this time.
 
@@ -88,128 +88,118 @@ async def check_transaction(channel, queue):
 
 @pytest.mark.longer
 @pytest.mark.parametrize("exclusive", [False, True])
-def test_consuming_settling_and_closing(exclusive):
-    async def scenario(cluster):
-        client = await cluster.connect(2)
-        observer = await client.channel()
-        for check, count, left in (
-            (check_prefetch_and_settling, 12, [5, 6, 7, 8, 9, 10, 11]),
-            (check_get, 3, [0, 2]),
-            (check_transaction, 3, [1, 2]),
-        ):
-            channel, queue = await client.channel(), check.__name__
-            await fill(channel, queue, count, exclusive=exclusive)
-            await check(channel, queue)
-            await channel.close()
-            assert numbers([await observer.get(queue) for _ in left]) == left
-            assert await observer.get(queue) is None
-
-    simulate(scenario)
+@with_amqp
+async def test_consuming_settling_and_closing(cluster, *, exclusive):
+    client = await cluster.connect(2)
+    observer = await client.channel()
+    for check, count, left in (
+        (check_prefetch_and_settling, 12, [5, 6, 7, 8, 9, 10, 11]),
+        (check_get, 3, [0, 2]),
+        (check_transaction, 3, [1, 2]),
+    ):
+        channel, queue = await client.channel(), check.__name__
+        await fill(channel, queue, count, exclusive=exclusive)
+        await check(channel, queue)
+        await channel.close()
+        assert numbers([await observer.get(queue) for _ in left]) == left
+        assert await observer.get(queue) is None
 
 
-def test_errors_close_what_they_close_in_rabbitmq():
-    async def scenario(cluster):
-        owner = await cluster.channel(1)
-        await fill(owner, "q", 1)
-        await owner.declare("mine", exclusive=True)
-        await owner.declare("taken")
-        await owner.declare("single", {"x-single-active-consumer": True})
-        tag = await owner.consume("taken", exclusive=True)
-        once = m.BasicConsume(queue="q", consumer_tag="c", nowait=True)
-        requeue = m.BasicReject(delivery_tag=1, requeue=True)
-        replies = m.BasicConsume(queue="amq.rabbitmq.reply-to", no_ack=True, nowait=True)
-        for scope, code, node_id, *methods in (
-            ("channel", 406, 1, m.BasicAck(delivery_tag=1)),
-            ("channel", 406, 1, m.BasicNack(delivery_tag=9, multiple=True)),
-            ("channel", 406, 1, m.BasicGet(queue="q"), requeue, requeue),
-            ("channel", 404, 1, m.BasicConsume(queue="missing")),
-            ("channel", 404, 1, m.BasicGet(queue="missing")),
-            ("channel", 405, 2, m.BasicConsume(queue="mine")),
-            ("channel", 403, 1, m.BasicConsume(queue="taken")),
-            ("channel", 403, 2, m.BasicConsume(queue="taken")),
-            ("channel", 403, 1, m.BasicConsume(queue="single", exclusive=True)),
-            ("channel", 403, 3, once, m.BasicConsume(queue="q", exclusive=True)),
-            ("channel", 406, 1, m.BasicConsume(queue="q", arguments={"x-priority": "high"})),
-            ("channel", 406, 1, m.BasicConsume(queue="amq.rabbitmq.reply-to")),
-            ("channel", 406, 1, replies, replies),
-            ("connection", 530, 1, once, once),
-            ("connection", 540, 1, m.BasicQos(prefetch_size=1)),
-            ("connection", 540, 1, m.BasicRecover(requeue=False)),
-        ):
-            channel = await cluster.channel(node_id)
-            channel.send(*methods)
-            with closes(scope, code):
-                await channel.failure()
-        await owner.call(m.BasicCancel(consumer_tag=tag))
-        await (await cluster.channel(2)).consume("taken", exclusive=True)
-        await asyncio.sleep(QUIET_S)
-        assert await owner.count("q") == 1
-
-    simulate(scenario)
+@with_amqp
+async def test_errors_close_what_they_close_in_rabbitmq(cluster):
+    owner = await cluster.channel(1)
+    await fill(owner, "q", 1)
+    await owner.declare("mine", exclusive=True)
+    await owner.declare("taken")
+    await owner.declare("single", {"x-single-active-consumer": True})
+    tag = await owner.consume("taken", exclusive=True)
+    once = m.BasicConsume(queue="q", consumer_tag="c", nowait=True)
+    requeue = m.BasicReject(delivery_tag=1, requeue=True)
+    replies = m.BasicConsume(queue="amq.rabbitmq.reply-to", no_ack=True, nowait=True)
+    for scope, code, node_id, *methods in (
+        ("channel", 406, 1, m.BasicAck(delivery_tag=1)),
+        ("channel", 406, 1, m.BasicNack(delivery_tag=9, multiple=True)),
+        ("channel", 406, 1, m.BasicGet(queue="q"), requeue, requeue),
+        ("channel", 404, 1, m.BasicConsume(queue="missing")),
+        ("channel", 404, 1, m.BasicGet(queue="missing")),
+        ("channel", 405, 2, m.BasicConsume(queue="mine")),
+        ("channel", 403, 1, m.BasicConsume(queue="taken")),
+        ("channel", 403, 2, m.BasicConsume(queue="taken")),
+        ("channel", 403, 1, m.BasicConsume(queue="single", exclusive=True)),
+        ("channel", 403, 3, once, m.BasicConsume(queue="q", exclusive=True)),
+        ("channel", 406, 1, m.BasicConsume(queue="q", arguments={"x-priority": "high"})),
+        ("channel", 406, 1, m.BasicConsume(queue="amq.rabbitmq.reply-to")),
+        ("channel", 406, 1, replies, replies),
+        ("connection", 530, 1, once, once),
+        ("connection", 540, 1, m.BasicQos(prefetch_size=1)),
+        ("connection", 540, 1, m.BasicRecover(requeue=False)),
+    ):
+        channel = await cluster.channel(node_id)
+        channel.send(*methods)
+        with closes(scope, code):
+            await channel.failure()
+    await owner.call(m.BasicCancel(consumer_tag=tag))
+    await (await cluster.channel(2)).consume("taken", exclusive=True)
+    await asyncio.sleep(QUIET_S)
+    assert await owner.count("q") == 1
 
 
-def test_consumers_take_turns_and_learn_of_a_deletion():
-    async def scenario(cluster):
-        channels = [await cluster.channel(1) for _ in range(3)]
-        silent, publisher = await cluster.channel(2, capabilities=()), await cluster.channel(3)
-        await publisher.declare("q")
-        tags = [await channel.consume("q", no_ack=True) for channel in channels]
-        for number in range(9):
-            publisher.publish("q", b"%d" % number)
-        assert [numbers(await received(one)) for one in channels] == [
-            [0, 3, 6],
-            [1, 4, 7],
-            [2, 5, 8],
-        ]
-        await qos(silent, 2)
-        await silent.consume("q", arguments={"x-priority": 5})
-        await asyncio.sleep(QUIET_S)
-        for number in range(3):
-            publisher.publish("q", b"%d" % number)
-        assert numbers(await received(silent)) == [0, 1]
-        assert (await publisher.declare("q")).consumer_count == 4
-        await publisher.call(m.QueueDelete(queue="q"))
-        async with asyncio.timeout(3):
-            for channel, tag in zip(channels, tags, strict=True):
-                assert (await channel.take(kind=m.BasicCancel))[0].consumer_tag == tag
-        silent.ack(2, multiple=True)
-        await fill(silent, "q", 1)
-        assert silent.events == []
-
-    simulate(scenario)
+@with_amqp
+async def test_consumers_take_turns_and_learn_of_a_deletion(cluster):
+    channels = [await cluster.channel(1) for _ in range(3)]
+    silent, publisher = await cluster.channel(2, capabilities=()), await cluster.channel(3)
+    await publisher.declare("q")
+    tags = [await channel.consume("q", no_ack=True) for channel in channels]
+    for number in range(9):
+        publisher.publish("q", b"%d" % number)
+    assert [numbers(await received(one)) for one in channels] == [
+        [0, 3, 6],
+        [1, 4, 7],
+        [2, 5, 8],
+    ]
+    await qos(silent, 2)
+    await silent.consume("q", arguments={"x-priority": 5})
+    await asyncio.sleep(QUIET_S)
+    for number in range(3):
+        publisher.publish("q", b"%d" % number)
+    assert numbers(await received(silent)) == [0, 1]
+    assert (await publisher.declare("q")).consumer_count == 4
+    await publisher.call(m.QueueDelete(queue="q"))
+    async with asyncio.timeout(3):
+        for channel, tag in zip(channels, tags, strict=True):
+            assert (await channel.take(kind=m.BasicCancel))[0].consumer_tag == tag
+    silent.ack(2, multiple=True)
+    await fill(silent, "q", 1)
+    assert silent.events == []
 
 
 @pytest.mark.longer
-def test_a_channel_prefetch_is_shared_without_starving_a_queue():
-    async def scenario(cluster):
-        channel = await cluster.channel()
-        await qos(channel, 1, is_global=True)
-        for queue in "abc":
-            await fill(channel, queue, 20)
-            await channel.consume(queue, consumer_tag=queue)
-        served = []
-        for _ in range(9):
-            (message,) = await received(channel)
-            served.append(message.consumer_tag)
-            channel.ack(message.delivery_tag)
-        assert all(served.count(queue) >= 2 for queue in "abc")
-
-    simulate(scenario)
+@with_amqp
+async def test_a_channel_prefetch_is_shared_without_starving_a_queue(cluster):
+    channel = await cluster.channel()
+    await qos(channel, 1, is_global=True)
+    for queue in "abc":
+        await fill(channel, queue, 20)
+        await channel.consume(queue, consumer_tag=queue)
+    served = []
+    for _ in range(9):
+        (message,) = await received(channel)
+        served.append(message.consumer_tag)
+        channel.ack(message.delivery_tag)
+    assert all(served.count(queue) >= 2 for queue in "abc")
 
 
-def test_a_single_active_consumer_hands_over_in_order():
-    async def scenario(cluster):
-        channels = [await cluster.channel(node_id) for node_id in (1, 1, 2)]
-        await fill(channels[0], "q", 4, arguments={"x-single-active-consumer": True})
-        for channel in channels:
-            await qos(channel, 2)
-            await channel.consume("q")
-        for first in range(3):
-            active = channels.pop(0)
-            assert numbers(await received(active)) == [first, first + 1]
-            assert not any(standby.pending() for standby in channels)
-            await qos(active, 1)
-            active.ack(1)
-            await active.close()
-
-    simulate(scenario)
+@with_amqp
+async def test_a_single_active_consumer_hands_over_in_order(cluster):
+    channels = [await cluster.channel(node_id) for node_id in (1, 1, 2)]
+    await fill(channels[0], "q", 4, arguments={"x-single-active-consumer": True})
+    for channel in channels:
+        await qos(channel, 2)
+        await channel.consume("q")
+    for first in range(3):
+        active = channels.pop(0)
+        assert numbers(await received(active)) == [first, first + 1]
+        assert not any(standby.pending() for standby in channels)
+        await qos(active, 1)
+        active.ack(1)
+        await active.close()

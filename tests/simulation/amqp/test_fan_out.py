@@ -7,7 +7,7 @@ import pytest
 from node.messaging.live import link
 from node.messaging.routing import copies
 from node.protocols.amqp import methods as m
-from tests.simulation.amqp.harness import simulate
+from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.amqp.test_publishing import confirmed, confirming
 from tests.simulation.routing.exchanges import RoutingCaller
 from tests.simulation.transient.harness import service_of
@@ -55,26 +55,22 @@ async def as_dead_letters(cluster):
 
 @pytest.mark.longer
 @pytest.mark.parametrize("publish", [with_confirms, in_a_transaction, as_dead_letters])
-def test_a_burst_reaches_every_queue_of_a_wide_fanout(publish):
-    async def scenario(cluster):
-        queues = await bound_queues(cluster, QUEUES)
-        await publish(cluster)
-        assert [queue.message_count for queue in queues] == [MESSAGES] * QUEUES
-
-    simulate(scenario)
+@with_amqp
+async def test_a_burst_reaches_every_queue_of_a_wide_fanout(cluster, *, publish):
+    queues = await bound_queues(cluster, QUEUES)
+    await publish(cluster)
+    assert [queue.message_count for queue in queues] == [MESSAGES] * QUEUES
 
 
-def test_publishers_share_the_link_to_a_healthy_node_without_refusals():
-    async def scenario(cluster):
-        (queue,) = await bound_queues(cluster, 1)
-        publishers = [await confirming(cluster) for _ in range(10)]
-        for publisher in publishers * 2:
-            publisher.publish("q0", bytes(300_000))
-        for publisher in publishers:
-            assert all(await confirmed(publisher, 2))
-        assert queue.message_count == 20
-
-    simulate(scenario)
+@with_amqp
+async def test_publishers_share_the_link_to_a_healthy_node_without_refusals(cluster):
+    (queue,) = await bound_queues(cluster, 1)
+    publishers = [await confirming(cluster) for _ in range(10)]
+    for publisher in publishers * 2:
+        publisher.publish("q0", bytes(300_000))
+    for publisher in publishers:
+        assert all(await confirmed(publisher, 2))
+    assert queue.message_count == 20
 
 
 def test_a_silent_node_pauses_only_the_publishers_of_its_queues(monkeypatch):
@@ -97,4 +93,4 @@ def test_a_silent_node_pauses_only_the_publishers_of_its_queues(monkeypatch):
         assert not stalled.pending(m.BasicAck) + stalled.pending(m.BasicNack)
         assert all(await confirmed(stalled, 12))
 
-    simulate(scenario)
+    with_amqp.run(scenario)

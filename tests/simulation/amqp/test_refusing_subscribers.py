@@ -5,7 +5,7 @@ import pytest
 from node.protocols.amqp import methods as m
 from quorumq.v1 import admin_pb2 as admin
 from tests.simulation.amqp.client import closes
-from tests.simulation.amqp.harness import simulate
+from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.amqp.test_publishing import confirmed, confirming
 from tests.simulation.api.adapters import ANYONE, api_of
 from tests.simulation.routing.exchanges import RoutingCaller
@@ -43,53 +43,49 @@ def refused_copies(cluster):
         (FULL_WINDOW, "DEDUP_FULL"),
     ],
 )
-def test_a_native_publisher_hears_of_a_refusal_only_if_nothing_is_stored(config, reason):
-    async def scenario(cluster):
-        caller = await with_picky_queue(cluster, config)
-        await caller.publish("", "picky", dedup_id="first")
-        fields = {"value": bytes(2_000), "dedup_id": "second"}
-        assert await caller.reached("amq.fanout", **fields) == ["own"]
-        assert refused_copies(cluster) == {("default/picky", reason): 1}
-        for address in (("amq.direct", ""), ("", "picky")):
-            result = await caller.publish(*address, **fields)
-            assert f"REASON_{reason}" in str(result.error)
-        assert await (await cluster.channel()).count("own") == 1
-
-    simulate(scenario, nodes=1)
-
-
-def test_a_channel_stays_open_in_every_mode():
-    async def scenario(cluster):
-        await with_picky_queue(cluster, COMPACTED)
-        plain, transactional = await cluster.channel(), await cluster.channel()
-        confirms = await confirming(cluster)
-        await transactional.call(m.TxSelect())
-        for channel in (plain, confirms, transactional):
-            channel.publish("", b"stored", exchange="amq.fanout", mandatory=True)
-            channel.publish("", b"refused", exchange="amq.direct", mandatory=True)
-        assert await confirmed(confirms, 2) == [True, False]
-        await transactional.call(m.TxCommit())
-        assert [one.body for one in await plain.take(1, m.BasicReturn)] == [b"refused"]
-        for channel in (plain, confirms, transactional):
-            assert await channel.count("own") == 3
-        assert refused_copies(cluster) == {("default/picky", "MALFORMED_BATCH"): 6}
-        plain.publish("picky")
-        with closes("channel", 406, "no key"):
-            await plain.failure()
-
-    simulate(scenario)
+@with_amqp(nodes=1)
+async def test_a_native_publisher_hears_of_a_refusal_only_if_nothing_is_stored(
+    cluster, *, config, reason
+):
+    caller = await with_picky_queue(cluster, config)
+    await caller.publish("", "picky", dedup_id="first")
+    fields = {"value": bytes(2_000), "dedup_id": "second"}
+    assert await caller.reached("amq.fanout", **fields) == ["own"]
+    assert refused_copies(cluster) == {("default/picky", reason): 1}
+    for address in (("amq.direct", ""), ("", "picky")):
+        result = await caller.publish(*address, **fields)
+        assert f"REASON_{reason}" in str(result.error)
+    assert await (await cluster.channel()).count("own") == 1
 
 
-def test_reject_publish_still_causes_a_nack():
-    async def scenario(cluster):
-        channel = await confirming(cluster)
-        await channel.declare("own")
-        await channel.declare("full", {"x-max-length": 1, "x-overflow": "reject-publish"})
-        for queue in ("own", "full"):
-            await channel.call(m.QueueBind(queue=queue, exchange="amq.fanout"))
-        for _ in range(2):
-            channel.publish("", exchange="amq.fanout")
-        assert await confirmed(channel, 2) == [True, False]
-        assert await channel.count("own") == 2
+@with_amqp
+async def test_a_channel_stays_open_in_every_mode(cluster):
+    await with_picky_queue(cluster, COMPACTED)
+    plain, transactional = await cluster.channel(), await cluster.channel()
+    confirms = await confirming(cluster)
+    await transactional.call(m.TxSelect())
+    for channel in (plain, confirms, transactional):
+        channel.publish("", b"stored", exchange="amq.fanout", mandatory=True)
+        channel.publish("", b"refused", exchange="amq.direct", mandatory=True)
+    assert await confirmed(confirms, 2) == [True, False]
+    await transactional.call(m.TxCommit())
+    assert [one.body for one in await plain.take(1, m.BasicReturn)] == [b"refused"]
+    for channel in (plain, confirms, transactional):
+        assert await channel.count("own") == 3
+    assert refused_copies(cluster) == {("default/picky", "MALFORMED_BATCH"): 6}
+    plain.publish("picky")
+    with closes("channel", 406, "no key"):
+        await plain.failure()
 
-    simulate(scenario)
+
+@with_amqp
+async def test_reject_publish_still_causes_a_nack(cluster):
+    channel = await confirming(cluster)
+    await channel.declare("own")
+    await channel.declare("full", {"x-max-length": 1, "x-overflow": "reject-publish"})
+    for queue in ("own", "full"):
+        await channel.call(m.QueueBind(queue=queue, exchange="amq.fanout"))
+    for _ in range(2):
+        channel.publish("", exchange="amq.fanout")
+    assert await confirmed(channel, 2) == [True, False]
+    assert await channel.count("own") == 2

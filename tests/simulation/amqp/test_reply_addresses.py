@@ -13,7 +13,7 @@ from node.protocols.kafka.batches.record_details import detailed_record
 from node.v1 import wire_pb2 as wire
 from quorumq.v1.records_pb2 import Header, Record
 from tests.simulation.amqp.client import closes
-from tests.simulation.amqp.test_amqp_logins import run as run
+from tests.simulation.amqp.test_amqp_logins import with_amqp_logins
 from tests.simulation.amqp.test_publishing import confirmed, confirming
 from tests.simulation.api.secured import refused
 
@@ -41,73 +41,65 @@ async def teams(cluster, setup):
     return login, shop, [*FOREIGN, server_named]
 
 
-def test_every_form_is_refused_over_amqp(run):
-    async def scenario(cluster, setup):
-        login, _, names = await teams(cluster, setup)
-        names += [
-            "prod/billing-jobs",
-            "/billing:jobs",
-            "billing-events/a",
-            "topic://billing-events/a",
-        ]
-        for name in names:
-            for form in (
-                properties(name),
-                properties(name, "x"),
-                properties("x", name),
-                properties(None, "x", name.encode()),
-            ):
-                channel = await confirming(cluster, **login)
-                channel.publish("shop-requests", properties=form)
-                with closes("channel", 403, "named in reply-to"):
-                    await channel.failure()
-        channel = await cluster.channel(**login)
-        await channel.call(m.TxSelect())
-        channel.publish("shop-requests", properties=properties("billing:jobs", "x"))
-        with closes("channel", 406, "named in reply-to"):
-            await channel.call(m.TxCommit())
-        assert await (await cluster.channel(**login)).count("shop-requests") == 0
-
-    run(scenario)
+@with_amqp_logins
+async def test_every_form_is_refused_over_amqp(cluster, setup):
+    login, _, names = await teams(cluster, setup)
+    names += [
+        "prod/billing-jobs",
+        "/billing:jobs",
+        "billing-events/a",
+        "topic://billing-events/a",
+    ]
+    for name in names:
+        for form in (
+            properties(name),
+            properties(name, "x"),
+            properties("x", name),
+            properties(None, "x", name.encode()),
+        ):
+            channel = await confirming(cluster, **login)
+            channel.publish("shop-requests", properties=form)
+            with closes("channel", 403, "named in reply-to"):
+                await channel.failure()
+    channel = await cluster.channel(**login)
+    await channel.call(m.TxSelect())
+    channel.publish("shop-requests", properties=properties("billing:jobs", "x"))
+    with closes("channel", 406, "named in reply-to"):
+        await channel.call(m.TxCommit())
+    assert await (await cluster.channel(**login)).count("shop-requests") == 0
 
 
-def test_own_and_unknown_addresses_pass(run):
-    async def scenario(cluster, setup):
-        login, _, _ = await teams(cluster, setup)
-        await setup.grant("shop", "admin prod/amq.gen-*")
-        channel = await confirming(cluster, **login)
-        await channel.consume("amq.rabbitmq.reply-to", no_ack=True)
-        await channel.declare("shop:replies")
-        own = (await channel.declare(exclusive=True)).queue
-        names = [own, "shop:replies", "amq.rabbitmq.reply-to", "a@example.org", "https://a/b", ""]
-        for name in names:
-            channel.publish("shop-requests", properties=properties(name))
-        assert all(await confirmed(channel, len(names)))
-
-    run(scenario)
+@with_amqp_logins
+async def test_own_and_unknown_addresses_pass(cluster, setup):
+    login, _, _ = await teams(cluster, setup)
+    await setup.grant("shop", "admin prod/amq.gen-*")
+    channel = await confirming(cluster, **login)
+    await channel.consume("amq.rabbitmq.reply-to", no_ack=True)
+    await channel.declare("shop:replies")
+    own = (await channel.declare(exclusive=True)).queue
+    names = [own, "shop:replies", "amq.rabbitmq.reply-to", "a@example.org", "https://a/b", ""]
+    for name in names:
+        channel.publish("shop-requests", properties=properties(name))
+    assert all(await confirmed(channel, len(names)))
 
 
-def test_other_protocols_cannot_name_it_either(run):
-    async def scenario(cluster, setup):
-        _, shop, names = await teams(cluster, setup)
-        for name in names:
-            attributes = {"a": {"reply-to": {"DataType": "String", "StringValue": name}}}
-            escaped = json.dumps(attributes).replace("reply", "\\u0072eply").encode()
-            for record in (
-                Record(headers=[Header(name="reply-to", value=name.encode())]),
-                Record(protocol_data=protocol_data(WireProtocol.AMQP, properties(name))),
-                Record(
-                    protocol_data=protocol_data(WireProtocol.SQS, b"\x01" + bytes(16) + escaped)
-                ),
-                detailed_record(0, [("a", b"")] * 1_000 + [("reply-to", name.encode())]),
-            ):
-                # The caller's own namespace is `default`.
-                request = wire.ProduceRequest(topic="prod/shop-requests", partition=0)
-                received = ReceivedProduce(request, encode_batch([Record(), record]))
-                with refused("PERMISSION_DENIED", "named in reply-to"):
-                    await setup.manage.publish(received, shop())
-
-    run(scenario)
+@with_amqp_logins
+async def test_other_protocols_cannot_name_it_either(cluster, setup):
+    _, shop, names = await teams(cluster, setup)
+    for name in names:
+        attributes = {"a": {"reply-to": {"DataType": "String", "StringValue": name}}}
+        escaped = json.dumps(attributes).replace("reply", "\\u0072eply").encode()
+        for record in (
+            Record(headers=[Header(name="reply-to", value=name.encode())]),
+            Record(protocol_data=protocol_data(WireProtocol.AMQP, properties(name))),
+            Record(protocol_data=protocol_data(WireProtocol.SQS, b"\x01" + bytes(16) + escaped)),
+            detailed_record(0, [("a", b"")] * 1_000 + [("reply-to", name.encode())]),
+        ):
+            # The caller's own namespace is `default`.
+            request = wire.ProduceRequest(topic="prod/shop-requests", partition=0)
+            received = ReceivedProduce(request, encode_batch([Record(), record]))
+            with refused("PERMISSION_DENIED", "named in reply-to"):
+                await setup.manage.publish(received, shop())
 
 
 def test_the_check_finds_the_property_among_any_others():

@@ -8,8 +8,8 @@ from node.messaging.live import link
 from node.messaging.queues.transient import spill
 from node.messaging.queues.transient.budget import TransientBudget
 from node.protocols.amqp import methods as m
-from tests.simulation.amqp.harness import simulate
-from tests.simulation.amqp.test_amqp_pressure import at_quota as at_quota
+from tests.simulation.amqp.harness import with_amqp
+from tests.simulation.amqp.test_amqp_pressure import at_quota
 from tests.simulation.amqp.test_consuming import numbers
 from tests.simulation.amqp.test_exclusive_queues import subscribe
 from tests.simulation.amqp.test_publishing import confirmed, confirming
@@ -51,34 +51,30 @@ def test_many_publishers_wait_for_a_slow_disk_and_lose_nothing(node_id, monkeypa
         assert sorted(received, key=lambda value: value // 10) == list(range(200))
         await cluster.until(lambda: not files.files, "deleted pages")
 
-    simulate(scenario)
+    with_amqp.run(scenario)
 
 
-def test_at_its_bound_a_subscriber_misses_messages_and_the_others_do_not():
-    async def scenario(cluster):
-        slow, healthy = await slow_subscriber(cluster), await subscribe(cluster, 2)
-        service_of(cluster, 2).spill.queue_bytes_max = 1 << 20
-        publisher = await confirming(cluster, 1)
-        publish(publisher, range(30), 60_000)
-        assert all(await confirmed(publisher, 30))
-        assert numbers(await healthy.take(30)) == list(range(30))
-        await slow.consume("slow", no_ack=True)
-        assert numbers(await slow.take(18)) == list(range(18))
-        assert cluster.nodes[2].broker.counters.transient_refused_messages == 12
-
-    simulate(scenario)
+@with_amqp
+async def test_at_its_bound_a_subscriber_misses_messages_and_the_others_do_not(cluster):
+    slow, healthy = await slow_subscriber(cluster), await subscribe(cluster, 2)
+    service_of(cluster, 2).spill.queue_bytes_max = 1 << 20
+    publisher = await confirming(cluster, 1)
+    publish(publisher, range(30), 60_000)
+    assert all(await confirmed(publisher, 30))
+    assert numbers(await healthy.take(30)) == list(range(30))
+    await slow.consume("slow", no_ack=True)
+    assert numbers(await slow.take(18)) == list(range(18))
+    assert cluster.nodes[2].broker.counters.transient_refused_messages == 12
 
 
 @pytest.mark.longer
-def test_many_blocked_publishers_stay_connected(at_quota):
-    async def scenario(cluster, lift):
-        channels = [await confirming(cluster, vhost="shop") for _ in range(40)]
-        for _ in range(20):
-            for channel in channels:
-                channel.publish("q", bytes(10_000))
-            await asyncio.sleep(0.1)
-        await lift()
+@at_quota
+async def test_many_blocked_publishers_stay_connected(cluster, lift):
+    channels = [await confirming(cluster, vhost="shop") for _ in range(40)]
+    for _ in range(20):
         for channel in channels:
-            assert all(await confirmed(channel, 20))
-
-    at_quota(scenario)
+            channel.publish("q", bytes(10_000))
+        await asyncio.sleep(0.1)
+    await lift()
+    for channel in channels:
+        assert all(await confirmed(channel, 20))

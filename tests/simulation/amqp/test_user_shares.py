@@ -4,38 +4,33 @@ import asyncio
 
 import pytest
 
-from node.api.auth.options import AuthMode, SecurityOptions
+from node.api.auth.options import AuthMode
 from node.base.shares import Slots
 from node.protocols.connection import budget, reservations
 from tests.simulation.amqp.client import closes
-from tests.simulation.amqp.harness import simulate
-from tests.simulation.api.secured import ROOT_TOKEN, Secured
+from tests.simulation.amqp.harness import with_amqp
+from tests.simulation.api.secured import Secured
 
 MIB = 1 << 20
 
 
-@pytest.fixture
-def run(tmp_path, monkeypatch):
-    """Runs a scenario with a function that opens a channel as `greedy` or `modest`."""
+@pytest.fixture(autouse=True)
+def _small_budgets(monkeypatch):
     monkeypatch.setattr(reservations, "RESERVED_BYTES_MAX", 2 * MIB)
     monkeypatch.setattr(budget, "SENDING_BYTES_HIGH", 2 * MIB)
     monkeypatch.setattr("node.protocols.amqp.connection.NODE_CHANNELS_MAX", 8)
-    (tmp_path / "root.token").write_text(ROOT_TOKEN)
-    security = SecurityOptions(mode=AuthMode.REQUIRED, root_token_file=tmp_path / "root.token")
 
-    def run(scenario):
-        async def with_users(cluster):
-            setup = Secured(cluster, tmp_path)
-            for name in ("greedy", "modest"):
-                await setup.user(name, "admin default/*")
-            await scenario(
-                cluster.nodes[1].amqp,
-                lambda name: cluster.channel(user=name, password=setup.tokens[name].secret),
-            )
 
-        simulate(with_users, nodes=1, security=security)
-
-    return run
+@with_amqp(nodes=1, auth=AuthMode.REQUIRED).extend
+async def with_two_users(cluster):
+    """Passes the server, and a function that opens a channel as `greedy` or `modest`."""
+    setup = Secured(cluster)
+    for name in ("greedy", "modest"):
+        await setup.user(name, "admin default/*")
+    yield (
+        cluster.nodes[1].amqp,
+        lambda name: cluster.channel(user=name, password=setup.tokens[name].secret),
+    )
 
 
 async def round_trip(channel):
@@ -47,45 +42,39 @@ async def round_trip(channel):
         assert len((await channel.take())[0].body) == MIB
 
 
-def test_unfinished_bodies_delay_only_their_own_user(run):
-    async def scenario(server, channel_of):
-        stalled = [await channel_of("greedy") for _ in range(6)]
-        for channel in stalled:
-            channel.client.write(channel.message("q", bytes(MIB))[:-10])
-        await asyncio.sleep(0.5)
-        await round_trip(await channel_of("modest"))
-        assert not any(channel.client.gone.is_set() for channel in stalled)
-
-    run(scenario)
+@with_two_users
+async def test_unfinished_bodies_delay_only_their_own_user(server, channel_of):
+    stalled = [await channel_of("greedy") for _ in range(6)]
+    for channel in stalled:
+        channel.client.write(channel.message("q", bytes(MIB))[:-10])
+    await asyncio.sleep(0.5)
+    await round_trip(await channel_of("modest"))
+    assert not any(channel.client.gone.is_set() for channel in stalled)
 
 
-def test_unread_deliveries_delay_only_their_own_user(run):
-    async def scenario(server, channel_of):
-        stalled = [await channel_of("greedy") for _ in range(6)]
-        for channel in stalled:
-            queue = (await channel.declare(exclusive=True)).queue
-            await channel.consume(queue, no_ack=True)
-            channel.client.stop_reading()
-            channel.publish(queue, bytes(2 * MIB))
-        await asyncio.sleep(0.5)
-        assert server.budget.is_congested("greedy")
-        await round_trip(await channel_of("modest"))
-
-    run(scenario)
+@with_two_users
+async def test_unread_deliveries_delay_only_their_own_user(server, channel_of):
+    stalled = [await channel_of("greedy") for _ in range(6)]
+    for channel in stalled:
+        queue = (await channel.declare(exclusive=True)).queue
+        await channel.consume(queue, no_ack=True)
+        channel.client.stop_reading()
+        channel.publish(queue, bytes(2 * MIB))
+    await asyncio.sleep(0.5)
+    assert server.budget.is_congested("greedy")
+    await round_trip(await channel_of("modest"))
 
 
-def test_a_user_leaves_connections_and_channels_to_others(run):
-    async def scenario(server, channel_of):
-        server.slots = Slots("connections_max", 4)
-        first, *_ = [await channel_of("greedy") for _ in range(3)]
-        with closes("connection", 530, "one user's share of connections_max"):
-            await channel_of("greedy")
-        for _ in range(5):
-            await first.client.channel()
-        await channel_of("modest")
-        with closes("connection", 530, "limit of 8 channels"):
-            await first.client.channel()
-        await first.client.socket.connection.closed
+@with_two_users
+async def test_a_user_leaves_connections_and_channels_to_others(server, channel_of):
+    server.slots = Slots("connections_max", 4)
+    first, *_ = [await channel_of("greedy") for _ in range(3)]
+    with closes("connection", 530, "one user's share of connections_max"):
         await channel_of("greedy")
-
-    run(scenario)
+    for _ in range(5):
+        await first.client.channel()
+    await channel_of("modest")
+    with closes("connection", 530, "limit of 8 channels"):
+        await first.client.channel()
+    await first.client.socket.connection.closed
+    await channel_of("greedy")

@@ -3,34 +3,12 @@
 from node.api.context import RequestContext
 from node.api.records import decode_delivery
 from quorumq.v1 import messaging_pb2 as pb
-from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import simulated
 
 ANYONE = RequestContext()
 
 
-def simulate(scenario, *, seed=1, nodes=3, workers=1, prepare=lambda cluster: None):
-    """Runs `scenario(cluster)` on a cluster, which `prepare(cluster)` may configure first."""
-
-    async def main(random):
-        cluster = SimCluster(random, nodes=nodes, workers=workers)
-        prepare(cluster)
-        await cluster.start()
-        await scenario(cluster)
-        await cluster.close()
-
-    run_simulation(main, seed=seed, until_s=3_600)
-
-
-def simulated(scenario=None, *, nodes=3):
-    """Turns `scenario(cluster)` into a test. One node is several times faster than three."""
-    if scenario is None:
-        return lambda scenario: simulated(scenario, nodes=nodes)
-
-    def test():
-        simulate(scenario, nodes=nodes)
-
-    return test
+with_api = simulated(until_s=3_600)
 
 
 def api_of(cluster, node_id=1):

@@ -1,27 +1,22 @@
 """Runs scenarios against the broker API of a simulated cluster that requires authentication."""
 
 import asyncio
-import tempfile
 from contextlib import asynccontextmanager, contextmanager
-from pathlib import Path
 
 import pytest
 
 from node.api.auth.credentials import BearerToken, Origin
-from node.api.auth.options import AuthMode, SecurityOptions
+from node.api.auth.options import AuthMode
 from node.api.context import RequestContext
 from node.api.records import encode_batch
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.produce_request import ReceivedProduce
-from node.server.services import ServiceOptions
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import security_pb2 as security
 from quorumq.v1.records_pb2 import Record
-from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import ROOT_TOKEN, simulated
 
-ROOT_TOKEN = "r" * 32
 TOPIC = "shop/jobs"
 QUEUE = {"topic": TOPIC, "subscription": "queue"}
 
@@ -65,10 +60,14 @@ def refused(reason, match=""):
 class Secured:
     """Administration goes through node 1 and `api` is node 2, so every change has to travel."""
 
-    def __init__(self, cluster, folder):
+    def __init__(self, cluster):
         self.cluster = cluster
-        self.folder = folder
         self.tokens = {}
+
+    @property
+    def folder(self):
+        """Holds the root token, and the audit log in `audit`."""
+        return self.cluster.service_options.security.root_token_file.parent
 
     @property
     def api(self):
@@ -125,28 +124,13 @@ class Secured:
             await asyncio.wait([task])
 
 
-def secured(scenario=None, *, mode=AuthMode.REQUIRED, workers=1):
-    """Runs `scenario(Secured)` with the topic shop/jobs and its queues `queue` and `other`."""
-    if scenario is None:
-        return lambda scenario: secured(scenario, mode=mode, workers=workers)
+async def add_secured(cluster):
+    yield cluster, Secured(cluster)
 
-    async def main(random):
-        with tempfile.TemporaryDirectory() as name:
-            folder = Path(name)
-            (folder / "root.token").write_text(ROOT_TOKEN)
-            cluster = SimCluster(random, nodes=3, workers=workers)
-            cluster.service_options = ServiceOptions(
-                security=SecurityOptions(
-                    mode=mode, root_token_file=folder / "root.token", audit_file=folder / "audit"
-                )
-            )
-            await cluster.start()
-            setup = Secured(cluster, folder)
-            await setup.topic(TOPIC, "queue", "other")
-            await scenario(setup)
-            await cluster.close()
 
-    def test():
-        run_simulation(main, seed=1, until_s=3_600)
-
-    return test
+@simulated(auth=AuthMode.REQUIRED, services={"records_history": True}, until_s=3_600).extend
+async def secured(cluster):
+    """Creates the topic shop/jobs with the queues `queue` and `other`."""
+    setup = Secured(cluster)
+    await setup.topic(TOPIC, "queue", "other")
+    yield setup

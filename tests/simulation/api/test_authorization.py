@@ -298,7 +298,7 @@ async def test_a_token_cannot_extend_its_own_life_or_rights(s):
         await api.who_am_i(security.WhoAmIRequest(), user())
 
 
-@secured(mode=AuthMode.PERMISSIVE)
+@secured(auth=AuthMode.PERMISSIVE)
 async def test_permissive_mode_restricts_only_callers_with_credentials(s):
     nobody, sender = await s.user("nobody"), await s.user("sender", "produce shop/jobs")
     opened = await s.api.open_producer(pb.OpenProducerRequest(topics=[TOPIC]), RequestContext())
@@ -313,14 +313,11 @@ async def test_permissive_mode_restricts_only_callers_with_credentials(s):
     "right",
     ["produce shop/jobs queue", "consume sh*p/x", "consume shop*/x", "admin cluster queue"],
 )
-def test_a_meaningless_entry_is_rejected(right):
-    @secured
-    async def scenario(s):
-        with refused("BAD_REQUEST"):
-            await s.user("user", "describe cluster", right)
-        assert not (await s.api.security.list_acls(security.ListAclsRequest(), root())).entries
-
-    scenario()
+@secured
+async def test_a_meaningless_entry_is_rejected(s, *, right):
+    with refused("BAD_REQUEST"):
+        await s.user("user", "describe cluster", right)
+    assert not (await s.api.security.list_acls(security.ListAclsRequest(), root())).entries
 
 
 @secured

@@ -15,8 +15,7 @@ from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1.records_pb2 import CODEC_ZSTD, Record, RecordBatch, RecordList
 from tests.simulation.api.subscriber import subscribe
-from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import simulated
 
 SHOP = RequestContext(namespace="shop")
 VALUES = [b"a", b"b", b"c"]
@@ -29,26 +28,17 @@ def produce_request():
     return ReceivedProduce(wire.ProduceRequest(topic="jobs", partition=0), batch)
 
 
-def simulated(scenario):
-    """Runs `scenario(api, cluster)` with three records in the topic shop/jobs."""
-
-    async def main(random):
-        cluster = SimCluster(random, nodes=3)
-        await cluster.start()
-        api = cluster.nodes[1].services.api
-        await api.admin.create_topic(admin.CreateTopicRequest(name="jobs"), SHOP)
-        for name in ("queue", "stream"):
-            config = {"kind": f"SUBSCRIPTION_KIND_{name.upper()}"}
-            request = admin.CreateSubscriptionRequest(topic="jobs", name=name, config=config)
-            await api.admin.create_subscription(request, SHOP)
-        await api.publish(produce_request(), SHOP)
-        await scenario(api, cluster)
-        await cluster.close()
-
-    def test():
-        run_simulation(main, seed=1, until_s=600)
-
-    return test
+@simulated(until_s=600).extend
+async def with_jobs(cluster):
+    """Stores three records in the topic shop/jobs."""
+    api = cluster.nodes[1].services.api
+    await api.admin.create_topic(admin.CreateTopicRequest(name="jobs"), SHOP)
+    for name in ("queue", "stream"):
+        config = {"kind": f"SUBSCRIPTION_KIND_{name.upper()}"}
+        request = admin.CreateSubscriptionRequest(topic="jobs", name=name, config=config)
+        await api.admin.create_subscription(request, SHOP)
+    await api.publish(produce_request(), SHOP)
+    yield api, cluster
 
 
 async def next_event(subscriber, kind):
@@ -64,7 +54,7 @@ async def receive(api, count=10):
     return [record for delivery in response.deliveries for record in decode_delivery(delivery)]
 
 
-@simulated
+@with_jobs
 async def test_names_resolve_in_the_namespace_of_the_context(api, cluster):
     for name, context in (("jobs", SHOP), ("shop/jobs", RequestContext())):
         events = [event async for event in api.fetch(pb.ReadRequest(topic=name), context)]
@@ -79,7 +69,7 @@ async def test_names_resolve_in_the_namespace_of_the_context(api, cluster):
     assert [producer.epoch for producer in opened] == [1, 2, 1]
 
 
-@simulated
+@with_jobs
 async def test_a_dead_letter_topic_is_resolved_in_the_namespace(api, cluster):
     config = {"kind": admin.SUBSCRIPTION_KIND_QUEUE, "dead_letter_topic": "failed"}
     request = admin.CreateSubscriptionRequest(topic="jobs", name="other", config=config)
@@ -87,7 +77,7 @@ async def test_a_dead_letter_topic_is_resolved_in_the_namespace(api, cluster):
     assert created.subscription.config.dead_letter_topic == "shop/failed"
 
 
-@simulated
+@with_jobs
 async def test_a_call_ends_by_its_deadline(api, cluster):
     for node_id in (2, 3):
         await cluster.nodes[node_id].crash()
@@ -99,7 +89,7 @@ async def test_a_call_ends_by_its_deadline(api, cluster):
 
 
 @pytest.mark.longer
-@simulated
+@with_jobs
 async def test_an_idle_subscriber_keeps_its_records_until_it_leaves(api, cluster):
     request = pb.OpenSession(**QUEUE, window_records=10, session_timeout_ms=5_000)
     async with subscribe(api, request, SHOP) as subscriber:
@@ -118,7 +108,7 @@ async def test_an_idle_subscriber_keeps_its_records_until_it_leaves(api, cluster
 
 
 @pytest.mark.longer
-@simulated
+@with_jobs
 async def test_a_cancelled_subscriber_releases_its_records(api, cluster):
     with pytest.raises(TimeoutError):
         async with (
@@ -129,7 +119,7 @@ async def test_a_cancelled_subscriber_releases_its_records(api, cluster):
     assert [record.delivery_count for record in await receive(api)] == [2, 2, 2]
 
 
-@simulated
+@with_jobs
 async def test_a_stream_subscriber_commits(api, cluster):
     async with subscribe(api, pb.OpenSession(**STREAM, window_records=10), SHOP) as subscriber:
         delivery = await next_event(subscriber, "delivery")
@@ -138,7 +128,7 @@ async def test_a_stream_subscriber_commits(api, cluster):
     assert stored.positions[0].position == 2
 
 
-@simulated
+@with_jobs
 async def test_a_subscriber_learns_who_ended_its_session(api, cluster):
     async with subscribe(api, pb.OpenSession(**QUEUE, window_records=10), SHOP) as subscriber:
         await next_event(subscriber, "delivery")

@@ -18,7 +18,7 @@ from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1.records_pb2 import CODEC_ZSTD, Record, RecordBatch, RecordList
-from tests.simulation.api.adapters import ANYONE, api_of, receive, simulate, simulated, stored
+from tests.simulation.api.adapters import ANYONE, api_of, receive, stored, with_api
 from tests.simulation.api.secured import refused
 
 TAGGED = Record(value=b"job", protocol_data=protocol_data(WireProtocol.SQS, b"id"))
@@ -65,7 +65,7 @@ class Objects:
         return await self._store.delete(find, Deadline(HOLD_S))
 
 
-@simulated
+@with_api
 async def test_compare_and_set_loses_no_update_and_objects_survive_checkpoints(cluster):
     async def count(objects):
         for _ in range(20):
@@ -82,7 +82,7 @@ async def test_compare_and_set_loses_no_update_and_objects_survive_checkpoints(c
     assert (await objects.put("c")).revision > last.revision
 
 
-@simulated
+@with_api
 async def test_a_hit_needs_no_controller_and_a_miss_is_never_guessed(cluster):
     objects = Objects(cluster)
     await objects.put("a", b"1")
@@ -103,7 +103,7 @@ async def test_a_hit_needs_no_controller_and_a_miss_is_never_guessed(cluster):
         await api_of(cluster).queues.find("b", ANYONE)
 
 
-@simulated
+@with_api
 async def test_an_object_is_deleted_with_its_topic_or_subscription(cluster):
     api, objects = api_of(cluster), Objects(cluster)
     catalog = cluster.nodes[1].broker.catalog
@@ -134,7 +134,7 @@ async def test_an_object_is_deleted_with_its_topic_or_subscription(cluster):
     assert (reply.reason, names()) == ("STALE", "d")
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_protocol_data_survives_splitting_compression_dead_letters_and_redrive(cluster):
     api = api_of(cluster)
     await api.admin.create_topic(admin.CreateTopicRequest(name="dead"), ANYONE)
@@ -219,4 +219,4 @@ def test_nothing_new_is_stored_until_the_last_node_is_upgraded():
         await asyncio.sleep(5)
         assert await endpoints(cluster) == {1: {"sqs": "a:1"}, 2: {}, 3: {"sqs": "c:4"}}
 
-    simulate(scenario, prepare=prepare)
+    with_api.run(scenario, prepare=prepare)

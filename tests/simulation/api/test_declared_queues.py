@@ -11,7 +11,7 @@ from node.v1 import consume_pb2 as link_pb
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.records_pb2 import Record
-from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated
+from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import Declared, declared, numbers
 from tests.simulation.api.secured import refused, secured
 
@@ -48,7 +48,7 @@ class SharedSession:
         return not response.presence_result.is_refused
 
 
-@simulated
+@with_api
 async def test_a_declaration_is_repeatable_and_reports_the_setting_that_differs(cluster):
     queue = Declared(cluster, "a b/c")
     assert not (await queue.declare(durable=True, message_ttl_ms=0)).already_existed
@@ -79,7 +79,7 @@ async def test_a_declaration_is_repeatable_and_reports_the_setting_that_differs(
     assert first.queues[0].HasField("ready_messages")
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_policy_applies_without_being_declared_again(cluster):
     queue = await declared(cluster, policy={"length_max": 3})
     await queue.publish(*numbers(5))
@@ -92,7 +92,7 @@ async def test_a_policy_applies_without_being_declared_again(cluster):
     assert await queue.values() == numbers(5)
 
 
-@simulated
+@with_api
 async def test_purge_and_delete_count_ready_messages_only(cluster):
     queue, api = await declared(cluster), api_of(cluster, 2)
     await queue.publish(*numbers(5), Record(value=bytes(10 << 20)))
@@ -120,7 +120,7 @@ async def test_purge_and_delete_count_ready_messages_only(cluster):
 
 @pytest.mark.longer
 def test_auto_delete_waits_for_the_last_consumer_through_a_failover():
-    simulate(auto_delete_through_a_failover)
+    with_api.run(auto_delete_through_a_failover)
 
 
 async def auto_delete_through_a_failover(cluster):
@@ -145,7 +145,7 @@ async def auto_delete_through_a_failover(cluster):
     assert not list(topic_names(cluster.nodes[queue.via].broker.catalog))
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_queue_expires_only_when_it_is_unused(cluster):
     queue = await declared(cluster, idle_expiry_ms=2_000)
     for use in (queue.get, lambda: queue.info(renew=True), queue.get):
@@ -162,7 +162,7 @@ async def test_a_queue_expires_only_when_it_is_unused(cluster):
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_exclusive_use_holds_across_sessions_and_leaders(cluster):
     queue = await declared(cluster, auto_delete=True)
     one, other = SharedSession(queue, "one"), SharedSession(queue, "other")
@@ -186,7 +186,7 @@ async def test_exclusive_use_holds_across_sessions_and_leaders(cluster):
     assert not await queue.exists()
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_session_without_consumers_is_not_the_single_active_one(cluster):
     queue = await declared(cluster, single_active_consumer=True)
     shared = SharedSession(queue, "shared")
@@ -213,7 +213,7 @@ def test_an_older_node_prevents_typed_declarations_only():
         with refused("FEATURE_NOT_ENABLED", "older version"):
             await queues.purge_queue(pb.PurgeQueueRequest(name="q"), ANYONE)
 
-    simulate(scenario, prepare=prepare)
+    with_api.run(scenario, prepare=prepare)
 
 
 @secured

@@ -191,59 +191,54 @@ async def test_a_restore_gives_an_existing_user_its_denies_but_not_its_rights(s)
     assert ([*listed.entries], [*listed.denies]) == ([], [entry("ada", "deny read a/b")])
 
 
-def test_no_route_leads_to_a_denied_queue(monkeypatch):
-    @secured
-    async def scenario(s):
-        ada, api = await s.user("ada", "admin default/*", "deny delete */*"), s.manage.routing
+@secured
+async def test_no_route_leads_to_a_denied_queue(s, *, monkeypatch):
+    ada, api = await s.user("ada", "admin default/*", "deny delete */*"), s.manage.routing
 
-        def declare(name, **config):
-            return api.declare_queue(queues.DeclareQueueRequest(name=name, config=config), ada())
+    def declare(name, **config):
+        return api.declare_queue(queues.DeclareQueueRequest(name=name, config=config), ada())
 
-        def bind(source, **fields):
-            binding = routing.Binding(source=source, **fields)
-            return api.bind(routing.BindRequest(bindings=[binding]), ada())
+    def bind(source, **fields):
+        binding = routing.Binding(source=source, **fields)
+        return api.bind(routing.BindRequest(bindings=[binding]), ada())
 
-        async def publish(key):
-            request = routing.PublishRequest(exchange="front", records=[Record(subject=key)])
-            (result,) = (await api.publish(request, ada())).results
-            return result.error.message
+    async def publish(key):
+        request = routing.PublishRequest(exchange="front", records=[Record(subject=key)])
+        (result,) = (await api.publish(request, ada())).results
+        return result.error.message
 
-        for name in ("front", "back", "own"):
-            config = {"type": routing.EXCHANGE_TYPE_DIRECT}
-            await api.declare_exchange(
-                routing.DeclareExchangeRequest(name=name, config=config), ada()
-            )
-        for name in ("open", "closed", "open"):
-            await declare(name)
-            await bind("front", exchange="back", routing_key=name)
-            await bind("back", queue=name, routing_key=name)
-        with refused("PERMISSION_DENIED"):
-            await api.delete_queue(queues.DeleteQueueRequest(name="open"), ada())
-        await s.revoke("ada", "deny delete */*")
-        assert await publish("closed") == ""
+    for name in ("front", "back", "own"):
+        config = {"type": routing.EXCHANGE_TYPE_DIRECT}
+        await api.declare_exchange(routing.DeclareExchangeRequest(name=name, config=config), ada())
+    for name in ("open", "closed", "open"):
+        await declare(name)
+        await bind("front", exchange="back", routing_key=name)
+        await bind("back", queue=name, routing_key=name)
+    with refused("PERMISSION_DENIED"):
+        await api.delete_queue(queues.DeleteQueueRequest(name="open"), ada())
+    await s.revoke("ada", "deny delete */*")
+    assert await publish("closed") == ""
 
-        await s.grant("ada", "deny produce closed")
-        assert "is denied 'produce'" in await publish("closed")
-        assert await publish("open") == ""
-        await asyncio.sleep(1)
-        info = await api.get_queue(queues.GetQueueRequest(name="closed"), root())
-        assert info.queue.ready_messages == 1
-        for call in (
-            declare("mine", dead_letter_exchange="front"),
-            declare("mine", dead_letter_exchange=""),
-            bind("own", exchange="front"),
-        ):
-            with refused("PERMISSION_DENIED", "because of a deny entry"):
-                await call
-        await declare("mine", dead_letter_exchange="own")
+    await s.grant("ada", "deny produce closed")
+    assert "is denied 'produce'" in await publish("closed")
+    assert await publish("open") == ""
+    await asyncio.sleep(1)
+    info = await api.get_queue(queues.GetQueueRequest(name="closed"), root())
+    assert info.queue.ready_messages == 1
+    for call in (
+        declare("mine", dead_letter_exchange="front"),
+        declare("mine", dead_letter_exchange=""),
+        bind("own", exchange="front"),
+    ):
+        with refused("PERMISSION_DENIED", "because of a deny entry"):
+            await call
+    await declare("mine", dead_letter_exchange="own")
 
-        await s.revoke("ada", "deny produce closed")
-        await s.grant("ada", "deny produce back")
-        assert "is denied 'produce'" in await publish("open")
-        await bind("own", queue="open")
-        await bind("own", queue="mine")
-        monkeypatch.setattr(deny_rules, "FORWARDING_BINDINGS_MAX", 1)
-        with refused("PERMISSION_DENIED"):
-            await declare("further", dead_letter_exchange="own")
-
-    scenario()
+    await s.revoke("ada", "deny produce closed")
+    await s.grant("ada", "deny produce back")
+    assert "is denied 'produce'" in await publish("open")
+    await bind("own", queue="open")
+    await bind("own", queue="mine")
+    monkeypatch.setattr(deny_rules, "FORWARDING_BINDINGS_MAX", 1)
+    with refused("PERMISSION_DENIED"):
+        await declare("further", dead_letter_exchange="own")

@@ -9,9 +9,9 @@ from node.delivery.push.source import Disposition
 from quorumq.records import encoded_header
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.records_pb2 import Record
-from tests.simulation.api.adapters import ANYONE, api_of, simulate
+from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import Declared
-from tests.simulation.api.test_targeted_consumers import Pushed, numbers, settle
+from tests.simulation.api.test_targeted_consumers import Pushed, numbers, settle, with_queue
 from tests.simulation.transient.harness import service_of
 
 
@@ -37,27 +37,16 @@ async def send(queue, *records):
     await asyncio.sleep(0.5)
 
 
-def with_queue(scenario, *, is_transient=False, nodes=1, **config):
-    async def run(cluster):
-        queue = Pushed(cluster, is_transient)
-        await queue.declare(**config)
-        await scenario(queue)
-
-    simulate(run, nodes=nodes)
-
-
-def with_subscription(scenario, *, partitions=1, **config):
-    async def run(cluster):
-        calls = api_of(cluster).admin
-        await calls.create_topic(
-            admin.CreateTopicRequest(name="q", config={"partitions": partitions}), ANYONE
-        )
-        settings = admin.SubscriptionConfig(kind=admin.SUBSCRIPTION_KIND_QUEUE, **config)
-        request = admin.CreateSubscriptionRequest(topic="q", name="queue", config=settings)
-        await calls.create_subscription(request, ANYONE)
-        await scenario(Pushed(cluster, False))
-
-    simulate(run, nodes=1)
+@with_api(nodes=1).extend
+async def with_subscription(cluster, *, partitions=1, **config):
+    calls = api_of(cluster).admin
+    await calls.create_topic(
+        admin.CreateTopicRequest(name="q", config={"partitions": partitions}), ANYONE
+    )
+    settings = admin.SubscriptionConfig(kind=admin.SUBSCRIPTION_KIND_QUEUE, **config)
+    request = admin.CreateSubscriptionRequest(topic="q", name="queue", config=settings)
+    await calls.create_subscription(request, ANYONE)
+    yield Pushed(cluster, False)
 
 
 @pytest.mark.parametrize("is_transient", [False, True], ids=["replicated", "transient"])
@@ -73,7 +62,7 @@ def test_groups_are_spread_evenly_and_stay_with_their_consumers(make, is_transie
         assert [len(groups) for groups in owned] == [2, 2, 2]
         assert {n for one in receivers for n in numbers(one)} == set(range(24))
 
-    with_queue(scenario, is_transient=is_transient)
+    with_queue.run(scenario, is_transient=is_transient)
 
 
 @pytest.mark.parametrize("is_transient", [False, True], ids=["replicated", "transient"])
@@ -83,68 +72,58 @@ def test_a_key_alone_makes_no_group(is_transient):
         await send(queue, named(0, "a"), *(keyed(n, "a") for n in (1, 2, 3)))
         assert [len(one.messages) for one in receivers] == [2, 2]
 
-    with_queue(scenario, is_transient=is_transient)
+    with_queue.run(scenario, is_transient=is_transient)
 
 
-def test_a_new_leader_finds_the_owner_before_it_leases_from_a_group():
-    async def scenario(queue):
-        owner = await queue.consumer(41, via=2)
-        for _ in range(40):  # These hide the group from the new leader's first look.
-            await Declared(queue.cluster, "q").publish(b"-1")
-        await send(queue, named(0, "a"), named(1, "a"))
-        other = await queue.consumer(via=3)
-        group = queue.cluster.leader(Declared(queue.cluster, "q").group_id).raft
-        voters = group.configuration.voters
-        group.transfer_leadership(next(one for one in voters if one != group.replica_id))
-        await asyncio.sleep(1)
-        await send(queue, named(2, "a"), named(3, "b"))
-        await settle(owner)
-        assert (numbers(owner)[40:], numbers(other)) == ([0, 1, 2], [3])
-
-    with_queue(scenario, nodes=3)
+@with_queue(nodes=3)
+async def test_a_new_leader_finds_the_owner_before_it_leases_from_a_group(queue):
+    owner = await queue.consumer(41, via=2)
+    for _ in range(40):  # These hide the group from the new leader's first look.
+        await Declared(queue.cluster, "q").publish(b"-1")
+    await send(queue, named(0, "a"), named(1, "a"))
+    other = await queue.consumer(via=3)
+    group = queue.cluster.leader(Declared(queue.cluster, "q").group_id).raft
+    voters = group.configuration.voters
+    group.transfer_leadership(next(one for one in voters if one != group.replica_id))
+    await asyncio.sleep(1)
+    await send(queue, named(2, "a"), named(3, "b"))
+    await settle(owner)
+    assert (numbers(owner)[40:], numbers(other)) == ([0, 1, 2], [3])
 
 
-def test_a_poll_finds_the_first_message_of_a_group():
-    async def scenario(queue):
-        await send(queue, named(0, "a"), named(1, "a"))
-        api = api_of(queue.cluster)
-        _, message, _ = await api.consuming.take(await api.queues.open("q", ANYONE, None), ANYONE)
-        assert message.record.value == b"0"
-        assert await Declared(queue.cluster, "q").get() == []
-
-    with_queue(scenario)
+@with_queue
+async def test_a_poll_finds_the_first_message_of_a_group(queue):
+    await send(queue, named(0, "a"), named(1, "a"))
+    api = api_of(queue.cluster)
+    _, message, _ = await api.consuming.take(await api.queues.open("q", ANYONE, None), ANYONE)
+    assert message.record.value == b"0"
+    assert await Declared(queue.cluster, "q").get() == []
 
 
-def test_a_header_keeps_its_group_in_one_partition():
-    async def scenario(queue):
-        receivers = [await queue.consumer() for _ in range(3)]
-        for n in range(8):
-            await send(queue, named(n, "a"))
-        assert sorted(map(numbers, receivers)) == [[], [], list(range(8))]
-
-    with_subscription(scenario, partitions=4)
+@with_subscription(partitions=4)
+async def test_a_header_keeps_its_group_in_one_partition(queue):
+    receivers = [await queue.consumer() for _ in range(3)]
+    for n in range(8):
+        await send(queue, named(n, "a"))
+    assert sorted(map(numbers, receivers)) == [[], [], list(range(8))]
 
 
-def test_tenants_still_take_turns():
-    async def scenario(queue):
-        busy = [named(n, "a", tenant="busy") for n in range(300)]
-        await send(queue, *busy, named(300, "b", tenant="quiet"), named(301, None, tenant="quiet"))
-        first = await queue.consumer(150)
-        assert {300, 301} <= set(numbers(first))
-        assert numbers(await queue.consumer()) == []
-        await settle(first)
-        await settle(first)
-        assert [n for n in numbers(first) if n < 300] == list(range(300))
-
-    with_subscription(scenario, tenant_header="tenant")
+@with_subscription(tenant_header="tenant")
+async def test_tenants_still_take_turns(queue):
+    busy = [named(n, "a", tenant="busy") for n in range(300)]
+    await send(queue, *busy, named(300, "b", tenant="quiet"), named(301, None, tenant="quiet"))
+    first = await queue.consumer(150)
+    assert {300, 301} <= set(numbers(first))
+    assert numbers(await queue.consumer()) == []
+    await settle(first)
+    await settle(first)
+    assert [n for n in numbers(first) if n < 300] == list(range(300))
 
 
-def test_key_order_follows_the_header_of_a_record_without_a_key():
-    async def scenario(queue):
-        await send(queue, named(0, "a"), named(1, "a"), named(2, "b"))
-        receiver = await queue.consumer()
-        assert numbers(receiver) == [0, 2]
-        await settle(receiver)
-        assert numbers(receiver) == [0, 2, 1]
-
-    with_subscription(scenario, ordered_by_key=True)
+@with_subscription(ordered_by_key=True)
+async def test_key_order_follows_the_header_of_a_record_without_a_key(queue):
+    await send(queue, named(0, "a"), named(1, "a"), named(2, "b"))
+    receiver = await queue.consumer()
+    assert numbers(receiver) == [0, 2]
+    await settle(receiver)
+    assert numbers(receiver) == [0, 2, 1]

@@ -7,7 +7,7 @@ import pytest
 from node.delivery.push.source import Disposition
 from node.delivery.queue.scheduling.lease_ahead import TICK_S
 from quorumq.v1.records_pb2 import Record
-from tests.simulation.api.adapters import ANYONE, api_of, simulate
+from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import declared
 from tests.simulation.api.test_targeted_consumers import numbers, settle
 from tests.simulation.transient.harness import RecordingReceiver
@@ -23,11 +23,9 @@ EVERYTHING = {
 UNTIMED = {name: value for name, value in EVERYTHING.items() if name != "message_ttl_ms"}
 
 
-def with_queue(scenario, *, nodes=1, **config):
-    async def run(cluster):
-        await scenario(await declared(cluster, **config))
-
-    simulate(run, nodes=nodes)
+@with_api(nodes=1).extend
+async def with_queue(cluster, **config):
+    yield await declared(cluster, **config)
 
 
 def last_index(queue):
@@ -77,87 +75,77 @@ def test_a_waiting_consumer_is_leased_a_message_by_its_append(config):
             await asyncio.sleep(0.1)
             assert (len(receiver.messages), last_index(queue) - before) == (sent, 1), fields
 
-    with_queue(scenario, **config)
+    with_queue.run(scenario, **config)
 
 
-def test_such_a_message_keeps_its_priority_and_expiry_on_every_replica():
-    async def scenario(queue):
-        receiver = await consumer(queue, 4)
-        await queue.publish(b"low", priority=1)
-        await queue.publish(b"short", priority=9, ttl_ms=2_000)
-        await queue.publish(b"high", priority=6)
-        await queue.publish(b"usual", priority=4)
-        await asyncio.sleep(0.1)
-        assert len(receiver.messages) == 4
-        await queue.publish(b"later", priority=4)
-        group = queue.cluster.leader(queue.group_id).raft
-        voters = group.configuration.voters
-        group.transfer_leadership(next(one for one in voters if one != group.replica_id))
-        await asyncio.sleep(3)
-        receiver.consumption.cancel()
-        await settle(receiver, Disposition.REQUEUE)
-        assert await queue.values() == [b"high", b"usual", b"later", b"low"]
-
-    with_queue(scenario, nodes=3, priority_max=9)
+@with_queue(nodes=3, priority_max=9)
+async def test_such_a_message_keeps_its_priority_and_expiry_on_every_replica(queue):
+    receiver = await consumer(queue, 4)
+    await queue.publish(b"low", priority=1)
+    await queue.publish(b"short", priority=9, ttl_ms=2_000)
+    await queue.publish(b"high", priority=6)
+    await queue.publish(b"usual", priority=4)
+    await asyncio.sleep(0.1)
+    assert len(receiver.messages) == 4
+    await queue.publish(b"later", priority=4)
+    group = queue.cluster.leader(queue.group_id).raft
+    voters = group.configuration.voters
+    group.transfer_leadership(next(one for one in voters if one != group.replica_id))
+    await asyncio.sleep(3)
+    receiver.consumption.cancel()
+    await settle(receiver, Disposition.REQUEUE)
+    assert await queue.values() == [b"high", b"usual", b"later", b"low"]
 
 
-def test_a_backlog_of_one_priority_is_not_classified_until_another_arrives():
-    async def scenario(queue):
-        receiver = await consumer(queue, 1)
-        before = last_index(queue)
-        for n in range(5):
-            await queue.publish(b"%d" % n, priority=4)
-        await asyncio.sleep(0.1)
-        assert last_index(queue) - before == 5
+@with_queue(**UNTIMED)
+async def test_a_backlog_of_one_priority_is_not_classified_until_another_arrives(queue):
+    receiver = await consumer(queue, 1)
+    before = last_index(queue)
+    for n in range(5):
+        await queue.publish(b"%d" % n, priority=4)
+    await asyncio.sleep(0.1)
+    assert last_index(queue) - before == 5
+    await settle(receiver)
+    await settle(receiver, Disposition.REQUEUE)
+    assert not state_of(queue).waiting
+    await queue.publish(b"5", priority=2)
+    await queue.publish(b"6", priority=5)
+    await queue.publish(b"7", priority=4)
+    for _ in range(6):
         await settle(receiver)
-        await settle(receiver, Disposition.REQUEUE)
-        assert not state_of(queue).waiting
-        await queue.publish(b"5", priority=2)
-        await queue.publish(b"6", priority=5)
-        await queue.publish(b"7", priority=4)
-        for _ in range(6):
-            await settle(receiver)
-        assert numbers(receiver) == [0, 1, 1, 6, 2, 3, 4, 7, 5]
-
-    with_queue(scenario, **UNTIMED)
+    assert numbers(receiver) == [0, 1, 1, 6, 2, 3, 4, 7, 5]
 
 
-def test_records_that_are_leased_ahead_make_way_for_a_more_urgent_one():
-    async def scenario(queue):
-        receiver = await hurried(queue)
-        assert state_of(queue).leased_records > 8
-        await queue.publish(b"1000", priority=5)
-        await work(queue.cluster, receiver, 100)
-        seen = numbers(receiver)
-        assert seen.index(1_000) == 251
-        assert [n for n in seen if n != 1_000] == list(range(len(seen) - 1))
-        assert {one.delivery_count for one in receiver.messages} == {1}
-
-    with_queue(scenario, **EVERYTHING)
+@with_queue(**EVERYTHING)
+async def test_records_that_are_leased_ahead_make_way_for_a_more_urgent_one(queue):
+    receiver = await hurried(queue)
+    assert state_of(queue).leased_records > 8
+    await queue.publish(b"1000", priority=5)
+    await work(queue.cluster, receiver, 100)
+    seen = numbers(receiver)
+    assert seen.index(1_000) == 251
+    assert [n for n in seen if n != 1_000] == list(range(len(seen) - 1))
+    assert {one.delivery_count for one in receiver.messages} == {1}
 
 
-def test_records_that_are_leased_ahead_return_when_a_group_appears():
-    async def scenario(queue):
-        receiver = await hurried(queue, 350)
-        assert state_of(queue).leased_records > 8
-        await queue.publish(*(Record(value=b"%d" % n, key=b"a", priority=4) for n in (350, 351)))
-        await work(queue.cluster, receiver, 100)
-        other = await consumer(queue, 5)
-        await settle(receiver)
-        assert (numbers(receiver), numbers(other)) == (list(range(352)), [])
-        assert {one.delivery_count for one in receiver.messages} == {1}
-
-    with_queue(scenario, **EVERYTHING)
+@with_queue(**EVERYTHING)
+async def test_records_that_are_leased_ahead_return_when_a_group_appears(queue):
+    receiver = await hurried(queue, 350)
+    assert state_of(queue).leased_records > 8
+    await queue.publish(*(Record(value=b"%d" % n, key=b"a", priority=4) for n in (350, 351)))
+    await work(queue.cluster, receiver, 100)
+    other = await consumer(queue, 5)
+    await settle(receiver)
+    assert (numbers(receiver), numbers(other)) == (list(range(352)), [])
+    assert {one.delivery_count for one in receiver.messages} == {1}
 
 
 @pytest.mark.longer
-def test_nothing_is_leased_ahead_near_the_length_limit():
-    async def scenario(queue):
-        receiver = await hurried(queue)
-        assert state_of(queue).leased_records > 8
-        await queue.publish(*[b"-1"] * 3_000)
-        for _ in range(3):
-            await work(queue.cluster, receiver, round(TICK_S * 1_000))
-            assert state_of(queue).leased_records <= 2
-
-    with_queue(scenario, length_max=5_000)
+@with_queue(length_max=5_000)
+async def test_nothing_is_leased_ahead_near_the_length_limit(queue):
+    receiver = await hurried(queue)
+    assert state_of(queue).leased_records > 8
+    await queue.publish(*[b"-1"] * 3_000)
+    for _ in range(3):
+        await work(queue.cluster, receiver, round(TICK_S * 1_000))
+        assert state_of(queue).leased_records <= 2

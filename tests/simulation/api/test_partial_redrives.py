@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from quorumq.v1 import admin_pb2 as admin
-from tests.simulation.api.adapters import ANYONE, api_of, simulate
+from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import declared, numbers
 from tests.simulation.api.test_queue_limits import into
 from tests.simulation.api.test_routed_letters import reject
@@ -19,18 +19,16 @@ async def counted(cluster):
 
 @pytest.mark.longer
 @pytest.mark.parametrize("held", [0, 1])
-def test_redriven_letters_leave_the_counts(held):
-    async def scenario(cluster):
-        dead, source = await declared(cluster, "dead"), await declared(cluster, **into("dead"))
-        await source.publish(*numbers(10))
-        await reject(source, 10)
-        await asyncio.sleep(1)
-        delivered = await dead.get(7 + held)
-        await dead.settle(delivered[held:], ack={})
-        await asyncio.sleep(6)
-        assert await counted(cluster) == 3
-        assert (await redrive(cluster)).steps_done == 3
-        await asyncio.sleep(6)
-        assert await counted(cluster) == 0
-
-    simulate(scenario, nodes=1)
+@with_api(nodes=1)
+async def test_redriven_letters_leave_the_counts(cluster, *, held):
+    dead, source = await declared(cluster, "dead"), await declared(cluster, **into("dead"))
+    await source.publish(*numbers(10))
+    await reject(source, 10)
+    await asyncio.sleep(1)
+    delivered = await dead.get(7 + held)
+    await dead.settle(delivered[held:], ack={})
+    await asyncio.sleep(6)
+    assert await counted(cluster) == 3
+    assert (await redrive(cluster)).steps_done == 3
+    await asyncio.sleep(6)
+    assert await counted(cluster) == 0

@@ -17,7 +17,7 @@ from node.store.replica import codec
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.records_pb2 import Header, Record
-from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated, stored
+from tests.simulation.api.adapters import ANYONE, api_of, stored, with_api
 from tests.simulation.api.secured import TOPIC, refused, secured
 
 
@@ -66,7 +66,7 @@ def held_bytes(cluster):
     return sum(node.services._publisher.held_bytes for node in cluster.nodes.values())
 
 
-@simulated
+@with_api
 async def test_concurrent_callers_share_batches_and_learn_their_own_offsets(cluster):
     await create(cluster)
     api = api_of(cluster, 2)
@@ -83,7 +83,7 @@ async def test_concurrent_callers_share_batches_and_learn_their_own_offsets(clus
     assert held_bytes(cluster) == 0
 
 
-@simulated
+@with_api
 async def test_a_bad_record_fails_no_other(cluster):
     await create(cluster, record_bytes_max=1_000, batch_bytes_max=2_000)
     api = api_of(cluster)
@@ -100,7 +100,7 @@ async def test_a_bad_record_fails_no_other(cluster):
     assert await values(api) == [b"a", *[bytes(900)] * 5]
 
 
-@simulated
+@with_api
 async def test_a_record_that_only_the_leader_refuses_fails_no_other(cluster):
     topic = await create(cluster)
     controller = cluster.nodes[1].broker.controller.leader_node
@@ -121,7 +121,7 @@ async def test_a_record_that_only_the_leader_refuses_fails_no_other(cluster):
     assert await values(api_of(cluster, leader)) == [b"first", b"a", b"b"]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_keys_go_to_the_partitions_that_produce_chooses(cluster):
     topic = await create(cluster, partitions=5)
     api = api_of(cluster)
@@ -138,7 +138,7 @@ async def test_keys_go_to_the_partitions_that_produce_chooses(cluster):
     assert len({(await send(api)).partition for _ in range(30)}) > 1
 
 
-@simulated
+@with_api
 async def test_a_duplicate_gets_the_original_offset_and_a_full_window_spoils_nothing(cluster):
     await create(
         cluster,
@@ -157,50 +157,48 @@ async def test_a_duplicate_gets_the_original_offset_and_a_full_window_spoils_not
 
 @pytest.mark.longer
 @pytest.mark.parametrize("seed", range(1, 6))
-def test_failovers_lose_double_and_reorder_nothing(seed):
-    async def scenario(cluster):
-        topic = await create(cluster)
-        acknowledged, is_done = {}, False
+@with_api
+async def test_failovers_lose_double_and_reorder_nothing(cluster, *, seed):
+    topic = await create(cluster)
+    acknowledged, is_done = {}, False
 
-        async def caller(node_id, number):
-            count = 0
-            while not is_done:
-                count += 1
-                value = b"%d.%d %d" % (node_id, number, count)
-                fields = {"dedup_id": value.decode()} if number == 0 else {}
-                was_up = cluster.nodes[node_id].is_up
-                outcome = await attempt(api_of(cluster, node_id), value, fields)
-                if isinstance(outcome, Published):
-                    acknowledged[value] = outcome.offset
-                else:  # Only the death of the caller's own node may show.
-                    assert not (was_up and cluster.nodes[node_id].is_up), outcome
-                await asyncio.sleep(cluster.random.uniform(0, 0.01) if was_up else 0.5)
+    async def caller(node_id, number):
+        count = 0
+        while not is_done:
+            count += 1
+            value = b"%d.%d %d" % (node_id, number, count)
+            fields = {"dedup_id": value.decode()} if number == 0 else {}
+            was_up = cluster.nodes[node_id].is_up
+            outcome = await attempt(api_of(cluster, node_id), value, fields)
+            if isinstance(outcome, Published):
+                acknowledged[value] = outcome.offset
+            else:  # Only the death of the caller's own node may show.
+                assert not (was_up and cluster.nodes[node_id].is_up), outcome
+            await asyncio.sleep(cluster.random.uniform(0, 0.01) if was_up else 0.5)
 
-        async def attempt(api, value, fields):
-            try:
-                return await send(api, value, **fields)
-            except RequestRefused as failure:
-                return failure
+    async def attempt(api, value, fields):
+        try:
+            return await send(api, value, **fields)
+        except RequestRefused as failure:
+            return failure
 
-        callers = [asyncio.create_task(caller(n, k)) for n in cluster.nodes for k in range(3)]
-        for _ in range(3):
-            await asyncio.sleep(0.2)
-            victim = cluster.nodes[leader_of(cluster, topic)]
-            await victim.crash()
-            await cluster.until(lambda: cluster.leader(topic.group_ids[0]), "a leader")
-            await asyncio.sleep(0.2)
-            victim.start()
-        is_done = True
-        await asyncio.gather(*callers)
-        records = await stored(api_of(cluster), "jobs")
-        assert len({record.value for record in records.values()}) == len(records) > 100
-        assert all(records[0, offset].value == value for value, offset in acknowledged.items())
-        assert held_bytes(cluster) == 0
-
-    simulate(scenario, seed=seed)
+    callers = [asyncio.create_task(caller(n, k)) for n in cluster.nodes for k in range(3)]
+    for _ in range(3):
+        await asyncio.sleep(0.2)
+        victim = cluster.nodes[leader_of(cluster, topic)]
+        await victim.crash()
+        await cluster.until(lambda: cluster.leader(topic.group_ids[0]), "a leader")
+        await asyncio.sleep(0.2)
+        victim.start()
+    is_done = True
+    await asyncio.gather(*callers)
+    records = await stored(api_of(cluster), "jobs")
+    assert len({record.value for record in records.values()}) == len(records) > 100
+    assert all(records[0, offset].value == value for value, offset in acknowledged.items())
+    assert held_bytes(cluster) == 0
 
 
-@simulated
+@with_api
 async def test_a_batch_of_unknown_outcome_does_not_swallow_the_next(cluster):
     topic = await create(cluster)
     api = api_of(cluster, leader_of(cluster, topic) % 3 + 1)
@@ -211,7 +209,7 @@ async def test_a_batch_of_unknown_outcome_does_not_swallow_the_next(cluster):
     assert await values(api) == [b"first", b"hurried", b"last"]
 
 
-@simulated
+@with_api
 async def test_an_expired_producer_is_replaced(cluster):
     topic = await create(cluster)
     api = api_of(cluster)
@@ -228,7 +226,7 @@ async def test_an_expired_producer_is_replaced(cluster):
     assert await values(api) == [b"a", b"b"]
 
 
-@simulated
+@with_api
 async def test_a_deleted_topic_refuses_and_its_successor_starts_anew(cluster):
     old = await create(cluster)
     api = api_of(cluster, 2)
@@ -246,7 +244,7 @@ async def test_a_deleted_topic_refuses_and_its_successor_starts_anew(cluster):
     assert (await send(api, b"new")).offset == 0
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_cancelled_caller_takes_back_what_is_unsent_and_disturbs_nobody(cluster):
     await create(cluster)
     api = api_of(cluster)
@@ -283,10 +281,10 @@ def test_a_partition_without_a_leader_holds_bounded_memory_and_answers_in_time()
         assert asyncio.get_running_loop().time() - began_at <= 10
         assert held_bytes(cluster) == 0
 
-    simulate(scenario, prepare=prepare)
+    with_api.run(scenario, prepare=prepare)
 
 
-@simulated
+@with_api
 async def test_a_stopping_node_stores_what_it_has_accepted(cluster):
     await create(cluster)
     api = api_of(cluster, 2)

@@ -11,7 +11,7 @@ from node.api.queues.calls import QueueChange, QueueSpec
 from node.base.rpc.errors import RequestRefused
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.records_pb2 import Header, Record
-from tests.simulation.api.adapters import ANYONE, api_of, receive, simulate, simulated
+from tests.simulation.api.adapters import ANYONE, api_of, receive, with_api
 from tests.simulation.api.secured import TOPIC, refused, root, secured
 
 SPEC = QueueSpec(attributes={"sqs": b"mine"})
@@ -39,7 +39,7 @@ async def resources(api):
     }
 
 
-@simulated
+@with_api
 async def test_a_queue_is_usable_through_every_node_at_once_and_leaves_nothing_behind(cluster):
     queue, is_new = await api_of(cluster).queues.declare("orders", SPEC, ANYONE)
     assert is_new
@@ -60,7 +60,7 @@ async def test_a_queue_is_usable_through_every_node_at_once_and_leaves_nothing_b
     assert not cluster.nodes[3].broker.catalog.objects
 
 
-@simulated
+@with_api
 async def test_of_concurrent_declarations_exactly_one_wins(cluster):
     def spec(number):
         config = admin.SubscriptionConfig(lease_ms=1_000 * number)
@@ -75,7 +75,7 @@ async def test_of_concurrent_declarations_exactly_one_wins(cluster):
     await round_trip(api_of(cluster), results[0][0])
 
 
-@simulated
+@with_api
 async def test_a_queue_whose_creator_died_is_completed_by_whoever_finds_it(cluster):
     # A shared queue is declared in one step.
     spec = replace(SPEC, prefers_shared=False)
@@ -92,34 +92,32 @@ async def test_a_queue_whose_creator_died_is_completed_by_whoever_finds_it(clust
 
 @pytest.mark.longer
 @pytest.mark.parametrize("seed", range(1, 4))
-def test_racing_declarations_changes_and_deletions_leave_whole_queues(seed):
-    async def scenario(cluster):
-        async def caller(queues):
-            for _ in range(8):
-                await asyncio.sleep(cluster.random.uniform(0, 0.2))
-                try:
-                    match cluster.random.randrange(3):
-                        case 0:
-                            await queues.declare("q", SPEC, ANYONE)
-                        case 1:
-                            await queues.update("q", lambda _: QueueChange(), ANYONE)
-                        case 2:
-                            await queues.delete("q", ANYONE)
-                except RequestRefused as failure:
-                    reason = failure.reason
-                    assert reason in ("SUBSCRIPTION_NOT_FOUND", "OPERATION_CONFLICT")
+@with_api
+async def test_racing_declarations_changes_and_deletions_leave_whole_queues(cluster, *, seed):
+    async def caller(queues):
+        for _ in range(8):
+            await asyncio.sleep(cluster.random.uniform(0, 0.2))
+            try:
+                match cluster.random.randrange(3):
+                    case 0:
+                        await queues.declare("q", SPEC, ANYONE)
+                    case 1:
+                        await queues.update("q", lambda _: QueueChange(), ANYONE)
+                    case 2:
+                        await queues.delete("q", ANYONE)
+            except RequestRefused as failure:
+                reason = failure.reason
+                assert reason in ("SUBSCRIPTION_NOT_FOUND", "OPERATION_CONFLICT")
 
-        await asyncio.gather(*(caller(api_of(cluster, n).queues) for n in (1, 2, 3, 1, 2, 3)))
-        api = api_of(cluster)
-        queue, _ = await api.queues.declare("q", SPEC, ANYONE)
-        await round_trip(api, queue)
-        await api.queues.delete("q", ANYONE)
-        assert await resources(api) == {}
-
-    simulate(scenario, seed=seed)
+    await asyncio.gather(*(caller(api_of(cluster, n).queues) for n in (1, 2, 3, 1, 2, 3)))
+    api = api_of(cluster)
+    queue, _ = await api.queues.declare("q", SPEC, ANYONE)
+    await round_trip(api, queue)
+    await api.queues.delete("q", ANYONE)
+    assert await resources(api) == {}
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_an_existing_topic_keeps_its_settings_and_survives(cluster):
     api = api_of(cluster)
     request = admin.CreateTopicRequest(name="events", config={"partitions": 3})
@@ -135,7 +133,7 @@ async def test_an_existing_topic_keeps_its_settings_and_survives(cluster):
     assert await resources(api) == {"default/events": []}
 
 
-@simulated
+@with_api
 async def test_a_subscription_called_queue_is_a_queue_and_others_can_be_named(cluster):
     api = api_of(cluster)
     await api.admin.create_topic(admin.CreateTopicRequest(name="t"), ANYONE)
@@ -158,7 +156,7 @@ async def test_a_subscription_called_queue_is_a_queue_and_others_can_be_named(cl
     assert await api.queues.list(ANYONE) == []
 
 
-@simulated
+@with_api
 async def test_the_topic_of_a_queue_stays_for_its_other_subscriptions(cluster):
     api = api_of(cluster)
     await api.queues.declare("q", SPEC, ANYONE)
@@ -167,7 +165,7 @@ async def test_the_topic_of_a_queue_stays_for_its_other_subscriptions(cluster):
     assert await resources(api) == {"default/q": ["audit"]}
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_names_are_escaped_and_kept_within_their_namespace(cluster):
     api, shop = api_of(cluster), RequestContext(namespace="shop")
     names = sorted(["_private", "celery@host", "default/a", "ü" * 255])
@@ -180,7 +178,7 @@ async def test_names_are_escaped_and_kept_within_their_namespace(cluster):
         await api.queues.declare("", SPEC, shop)
 
 
-@simulated
+@with_api
 async def test_concurrent_changes_all_apply_and_a_refused_one_changes_nothing(cluster):
     queues = api_of(cluster).queues
     await queues.declare("q", QueueSpec(attributes={"sqs": b"", "amqp": b"kept"}), ANYONE)

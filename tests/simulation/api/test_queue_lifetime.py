@@ -6,14 +6,14 @@ import pytest
 
 from node.v1 import consume_pb2 as link_pb
 from quorumq.v1 import admin_pb2 as admin
-from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated
+from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import declared, numbers
 from tests.simulation.api.secured import refused
 from tests.simulation.api.test_declared_queues import SharedSession
 from tests.simulation.api.test_queue_limits import into
 
 
-@simulated
+@with_api
 async def test_a_consumer_counts_while_its_session_is_being_opened(cluster):
     queue = await declared(cluster, auto_delete=True)
     found = await queue.api.queues.find("q", ANYONE)
@@ -32,7 +32,7 @@ async def test_a_consumer_counts_while_its_session_is_being_opened(cluster):
     assert (await queue.info()).consumers == 2
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_seek_does_not_delete_an_auto_delete_queue(cluster):
     queue = await declared(cluster, auto_delete=True)
     await queue.publish(b"job")
@@ -49,7 +49,7 @@ async def test_a_seek_does_not_delete_an_auto_delete_queue(cluster):
 
 @pytest.mark.longer
 def test_a_delay_queue_outlives_a_message_whose_ttl_is_shorter():
-    simulate(delay_queues)
+    with_api.run(delay_queues)
 
 
 async def delay_queues(cluster):
@@ -68,33 +68,31 @@ async def delay_queues(cluster):
     "config",
     [{"idle_expiry_ms": 1_000}, pytest.param({"auto_delete": True}, marks=pytest.mark.longer)],
 )
-def test_an_unused_queue_stays_until_its_dead_letters_are_stored(config):
-    async def scenario(cluster):
-        # The destination cannot store dead letters while its only replica is down.
-        request = admin.CreateTopicRequest(name="dead", config={"replication_factor": 1})
-        await api_of(cluster).admin.create_topic(request, ANYONE)
-        dead = await declared(cluster, "dead")
-        holder = dead.avoid_leader()
-        await holder.crash()
-        await asyncio.sleep(10)
-        queue = await declared(cluster, via=dead.via, message_ttl_ms=100, **config, **into("dead"))
-        await queue.publish(*numbers(3))
-        await asyncio.sleep(0.3)
-        async with queue.consumer():
-            pass
-        await asyncio.sleep(4)
-        assert await queue.exists()
-        holder.start()
-        catalog = cluster.nodes[dead.via].broker.catalog
-        await cluster.until(lambda: not catalog.topic_by_name("default/q"), "deletion")
-        assert await dead.values() == numbers(3)
-
-    simulate(scenario)
+@with_api
+async def test_an_unused_queue_stays_until_its_dead_letters_are_stored(cluster, *, config):
+    # The destination cannot store dead letters while its only replica is down.
+    request = admin.CreateTopicRequest(name="dead", config={"replication_factor": 1})
+    await api_of(cluster).admin.create_topic(request, ANYONE)
+    dead = await declared(cluster, "dead")
+    holder = dead.avoid_leader()
+    await holder.crash()
+    await asyncio.sleep(10)
+    queue = await declared(cluster, via=dead.via, message_ttl_ms=100, **config, **into("dead"))
+    await queue.publish(*numbers(3))
+    await asyncio.sleep(0.3)
+    async with queue.consumer():
+        pass
+    await asyncio.sleep(4)
+    assert await queue.exists()
+    holder.start()
+    catalog = cluster.nodes[dead.via].broker.catalog
+    await cluster.until(lambda: not catalog.topic_by_name("default/q"), "deletion")
+    assert await dead.values() == numbers(3)
 
 
 @pytest.mark.longer
 def test_later_dead_letters_do_not_keep_an_unused_queue():
-    simulate(busy_unused_queue)
+    with_api.run(busy_unused_queue)
 
 
 async def busy_unused_queue(cluster):
@@ -110,7 +108,7 @@ async def busy_unused_queue(cluster):
     assert 0 < machine.next_offset < 200
 
 
-@simulated
+@with_api
 async def test_a_queue_with_a_lifetime_keeps_its_one_partition(cluster):
     growth = admin.AlterTopicRequest(name="q", config={"partitions": 2})
     queue = await declared(cluster, policy={"idle_expiry_ms": 60_000})
@@ -122,7 +120,7 @@ async def test_a_queue_with_a_lifetime_keeps_its_one_partition(cluster):
         await queue.declare(policy={"idle_expiry_ms": 60_000})
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_dead_letter_of_a_topic_can_pass_through_an_exchange(cluster):
     dead, parked = (
         await declared(cluster, "dead"),

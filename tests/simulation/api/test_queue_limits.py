@@ -10,7 +10,7 @@ from node.base.records.deaths import deaths_of
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1 import routing_pb2 as routing
 from quorumq.v1.records_pb2 import Record
-from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated
+from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import declared, numbers
 
 REJECT = {"overflow": pb.QUEUE_OVERFLOW_REJECT_PUBLISH}
@@ -27,7 +27,7 @@ def deaths(record):
     ]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_priority_is_strict_and_a_requeued_message_keeps_its_place(cluster):
     records = [
         Record(value=b"%d" % n, priority=n % 4 * 70, ttl_ms=n % 3 * 60_000, protocol_data=b"x")
@@ -47,7 +47,7 @@ async def test_priority_is_strict_and_a_requeued_message_keeps_its_place(cluster
     assert await plain.drain() == records
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_the_shorter_ttl_wins_and_zero_needs_a_ready_consumer(cluster):
     queue = await declared(cluster, message_ttl_ms=1_000)
     await queue.publish(Record(value=b"a", ttl_ms=60_000), Record(value=b"b", ttl_ms=300), b"c")
@@ -64,7 +64,7 @@ async def test_the_shorter_ttl_wins_and_zero_needs_a_ready_consumer(cluster):
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_drop_head_counts_ready_messages_and_bytes(cluster):
     dead = await declared(cluster, "dead")
     queue = await declared(cluster, length_max=3, length_bytes_max=10, **into("dead"))
@@ -89,7 +89,7 @@ async def test_drop_head_counts_ready_messages_and_bytes(cluster):
             assert (values, (await empty.info()).ready_messages) == (numbers(2), 0)
 
 
-@simulated
+@with_api
 async def test_a_full_queue_refuses_only_the_messages_that_do_not_fit(cluster):
     dead = await declared(cluster, "dead")
     overflow = pb.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX
@@ -109,34 +109,32 @@ async def test_a_full_queue_refuses_only_the_messages_that_do_not_fit(cluster):
 
 @pytest.mark.longer
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.longer)])
-def test_a_full_queue_loses_no_stored_message_when_its_leader_dies(seed):
-    async def scenario(cluster):
-        queue = await declared(cluster, length_max=20, length_bytes_max=70, **REJECT)
-        leader, outcomes, received = queue.avoid_leader(), {}, []
+@with_api
+async def test_a_full_queue_loses_no_stored_message_when_its_leader_dies(cluster, *, seed):
+    queue = await declared(cluster, length_max=20, length_bytes_max=70, **REJECT)
+    leader, outcomes, received = queue.avoid_leader(), {}, []
 
-        async def publish(values):
-            outcomes.update(zip(values, await queue.publish(*values), strict=True))
+    async def publish(values):
+        outcomes.update(zip(values, await queue.publish(*values), strict=True))
 
-        async with asyncio.TaskGroup() as tasks:
-            for first in range(0, 300, 6):
-                tasks.create_task(publish(numbers(first, first + 6)))
-                await asyncio.sleep(0.002)
-                if first == 120:
-                    await leader.crash()
-                if first % 60 == 0 and first != 120:
-                    assert (await queue.info()).ready_messages <= 20
-                    received += await queue.get(15)
-        values = [one.record.value for one in received] + await queue.values()
-        assert len(values) == len(set(values))
-        assert {v for v, outcome in outcomes.items() if outcome is True} <= set(values)
-        refused = {v for v, outcome in outcomes.items() if outcome == "QUOTA"}
-        assert refused
-        assert not refused.intersection(values)
-
-    simulate(scenario, seed=seed)
+    async with asyncio.TaskGroup() as tasks:
+        for first in range(0, 300, 6):
+            tasks.create_task(publish(numbers(first, first + 6)))
+            await asyncio.sleep(0.002)
+            if first == 120:
+                await leader.crash()
+            if first % 60 == 0 and first != 120:
+                assert (await queue.info()).ready_messages <= 20
+                received += await queue.get(15)
+    values = [one.record.value for one in received] + await queue.values()
+    assert len(values) == len(set(values))
+    assert {v for v, outcome in outcomes.items() if outcome is True} <= set(values)
+    refused = {v for v, outcome in outcomes.items() if outcome == "QUOTA"}
+    assert refused
+    assert not refused.intersection(values)
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_retry_loop_counts_its_deaths_and_a_cycle_without_rejection_ends(cluster):
     api = api_of(cluster)
     exchange = routing.DeclareExchangeRequest(name="x", config={"type": "EXCHANGE_TYPE_FANOUT"})
@@ -165,7 +163,7 @@ async def test_a_retry_loop_counts_its_deaths_and_a_cycle_without_rejection_ends
     assert await work.values() == await wait.values() == []
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_deletion_lets_the_dead_letters_leave_first(cluster):
     dead, queue = await declared(cluster, "dead"), await declared(cluster, **into("dead"))
     await queue.publish(*numbers(3))
@@ -176,7 +174,8 @@ async def test_a_deletion_lets_the_dead_letters_leave_first(cluster):
 
 @pytest.mark.longer
 @pytest.mark.parametrize("overflow", [{}, REJECT])
-def test_random_use_agrees_with_a_list(overflow):
+@with_api
+async def test_random_use_agrees_with_a_list(cluster, *, overflow):
     def is_over(records):
         return len(records) > 8 or sum(len(record.value) for record in records) > 60
 
@@ -185,37 +184,34 @@ def test_random_use_agrees_with_a_list(overflow):
         while not overflow and is_over(ready):
             del ready[0]
 
-    async def scenario(cluster):
-        limits = {"length_max": 8, "length_bytes_max": 60, "priority_max": 0 if overflow else 2}
-        queue = await declared(cluster, **limits, **overflow)
-        random, serial, ready, held = Random(1), count(1), [], []
-        for _ in range(100):
-            if (draw := random.random()) < 0.45:
-                record = Record(value=bytes(random.randrange(20)), timestamp_ms=next(serial))
-                record.priority = random.randint(0, limits["priority_max"])
-                is_refused = overflow and is_over([*ready, record])
-                assert await queue.publish(record) == ["QUOTA" if is_refused else True]
-                ready += [] if is_refused else [record]
-            elif draw < 0.7:
-                delivered = await queue.get()
-                assert [one.record for one in delivered] == ready[:1]
-                held, ready = held + delivered, ready[1:]
-            elif draw < 0.95 and held:
-                one = held.pop(random.randrange(len(held)))
-                await queue.settle([one], **{"release" if draw < 0.85 else "ack": {}})
-                ready += [one.record] if draw < 0.85 else []
-            elif draw >= 0.97:
-                request = pb.PurgeQueueRequest(name="q")
-                purged = await queue.api.queues.purge_queue(request, ANYONE)
-                assert purged.purged_messages == len(ready)
-                ready = []
-            normalize(ready)
-            assert (await queue.info()).ready_messages == len(ready)
-
-    simulate(scenario)
+    limits = {"length_max": 8, "length_bytes_max": 60, "priority_max": 0 if overflow else 2}
+    queue = await declared(cluster, **limits, **overflow)
+    random, serial, ready, held = Random(1), count(1), [], []
+    for _ in range(100):
+        if (draw := random.random()) < 0.45:
+            record = Record(value=bytes(random.randrange(20)), timestamp_ms=next(serial))
+            record.priority = random.randint(0, limits["priority_max"])
+            is_refused = overflow and is_over([*ready, record])
+            assert await queue.publish(record) == ["QUOTA" if is_refused else True]
+            ready += [] if is_refused else [record]
+        elif draw < 0.7:
+            delivered = await queue.get()
+            assert [one.record for one in delivered] == ready[:1]
+            held, ready = held + delivered, ready[1:]
+        elif draw < 0.95 and held:
+            one = held.pop(random.randrange(len(held)))
+            await queue.settle([one], **{"release" if draw < 0.85 else "ack": {}})
+            ready += [one.record] if draw < 0.85 else []
+        elif draw >= 0.97:
+            request = pb.PurgeQueueRequest(name="q")
+            purged = await queue.api.queues.purge_queue(request, ANYONE)
+            assert purged.purged_messages == len(ready)
+            ready = []
+        normalize(ready)
+        assert (await queue.info()).ready_messages == len(ready)
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_dead_letters_without_a_route_are_discarded(cluster):
     for name, config in (("a", {}), ("b", {"dead_letter_exchange": "none"}), ("c", into("none"))):
         queue = await declared(cluster, name, **config)
@@ -227,22 +223,22 @@ async def test_dead_letters_without_a_route_are_discarded(cluster):
 
 
 @pytest.mark.parametrize("moment", [pytest.param("decided", marks=pytest.mark.longer), "stored"])
-def test_dead_letters_arrive_once_and_in_order_when_the_source_leader_dies(moment):
-    async def scenario(cluster):
-        dead = await declared(cluster, "dead")
-        queue = await declared(cluster, message_ttl_ms=500, **into("dead"))
-        leader = queue.avoid_leader()
-        dead.via = queue.via
-        (state,) = cluster.leader(queue.group_id).store.machine.queues
-        target = cluster.leader(dead.group_id).store.machine
-        await queue.publish(*numbers(30))
-        for _ in range(10_000):
-            if state.dead_letters if moment == "decided" else target.next_offset:
-                break
-            await asyncio.sleep(0.0002)
-        assert state.dead_letters
-        await leader.crash()
-        await asyncio.sleep(10)
-        assert await dead.values() == numbers(30)
-
-    simulate(scenario)
+@with_api
+async def test_dead_letters_arrive_once_and_in_order_when_the_source_leader_dies(
+    cluster, *, moment
+):
+    dead = await declared(cluster, "dead")
+    queue = await declared(cluster, message_ttl_ms=500, **into("dead"))
+    leader = queue.avoid_leader()
+    dead.via = queue.via
+    (state,) = cluster.leader(queue.group_id).store.machine.queues
+    target = cluster.leader(dead.group_id).store.machine
+    await queue.publish(*numbers(30))
+    for _ in range(10_000):
+        if state.dead_letters if moment == "decided" else target.next_offset:
+            break
+        await asyncio.sleep(0.0002)
+    assert state.dead_letters
+    await leader.crash()
+    await asyncio.sleep(10)
+    assert await dead.values() == numbers(30)

@@ -96,22 +96,19 @@ async def consume_events(s, who):
 
 @pytest.mark.longer
 @pytest.mark.parametrize("events", [read_events, consume_events])
-def test_deliveries_are_paced_and_the_stream_is_never_silent(events):
-    @secured
-    async def scenario(s):
-        user = await s.user("user", "consume shop/jobs")
-        await s.quota(principal="user", consume_bytes_per_s=RATE)
-        for _ in range(3):
-            await s.api.publish(batch(size=30 * RATE), root())
-        times, delivered, stream = [now()], 0, events(s, user)
-        while delivered < 3:
-            delivered += (await anext(stream)).HasField("delivery")
-            times.append(now())
-        await stream.aclose()
-        assert times[-1] - times[0] == pytest.approx(59, abs=1)
-        assert max(later - earlier for earlier, later in pairwise(times)) < 1
-
-    scenario()
+@secured
+async def test_deliveries_are_paced_and_the_stream_is_never_silent(s, *, events):
+    user = await s.user("user", "consume shop/jobs")
+    await s.quota(principal="user", consume_bytes_per_s=RATE)
+    for _ in range(3):
+        await s.api.publish(batch(size=30 * RATE), root())
+    times, delivered, stream = [now()], 0, events(s, user)
+    while delivered < 3:
+        delivered += (await anext(stream)).HasField("delivery")
+        times.append(now())
+    await stream.aclose()
+    assert times[-1] - times[0] == pytest.approx(59, abs=1)
+    assert max(later - earlier for earlier, later in pairwise(times)) < 1
 
 
 @pytest.mark.longer

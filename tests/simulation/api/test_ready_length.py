@@ -7,7 +7,7 @@ import pytest
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.records_pb2 import Record
-from tests.simulation.api.adapters import ANYONE, simulate, simulated
+from tests.simulation.api.adapters import ANYONE, with_api
 from tests.simulation.api.declared import declared, numbers
 from tests.simulation.api.test_queue_limits import REJECT, into
 
@@ -22,7 +22,8 @@ async def alter(queue, **config):
 
 
 @pytest.mark.parametrize("overflow", [{}, REJECT, REJECT_DLX], ids=["drop", "reject", "dlx"])
-def test_messages_that_are_not_ready_take_no_room(overflow):
+@with_api(nodes=1)
+async def test_messages_that_are_not_ready_take_no_room(cluster, *, overflow):
     async def check(queue, dead):
         await alter(queue, subject_filter="wanted")
         await queue.publish(b"r", b"l", subject="wanted")
@@ -45,40 +46,35 @@ def test_messages_that_are_not_ready_take_no_room(overflow):
         expected = [] if overflow == REJECT else [b"3" if overflow else b"0"]
         assert await dead.values() == expected
 
-    async def scenario(cluster):
-        dead = await declared(cluster, "dead")
-        for name, limit in LIMITS.items():
-            for priority_max in (0, 2):
-                config = {**limit, **overflow, **into("dead"), "priority_max": priority_max}
-                await check(await declared(cluster, f"{name}{priority_max}", **config), dead)
-
-    simulate(scenario, nodes=1)
+    dead = await declared(cluster, "dead")
+    for name, limit in LIMITS.items():
+        for priority_max in (0, 2):
+            config = {**limit, **overflow, **into("dead"), "priority_max": priority_max}
+            await check(await declared(cluster, f"{name}{priority_max}", **config), dead)
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("overflow", [{}, REJECT], ids=["drop", "reject"])
-def test_messages_count_from_when_they_are_due_also_under_a_new_leader(overflow):
-    async def scenario(cluster):
-        queue = await declared(cluster, length_max=3, length_bytes_max=3, **overflow)
-        await queue.publish(b"0")
-        await queue.settle(await queue.get(), retry={"delay_ms": 15_000})
-        await queue.publish(*numbers(1, 5), delay_ms=20_000)
-        await queue.publish(b"a", b"b", ttl_ms=10_000)
-        await queue.avoid_leader().crash()
-        assert await queue.publish(b"c", ttl_ms=2_000) == [True]
-        assert (await queue.info()).ready_messages == 3
-        await asyncio.sleep(21)
-        # Rejecting never removes a message that was accepted.
-        expected = numbers(5) if overflow else numbers(2, 5)
-        assert (await queue.info()).ready_messages == len(expected)
-        if overflow:
-            assert await queue.publish(b"x") == ["QUOTA"]
-        assert await queue.values() == expected
-
-    simulate(scenario)
+@with_api
+async def test_messages_count_from_when_they_are_due_also_under_a_new_leader(cluster, *, overflow):
+    queue = await declared(cluster, length_max=3, length_bytes_max=3, **overflow)
+    await queue.publish(b"0")
+    await queue.settle(await queue.get(), retry={"delay_ms": 15_000})
+    await queue.publish(*numbers(1, 5), delay_ms=20_000)
+    await queue.publish(b"a", b"b", ttl_ms=10_000)
+    await queue.avoid_leader().crash()
+    assert await queue.publish(b"c", ttl_ms=2_000) == [True]
+    assert (await queue.info()).ready_messages == 3
+    await asyncio.sleep(21)
+    # Rejecting never removes a message that was accepted.
+    expected = numbers(5) if overflow else numbers(2, 5)
+    assert (await queue.info()).ready_messages == len(expected)
+    if overflow:
+        assert await queue.publish(b"x") == ["QUOTA"]
+    assert await queue.values() == expected
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_due_retry_is_ready(cluster):
     queue = await declared(cluster, length_max=1, **REJECT)
     await queue.publish(b"job")
@@ -92,7 +88,7 @@ async def test_a_due_retry_is_ready(cluster):
     assert (partition.backlog_records, partition.delayed_records) == (1, 0)
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_consumer_with_room_gets_due_messages_before_the_limit_applies(
     cluster,
 ):
@@ -106,7 +102,7 @@ async def test_a_consumer_with_room_gets_due_messages_before_the_limit_applies(
         assert values == [*numbers(5), b"retried"]
 
 
-@simulated
+@with_api
 async def test_cancelled_messages_free_their_bytes(cluster):
     queue = await declared(cluster, length_bytes_max=6, **REJECT)
     await queue.publish(b"a", b"large")
@@ -117,7 +113,7 @@ async def test_cancelled_messages_free_their_bytes(cluster):
     assert await queue.values() == [b"a", b"other"]
 
 
-@simulated()
+@with_api
 async def test_a_full_queue_applies_a_costly_selector_over_several_turns(cluster):
     queue = await declared(cluster, "q", length_max=1, **REJECT)
     await alter(queue, selector=" OR ".join(["a LIKE '%ab%'"] * 100 + ["a IS NULL"]))

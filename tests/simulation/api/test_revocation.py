@@ -13,17 +13,9 @@ from node.store.metadata.security.model import TOKENS_PER_USER_MAX
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1 import security_pb2 as security
-from tests.simulation.api.secured import (
-    QUEUE,
-    ROOT_TOKEN,
-    TOPIC,
-    batch,
-    caller,
-    refused,
-    root,
-    secured,
-)
+from tests.simulation.api.secured import QUEUE, TOPIC, batch, caller, refused, root, secured
 from tests.simulation.api.subscriber import subscribe
+from tests.simulation.harness import ROOT_TOKEN
 
 WHO = security.WhoAmIRequest()
 
@@ -82,27 +74,24 @@ async def let_expire(s):
 @pytest.mark.parametrize(
     "end", [revoke_token, disable_user, replace_user, revoke_right, deny_right, let_expire]
 )
-def test_every_kind_of_stream_ends_within_five_seconds(end):
-    @secured
-    async def scenario(s):
-        config = {"kind": admin.SUBSCRIPTION_KIND_QUEUE, "subject_filter": "nothing"}
-        request = admin.CreateSubscriptionRequest(topic=TOPIC, name="empty", config=config)
-        await s.manage.admin.create_subscription(request, root())
-        user = await s.user("user", "admin shop/*", ttl_ms=30_000)
-        bystander = await s.user("bystander", "admin shop/*")
-        kinds = (read, consume, poll, produce)
-        streams = [asyncio.create_task(run(s, user)) for run in kinds]
-        others = [asyncio.create_task(run(s, bystander)) for run in kinds]
-        done, _ = await asyncio.wait(streams, timeout=10)
-        assert not done
-        await end(s)
-        await asyncio.wait(streams, timeout=5)
-        reason = "PERMISSION_DENIED" if end in (revoke_right, deny_right) else "UNAUTHENTICATED"
-        assert [stream.exception().reason for stream in streams] == [reason] * len(kinds)
-        assert all(stream.cancel() for stream in others)
-        await asyncio.wait(others)
-
-    scenario()
+@secured
+async def test_every_kind_of_stream_ends_within_five_seconds(s, *, end):
+    config = {"kind": admin.SUBSCRIPTION_KIND_QUEUE, "subject_filter": "nothing"}
+    request = admin.CreateSubscriptionRequest(topic=TOPIC, name="empty", config=config)
+    await s.manage.admin.create_subscription(request, root())
+    user = await s.user("user", "admin shop/*", ttl_ms=30_000)
+    bystander = await s.user("bystander", "admin shop/*")
+    kinds = (read, consume, poll, produce)
+    streams = [asyncio.create_task(run(s, user)) for run in kinds]
+    others = [asyncio.create_task(run(s, bystander)) for run in kinds]
+    done, _ = await asyncio.wait(streams, timeout=10)
+    assert not done
+    await end(s)
+    await asyncio.wait(streams, timeout=5)
+    reason = "PERMISSION_DENIED" if end in (revoke_right, deny_right) else "UNAUTHENTICATED"
+    assert [stream.exception().reason for stream in streams] == [reason] * len(kinds)
+    assert all(stream.cancel() for stream in others)
+    await asyncio.wait(others)
 
 
 @pytest.mark.longer
@@ -153,27 +142,24 @@ async def test_without_a_controller_known_callers_work_and_others_may_retry(s):
 
 
 @pytest.mark.parametrize("end", [revoke_token, disable_user, revoke_right])
-def test_a_restart_does_not_undo_a_revocation(end):
-    @secured
-    async def scenario(s):
-        user = await s.user("user", "admin shop/*")
-        await end(s)
-        node = s.cluster.nodes[2]
-        await node.broker.controller.refresh()
-        await node.crash()
-        s.cluster.network.isolate(2, among=s.cluster.nodes)
-        node.start()
-        await s.cluster.until(lambda: "user" in node.broker.controller.catalog.users, "replay")
-        request = admin.GetMetadataRequest(topics=[TOPIC])
-        with refused("NO_LEADER"):
-            await s.api.admin.get_metadata(request, user())
-        assert (await s.api.security.who_am_i(WHO, root())).unrestricted
-        s.cluster.network.heal()
-        await node.broker.controller.refresh()
-        with refused("(PERMISSION_DENIED|UNAUTHENTICATED)"):
-            await s.api.admin.get_metadata(request, user())
-
-    scenario()
+@secured
+async def test_a_restart_does_not_undo_a_revocation(s, *, end):
+    user = await s.user("user", "admin shop/*")
+    await end(s)
+    node = s.cluster.nodes[2]
+    await node.broker.controller.refresh()
+    await node.crash()
+    s.cluster.network.isolate(2, among=s.cluster.nodes)
+    node.start()
+    await s.cluster.until(lambda: "user" in node.broker.controller.catalog.users, "replay")
+    request = admin.GetMetadataRequest(topics=[TOPIC])
+    with refused("NO_LEADER"):
+        await s.api.admin.get_metadata(request, user())
+    assert (await s.api.security.who_am_i(WHO, root())).unrestricted
+    s.cluster.network.heal()
+    await node.broker.controller.refresh()
+    with refused("(PERMISSION_DENIED|UNAUTHENTICATED)"):
+        await s.api.admin.get_metadata(request, user())
 
 
 @secured
@@ -202,7 +188,6 @@ def test_a_throttled_host_cannot_test_guesses_against_a_remembered_password(monk
 
     monkeypatch.setattr(asyncio, "to_thread", without_a_thread)
 
-    @secured
     async def scenario(s):
         def login(password, connection):
             context = RequestContext(
@@ -228,7 +213,7 @@ def test_a_throttled_host_cannot_test_guesses_against_a_remembered_password(monk
             with refused("THROTTLED"):
                 await login(password, "first")
 
-    scenario()
+    secured.run(scenario)
 
 
 @pytest.mark.longer

@@ -10,7 +10,7 @@ from node.messaging.queues.replicated.declarations import QueueSpec
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import routing_pb2 as routing
 from quorumq.v1.records_pb2 import Record
-from tests.simulation.api.adapters import ANYONE, api_of, receive, simulate, simulated, stored
+from tests.simulation.api.adapters import ANYONE, api_of, receive, stored, with_api
 from tests.simulation.api.declared import declared, numbers
 from tests.simulation.api.test_queue_limits import REJECT, into
 
@@ -51,7 +51,7 @@ def keyed(count):
     return [Record(key=b"k%d" % n, value=b"%d" % n) for n in range(count)]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_fanout_stores_one_entry_in_each_queue(cluster):
     teams = [await declared(cluster, f"team-{n}") for n in range(4)]
     await bind(cluster, "amq.fanout", *(team.name for team in teams))
@@ -66,7 +66,7 @@ async def test_a_fanout_stores_one_entry_in_each_queue(cluster):
         assert await team.values() == numbers(500)
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_letter_follows_a_binding_that_changes_while_it_waits(cluster):
     stuck, other = await declared(cluster, "stuck"), await declared(cluster, "other")
     await bind(cluster, "amq.direct", "stuck", key="a")
@@ -84,7 +84,7 @@ async def test_a_letter_follows_a_binding_that_changes_while_it_waits(cluster):
     assert await stuck.values() == [b"a", b"a"]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_partitions_that_are_added_between_two_attempts_get_no_repeat(cluster):
     await create(cluster, "wide", partitions=2)
     stuck = await declared(cluster, "stuck")
@@ -135,10 +135,10 @@ def test_letters_in_transit_during_an_upgrade_arrive_once():
         assert [group.record_count for group in summary.groups] == [10]
         assert await early.values() == await late.values() == numbers(10)
 
-    simulate(scenario, prepare=prepare)
+    with_api.run(scenario, prepare=prepare)
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_full_queue_takes_the_letters_that_fit(cluster):
     small = await declared(cluster, "small", length_bytes_max=4, **REJECT)
     source = await declared(cluster, **into("small"))
@@ -151,20 +151,18 @@ async def test_a_full_queue_takes_the_letters_that_fit(cluster):
 
 
 @pytest.mark.parametrize("config", [{"compaction": True}, {"dedup_window_count": 0}])
-def test_the_settings_of_a_destination_refuse_no_letter(config):
-    async def scenario(cluster):
-        await create(cluster, "dead", partitions=1, **config)
-        source = await declared(cluster, **into("dead"))
-        await source.publish(b"no key", *keyed(1), *keyed(1))
-        await reject(source, 3)
-        await asyncio.sleep(1)
-        records = await stored(api_of(cluster), "dead")
-        assert [record.value for record in records.values()] == [b"no key", b"0", b"0"]
-
-    simulate(scenario, nodes=1)
+@with_api(nodes=1)
+async def test_the_settings_of_a_destination_refuse_no_letter(cluster, *, config):
+    await create(cluster, "dead", partitions=1, **config)
+    source = await declared(cluster, **into("dead"))
+    await source.publish(b"no key", *keyed(1), *keyed(1))
+    await reject(source, 3)
+    await asyncio.sleep(1)
+    records = await stored(api_of(cluster), "dead")
+    assert [record.value for record in records.values()] == [b"no key", b"0", b"0"]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_letter_does_not_circulate_between_queues_that_share_a_topic(cluster):
     source, api = await declared(cluster, message_ttl_ms=100, **into("twin")), api_of(cluster)
     await api.queues.declare("twin", QueueSpec(topic="q", subscription="twin"), ANYONE)
@@ -177,7 +175,7 @@ async def test_a_letter_does_not_circulate_between_queues_that_share_a_topic(clu
     assert received == ["", "twin"]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_letters_from_memory_wait_for_their_destination(cluster):
     dead, overflow = await declared(cluster, "dead"), "QUEUE_OVERFLOW_REJECT_PUBLISH_DLX"
     source = await declared(cluster, length_max=0, overflow=overflow, **into("dead"))

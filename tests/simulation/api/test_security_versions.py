@@ -7,6 +7,7 @@ from node.api.context import RequestContext
 from quorumq.v1 import security_pb2 as security
 from tests.simulation.api.secured import entry, refused
 from tests.simulation.cluster import SimCluster
+from tests.simulation.harness import simulated
 from tests.simulation.loop import run_simulation
 
 
@@ -50,22 +51,16 @@ def test_nothing_is_stored_until_the_last_node_is_upgraded():
     run_simulation(main, seed=1, until_s=600)
 
 
-def test_entries_that_an_older_node_would_misread_wait_for_its_upgrade():
-    async def main(random):
-        cluster = SimCluster(random, nodes=3)
-        cluster.nodes[3].machine_version_max = features.DENY_ENTRIES - 1
-        await cluster.start()
-        grant = cluster.nodes[1].services.api.security.grant_access
-        for new in (
-            entry("group:ops", "deny consume jobs"),
-            entry("*", "consume jobs"),
-            entry("group:ops", "alter cluster"),
-            entry("group:ops", "describe_configs consumer-group:billing"),
-        ):
-            request = security.GrantAccessRequest(entries=[entry("group:ops", "admin jobs"), new])
-            with refused("FEATURE_NOT_ENABLED", "Upgrade all nodes"):
-                await grant(request, RequestContext())
-        assert not cluster.nodes[1].broker.controller.catalog.acls
-        await cluster.close()
-
-    run_simulation(main, seed=1, until_s=600)
+@simulated(nodes=3, until_s=600, machine_version={3: features.DENY_ENTRIES - 1})
+async def test_entries_that_an_older_node_would_misread_wait_for_its_upgrade(cluster):
+    grant = cluster.nodes[1].services.api.security.grant_access
+    for new in (
+        entry("group:ops", "deny consume jobs"),
+        entry("*", "consume jobs"),
+        entry("group:ops", "alter cluster"),
+        entry("group:ops", "describe_configs consumer-group:billing"),
+    ):
+        request = security.GrantAccessRequest(entries=[entry("group:ops", "admin jobs"), new])
+        with refused("FEATURE_NOT_ENABLED", "Upgrade all nodes"):
+            await grant(request, RequestContext())
+    assert not cluster.nodes[1].broker.controller.catalog.acls

@@ -32,29 +32,26 @@ async def failing(api, credentials):
         await polling
 
 
-def test_valid_credentials_are_served_beside_outdated_ones(hashed):
-    @secured
-    async def scenario(s):
-        request = pb.CreateUserRequest(name="ada", password="the new password")
-        await s.manage.security.create_user(request, root())
-        hashed.clear()
-        outdated = [Password("ada", "the old password"), Password("gone", "x"), BearerToken("old")]
-        async with failing(s.api, outdated):
-            assert len(hashed) == 2
-            assert await who(s.api, Password("ada", "the new password")) == "ada"
-            await s.user("bob")  # The token has not reached the other node yet.
-            assert await who(s.api, BearerToken(s.tokens["bob"].secret)) == "bob"
+@secured
+async def test_valid_credentials_are_served_beside_outdated_ones(s, *, hashed):
+    request = pb.CreateUserRequest(name="ada", password="the new password")
+    await s.manage.security.create_user(request, root())
+    hashed.clear()
+    outdated = [Password("ada", "the old password"), Password("gone", "x"), BearerToken("old")]
+    async with failing(s.api, outdated):
+        assert len(hashed) == 2
+        assert await who(s.api, Password("ada", "the new password")) == "ada"
+        await s.user("bob")  # The token has not reached the other node yet.
+        assert await who(s.api, BearerToken(s.tokens["bob"].secret)) == "bob"
 
-        with refused("UNAUTHENTICATED", "password is wrong"):
-            await who(s.api, outdated[0])
-        request = pb.AlterUserRequest(name="ada", password="the old password")
-        await s.manage.security.alter_user(request, root())
+    with refused("UNAUTHENTICATED", "password is wrong"):
+        await who(s.api, outdated[0])
+    request = pb.AlterUserRequest(name="ada", password="the old password")
+    await s.manage.security.alter_user(request, root())
+    assert await who(s.api, outdated[0]) == "ada"
+
+    verifier = s.cluster.nodes[2].broker.controller.catalog.users["ada"].scram_sha256
+    async with failing(s.api, [ScramProof("ada", "")] * 3) as reasons:
+        assert len(reasons) <= USER_FAILURES_BURST + 4 * USER_FAILURES_PER_S
         assert await who(s.api, outdated[0]) == "ada"
-
-        verifier = s.cluster.nodes[2].broker.controller.catalog.users["ada"].scram_sha256
-        async with failing(s.api, [ScramProof("ada", "")] * 3) as reasons:
-            assert len(reasons) <= USER_FAILURES_BURST + 4 * USER_FAILURES_PER_S
-            assert await who(s.api, outdated[0]) == "ada"
-            assert await who(s.api, ScramProof("ada", verifier)) == "ada"
-
-    scenario()
+        assert await who(s.api, ScramProof("ada", verifier)) == "ada"

@@ -8,7 +8,7 @@ from node.delivery.push.source import Disposition
 from node.delivery.queue.targeting import targeting
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.queues_pb2 import DeclareQueueRequest
-from tests.simulation.api.adapters import ANYONE, api_of, simulate
+from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import Declared, declared
 from tests.simulation.api.secured import refused
 from tests.simulation.transient.harness import OwningConnection, RecordingReceiver, service_of
@@ -62,13 +62,11 @@ async def settle(receiver, disposition=Disposition.ACKNOWLEDGE, **options):
     await asyncio.sleep(0.3)
 
 
-def with_queue(is_transient, scenario, *, nodes=1, **config):
-    async def run(cluster):
-        queue = Pushed(cluster, is_transient)
-        await queue.declare(**config)
-        await scenario(queue)
-
-    simulate(run, nodes=nodes)
+@with_api(nodes=1).extend
+async def with_queue(cluster, *, is_transient=False, **config):
+    queue = Pushed(cluster, is_transient)
+    await queue.declare(**config)
+    yield queue
 
 
 @both_kinds
@@ -85,7 +83,7 @@ def test_consumers_of_one_node_get_what_they_select(is_transient):
         with refused("BAD_REQUEST", "selector"):
             await queue.consumer(selector="color =")
 
-    with_queue(is_transient, scenario, priority_max=9)
+    with_queue.run(scenario, is_transient=is_transient, priority_max=9)
 
 
 @both_kinds
@@ -104,7 +102,7 @@ def test_groups_stay_with_consumers_of_one_node_and_fail_over(is_transient):
         await settle(slow, Disposition.REQUEUE)
         assert numbers(fast) == [3, 4, 1, 2]
 
-    with_queue(is_transient, scenario, message_groups=True, priority_max=9)
+    with_queue.run(scenario, is_transient=is_transient, message_groups=True, priority_max=9)
 
 
 def test_many_consumers_share_a_session_until_a_group_appears():
@@ -134,27 +132,25 @@ def test_many_consumers_share_a_session_until_a_group_appears():
         assert (info.consumers, info.unacknowledged_messages, lost) == (5, 0, [])
         assert await sessions(queue) == 5
 
-    with_queue(False, scenario, message_groups=True, auto_delete=True)
+    with_queue.run(scenario, is_transient=False, message_groups=True, auto_delete=True)
 
 
-def test_a_consumer_can_leave_at_any_step_of_its_move():
-    async def scenario(queue):
-        receivers = [await queue.consumer(0) for _ in range(30)]
-        sending = asyncio.create_task(queue.send(key=b"a"))
-        receivers[0].prefetch = 1
-        receivers[0].consumption.wake()
-        for receiver in receivers[1:]:
-            await asyncio.sleep(0.0003)
-            receiver.consumption.cancel()
-        await sending
-        await asyncio.sleep(3)
-        assert (await Declared(queue.cluster, "q").info()).consumers == 1
-        assert [(numbers(one), one.cancellation) for one in receivers[:2]] == [
-            ([0], None),
-            ([], None),
-        ]
-
-    with_queue(False, scenario, message_groups=True)
+@with_queue(is_transient=False, message_groups=True)
+async def test_a_consumer_can_leave_at_any_step_of_its_move(queue):
+    receivers = [await queue.consumer(0) for _ in range(30)]
+    sending = asyncio.create_task(queue.send(key=b"a"))
+    receivers[0].prefetch = 1
+    receivers[0].consumption.wake()
+    for receiver in receivers[1:]:
+        await asyncio.sleep(0.0003)
+        receiver.consumption.cancel()
+    await sending
+    await asyncio.sleep(3)
+    assert (await Declared(queue.cluster, "q").info()).consumers == 1
+    assert [(numbers(one), one.cancellation) for one in receivers[:2]] == [
+        ([0], None),
+        ([], None),
+    ]
 
 
 @both_kinds
@@ -169,7 +165,7 @@ def test_a_closed_group_can_move(is_transient):
         await settle(first)
         assert numbers(second) == [1]
 
-    with_queue(is_transient, scenario, message_groups=True)
+    with_queue.run(scenario, is_transient=is_transient, message_groups=True)
 
 
 @both_kinds
@@ -197,7 +193,9 @@ def test_the_oldest_consumer_that_takes_over_gets_everything(is_transient):
         await queue.send(key=b"a")
         assert numbers(plain) == [0, 3]
 
-    with_queue(is_transient, scenario, nodes=1 if is_transient else 3, message_groups=True)
+    with_queue.run(
+        scenario, is_transient=is_transient, nodes=1 if is_transient else 3, message_groups=True
+    )
 
 
 @both_kinds
@@ -207,7 +205,7 @@ def test_a_queue_with_a_selector_keeps_only_its_matches(is_transient):
         await queue.send("red")
         assert numbers(await queue.consumer()) == [1]
 
-    with_queue(is_transient, scenario, selector=RED)
+    with_queue.run(scenario, is_transient=is_transient, selector=RED)
 
 
 def test_a_consumer_learns_that_the_queue_has_too_many_selectors(monkeypatch):
@@ -217,32 +215,28 @@ def test_a_consumer_learns_that_the_queue_has_too_many_selectors(monkeypatch):
             await queue.consumer(selector=BLUE)
 
     monkeypatch.setattr(targeting, "SELECTORS_MAX", 1)
-    with_queue(False, scenario)
+    with_queue.run(scenario, is_transient=False)
 
 
-def test_a_settlement_reports_its_loss_and_a_rejection_its_reason():
-    async def scenario(queue):
-        dead, lost = await declared(queue.cluster, "dead"), []
-        receiver = await queue.consumer()
-        await queue.send()
-        source = receiver.consumption.source
-        assert source.place_of(receiver.unsettled[0]) == (0, 0)
-        await settle(receiver, Disposition.REJECT, reason="poison", on_lost=lambda: lost.append(0))
-        (letter,) = await dead.drain()
-        assert (b"poison" in letter.SerializeToString(), lost) == (True, [])
-        await queue.send()
-        receiver.prefetch = 0
-        receiver.consumption.wake()
-        api = api_of(queue.cluster).admin
-        request = admin.ListSessionsRequest(topic="q", subscription="queue")
-        (session,) = (await api.list_sessions(request, ANYONE)).sessions
-        await api.release_leases(
-            admin.ReleaseLeasesRequest(
-                topic="q", subscription="queue", session_id=session.session_id
-            ),
-            ANYONE,
-        )
-        await settle(receiver, on_lost=lambda: lost.append(1))
-        assert set(lost) == {1}
-
-    with_queue(False, scenario, dead_letter_exchange="", dead_letter_routing_key="dead")
+@with_queue(is_transient=False, dead_letter_exchange="", dead_letter_routing_key="dead")
+async def test_a_settlement_reports_its_loss_and_a_rejection_its_reason(queue):
+    dead, lost = await declared(queue.cluster, "dead"), []
+    receiver = await queue.consumer()
+    await queue.send()
+    source = receiver.consumption.source
+    assert source.place_of(receiver.unsettled[0]) == (0, 0)
+    await settle(receiver, Disposition.REJECT, reason="poison", on_lost=lambda: lost.append(0))
+    (letter,) = await dead.drain()
+    assert (b"poison" in letter.SerializeToString(), lost) == (True, [])
+    await queue.send()
+    receiver.prefetch = 0
+    receiver.consumption.wake()
+    api = api_of(queue.cluster).admin
+    request = admin.ListSessionsRequest(topic="q", subscription="queue")
+    (session,) = (await api.list_sessions(request, ANYONE)).sessions
+    await api.release_leases(
+        admin.ReleaseLeasesRequest(topic="q", subscription="queue", session_id=session.session_id),
+        ANYONE,
+    )
+    await settle(receiver, on_lost=lambda: lost.append(1))
+    assert set(lost) == {1}

@@ -13,7 +13,7 @@ from quorumq.v1 import messaging_pb2 as messaging
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1 import routing_pb2 as routing
 from quorumq.v1.records_pb2 import Record
-from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated, stored
+from tests.simulation.api.adapters import ANYONE, api_of, stored, with_api
 from tests.simulation.api.declared import Declared, declared, numbers
 from tests.simulation.api.test_queue_limits import into
 from tests.simulation.api.test_routed_letters import bind, create, grow, hold, keyed, reject
@@ -29,7 +29,7 @@ def groups(response):
     return [(one.source_topic, one.reason, one.record_count) for one in response.groups]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_routed_letter_is_listed_and_returns_as_it_was(cluster):
     dead, source = await declared(cluster, "dead"), await declared(cluster, "a b", **into("dead"))
     source.name = (await source.info()).topic
@@ -83,11 +83,11 @@ def test_letters_of_an_earlier_release_are_redriven_but_later_forgeries_are_not(
         assert "default/gone" in done.error.message
         assert await source.drain() == [Record(subject="q", value=b"old")]
 
-    simulate(scenario, prepare=prepare)
+    with_api.run(scenario, prepare=prepare)
 
 
 @pytest.mark.longer
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_purged_and_expired_letters_do_not_return(cluster):
     dead = await declared(cluster, "dead", message_ttl_ms=20_000)
     source = await declared(cluster, **into("dead"))
@@ -101,7 +101,7 @@ async def test_purged_and_expired_letters_do_not_return(cluster):
     assert await source.values() == [b"left"]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_late_subscription_settles_only_what_it_has_received(cluster):
     await create(cluster, "dead", "", partitions=1)
     await create(cluster, "q", partitions=1, queue={"dead_letter_topic": "dead"})
@@ -121,7 +121,7 @@ async def test_a_late_subscription_settles_only_what_it_has_received(cluster):
     assert await source.values() == [b"before"]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_keyed_letter_returns_to_the_partition_that_owns_its_key(cluster):
     await create(cluster, "dead", partitions=1)
     await create(cluster, "other", partitions=3)
@@ -148,7 +148,7 @@ async def test_a_keyed_letter_returns_to_the_partition_that_owns_its_key(cluster
         assert all(partition == partition_of_key(topic, key) for partition, key in placed)
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_compaction_keeps_letters_at_their_source_and_in_their_topic(cluster):
     config = {"partitions": 1, "compaction": True, "compaction_lag_ms": 0}
     await create(cluster, "q", queue={"dead_letter_topic": "dead"}, **config)
@@ -170,7 +170,7 @@ async def test_compaction_keeps_letters_at_their_source_and_in_their_topic(clust
     assert await source.values() == [b"0", b"2", b"4"]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_letters_that_are_on_their_way_back_follow_a_growth(cluster):
     await create(cluster, "dead", partitions=1)
     await create(cluster, "q", partitions=1, queue={"dead_letter_topic": "dead"})

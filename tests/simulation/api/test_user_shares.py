@@ -7,44 +7,31 @@ from types import SimpleNamespace
 import pytest
 
 from node.api.auth.credentials import Origin
-from node.api.auth.options import AuthMode, SecurityOptions
+from node.api.auth.options import AuthMode
 from node.api.exchanges.publishing import RoutedMessage
 from node.log.produce.service import ProduceLimits
 from node.protocols.grpc.connections import GrpcConnections
 from node.protocols.grpc.sockets import RelayedSockets
-from node.server.services import ServiceOptions
 from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1.records_pb2 import Record, RecordBatch
 from quorumq.v1.routing_pb2 import PublishRequest
 from quorumq.v1.transactions_pb2 import TransactRequest
-from tests.simulation.api.secured import ROOT_TOKEN, Secured, batch, refused, root
-from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import run_simulation
+from tests.simulation.api.secured import Secured, batch, refused, root
+from tests.simulation.harness import simulated
 
 RECORD = Record(subject="jobs", value=bytes(2_000))
 
 
-@pytest.fixture
-def run(tmp_path):
-    (token := tmp_path / "token").write_text(ROOT_TOKEN)
+def record_history(cluster):
+    cluster.service_options = replace(cluster.service_options, records_history=True)
 
-    def run(scenario, *, nodes=1, calls_max=0, **options):
-        async def main(random):
-            cluster = SimCluster(random, nodes=nodes)
-            security = SecurityOptions(
-                mode=AuthMode.REQUIRED, root_token_file=token, calls_max=calls_max
-            )
-            cluster.service_options = ServiceOptions(security=security, **options)
-            await cluster.start()
-            await (setup := Secured(cluster, tmp_path)).topic("jobs", "queue")
-            await setup.manage.publish(batch("jobs", size=50_000), root())
-            users = [await setup.user(name, "admin default/*") for name in ("greedy", "modest")]
-            await scenario(setup, *users)
-            await cluster.close()
 
-        run_simulation(main, seed=1)
-
-    return run
+@simulated(nodes=1, auth=AuthMode.REQUIRED, prepare=record_history).extend
+async def with_two_users(cluster):
+    await (setup := Secured(cluster)).topic("jobs", "queue")
+    await setup.manage.publish(batch("jobs", size=50_000), root())
+    users = [await setup.user(name, "admin default/*") for name in ("greedy", "modest")]
+    yield setup, *users
 
 
 async def reading(api, context):
@@ -56,7 +43,7 @@ async def reading(api, context):
 
 
 @pytest.mark.parametrize("setting", ["calls_max", "read_streams_max"])
-def test_a_user_leaves_calls_and_read_streams_to_others(run, setting):
+def test_a_user_leaves_calls_and_read_streams_to_others(setting):
     async def scenario(setup, greedy, modest):
         def read(who):
             return reading(setup.manage, replace(who(), is_call=True))
@@ -69,38 +56,35 @@ def test_a_user_leaves_calls_and_read_streams_to_others(run, setting):
         for stream in (*streams, await read(greedy)):
             await stream.aclose()
 
-    run(scenario, **{setting: 10})
+    group = "security" if setting == "calls_max" else "services"
+    with_two_users.run(scenario, **{group: {setting: 10}})
 
 
-def test_a_topic_subscriber_counts_as_a_read_stream_of_its_user(run):
-    async def scenario(setup, greedy, modest):
-        api = setup.manage
-        topic = api.destinations.directory.topic("default", "jobs")
-        receiver = SimpleNamespace(priority=0, is_auto_ack=True)
-        consumption = await api.destinations.follow(
-            topic, receiver, greedy(), selector=None, is_from_start=False
-        )
-        await asyncio.sleep(1)
-        with refused("THROTTLED", "share of read_streams_max"):
-            await reading(api, greedy())
-        await (await reading(api, modest())).aclose()
-        consumption.cancel()
-
-    run(scenario, read_streams_max=2)
+@with_two_users(services={"read_streams_max": 2})
+async def test_a_topic_subscriber_counts_as_a_read_stream_of_its_user(setup, greedy, modest):
+    api = setup.manage
+    topic = api.destinations.directory.topic("default", "jobs")
+    receiver = SimpleNamespace(priority=0, is_auto_ack=True)
+    consumption = await api.destinations.follow(
+        topic, receiver, greedy(), selector=None, is_from_start=False
+    )
+    await asyncio.sleep(1)
+    with refused("THROTTLED", "share of read_streams_max"):
+        await reading(api, greedy())
+    await (await reading(api, modest())).aclose()
+    consumption.cancel()
 
 
-def test_unread_batches_delay_only_the_reads_of_their_user(run):
-    async def scenario(setup, greedy, modest):
-        stalled = await reading(setup.manage, greedy())
-        waiting = asyncio.create_task(reading(setup.manage, greedy()))
-        await asyncio.sleep(1)
-        async with asyncio.timeout(1):
-            await (await reading(setup.manage, modest())).aclose()
-            assert not waiting.done()
-            await stalled.aclose()
-            await (await waiting).aclose()
-
-    run(scenario, read_inflight_bytes_max=40_000)
+@with_two_users(services={"read_inflight_bytes_max": 40_000})
+async def test_unread_batches_delay_only_the_reads_of_their_user(setup, greedy, modest):
+    stalled = await reading(setup.manage, greedy())
+    waiting = asyncio.create_task(reading(setup.manage, greedy()))
+    await asyncio.sleep(1)
+    async with asyncio.timeout(1):
+        await (await reading(setup.manage, modest())).aclose()
+        assert not waiting.done()
+        await stalled.aclose()
+        await (await waiting).aclose()
 
 
 async def whole_batch(api, context):
@@ -152,52 +136,46 @@ async def transaction(api, context):
 @pytest.mark.parametrize(
     "send", [whole_batch, shared_batch, stream, kafka, sqs, exchange, channel, transaction]
 )
-def test_a_user_leaves_unanswered_bytes_to_others(run, send):
-    async def scenario(setup, greedy, modest):
-        api, cluster = setup.manage, setup.cluster
-        await transaction(api, root())  # This creates the coordinators.
-        held = api.routing.inflight_shares._taken.held
-        flood = asyncio.gather(*(send(api, greedy()) for _ in range(60)), return_exceptions=True)
-        peak, other = 0, None
-        while not flood.done():
-            peak = max(peak, held.get("greedy", 0))
-            if peak > 85_000 and other is None:
-                other = asyncio.create_task(shared_batch(api, modest()))
-            await asyncio.sleep(0.000_05)
-        assert 85_000 < peak < 93_000
-        await other
-        is_throttled = any("share of inflight_bytes_max" in str(one) for one in flood.result())
-        assert not any(flood.result()) if send in (stream, kafka, channel) else is_throttled
-        if send in (whole_batch, shared_batch):
-            counted = sum(n.broker.counters.throttled_requests for n in cluster.nodes.values())
-            assert counted == sum("share of" in str(one) for one in flood.result())
-        await cluster.until(lambda: not held, "the release of all bytes")
-
-    run(scenario, nodes=3, produce=ProduceLimits(node_bytes_max=100_000))
+@with_two_users(nodes=3, services={"produce": ProduceLimits(node_bytes_max=100_000)})
+async def test_a_user_leaves_unanswered_bytes_to_others(setup, greedy, modest, *, send):
+    api, cluster = setup.manage, setup.cluster
+    await transaction(api, root())  # This creates the coordinators.
+    held = api.routing.inflight_shares._taken.held
+    flood = asyncio.gather(*(send(api, greedy()) for _ in range(60)), return_exceptions=True)
+    peak, other = 0, None
+    while not flood.done():
+        peak = max(peak, held.get("greedy", 0))
+        if peak > 85_000 and other is None:
+            other = asyncio.create_task(shared_batch(api, modest()))
+        await asyncio.sleep(0.000_05)
+    assert 85_000 < peak < 93_000
+    await other
+    is_throttled = any("share of inflight_bytes_max" in str(one) for one in flood.result())
+    assert not any(flood.result()) if send in (stream, kafka, channel) else is_throttled
+    if send in (whole_batch, shared_batch):
+        counted = sum(n.broker.counters.throttled_requests for n in cluster.nodes.values())
+        assert counted == sum("share of" in str(one) for one in flood.result())
+    await cluster.until(lambda: not held, "the release of all bytes")
 
 
-def test_a_grpc_connection_beyond_the_share_is_closed(run):
-    async def scenario(setup, greedy, modest):
-        transports, registry = {}, setup.cluster.nodes[1].services.connections
-        sockets = RelayedSockets(transports.get)
-        clients = GrpcConnections(registry, sockets, lambda _: Origin(), lambda: 0, 3)
+@with_two_users
+async def test_a_grpc_connection_beyond_the_share_is_closed(setup, greedy, modest):
+    transports, registry = {}, setup.cluster.nodes[1].services.connections
+    sockets = RelayedSockets(transports.get)
+    clients = GrpcConnections(registry, sockets, lambda _: Origin(), lambda: 0, 3)
 
-        async def call(who, peer):
-            transports[peer] = SimpleNamespace(
-                get_extra_info=lambda _: None, abort=lambda: transports.pop(peer)
-            )
-            client = clients.client_of(
-                SimpleNamespace(peer=lambda: peer, invocation_metadata=tuple)
-            )
-            await shared_batch(setup.manage, replace(who(), client=client))
+    async def call(who, peer):
+        transports[peer] = SimpleNamespace(
+            get_extra_info=lambda _: None, abort=lambda: transports.pop(peer)
+        )
+        client = clients.client_of(SimpleNamespace(peer=lambda: peer, invocation_metadata=tuple))
+        await shared_batch(setup.manage, replace(who(), client=client))
 
-        for peer in "abab":
-            await call(greedy, peer)
-        with refused("THROTTLED", "share of connections_max"):
-            await call(greedy, "c")
-        await setup.cluster.until(lambda: "c" not in transports, "the end of the connection")
-        await call(modest, "d")
-        del transports["a"]
-        await call(greedy, "e")
-
-    run(scenario)
+    for peer in "abab":
+        await call(greedy, peer)
+    with refused("THROTTLED", "share of connections_max"):
+        await call(greedy, "c")
+    await setup.cluster.until(lambda: "c" not in transports, "the end of the connection")
+    await call(modest, "d")
+    del transports["a"]
+    await call(greedy, "e")

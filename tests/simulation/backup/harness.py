@@ -7,9 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from random import Random
 from typing import Any
-from unittest.mock import patch
 
-from cluster import features
 from node.cli.backup.create import BackupCreation
 from node.cli.backup.manifest import Manifest
 from node.cli.backup.restore import BackupRestore
@@ -17,10 +15,9 @@ from node.cli.backup.store import StoredFile
 from node.cli.backup.transfer import Pace, TransferProgress
 from node.v1 import backup_pb2 as pb
 from quorumq import Client
-from tests.conformance.delivery_backends import ClusterBackend
+from tests.conformance.delivery_backends import ClusterBackend, with_client
 from tests.integration.backups import Hook, HookedCalls
 from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import run_simulation
 
 
 class DictStore:
@@ -128,29 +125,9 @@ def once(condition: Callable[[Any], bool], action: Callable[[], Awaitable[Any]])
     return hook
 
 
-async def inline(function: Callable[..., Any], *arguments: Any) -> Any:
-    """Replaces `asyncio.to_thread`, because virtual time would outrun a thread."""
-    return function(*arguments)
-
-
-def play(
-    scenario: Callable[[BackupScene], Awaitable[None]],
-    *,
-    nodes: int = 1,
-    workers: int = 1,
-    version: int = features.MACHINE_VERSION,
-) -> None:
-    async def main(random: Random) -> None:
-        cluster = SimCluster(random, nodes=nodes, workers=workers)
-        for node in cluster.nodes.values():
-            node.machine_version_max = version
-        await cluster.start()
-        async with await ClusterBackend(cluster).connect() as client:
-            await scenario(BackupScene(cluster, client))
-        await cluster.close()
-
-    with patch.object(asyncio, "to_thread", inline):
-        run_simulation(main, seed=1, until_s=900)
+@with_client(nodes=1, until_s=900).extend
+async def with_backups(cluster, client):
+    yield BackupScene(cluster, client)
 
 
 async def drain(

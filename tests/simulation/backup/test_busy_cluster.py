@@ -13,7 +13,7 @@ from node.cli.backup.errors import BackupFailed
 from node.v1 import backup_pb2 as pb
 from quorumq.errors import QuorumqError
 from tests.integration.backups import produce
-from tests.simulation.backup.harness import drain, is_capture, is_release, once, play
+from tests.simulation.backup.harness import drain, is_capture, is_release, once, with_backups
 from tests.tiers import tiered
 
 JOBS = [b"job %d" % number for number in range(6)]
@@ -57,31 +57,29 @@ async def assert_all_jobs_are_restored(scene):
 
 
 @pytest.mark.longer
-def test_a_retry_cycle_is_restored_and_does_not_wait_for_the_copy():
-    async def scenario(scene):
-        client, loop = scene.client, asyncio.get_running_loop()
-        await client.admin.create_topic("large")
+@with_backups
+async def test_a_retry_cycle_is_restored_and_does_not_wait_for_the_copy(scene):
+    client, loop = scene.client, asyncio.get_running_loop()
+    await client.admin.create_topic("large")
 
-        async def grow_large():
-            await produce(client, "large", [os.urandom(100_000)] * 25)
-            await client.admin.alter_topic("large", partitions=2)
+    async def grow_large():
+        await produce(client, "large", [os.urandom(100_000)] * 25)
+        await client.admin.alter_topic("large", partitions=2)
 
-        large_id = await scene.topic_id("large")
-        grow = once(lambda r: is_release(r) and r.place.topic_id == large_id, grow_large)
+    large_id = await scene.topic_id("large")
+    grow = once(lambda r: is_release(r) and r.place.topic_id == large_id, grow_large)
 
-        async def hook(request):
-            await grow(request)
-            await slow_calls(request)
+    async def hook(request):
+        await grow(request)
+        await slow_calls(request)
 
-        async with retry_cycle(client) as times:
-            began_at = loop.time()
-            await scene.create(hook, rate=100_000)
-            times.append(loop.time())
-        assert times[-1] - began_at > 15
-        assert max(later - earlier for earlier, later in pairwise(times)) < 5
-        await assert_all_jobs_are_restored(scene)
-
-    play(scenario)
+    async with retry_cycle(client) as times:
+        began_at = loop.time()
+        await scene.create(hook, rate=100_000)
+        times.append(loop.time())
+    assert times[-1] - began_at > 15
+    assert max(later - earlier for earlier, later in pairwise(times)) < 5
+    await assert_all_jobs_are_restored(scene)
 
 
 @pytest.mark.longer
@@ -95,40 +93,38 @@ def test_a_cycle_that_older_nodes_cannot_pause_fails_the_backup(monkeypatch):
         await assert_all_jobs_are_restored(scene)
 
     monkeypatch.setattr(cut, "_ROUNDS_MAX", 3)
-    play(scenario, version=features.ROUTED_LETTERS - 1)
+    with_backups.run(scenario, machine_version=features.ROUTED_LETTERS - 1)
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("step", ["capture", "copy"])
-def test_a_retry_cycle_is_restored_although_leaders_fail_in_the_last_round(step):
-    async def scenario(scene):
-        held = asyncio.Event()
+@with_backups(nodes=3)
+async def test_a_retry_cycle_is_restored_although_leaders_fail_in_the_last_round(scene, *, step):
+    held = asyncio.Event()
 
-        def is_due(request):
-            if is_capture(request) and request.holds_letters:
-                held.set()
-                return step == "capture"
-            return held.is_set() and isinstance(request, pb.ExportStateRequest)
+    def is_due(request):
+        if is_capture(request) and request.holds_letters:
+            held.set()
+            return step == "capture"
+        return held.is_set() and isinstance(request, pb.ExportStateRequest)
 
-        async def restart_all():
-            crashes.append(step)
-            for node in scene.cluster.nodes.values():
-                await node.crash()
-                node.start()
-                await asyncio.sleep(2)
+    async def restart_all():
+        crashes.append(step)
+        for node in scene.cluster.nodes.values():
+            await node.crash()
+            node.start()
+            await asyncio.sleep(2)
 
-        crashes, crash = [], once(is_due, restart_all)
+    crashes, crash = [], once(is_due, restart_all)
 
-        async def hook(request):
-            await crash(request)
-            await slow_calls(request)
+    async def hook(request):
+        await crash(request)
+        await slow_calls(request)
 
-        async with retry_cycle(scene.client):
-            await scene.create(hook)
-        assert crashes
-        await assert_all_jobs_are_restored(scene)
-
-    play(scenario, nodes=3)
+    async with retry_cycle(scene.client):
+        await scene.create(hook)
+    assert crashes
+    await assert_all_jobs_are_restored(scene)
 
 
 @pytest.mark.longer
@@ -151,25 +147,21 @@ def test_every_queue_of_a_busy_fan_out_gets_every_message(monkeypatch, open_max)
             found = await asyncio.gather(*(drain(client, name) for name in names))
         assert [set(values) for values in found] == [set(JOBS)] * len(names)
 
-    play(scenario)
+    with_backups.run(scenario)
 
 
-def test_a_running_redrive_loses_nothing():
-    async def scenario(scene):
-        client, jobs = scene.client, [b"%d" % number for number in range(300)]
-        await client.routing.declare_queue("dead")
-        await client.admin.create_topic("jobs", partitions=2)
-        await client.admin.create_subscription(
-            "jobs", "queue", kind="queue", dead_letter_topic="dead"
-        )
-        await produce(client, "jobs", jobs)
-        await drain(client, "jobs", "dead_letter")
-        await client.admin.redrive("dead", records_per_s_max=50)
-        await scene.create(slow_calls)
-        async with scene.restored() as restored:
-            returned, left = await drain(restored, "jobs"), await drain(restored, "dead")
-        assert returned
-        assert left
-        assert {*returned, *left} == set(jobs)
-
-    play(scenario)
+@with_backups
+async def test_a_running_redrive_loses_nothing(scene):
+    client, jobs = scene.client, [b"%d" % number for number in range(300)]
+    await client.routing.declare_queue("dead")
+    await client.admin.create_topic("jobs", partitions=2)
+    await client.admin.create_subscription("jobs", "queue", kind="queue", dead_letter_topic="dead")
+    await produce(client, "jobs", jobs)
+    await drain(client, "jobs", "dead_letter")
+    await client.admin.redrive("dead", records_per_s_max=50)
+    await scene.create(slow_calls)
+    async with scene.restored() as restored:
+        returned, left = await drain(restored, "jobs"), await drain(restored, "dead")
+    assert returned
+    assert left
+    assert {*returned, *left} == set(jobs)

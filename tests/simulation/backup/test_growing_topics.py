@@ -9,7 +9,7 @@ from node.log.partition_growth.driver import GrowthDriver
 from node.log.partition_growth.subscriptions import AddedSubscriptions
 from node.v1 import backup_pb2 as pb
 from node.v1 import growth_pb2
-from tests.simulation.backup.harness import drain, is_capture, is_release, once, play
+from tests.simulation.backup.harness import drain, is_capture, is_release, once, with_backups
 from tests.tiers import tiered
 
 KEYS = 12
@@ -59,61 +59,57 @@ STEPS = {
 
 
 @pytest.mark.parametrize("step", STEPS)
-def test_a_topic_that_grows_is_restored_with_the_order_of_its_keys(step):
-    async def scenario(scene):
-        orders = Orders(scene.client)
-        await orders.create()
-        await scene.create(once(STEPS[step], lambda: orders.grow(3)))
-        assert [len(topic.partitions) for topic in scene.backup.topics] == [3]
-        assert await restored_rounds(scene) == 3
-
-    play(scenario)
+@with_backups
+async def test_a_topic_that_grows_is_restored_with_the_order_of_its_keys(scene, *, step):
+    orders = Orders(scene.client)
+    await orders.create()
+    await scene.create(once(STEPS[step], lambda: orders.grow(3)))
+    assert [len(topic.partitions) for topic in scene.backup.topics] == [3]
+    assert await restored_rounds(scene) == 3
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("first_step", tiered(range(0, 48, 6), quick=2, longer=6))
-def test_a_topic_may_grow_twice_at_any_step_and_the_next_backup_continues(first_step):
-    async def scenario(scene):
-        orders, steps, sizes = Orders(scene.client), count(), [4, 2]
-        await orders.create()
+@with_backups
+async def test_a_topic_may_grow_twice_at_any_step_and_the_next_backup_continues(
+    scene, *, first_step
+):
+    orders, steps, sizes = Orders(scene.client), count(), [4, 2]
+    await orders.create()
 
-        async def grow(_request):
-            if next(steps) in (first_step, first_step + 23):
-                await orders.grow(sizes.pop())
+    async def grow(_request):
+        if next(steps) in (first_step, first_step + 23):
+            await orders.grow(sizes.pop())
 
-        await scene.create(grow)
-        assert await restored_rounds(scene) >= 1
-        await scene.create()
-        assert await restored_rounds(scene) == orders.rounds
-
-    play(scenario)
+    await scene.create(grow)
+    assert await restored_rounds(scene) >= 1
+    await scene.create()
+    assert await restored_rounds(scene) == orders.rounds
 
 
-def test_an_unfinished_growth_is_reported_and_the_topic_stays_usable(monkeypatch):
-    async def scenario(scene):
-        orders, is_fenced, may_finish = Orders(scene.client), asyncio.Event(), asyncio.Event()
-        await orders.create()
-        fence_all = GrowthDriver._fence_all
+@with_backups
+async def test_an_unfinished_growth_is_reported_and_the_topic_stays_usable(scene, *, monkeypatch):
+    orders, is_fenced, may_finish = Orders(scene.client), asyncio.Event(), asyncio.Event()
+    await orders.create()
+    fence_all = GrowthDriver._fence_all
 
-        async def fence_and_wait(driver, topic, epoch, deadline):
-            boundaries = await fence_all(driver, topic, epoch, deadline)
-            if topic.pending_partitions:
-                is_fenced.set()
-                await may_finish.wait()
-            return boundaries
+    async def fence_and_wait(driver, topic, epoch, deadline):
+        boundaries = await fence_all(driver, topic, epoch, deadline)
+        if topic.pending_partitions:
+            is_fenced.set()
+            await may_finish.wait()
+        return boundaries
 
-        monkeypatch.setattr(GrowthDriver, "_fence_all", fence_and_wait)
-        growth = asyncio.create_task(scene.client.admin.alter_topic("orders", partitions=2))
-        await is_fenced.wait()
-        await scene.create()
-        may_finish.set()
-        await growth
-        (warning,) = await scene.restore(scene.client, {"orders": "copy"})
-        assert "the change to 2 had not finished" in warning
-        await scene.client.send("copy", b"later", key=b"k")
-        assert len(await drain(scene.client, "copy")) == KEYS + 1
-
-    play(scenario)
+    monkeypatch.setattr(GrowthDriver, "_fence_all", fence_and_wait)
+    growth = asyncio.create_task(scene.client.admin.alter_topic("orders", partitions=2))
+    await is_fenced.wait()
+    await scene.create()
+    may_finish.set()
+    await growth
+    (warning,) = await scene.restore(scene.client, {"orders": "copy"})
+    assert "the change to 2 had not finished" in warning
+    await scene.client.send("copy", b"later", key=b"k")
+    assert len(await drain(scene.client, "copy")) == KEYS + 1
 
 
 def test_a_subscription_that_an_added_partition_has_not_opened_misses_nothing(monkeypatch):
@@ -133,4 +129,4 @@ def test_a_subscription_that_an_added_partition_has_not_opened_misses_nothing(mo
         async with scene.restored() as client:
             assert len(await drain(client, "orders", name="late")) == 2 * KEYS
 
-    play(scenario)
+    with_backups.run(scenario)

@@ -9,7 +9,7 @@ from node.base.rpc.backup_methods import INSPECT_PARTITION
 from node.cli.backup.calls import PartitionId
 from node.v1 import backup_pb2 as pb
 from tests.integration.backups import HookedCalls, produce
-from tests.simulation.backup.harness import drain, is_capture, play
+from tests.simulation.backup.harness import drain, is_capture, with_backups
 
 JOBS = [b"job %d" % number for number in range(20)]
 
@@ -60,7 +60,7 @@ def test_letters_that_move_between_two_captures_are_restored(declare, version):
             assert await drain(client, "jobs") == []
             assert await drain(client, "failed") == JOBS
 
-    play(scenario, version=version)
+    with_backups.run(scenario, machine_version=version)
 
 
 async def after_receiver(scene, action):
@@ -80,70 +80,64 @@ async def after_receiver(scene, action):
 
 @pytest.mark.longer
 @ROUTES
-def test_letters_continue_on_their_route_after_a_restore(declare):
-    async def scenario(scene):
-        await scene.client.routing.declare_queue("failed")
-        await declare(scene.client.routing)
-        await produce(scene.client, "jobs", JOBS)
-        failed = pb.BackupPlace(topic_id=await scene.topic_id("failed"))
-        request = pb.InspectPartitionRequest(place=failed, hold=pb.LETTER_HOLD_RENEW)
-        await HookedCalls(scene.client).call(INSPECT_PARTITION, request)
-        await reject_all(scene.client)
-        await scene.create()
-        async with scene.restored() as client:
-            assert await drain(client, "failed") == JOBS
-
-    play(scenario)
+@with_backups
+async def test_letters_continue_on_their_route_after_a_restore(scene, *, declare):
+    await scene.client.routing.declare_queue("failed")
+    await declare(scene.client.routing)
+    await produce(scene.client, "jobs", JOBS)
+    failed = pb.BackupPlace(topic_id=await scene.topic_id("failed"))
+    request = pb.InspectPartitionRequest(place=failed, hold=pb.LETTER_HOLD_RENEW)
+    await HookedCalls(scene.client).call(INSPECT_PARTITION, request)
+    await reject_all(scene.client)
+    await scene.create()
+    async with scene.restored() as client:
+        assert await drain(client, "failed") == JOBS
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("change", ["unbind", "new queue", "delete the sender"])
-def test_letters_are_restored_although_their_route_changes(change):
-    async def scenario(scene):
-        routing = scene.client.routing
-        await routing.declare_queue("failed")
-        await routing.declare_queue("jobs", dead_letter_exchange="amq.fanout")
-        await produce(scene.client, "jobs", JOBS)
-        receiver = "new" if change == "new queue" else "failed"
+@with_backups
+async def test_letters_are_restored_although_their_route_changes(scene, *, change):
+    routing = scene.client.routing
+    await routing.declare_queue("failed")
+    await routing.declare_queue("jobs", dead_letter_exchange="amq.fanout")
+    await produce(scene.client, "jobs", JOBS)
+    receiver = "new" if change == "new queue" else "failed"
 
-        async def move():
-            await routing.declare_queue(receiver)
-            await routing.bind("amq.fanout", queue=receiver)
-            await reject_all(scene.client)
-            await routing.unbind("amq.fanout", queue=receiver)
-            if change == "delete the sender":
-                await routing.delete_queue("jobs")
-                await asyncio.sleep(120)  # The receiver forgets it.
+    async def move():
+        await routing.declare_queue(receiver)
+        await routing.bind("amq.fanout", queue=receiver)
+        await reject_all(scene.client)
+        await routing.unbind("amq.fanout", queue=receiver)
+        if change == "delete the sender":
+            await routing.delete_queue("jobs")
+            await asyncio.sleep(120)  # The receiver forgets it.
 
-        await scene.create(await after_receiver(scene, move))
-        async with scene.restored() as client:
-            assert await drain(client, receiver) == JOBS
-
-    play(scenario)
+    await scene.create(await after_receiver(scene, move))
+    async with scene.restored() as client:
+        assert await drain(client, receiver) == JOBS
 
 
 @pytest.mark.longer
-def test_letters_are_restored_although_their_topic_has_forgotten_the_sender():
-    async def scenario(scene):
-        admin = scene.client.admin
-        await scene.client.routing.declare_queue("failed")
-        await admin.create_topic("jobs")
-        await admin.create_subscription("jobs", "queue", kind="queue", dead_letter_topic="failed")
-        await produce(scene.client, "jobs", JOBS)
-        failed = PartitionId(await scene.topic_id("failed"), 0)
+@with_backups
+async def test_letters_are_restored_although_their_topic_has_forgotten_the_sender(scene):
+    admin = scene.client.admin
+    await scene.client.routing.declare_queue("failed")
+    await admin.create_topic("jobs")
+    await admin.create_subscription("jobs", "queue", kind="queue", dead_letter_topic="failed")
+    await produce(scene.client, "jobs", JOBS)
+    failed = PartitionId(await scene.topic_id("failed"), 0)
 
-        async def is_forgotten():
-            await asyncio.sleep(1)
-            return not (await HookedCalls(scene.client).inspect(failed)).letters_digest
+    async def is_forgotten():
+        await asyncio.sleep(1)
+        return not (await HookedCalls(scene.client).inspect(failed)).letters_digest
 
-        async def move():
-            await reject_all(scene.client)
-            await admin.delete_topic("jobs")
-            while not await is_forgotten():
-                pass
+    async def move():
+        await reject_all(scene.client)
+        await admin.delete_topic("jobs")
+        while not await is_forgotten():
+            pass
 
-        await scene.create(await after_receiver(scene, move))
-        async with scene.restored() as client:
-            assert await drain(client, "failed") == JOBS
-
-    play(scenario)
+    await scene.create(await after_receiver(scene, move))
+    async with scene.restored() as client:
+        assert await drain(client, "failed") == JOBS

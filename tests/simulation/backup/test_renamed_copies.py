@@ -7,7 +7,7 @@ import pytest
 from node.api.auth.permissions import Action
 from node.cli.backup import small_topics
 from node.store.metadata.copies import former_names
-from tests.simulation.backup.harness import BackupScene, drain, inline, play
+from tests.simulation.backup.harness import BackupScene, drain, with_backups
 from tests.simulation.backup.test_moving_letters import to_queue
 from tests.simulation.mirrors.harness import two_sites
 from tests.simulation.mirrors.test_confinement import copy, may
@@ -44,35 +44,32 @@ def test_dead_letters_wait_for_the_activation_also_after_a_further_restore(place
         assert await drain(client, "failed") == [b"job"]
 
     monkeypatch.setattr(small_topics, "LISTED_MAX", 0)
-    play(scenario)
+    with_backups.run(scenario)
 
 
 @pytest.mark.longer
-def test_the_copy_of_a_session_is_a_plain_queue_behind_the_same_denies(monkeypatch):
-    async def scenario(east, west):
-        security = east.client.security
-        await security.create_user("intern")
-        await security.grant("intern", "consume", topic="*/*")
-        await security.grant("intern", "consume", topic="mqtt-topic:default/keys", deny=True)
-        device = await east.cluster.resume("7", session_expiry=20)
-        await device.subscribe("keys")
-        await device.disconnect()
-        publisher = await east.cluster.connect("publisher")
-        await publisher.publish("keys", b"old")
-        scene = BackupScene(east.cluster, east.client)
-        for names in {"mqtt-session-7": "mqtt-session-7-old"}, {"mqtt-session-7-old": "backlog"}:
-            await scene.create()
-            await scene.restore(east.client, names)
-        await publisher.publish("keys", b"new")
-        await asyncio.sleep(30)  # The original expires.
-        await copy(west)
-        for name in "mqtt-session-7-old", "backlog":
-            assert await east.drain(name) == [b"old"]
-        for site in east, west:
-            assert not may(site, "intern", Action.CONSUME, "default/backlog")
-
-    monkeypatch.setattr(asyncio, "to_thread", inline)
-    two_sites(scenario, nodes=(1, 1), cluster=MqttCluster)
+@two_sites(nodes=1, kind=MqttCluster)
+async def test_the_copy_of_a_session_is_a_plain_queue_behind_the_same_denies(east, west):
+    security = east.client.security
+    await security.create_user("intern")
+    await security.grant("intern", "consume", topic="*/*")
+    await security.grant("intern", "consume", topic="mqtt-topic:default/keys", deny=True)
+    device = await east.cluster.resume("7", session_expiry=20)
+    await device.subscribe("keys")
+    await device.disconnect()
+    publisher = await east.cluster.connect("publisher")
+    await publisher.publish("keys", b"old")
+    scene = BackupScene(east.cluster, east.client)
+    for names in {"mqtt-session-7": "mqtt-session-7-old"}, {"mqtt-session-7-old": "backlog"}:
+        await scene.create()
+        await scene.restore(east.client, names)
+    await publisher.publish("keys", b"new")
+    await asyncio.sleep(30)  # The original expires.
+    await copy(west)
+    for name in "mqtt-session-7-old", "backlog":
+        assert await east.drain(name) == [b"old"]
+    for site in east, west:
+        assert not may(site, "intern", Action.CONSUME, "default/backlog")
 
 
 def test_every_reading_of_a_name_that_an_earlier_release_set_aside_counts():

@@ -13,27 +13,25 @@ from node.store.metadata.objects.model import SCHEDULE_KIND
 from node.v1.backup_pb2 import ExportCatalogRequest
 from quorumq.v1 import schedules_pb2 as pb
 from quorumq.v1.records_pb2 import Record
-from tests.simulation.backup.harness import drain, is_capture, is_release, once, play
+from tests.simulation.backup.harness import drain, is_capture, is_release, once, with_backups
 from tests.simulation.schedules.harness import finished, numbers
 from tests.tiers import tiered
 
 
-def test_occurrences_during_a_backup_are_not_lost():
-    async def scenario(scene):
-        await scene.client.routing.declare_queue("q")
-        create = scene.client.schedules.create_schedule
-        await create(b"", queue="q", schedule_id="long", period_ms=1_000, repeat=11)
-        await create(b"", queue="q", schedule_id="short", delay_ms=4_000)
-        await asyncio.sleep(2.5)
-        await scene.create(once(is_release, lambda: asyncio.sleep(3)))
-        assert not scene.left_out
-        async with scene.restored() as client:
-            await finished(client)
-            assert set(await numbers(client, "q", "long")) == set(range(1, 13))
-            assert (await numbers(client, "q", "long"))[:4] == [1, 2, 3, 4]
-            assert set(await numbers(client, "q", "short")) == {1}
-
-    play(scenario)
+@with_backups
+async def test_occurrences_during_a_backup_are_not_lost(scene):
+    await scene.client.routing.declare_queue("q")
+    create = scene.client.schedules.create_schedule
+    await create(b"", queue="q", schedule_id="long", period_ms=1_000, repeat=11)
+    await create(b"", queue="q", schedule_id="short", delay_ms=4_000)
+    await asyncio.sleep(2.5)
+    await scene.create(once(is_release, lambda: asyncio.sleep(3)))
+    assert not scene.left_out
+    async with scene.restored() as client:
+        await finished(client)
+        assert set(await numbers(client, "q", "long")) == set(range(1, 13))
+        assert (await numbers(client, "q", "long"))[:4] == [1, 2, 3, 4]
+        assert set(await numbers(client, "q", "short")) == {1}
 
 
 class SchedulingTransaction:
@@ -98,7 +96,7 @@ def test_a_transaction_is_restored_whole_whenever_it_commits(messages, first_cal
                 return
             await transaction.task
 
-    play(scenario)
+    with_backups.run(scenario)
     assert outcomes == {False, True}
 
 
@@ -120,53 +118,47 @@ def committing_at(number, transaction, client):
     return hook
 
 
-def test_a_commit_of_schedules_alone_waits_for_a_backup():
-    async def scenario(scene):
-        await scene.client.routing.declare_queue("q")
-        first, second = (SchedulingTransaction(scene, messages=0) for _ in range(2))
-        await first.finish(within_s=5)
-        hold = CommitHold(BackupCalls(scene.client))
-        await hold.begin()
-        await second.finish(within_s=2)
-        assert (first.task.done(), second.task.done()) == (True, False)
-        assert await hold.end()
-        await second.task
-
-    play(scenario)
+@with_backups
+async def test_a_commit_of_schedules_alone_waits_for_a_backup(scene):
+    await scene.client.routing.declare_queue("q")
+    first, second = (SchedulingTransaction(scene, messages=0) for _ in range(2))
+    await first.finish(within_s=5)
+    hold = CommitHold(BackupCalls(scene.client))
+    await hold.begin()
+    await second.finish(within_s=2)
+    assert (first.task.done(), second.task.done()) == (True, False)
+    assert await hold.end()
+    await second.task
 
 
-def test_a_schedule_that_has_published_during_the_hold_is_kept():
-    async def scenario(scene):
-        await scene.client.routing.declare_queue("q")
-        transaction = SchedulingTransaction(scene, messages=1, delay_ms=2_500)
-        captures, catalog = [], scene.cluster.brokers()[0].catalog
+@with_backups
+async def test_a_schedule_that_has_published_during_the_hold_is_kept(scene):
+    await scene.client.routing.declare_queue("q")
+    transaction = SchedulingTransaction(scene, messages=1, delay_ms=2_500)
+    captures, catalog = [], scene.cluster.brokers()[0].catalog
 
-        async def hook(request):
-            if is_release(request) and transaction.task is None:
-                await transaction.schedule()
-                await transaction.finish(within_s=5)
-            elif is_capture(request):
-                captures.append(request)
-            elif isinstance(request, ExportCatalogRequest) and len(captures) > 1:
-                await scene.cluster.until(lambda: not catalog.count_objects(SCHEDULE_KIND), "both")
+    async def hook(request):
+        if is_release(request) and transaction.task is None:
+            await transaction.schedule()
+            await transaction.finish(within_s=5)
+        elif is_capture(request):
+            captures.append(request)
+        elif isinstance(request, ExportCatalogRequest) and len(captures) > 1:
+            await scene.cluster.until(lambda: not catalog.count_objects(SCHEDULE_KIND), "both")
 
-        await scene.create(hook)
-        assert len(captures) > 1
-        assert await restored_parts(scene) == (1, 2)
-
-    play(scenario)
+    await scene.create(hook)
+    assert len(captures) > 1
+    assert await restored_parts(scene) == (1, 2)
 
 
-def test_a_topic_under_a_new_name_gets_no_schedules():
-    async def scenario(scene):
-        client = scene.client
-        await client.admin.create_topic("t")
-        await client.schedules.create_schedule(b"", topic="t", delay_ms=3_600_000)
-        await scene.create()
-        await client.admin.delete_topic("t")
-        await scene.restore(client, {"t": "copy"})
-        assert not await client.schedules.list_schedules()
-        await scene.restore(client, {"t": "t"})
-        assert [one.topic for one in await client.schedules.list_schedules()] == ["default/t"]
-
-    play(scenario)
+@with_backups
+async def test_a_topic_under_a_new_name_gets_no_schedules(scene):
+    client = scene.client
+    await client.admin.create_topic("t")
+    await client.schedules.create_schedule(b"", topic="t", delay_ms=3_600_000)
+    await scene.create()
+    await client.admin.delete_topic("t")
+    await scene.restore(client, {"t": "copy"})
+    assert not await client.schedules.list_schedules()
+    await scene.restore(client, {"t": "t"})
+    assert [one.topic for one in await client.schedules.list_schedules()] == ["default/t"]

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from cluster import features
-from tests.simulation.backup.harness import drain, play
+from tests.simulation.backup.harness import drain, with_backups
 
 
 async def declare(client):
@@ -44,32 +44,28 @@ def test_a_restored_subscription_settles_only_what_it_has_received(version):
         async with scene.restored() as restored:
             assert await redriven(restored) == [b"never received"]
 
-    play(scenario, version=version)
+    with_backups.run(scenario, machine_version=version)
 
 
 @pytest.mark.longer
-def test_a_subscription_begins_late_in_a_topic_that_was_restored_empty():
-    async def scenario(scene):
-        await declare(scene.client)
-        await scene.create()
-        async with scene.restored() as restored:
-            await settle_only_the_second_letter(restored)
-            assert await redriven(restored) == [b"never received"]
-
-    play(scenario)
+@with_backups
+async def test_a_subscription_begins_late_in_a_topic_that_was_restored_empty(scene):
+    await declare(scene.client)
+    await scene.create()
+    async with scene.restored() as restored:
+        await settle_only_the_second_letter(restored)
+        assert await redriven(restored) == [b"never received"]
 
 
-def test_restored_subscriptions_can_be_created_again():
-    async def scenario(scene):
-        await scene.client.admin.create_topic("jobs", partitions=1)
-        await scene.client.send("jobs", b"before")
+@with_backups
+async def test_restored_subscriptions_can_be_created_again(scene):
+    await scene.client.admin.create_topic("jobs", partitions=1)
+    await scene.client.send("jobs", b"before")
+    for kind in ("queue", "stream"):
+        await scene.client.admin.create_subscription("jobs", kind, kind=kind, start="latest")
+    await scene.client.send("jobs", b"after")
+    await scene.create()
+    async with scene.restored() as restored:
         for kind in ("queue", "stream"):
-            await scene.client.admin.create_subscription("jobs", kind, kind=kind, start="latest")
-        await scene.client.send("jobs", b"after")
-        await scene.create()
-        async with scene.restored() as restored:
-            for kind in ("queue", "stream"):
-                await restored.admin.create_subscription("jobs", kind, kind=kind, start="latest")
-            assert await drain(restored, "jobs") == [b"after"]
-
-    play(scenario)
+            await restored.admin.create_subscription("jobs", kind, kind=kind, start="latest")
+        assert await drain(restored, "jobs") == [b"after"]

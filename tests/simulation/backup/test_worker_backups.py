@@ -3,7 +3,7 @@
 import pytest
 
 from tests.integration.backups import contents
-from tests.simulation.backup.harness import drain, play
+from tests.simulation.backup.harness import drain, with_backups
 
 
 @pytest.mark.longer
@@ -27,4 +27,4 @@ def test_a_backup_is_restored_into_clusters_with_other_numbers_of_workers():
                 used = {one.worker for p in partitions for one in p.replicas}
                 assert used == set(range(workers))
 
-    play(scenario, nodes=2, workers=2)
+    with_backups.run(scenario, nodes=2, workers=2)

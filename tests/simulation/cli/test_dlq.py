@@ -7,9 +7,9 @@ import pytest
 
 from node.cli.messages import dlq
 from quorumq.v1 import admin_pb2 as pb
-from tests.conformance.delivery_backends import in_cluster
+from tests.conformance.delivery_backends import with_backend
 from tests.simulation.admin.test_routed_letter_monitoring import trace
-from tests.simulation.api.adapters import ANYONE, api_of, simulated, stored
+from tests.simulation.api.adapters import ANYONE, api_of, stored, with_api
 from tests.simulation.api.declared import Declared, declared, numbers
 from tests.simulation.api.test_partial_redrives import counted
 from tests.simulation.api.test_queue_limits import into
@@ -28,7 +28,7 @@ async def given_up(cluster, count):
     return Declared(cluster, "dead")
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_purge_deletes_settled_letters_and_an_empty_result_is_explained(cluster):
     dead = await given_up(cluster, 5)
     await dead.settle(await dead.get(3), ack={})
@@ -45,7 +45,7 @@ async def test_a_purge_deletes_settled_letters_and_an_empty_result_is_explained(
     assert (await redrive(cluster, discard=True)).progress.startswith("Nothing was deleted")
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_the_count_of_several_queues_is_what_a_redrive_returns(cluster):
     await create(cluster, "dead", "first", partitions=1)
     config = {"kind": pb.SUBSCRIPTION_KIND_QUEUE}
@@ -67,7 +67,7 @@ async def test_the_count_of_several_queues_is_what_a_redrive_returns(cluster):
     assert await counted(cluster) == 0
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_trace_names_dead_lettering_when_the_letter_is_deleted_too(cluster):
     dead, source = await declared(cluster, "dead"), await declared(cluster, **into("dead"))
     await source.publish(b"job")
@@ -98,7 +98,7 @@ def test_only_the_queues_of_a_retry_cycle_cause_a_warning(capsys):
             warned = [name for name in names if await dlq._warn_of_delays(client, name)]
             assert warned == ["work", "retry"]
 
-    in_cluster(scenario, nodes=1)
+    with_backend.run(scenario, nodes=1)
     assert "work is a delay queue or is fed by one" in capsys.readouterr().err
 
 

@@ -20,7 +20,7 @@ from node.protocols.rabbitmq_import.report import ImportReport
 from node.store.metadata.topics.model import TOPICS_MAX
 from quorumq.v1 import queues_pb2 as pb
 from tests.conformance.delivery_backends import ClusterBackend
-from tests.simulation.amqp.harness import simulate
+from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.policies.harness import effective
 from tests.unit.cli.test_rabbitmq_plan import policy
 
@@ -71,79 +71,73 @@ async def imported(client, capsys, document, *, is_dry_run=False, **how):
     return totals, {f["name"]: f["problem"] for f in shown["findings"] if f["level"] == "missing"}
 
 
-def test_applications_declare_the_imported_topology_unchanged(capsys):
-    async def scenario(cluster):
-        async with await ClusterBackend(cluster).connect() as client:
-            created = ({"created": 13}, {})
-            assert await imported(client, capsys, definitions(), is_dry_run=True) == created
-            assert await client.routing.list_queues() == []
-            assert await imported(client, capsys, definitions()) == created
+@with_amqp(nodes=1)
+async def test_applications_declare_the_imported_topology_unchanged(cluster, *, capsys):
+    async with await ClusterBackend(cluster).connect() as client:
+        created = ({"created": 13}, {})
+        assert await imported(client, capsys, definitions(), is_dry_run=True) == created
+        assert await client.routing.list_queues() == []
+        assert await imported(client, capsys, definitions()) == created
 
-            channel = await cluster.channel()
-            await channel.declare("billing/eu", ARGUMENTS, durable=True)
-            await channel.call(m.ExchangeDeclare(exchange="orders", type="topic", durable=True))
-            await channel.call(m.QueueBind(queue="rest", exchange="files", arguments=MATCH))
-            assert len(await client.routing.list_bindings()) == 4
-            assert await imported(client, capsys, definitions()) == ({"unchanged": 13}, {})
+        channel = await cluster.channel()
+        await channel.declare("billing/eu", ARGUMENTS, durable=True)
+        await channel.call(m.ExchangeDeclare(exchange="orders", type="topic", durable=True))
+        await channel.call(m.QueueBind(queue="rest", exchange="files", arguments=MATCH))
+        assert len(await client.routing.list_bindings()) == 4
+        assert await imported(client, capsys, definitions()) == ({"unchanged": 13}, {})
 
-            for key in ("order.a", "order.b", "order.c", "refund"):
-                channel.publish(key, exchange="orders")
-            assert (await channel.count("billing/eu"), await channel.count("rest")) == (2, 1)
+        for key in ("order.a", "order.b", "order.c", "refund"):
+            channel.publish(key, exchange="orders")
+        assert (await channel.count("billing/eu"), await channel.count("rest")) == (2, 1)
 
-            totals, _ = await imported(client, capsys, definitions(length_max=5))
-            assert totals == {"updated": 1, "unchanged": 12}
-            await channel.declare("billing/later")
-            assert (await effective(cluster, queue="billing/later"))["length_max"] == (5, "POLICY")
-            (entry,) = await client.security.list_acls("ada")
-            assert entry.topic == "default/orders"
-
-    simulate(scenario, nodes=1)
+        totals, _ = await imported(client, capsys, definitions(length_max=5))
+        assert totals == {"updated": 1, "unchanged": 12}
+        await channel.declare("billing/later")
+        assert (await effective(cluster, queue="billing/later"))["length_max"] == (5, "POLICY")
+        (entry,) = await client.security.list_acls("ada")
+        assert entry.topic == "default/orders"
 
 
-def test_a_refused_item_leaves_out_only_what_depends_on_it(capsys):
-    async def scenario(cluster):
-        async with await ClusterBackend(cluster).connect() as client:
-            await client.routing.declare_exchange("orders", "fanout")
-            await client.routing.declare_queue("rest")
-            await client.security.set_quota(namespace="default", partitions_max=1)
-            document = definitions()
-            document["bindings"] += [
-                binding("inner", "rest"),
-                binding("files", "rest", "bad", {"x-match": "some"}),
-                *(binding("amq.direct", "rest", str(number)) for number in range(250)),
-            ]
-            totals, problems = await imported(client, capsys, document)
-            assert totals == {"created": 259, "unchanged": 1, "not_imported": 5}
-            assert "different type" in problems["orders"]
-            assert "QUOTA" in problems["billing/eu"]
-            assert "was not imported" in problems["orders -> billing/eu (order.*)"]
-            assert "neither in the file nor in the cluster" in problems["inner -> rest"]
-            assert "x-match" in problems["files -> rest (bad)"]
-            assert len(await client.routing.list_bindings()) == 253
-
-    simulate(scenario, nodes=1)
+@with_amqp(nodes=1)
+async def test_a_refused_item_leaves_out_only_what_depends_on_it(cluster, *, capsys):
+    async with await ClusterBackend(cluster).connect() as client:
+        await client.routing.declare_exchange("orders", "fanout")
+        await client.routing.declare_queue("rest")
+        await client.security.set_quota(namespace="default", partitions_max=1)
+        document = definitions()
+        document["bindings"] += [
+            binding("inner", "rest"),
+            binding("files", "rest", "bad", {"x-match": "some"}),
+            *(binding("amq.direct", "rest", str(number)) for number in range(250)),
+        ]
+        totals, problems = await imported(client, capsys, document)
+        assert totals == {"created": 259, "unchanged": 1, "not_imported": 5}
+        assert "different type" in problems["orders"]
+        assert "QUOTA" in problems["billing/eu"]
+        assert "was not imported" in problems["orders -> billing/eu (order.*)"]
+        assert "neither in the file nor in the cluster" in problems["inner -> rest"]
+        assert "x-match" in problems["files -> rest (bad)"]
+        assert len(await client.routing.list_bindings()) == 253
 
 
 @pytest.mark.parametrize("pattern", ["^jobs$", r"^jobs$|(x)\1"], ids=["stored", "folded"])
-def test_a_policy_deletes_existing_messages_only_with_consent(capsys, pattern):
-    async def scenario(cluster):
-        async with await ClusterBackend(cluster).connect() as client:
-            await client.routing.declare_queue("jobs")
-            for _ in range(3):
-                await client.routing.publish("", b"job", routing_key="jobs")
-            document = {
-                "queues": [{"name": "jobs"}],
-                "policies": [policy("short", pattern, max_length=1)],
-            }
-            for is_dry_run in (True, False):
-                _, problems = await imported(client, capsys, document, is_dry_run=is_dry_run)
-                (problem,) = problems.values()
-                assert "deletes 2 messages" in problem or "some of its 3 messages" in problem
-            assert "length_max" not in await effective(cluster, queue="jobs")
-            assert (await imported(client, capsys, document, allow_data_loss=True))[1] == {}
-            assert (await effective(cluster, queue="jobs"))["length_max"][0] == 1
-
-    simulate(scenario, nodes=1)
+@with_amqp(nodes=1)
+async def test_a_policy_deletes_existing_messages_only_with_consent(cluster, *, capsys, pattern):
+    async with await ClusterBackend(cluster).connect() as client:
+        await client.routing.declare_queue("jobs")
+        for _ in range(3):
+            await client.routing.publish("", b"job", routing_key="jobs")
+        document = {
+            "queues": [{"name": "jobs"}],
+            "policies": [policy("short", pattern, max_length=1)],
+        }
+        for is_dry_run in (True, False):
+            _, problems = await imported(client, capsys, document, is_dry_run=is_dry_run)
+            (problem,) = problems.values()
+            assert "deletes 2 messages" in problem or "some of its 3 messages" in problem
+        assert "length_max" not in await effective(cluster, queue="jobs")
+        assert (await imported(client, capsys, document, allow_data_loss=True))[1] == {}
+        assert (await effective(cluster, queue="jobs"))["length_max"][0] == 1
 
 
 @pytest.mark.parametrize("blocker", ["version", "limit", "pattern"])
@@ -192,17 +186,17 @@ def test_policies_that_cannot_be_stored_apply_to_the_queues_of_the_file(
             exchange = await client.routing.get_exchange("in")
             assert exchange.config.default_alternate_exchange == "rest"
 
-    simulate(scenario, nodes=1)
+    with_amqp.run(scenario, nodes=1)
 
 
 @pytest.mark.longer
-def test_a_dry_run_finds_conflicts_and_takes_more_queues_than_can_be_dedicated(capsys):
-    async def scenario(cluster):
-        async with await ClusterBackend(cluster).connect() as client:
-            await client.routing.declare_queue("0", length_max=1)
-            queues = [{"name": str(number)} for number in range(TOPICS_MAX + 1)]
-            totals, problems = await imported(client, capsys, {"queues": queues}, is_dry_run=True)
-            assert problems == {"0": "It exists with a different length_max."}
-            assert totals["created"] == TOPICS_MAX
-
-    simulate(scenario, nodes=1)
+@with_amqp(nodes=1)
+async def test_a_dry_run_finds_conflicts_and_takes_more_queues_than_can_be_dedicated(
+    cluster, *, capsys
+):
+    async with await ClusterBackend(cluster).connect() as client:
+        await client.routing.declare_queue("0", length_max=1)
+        queues = [{"name": str(number)} for number in range(TOPICS_MAX + 1)]
+        totals, problems = await imported(client, capsys, {"queues": queues}, is_dry_run=True)
+        assert problems == {"0": "It exists with a different length_max."}
+        assert totals["created"] == TOPICS_MAX

@@ -4,7 +4,7 @@ from click.testing import CliRunner
 
 from node.cli.framework import given_names
 from node.cli.resources import queues
-from tests.conformance.delivery_backends import in_cluster
+from tests.conformance.delivery_backends import with_backend
 
 
 def test_the_options_choose_the_partitions_of_the_topic(monkeypatch):
@@ -21,7 +21,7 @@ def test_the_options_choose_the_partitions_of_the_topic(monkeypatch):
                     "orders", client
                 )
 
-        in_cluster(scenario)
+        with_backend.run(scenario)
         return responses[0]
 
     monkeypatch.setattr(queues, "run", run)

@@ -5,15 +5,13 @@ from __future__ import annotations
 
 import asyncio
 from random import Random
-from typing import Any
 
 import pytest
 
 import quorumq
 from quorumq.errors import LeaseLost
-from tests.conformance.delivery_backends import ClusterBackend, DeliveryBackend, in_cluster
-from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import run_simulation
+from tests.conformance.delivery_backends import ClusterBackend, DeliveryBackend, with_backend
+from tests.simulation.harness import simulated
 
 RECORDS = 300
 PARTITIONS = 3
@@ -77,117 +75,106 @@ async def work(client: quorumq.Client, name: str, ledger: Ledger, random: Random
 
 @pytest.mark.longer
 @pytest.mark.parametrize("seed", range(2))
-def test_every_record_is_done_once_through_all_of_it(seed: int) -> None:
-    async def main(random: Random) -> None:
-        cluster = SimCluster(random, nodes=3)
-        await cluster.start()
-        backend = ClusterBackend(cluster)
-        async with await backend.connect() as client, await backend.connect() as other:
-            await client.admin.create_topic("t", partitions=PARTITIONS)
-            await client.admin.create_subscription("t", "q", kind="queue")
-            ledger = Ledger()
-            troubling = asyncio.ensure_future(backend.trouble(random))
-            working = [
-                asyncio.ensure_future(work(client, "one", ledger, random)),
-                asyncio.ensure_future(work(other, "two", ledger, random)),
-            ]
-            async with client.producer("t") as producer:
-                for number in range(RECORDS):
-                    producer.send(b"%d" % number, partition=number % PARTITIONS)
-                    if number % 20 == 0:
-                        await asyncio.sleep(0.1)
-            async with asyncio.timeout(200):
-                await asyncio.gather(*working)
-            troubling.cancel()
-            await asyncio.wait([troubling])
-        await cluster.close()
-
-    run_simulation(main, seed=seed, until_s=900)
+@simulated(nodes=3, until_s=900)
+async def test_every_record_is_done_once_through_all_of_it(cluster, *, seed: int):
+    random = cluster.random
+    backend = ClusterBackend(cluster)
+    async with await backend.connect() as client, await backend.connect() as other:
+        await client.admin.create_topic("t", partitions=PARTITIONS)
+        await client.admin.create_subscription("t", "q", kind="queue")
+        ledger = Ledger()
+        troubling = asyncio.ensure_future(backend.trouble(random))
+        working = [
+            asyncio.ensure_future(work(client, "one", ledger, random)),
+            asyncio.ensure_future(work(other, "two", ledger, random)),
+        ]
+        async with client.producer("t") as producer:
+            for number in range(RECORDS):
+                producer.send(b"%d" % number, partition=number % PARTITIONS)
+                if number % 20 == 0:
+                    await asyncio.sleep(0.1)
+        async with asyncio.timeout(200):
+            await asyncio.gather(*working)
+        troubling.cancel()
+        await asyncio.wait([troubling])
 
 
 @pytest.mark.longer
-def test_a_partition_without_a_leader_holds_up_no_settlement_of_the_others() -> None:
+@with_backend
+async def test_a_partition_without_a_leader_holds_up_no_settlement_of_the_others(backend):
     """Leases that end by time would be lost otherwise, though their consumer is at it."""
-
-    async def scenario(backend: DeliveryBackend) -> None:
-        assert isinstance(backend, ClusterBackend)
-        nodes = backend.cluster.nodes
-        async with await backend.connect() as client:
-            await client.admin.create_topic("t", partitions=2, replication_factor=1)
-            await client.admin.create_subscription("t", "q", kind="queue", lease_ms=2_000)
-            (topic,) = (await client.admin.metadata("t")).topics
-            leaders = {one.partition: one.leader.node_id for one in topic.partitions}
-            assert leaders[0] != leaders[1]
-            async with client.producer("t") as producer:
-                for number in range(2_000):
-                    producer.send(b"", partition=number % 2)
-            took_s: list[float] = []
-            async with client.consumer("t", "q", window_records=200) as consumer:
-                loop = asyncio.get_running_loop()
-                async for record in consumer:
-                    if record.partition == 0:
-                        record.ack()
-                        continue
-                    if len(took_s) == 100:
-                        await nodes[leaders[0]].crash()
-                    assert record.delivery_count == 1
-                    began = loop.time()
-                    await asyncio.sleep(0.01)
+    assert isinstance(backend, ClusterBackend)
+    nodes = backend.cluster.nodes
+    async with await backend.connect() as client:
+        await client.admin.create_topic("t", partitions=2, replication_factor=1)
+        await client.admin.create_subscription("t", "q", kind="queue", lease_ms=2_000)
+        (topic,) = (await client.admin.metadata("t")).topics
+        leaders = {one.partition: one.leader.node_id for one in topic.partitions}
+        assert leaders[0] != leaders[1]
+        async with client.producer("t") as producer:
+            for number in range(2_000):
+                producer.send(b"", partition=number % 2)
+        took_s: list[float] = []
+        async with client.consumer("t", "q", window_records=200) as consumer:
+            loop = asyncio.get_running_loop()
+            async for record in consumer:
+                if record.partition == 0:
                     record.ack()
-                    await record.settled()
-                    took_s.append(loop.time() - began)
-                    if len(took_s) == 900:
-                        break
-            assert max(took_s) < 6.0  # what was told together with the other partition
-            assert sum(took > 1.0 for took in took_s) < 5
-            nodes[leaders[0]].start()
-
-    in_cluster(scenario)
+                    continue
+                if len(took_s) == 100:
+                    await nodes[leaders[0]].crash()
+                assert record.delivery_count == 1
+                began = loop.time()
+                await asyncio.sleep(0.01)
+                record.ack()
+                await record.settled()
+                took_s.append(loop.time() - began)
+                if len(took_s) == 900:
+                    break
+        assert max(took_s) < 6.0  # what was told together with the other partition
+        assert sum(took > 1.0 for took in took_s) < 5
+        nodes[leaders[0]].start()
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
-def test_who_waits_for_an_outcome_hears_that_the_consumer_has_ended(is_deleted: bool) -> None:
-    async def scenario(backend: DeliveryBackend) -> None:
-        async with await backend.connect() as client:
-            await client.admin.create_topic("t")
-            await client.admin.create_subscription("t", "q", kind="queue")
-            await client.send("t", b"")
-            consumer = client.consumer("t", "q")
-            record = await anext(consumer)
-            if is_deleted:
-                await client.admin.delete_subscription("t", "q")
-            record.ack()
-            waiting = asyncio.ensure_future(record.settled())
-            if not is_deleted:
-                await consumer.close(timeout_ms=0)
-            with pytest.raises(LeaseLost) as lost:
-                await waiting
-            assert not lost.value.outcome_known
-            await consumer.close()
-
-    in_cluster(scenario, nodes=1)
-
-
-def test_who_stops_while_no_node_answers_does_not_wait_for_one() -> None:
-    async def scenario(backend: DeliveryBackend) -> None:
-        assert isinstance(backend, ClusterBackend)
-        nodes = backend.cluster.nodes.values()
-        async with await backend.connect() as client:
-            await client.admin.create_topic("t")
-            await client.admin.create_subscription("t", "q", kind="queue")
-            for node in nodes:
-                await node.crash()
-            consumer = client.consumer("t", "q")
-            loop = asyncio.get_running_loop()
-            loop.call_later(2.0, consumer.stop)
-            began = loop.time()
-            assert [record async for record in consumer] == []
-            assert loop.time() - began < 3.0
+@with_backend(nodes=1)
+async def test_who_waits_for_an_outcome_hears_that_the_consumer_has_ended(backend, *, is_deleted):
+    async with await backend.connect() as client:
+        await client.admin.create_topic("t")
+        await client.admin.create_subscription("t", "q", kind="queue")
+        await client.send("t", b"")
+        consumer = client.consumer("t", "q")
+        record = await anext(consumer)
+        if is_deleted:
+            await client.admin.delete_subscription("t", "q")
+        record.ack()
+        waiting = asyncio.ensure_future(record.settled())
+        if not is_deleted:
             await consumer.close(timeout_ms=0)
-            for node in nodes:
-                node.start()
+        with pytest.raises(LeaseLost) as lost:
+            await waiting
+        assert not lost.value.outcome_known
+        await consumer.close()
 
-    in_cluster(scenario)
+
+@with_backend
+async def test_who_stops_while_no_node_answers_does_not_wait_for_one(backend: DeliveryBackend):
+    assert isinstance(backend, ClusterBackend)
+    nodes = backend.cluster.nodes.values()
+    async with await backend.connect() as client:
+        await client.admin.create_topic("t")
+        await client.admin.create_subscription("t", "q", kind="queue")
+        for node in nodes:
+            await node.crash()
+        consumer = client.consumer("t", "q")
+        loop = asyncio.get_running_loop()
+        loop.call_later(2.0, consumer.stop)
+        began = loop.time()
+        assert [record async for record in consumer] == []
+        assert loop.time() - began < 3.0
+        await consumer.close(timeout_ms=0)
+        for node in nodes:
+            node.start()
 
 
 @pytest.mark.longer
@@ -195,22 +182,20 @@ def test_who_stops_while_no_node_answers_does_not_wait_for_one() -> None:
     ("config", "options"),
     [({"leased_records_max": 1}, {}), ({"ordered_by_key": True}, {}), ({}, {"window_bytes": 1})],
 )
-def test_a_settlement_that_the_next_record_waits_for_is_told_soon(
-    config: dict[str, Any], options: dict[str, Any]
-) -> None:
-    async def scenario(backend: DeliveryBackend) -> None:
-        async with await backend.connect() as client:
-            await client.admin.create_topic("t")
-            await client.admin.create_subscription("t", "q", kind="queue", **config)
-            async with client.producer("t") as producer:
-                for _ in range(101):
-                    producer.send(b"", key=b"one")
-            async with client.consumer("t", "q", **options) as consumer:
+@with_backend
+async def test_a_settlement_that_the_next_record_waits_for_is_told_soon(
+    backend, *, config, options
+):
+    async with await backend.connect() as client:
+        await client.admin.create_topic("t")
+        await client.admin.create_subscription("t", "q", kind="queue", **config)
+        async with client.producer("t") as producer:
+            for _ in range(101):
+                producer.send(b"", key=b"one")
+        async with client.consumer("t", "q", **options) as consumer:
+            (await anext(consumer)).ack()
+            loop = asyncio.get_running_loop()
+            began = loop.time()
+            for _ in range(100):
                 (await anext(consumer)).ack()
-                loop = asyncio.get_running_loop()
-                began = loop.time()
-                for _ in range(100):
-                    (await anext(consumer)).ack()
-                assert loop.time() - began < 100 * 0.03
-
-    in_cluster(scenario)
+            assert loop.time() - began < 100 * 0.03

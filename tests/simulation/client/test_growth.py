@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from random import Random
 
 import pytest
 
 from quorumq.errors import PartitionNotFound, ProducerFenced, QuorumqError
-from tests.conformance.delivery_backends import ClusterBackend
-from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import run_simulation
+from tests.conformance.delivery_backends import with_backend
 
 PRODUCERS = {
     "plain": {},
@@ -19,17 +16,11 @@ PRODUCERS = {
 }
 
 
-def play(scenario, seed: int = 1) -> None:
-    async def main(random: Random) -> None:
-        cluster = SimCluster(random, nodes=3)
-        await cluster.start()
-        backend = ClusterBackend(cluster)
-        async with await backend.connect() as client, await backend.connect() as operator:
-            await operator.admin.create_topic("t", partitions=2)
-            await scenario(client, operator.admin, backend, random)
-        await cluster.close()
-
-    run_simulation(main, seed=seed, until_s=900)
+@with_backend(until_s=900).extend
+async def with_operator(backend):
+    async with await backend.connect() as client, await backend.connect() as operator:
+        await operator.admin.create_topic("t", partitions=2)
+        yield client, operator.admin, backend, backend.cluster.random
 
 
 def fields_of(sender: str, number: int) -> dict:
@@ -81,117 +72,115 @@ async def grow(admin, partitions: int) -> None:
 
 @pytest.mark.longer
 @pytest.mark.parametrize("seed", range(4))
-def test_producers_and_readers_follow_while_nodes_fail(seed: int) -> None:
-    async def scenario(client, admin, backend, random) -> None:
-        reader = await client.reader("t").start()
-        futures = {}
+@with_operator
+async def test_producers_and_readers_follow_while_nodes_fail(
+    client, admin, backend, random, *, seed
+):
+    reader = await client.reader("t").start()
+    futures = {}
 
-        async def produce(sender: str, growing: asyncio.Task) -> None:
-            options = {"batch_bytes_max": 300, **PRODUCERS[sender]}
-            async with client.producer("t", **options) as producer:
-                number, rounds_left = 0, 10
-                while rounds_left := rounds_left - growing.done():
-                    for _ in range(30):
-                        value = f"{sender} {number}".encode()
-                        futures[value] = producer.send(value, **fields_of(sender, number))
-                        number += 1
-                    await asyncio.sleep(random.choice([0.001, 0.01, 0.3]))
-                    if growing.done():
-                        await producer.flush()
+    async def produce(sender: str, growing: asyncio.Task) -> None:
+        options = {"batch_bytes_max": 300, **PRODUCERS[sender]}
+        async with client.producer("t", **options) as producer:
+            number, rounds_left = 0, 10
+            while rounds_left := rounds_left - growing.done():
+                for _ in range(30):
+                    value = f"{sender} {number}".encode()
+                    futures[value] = producer.send(value, **fields_of(sender, number))
+                    number += 1
+                await asyncio.sleep(random.choice([0.001, 0.01, 0.3]))
+                if growing.done():
+                    await producer.flush()
 
-        async def operate() -> None:
-            for partitions in (3, 4, 7):
-                await asyncio.sleep(random.uniform(0, 1))
-                step = asyncio.ensure_future(grow(admin, partitions))
-                await asyncio.sleep(random.uniform(0, 0.03))
-                node = random.choice(list(backend.cluster.nodes.values()))
-                await node.crash()
-                await asyncio.sleep(random.uniform(0, 1))
-                node.start()
-                await step
+    async def operate() -> None:
+        for partitions in (3, 4, 7):
+            await asyncio.sleep(random.uniform(0, 1))
+            step = asyncio.ensure_future(grow(admin, partitions))
+            await asyncio.sleep(random.uniform(0, 0.03))
+            node = random.choice(list(backend.cluster.nodes.values()))
+            await node.crash()
+            await asyncio.sleep(random.uniform(0, 1))
+            node.start()
+            await step
 
-        growing = asyncio.ensure_future(operate())
-        await asyncio.gather(growing, *(produce(sender, growing) for sender in PRODUCERS))
+    growing = asyncio.ensure_future(operate())
+    await asyncio.gather(growing, *(produce(sender, growing) for sender in PRODUCERS))
 
-        followed = await take(reader, len(futures))
-        replayed = [record async for record in client.reader("t", follow=False)]
-        reported = {value: future.result()[1:3] for value, future in futures.items()}
-        for records in (followed, replayed):
-            assert len(records) == len(futures)
-            assert {one.value: (one.partition, one.offset) for one in records} == reported
-            assert_key_order(records)
-        numbered = [(int(one.value.split()[1]) % 10, one.partition) for one in replayed]
-        assert {partition for kind, partition in numbered if kind == 0} == {1}
-        assert max(partition for kind, partition in numbered if kind == 1) > 3
-        ends = await admin.list_offsets("t", dict.fromkeys(range(7), "latest"))
-        assert reader.positions == {partition: end.offset for partition, end in ends.items()}
-
-    play(scenario, seed)
+    followed = await take(reader, len(futures))
+    replayed = [record async for record in client.reader("t", follow=False)]
+    reported = {value: future.result()[1:3] for value, future in futures.items()}
+    for records in (followed, replayed):
+        assert len(records) == len(futures)
+        assert {one.value: (one.partition, one.offset) for one in records} == reported
+        assert_key_order(records)
+    numbered = [(int(one.value.split()[1]) % 10, one.partition) for one in replayed]
+    assert {partition for kind, partition in numbered if kind == 0} == {1}
+    assert max(partition for kind, partition in numbered if kind == 1) > 3
+    ends = await admin.list_offsets("t", dict.fromkeys(range(7), "latest"))
+    assert reader.positions == {partition: end.offset for partition, end in ends.items()}
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("kind", ["queue", "stream"])
-def test_an_open_consumer_gets_each_key_in_order(kind: str) -> None:
-    async def scenario(client, admin, _backend, _random) -> None:
-        settings = {"ordered_by_key": True} if kind == "queue" else {}
-        await admin.create_subscription("t", "s", kind=kind, **settings)
-        async with client.consumer("t", "s", window_records=5) as consumer:
-            async with client.producer("t", idempotent=kind == "queue") as producer:
-                for number in range(200):
-                    if number == 100:
-                        await producer.flush()
-                        await admin.alter_topic("t", partitions=4)
-                    producer.send(b"one %d" % number, key=b"%d" % (number % 20))
-            records = await take(consumer, 200, lambda record: record.ack())
-        assert len({record.value for record in records}) == 200
-        assert {record.partition for record in records} == {0, 1, 2, 3}
-        assert_key_order(records)
-
-    play(scenario)
+@with_operator
+async def test_an_open_consumer_gets_each_key_in_order(client, admin, _backend, _random, *, kind):
+    settings = {"ordered_by_key": True} if kind == "queue" else {}
+    await admin.create_subscription("t", "s", kind=kind, **settings)
+    async with client.consumer("t", "s", window_records=5) as consumer:
+        async with client.producer("t", idempotent=kind == "queue") as producer:
+            for number in range(200):
+                if number == 100:
+                    await producer.flush()
+                    await admin.alter_topic("t", partitions=4)
+                producer.send(b"one %d" % number, key=b"%d" % (number % 20))
+        records = await take(consumer, 200, lambda record: record.ack())
+    assert len({record.value for record in records}) == 200
+    assert {record.partition for record in records} == {0, 1, 2, 3}
+    assert_key_order(records)
 
 
 @pytest.mark.longer
-def test_stored_dedup_ids_stay_in_their_partition_when_the_others_move() -> None:
-    async def scenario(client, admin, _backend, _random) -> None:
-        async with client.producer("t") as producer:
-            first = [producer.send(b"", dedup_id=f"id {number}") for number in range(20)]
-            await producer.flush()
-            await admin.alter_topic("t", partitions=4)
-            again = [producer.send(b"", dedup_id=f"id {number}") for number in range(40)]
-        assert [one.result()[1:3] for one in again[:20]] == [one.result()[1:3] for one in first]
-        assert {one.result().partition for one in again[20:]} == {0, 1, 2, 3}
-        assert len([record async for record in client.reader("t", follow=False)]) == 40
+@with_operator
+async def test_stored_dedup_ids_stay_in_their_partition_when_the_others_move(
+    client, admin, _backend, _random
+):
+    async with client.producer("t") as producer:
+        first = [producer.send(b"", dedup_id=f"id {number}") for number in range(20)]
+        await producer.flush()
+        await admin.alter_topic("t", partitions=4)
+        again = [producer.send(b"", dedup_id=f"id {number}") for number in range(40)]
+    assert [one.result()[1:3] for one in again[:20]] == [one.result()[1:3] for one in first]
+    assert {one.result().partition for one in again[20:]} == {0, 1, 2, 3}
+    assert len([record async for record in client.reader("t", follow=False)]) == 40
 
-    play(scenario)
+
+@with_operator
+async def test_a_reader_passes_a_boundary_whose_records_are_deleted(
+    client, admin, _backend, _random
+):
+    await client.send("t", b"deleted", partition=0)
+    await admin.alter_topic("t", partitions=3)
+    await admin.delete_records("t")
+    await client.send("t", b"kept", partition=2)
+    async with client.reader("t") as reader, client.reader("t", partitions=[2]) as partial:
+        assert (await anext(reader)).value == (await anext(partial)).value == b"kept"
+        await admin.alter_topic("t", partitions=4)
+        await client.send("t", b"added", partition=3)
+        assert (await anext(reader)).value == b"added"
+        assert (list(reader.positions), list(partial.positions)) == ([0, 1, 2, 3], [2])
 
 
-def test_a_reader_passes_a_boundary_whose_records_are_deleted() -> None:
-    async def scenario(client, admin, _backend, _random) -> None:
-        await client.send("t", b"deleted", partition=0)
+@with_operator
+async def test_a_replaced_named_producer_cannot_write_to_a_new_partition(
+    client, admin, _backend, _random
+):
+    replaced = await client.producer("t", name="importer").start()
+    async with client.producer("t", name="importer") as current:
         await admin.alter_topic("t", partitions=3)
-        await admin.delete_records("t")
-        await client.send("t", b"kept", partition=2)
-        async with client.reader("t") as reader, client.reader("t", partitions=[2]) as partial:
-            assert (await anext(reader)).value == (await anext(partial)).value == b"kept"
-            await admin.alter_topic("t", partitions=4)
-            await client.send("t", b"added", partition=3)
-            assert (await anext(reader)).value == b"added"
-            assert (list(reader.positions), list(partial.positions)) == ([0, 1, 2, 3], [2])
-
-    play(scenario)
-
-
-def test_a_replaced_named_producer_cannot_write_to_a_new_partition() -> None:
-    async def scenario(client, admin, _backend, _random) -> None:
-        replaced = await client.producer("t", name="importer").start()
-        async with client.producer("t", name="importer") as current:
-            await admin.alter_topic("t", partitions=3)
-            await client.reader("t").start()  # The client now knows the new partition.
-            with pytest.raises(PartitionNotFound):
-                replaced.send(b"", partition=2)
-            with pytest.raises(ProducerFenced):
-                await replaced.send(b"", partition=0)
-            await current.send(b"", partition=0)
-            assert (await current.send(b"", partition=2)).offset == 0
-
-    play(scenario)
+        await client.reader("t").start()  # The client now knows the new partition.
+        with pytest.raises(PartitionNotFound):
+            replaced.send(b"", partition=2)
+        with pytest.raises(ProducerFenced):
+            await replaced.send(b"", partition=0)
+        await current.send(b"", partition=0)
+        assert (await current.send(b"", partition=2)).offset == 0

@@ -1,13 +1,10 @@
 """Moves the clocks of a simulated cluster, and observes its queues."""
 
 import asyncio
-from dataclasses import replace
 
-from cluster import features
 from quorumq.v1 import admin_pb2 as admin
 from tests.simulation.api.adapters import ANYONE
-from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import Simulation, running_cluster
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
@@ -15,19 +12,17 @@ GRACE_S = 30
 IGNORED_S = 5
 
 
-def simulate(scenario, *, nodes=1, ahead_ms=0, machine_version=features.MACHINE_VERSION):
-    async def main(random):
-        cluster = SimCluster(random, nodes=nodes)
-        host = replace(cluster.options.host, clock_jump_grace_ms=GRACE_S * 1000)
-        cluster.options = replace(cluster.options, host=host, retention_interval_ms=1_000)
-        move_clocks(cluster, ahead_ms)
-        for node in cluster.nodes.values():
-            node.machine_version_max = machine_version
-        await cluster.start()
-        await scenario(cluster)
-        await cluster.close()
+def _start(random, *, ahead_ms=0, **options):
+    return running_cluster(
+        random,
+        host={"clock_jump_grace_ms": GRACE_S * 1000},
+        broker={"retention_interval_ms": 1_000},
+        prepare=lambda cluster: move_clocks(cluster, ahead_ms),
+        **options,
+    )
 
-    run_simulation(main, seed=1, until_s=3_600)
+
+with_clocks = Simulation(_start, nodes=1, until_s=3_600)
 
 
 def move_clocks(cluster, by_ms):

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
-from random import Random
+from collections.abc import Iterable
 from typing import Any
 
-from cluster.host_options import HostOptions
 from node.base.records.compression import decompressed
-from node.server.broker import BrokerOptions
 from quorumq import methods
 from quorumq.channel import CallFailed
 from quorumq.v1 import admin_pb2 as admin
@@ -17,7 +14,7 @@ from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1.records_pb2 import Record, RecordBatch
 from tests.simulation.admin_harness import ask, create
 from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import simulated
 from tests.simulation.reading_harness import at, batch_of, deliveries, group_of, read
 
 
@@ -138,25 +135,11 @@ class CompactedTopic:
         await self.cluster.until(is_done, "reclaimed batches")
 
 
-def play(
-    scenario: Callable[[CompactedTopic], Awaitable[None]],
-    *,
-    seed: int = 1,
-    nodes: int = 3,
-    **config: int,
-) -> None:
-    """Checkpoints are frequent, so that the replicas soon rewrite their logs."""
+# Checkpoints are frequent, so that the replicas soon rewrite their logs.
+_HOST = {"checkpoint_entries_max": 40, "tail_bytes_max": 4_096, "trimmed_bytes_max": 0}
 
-    async def whole(random: Random) -> None:
-        cluster = SimCluster(random, nodes=nodes)
-        cluster.options = BrokerOptions(
-            raft=cluster.options.raft,
-            host=HostOptions(checkpoint_entries_max=40, tail_bytes_max=4_096, trimmed_bytes_max=0),
-            retention_interval_ms=500,
-        )
-        await cluster.start()
-        await create(cluster, 1, "t", **{"compaction": True, **config})
-        await scenario(CompactedTopic(cluster))
-        await cluster.close()
 
-    run_simulation(whole, seed=seed)
+@simulated(nodes=3, host=_HOST, broker={"retention_interval_ms": 500}).extend
+async def with_compaction(cluster, **config):
+    await create(cluster, 1, "t", **{"compaction": True, **config})
+    yield CompactedTopic(cluster)

@@ -11,7 +11,7 @@ from quorumq import methods
 from quorumq.errors import QuorumqError
 from quorumq.v1 import messaging_pb2 as pb
 from tests.simulation.admin_harness import ask
-from tests.simulation.compaction.harness import CompactedTopic, merged, play
+from tests.simulation.compaction.harness import CompactedTopic, merged, with_compaction
 from tests.simulation.consuming_harness import create_queue, settlement
 from tests.simulation.damage import damage_entry, entry_of
 from tests.simulation.reading_harness import leading_node
@@ -65,7 +65,7 @@ def test_replicas_agree_after_crashes_and_catch_ups(
         await topic.becomes(topic.latest(tombstones=False))
 
     monkeypatch.setattr(compaction_pass, "KEYS_MAX", 25)
-    play(scenario, seed=seed, tombstone_retention_ms=1_000)
+    with_compaction.run(scenario, seed=seed, tombstone_retention_ms=1_000)
 
 
 async def work_off(topic: CompactedTopic, acked: set[int]) -> None:
@@ -88,38 +88,34 @@ async def work_off(topic: CompactedTopic, acked: set[int]) -> None:
 
 @pytest.mark.longer
 @pytest.mark.parametrize("seed", range(4))
-def test_a_queue_receives_every_record_while_nodes_crash(seed: int) -> None:
-    async def scenario(topic: CompactedTopic) -> None:
-        cluster, acked = topic.cluster, set[int]()
-        await create_queue(cluster, ordered_by_key=seed % 2 == 1, failed_attempts_max=0)
-        worker = asyncio.get_running_loop().create_task(work_off(topic, acked))
-        for _ in range(4):
-            await topic.write_randomly(10, keys=30)
-            await asyncio.sleep(cluster.random.uniform(0, 1.5))
-            assert set(range(topic.end)) - set(await topic.read()) <= acked
-            node = leading_node(cluster)
-            await node.crash()
-            await topic.write_randomly(10, keys=30)
-            node.start()
-            await cluster.until(lambda: len(cluster.replicas(topic.group_id)) == 3, "a restart")
-        await cluster.until(lambda: len(acked) == topic.end, "all records")
-        await topic.becomes(topic.latest())
-        worker.cancel()
-        await asyncio.wait([worker])
-
-    play(scenario, seed=seed)
+@with_compaction
+async def test_a_queue_receives_every_record_while_nodes_crash(topic: CompactedTopic, *, seed: int):
+    cluster, acked = topic.cluster, set[int]()
+    await create_queue(cluster, ordered_by_key=seed % 2 == 1, failed_attempts_max=0)
+    worker = asyncio.get_running_loop().create_task(work_off(topic, acked))
+    for _ in range(4):
+        await topic.write_randomly(10, keys=30)
+        await asyncio.sleep(cluster.random.uniform(0, 1.5))
+        assert set(range(topic.end)) - set(await topic.read()) <= acked
+        node = leading_node(cluster)
+        await node.crash()
+        await topic.write_randomly(10, keys=30)
+        node.start()
+        await cluster.until(lambda: len(cluster.replicas(topic.group_id)) == 3, "a restart")
+    await cluster.until(lambda: len(acked) == topic.end, "all records")
+    await topic.becomes(topic.latest())
+    worker.cancel()
+    await asyncio.wait([worker])
 
 
-def test_a_damaged_rewritten_entry_is_repaired() -> None:
-    async def scenario(topic: CompactedTopic) -> None:
-        await topic.write_keys("a" * 50 + "bab")
-        await topic.write_randomly(60, keys=3)
-        await topic.becomes(topic.latest())
-        await topic.is_reclaimed()
-        node = topic.cluster.nodes[2]
-        await damage_entry(node, topic.group_id, entry_of(node, topic.group_id, 52))
-        await topic.becomes(topic.latest())
-        store = node.broker.replicas.get(topic.group_id).store
-        assert len(store.batch(store.find(52))) < 50
-
-    play(scenario)
+@with_compaction
+async def test_a_damaged_rewritten_entry_is_repaired(topic: CompactedTopic) -> None:
+    await topic.write_keys("a" * 50 + "bab")
+    await topic.write_randomly(60, keys=3)
+    await topic.becomes(topic.latest())
+    await topic.is_reclaimed()
+    node = topic.cluster.nodes[2]
+    await damage_entry(node, topic.group_id, entry_of(node, topic.group_id, 52))
+    await topic.becomes(topic.latest())
+    store = node.broker.replicas.get(topic.group_id).store
+    assert len(store.batch(store.find(52))) < 50

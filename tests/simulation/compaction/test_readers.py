@@ -14,7 +14,7 @@ from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.admin_harness import ask, refused
-from tests.simulation.compaction.harness import CompactedTopic, delivered, merged, play
+from tests.simulation.compaction.harness import CompactedTopic, delivered, merged, with_compaction
 from tests.simulation.consuming_harness import SimConsumer, create_queue
 from tests.simulation.stream_harness import create_stream
 
@@ -126,7 +126,7 @@ def test_every_reader_sees_exactly_the_survivors(
 
     if not is_rewritten:
         monkeypatch.setattr(CompactionSweeper, "run", lambda _: asyncio.Event().wait())
-    play(scenario)
+    with_compaction.run(scenario)
 
 
 def test_a_backup_passes_rows_whose_entries_a_checkpoint_has_deleted(
@@ -157,4 +157,4 @@ def test_a_backup_passes_rows_whose_entries_a_checkpoint_has_deleted(
         ]
 
     monkeypatch.setattr(CompactionSweeper, "run", lambda _: asyncio.Event().wait())
-    play(scenario)
+    with_compaction.run(scenario)

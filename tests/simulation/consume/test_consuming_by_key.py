@@ -21,115 +21,99 @@ from tests.simulation.admin_harness import ask, refused
 from tests.simulation.cluster import SimCluster
 from tests.simulation.consume.test_consuming_order import create_newest, store_each, values
 from tests.simulation.consuming_harness import SimConsumer, create_queue, settlement
-from tests.simulation.reading_harness import batch_of, group_of, play, record, store
+from tests.simulation.reading_harness import batch_of, group_of, record, store, with_topic
 
 
-def test_a_key_waits_for_its_record_before_and_no_other_key_does() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await create_queue(cluster, ordered_by_key=True)
-        keys = (b"a", b"a", b"b", b"", b"", None, None, b"a")
-        await store_each(cluster, *({} if key is None else {"key": key} for key in keys))
-        async with SimConsumer(cluster, 1, window_records=100) as consumer:
-            await consumer.until(5)
-            await asyncio.sleep(1.0)
-            assert consumer.offsets() == [0, 2, 3, 5, 6]
-            (delivery,) = consumer.received
-            await consumer.settle([settlement(delivery, [(0, 0)], retry=pb.Retry(delay_ms=3_000))])
-            await asyncio.sleep(2.0)
-            assert len(consumer.offsets()) == 5, "a later record of the key came before the retry"
-            await consumer.until(6)
-            assert consumer.offsets()[5:] == [0]
-            await consumer.ack()
-            await consumer.until(8)
-            assert consumer.offsets()[6:] == [1, 4]
-
-    play(scenario, nodes=1)
+@with_topic(nodes=1)
+async def test_a_key_waits_for_its_record_before_and_no_other_key_does(cluster: SimCluster) -> None:
+    await create_queue(cluster, ordered_by_key=True)
+    keys = (b"a", b"a", b"b", b"", b"", None, None, b"a")
+    await store_each(cluster, *({} if key is None else {"key": key} for key in keys))
+    async with SimConsumer(cluster, 1, window_records=100) as consumer:
+        await consumer.until(5)
+        await asyncio.sleep(1.0)
+        assert consumer.offsets() == [0, 2, 3, 5, 6]
+        (delivery,) = consumer.received
+        await consumer.settle([settlement(delivery, [(0, 0)], retry=pb.Retry(delay_ms=3_000))])
+        await asyncio.sleep(2.0)
+        assert len(consumer.offsets()) == 5, "a later record of the key came before the retry"
+        await consumer.until(6)
+        assert consumer.offsets()[5:] == [0]
+        await consumer.ack()
+        await consumer.until(8)
+        assert consumer.offsets()[6:] == [1, 4]
 
 
-def test_whether_keys_are_in_order_is_fixed_at_creation() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await create_queue(cluster)
-        config = admin.SubscriptionConfig(ordered_by_key=True)
-        request = admin.AlterSubscriptionRequest(topic="t", name="q", config=config)
-        error = await refused(cluster, 1, methods.ALTER_SUBSCRIPTION, request)
-        assert error.reason == "BAD_CONFIG"
-
-    play(scenario, nodes=1)
+@with_topic(nodes=1)
+async def test_whether_keys_are_in_order_is_fixed_at_creation(cluster: SimCluster) -> None:
+    await create_queue(cluster)
+    config = admin.SubscriptionConfig(ordered_by_key=True)
+    request = admin.AlterSubscriptionRequest(topic="t", name="q", config=config)
+    error = await refused(cluster, 1, methods.ALTER_SUBSCRIPTION, request)
+    assert error.reason == "BAD_CONFIG"
 
 
-def test_a_record_with_a_delay_takes_its_place_when_it_is_due() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await create_newest(cluster, ordered_by_key=True)
-        await store_each(cluster, {"key": b"a", "delay_ms": 3_000}, *[{"key": b"a"}] * 3)
-        async with SimConsumer(cluster, 1, window_records=100) as consumer:
-            await consumer.until(1)
-            await asyncio.sleep(4.0)
-            assert values(consumer) == [b"1"]
-            for count in (2, 3, 4):
-                await consumer.ack(consumer.received[-1])
-                await consumer.until(count)
-            assert values(consumer) == [b"1", b"0", b"2", b"3"]
-
-    play(scenario, nodes=1)
+@with_topic(nodes=1)
+async def test_a_record_with_a_delay_takes_its_place_when_it_is_due(cluster: SimCluster) -> None:
+    await create_newest(cluster, ordered_by_key=True)
+    await store_each(cluster, {"key": b"a", "delay_ms": 3_000}, *[{"key": b"a"}] * 3)
+    async with SimConsumer(cluster, 1, window_records=100) as consumer:
+        await consumer.until(1)
+        await asyncio.sleep(4.0)
+        assert values(consumer) == [b"1"]
+        for count in (2, 3, 4):
+            await consumer.ack(consumer.received[-1])
+            await consumer.until(count)
+        assert values(consumer) == [b"1", b"0", b"2", b"3"]
 
 
-def test_a_record_that_no_consumer_takes_holds_up_its_key_alone() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await create_queue(cluster, ordered_by_key=True)
-        large = {"key": b"a", "value": bytes(200_000)}
-        await store_each(cluster, large, {"key": b"a"}, {"key": b"b"})
-        async with SimConsumer(
-            cluster, 1, window_records=100, max_message_bytes=100_000
-        ) as consumer:
-            await consumer.until(1)
-            await asyncio.sleep(1.0)
-            assert consumer.offsets() == [2]
-            skipped = [one for one in consumer.others if one.HasField("record_skipped")]
-            assert [one.record_skipped.offset for one in skipped] == [0]
-            async with SimConsumer(cluster, 2, window_records=100) as other:
-                await other.until(1)
-                await other.ack()
-                await cluster.until(
-                    lambda: len(other.offsets() + consumer.offsets()) == 3, "the record behind it"
-                )
-
-    play(scenario)
+@with_topic
+async def test_a_record_that_no_consumer_takes_holds_up_its_key_alone(cluster: SimCluster) -> None:
+    await create_queue(cluster, ordered_by_key=True)
+    large = {"key": b"a", "value": bytes(200_000)}
+    await store_each(cluster, large, {"key": b"a"}, {"key": b"b"})
+    async with SimConsumer(cluster, 1, window_records=100, max_message_bytes=100_000) as consumer:
+        await consumer.until(1)
+        await asyncio.sleep(1.0)
+        assert consumer.offsets() == [2]
+        skipped = [one for one in consumer.others if one.HasField("record_skipped")]
+        assert [one.record_skipped.offset for one in skipped] == [0]
+        async with SimConsumer(cluster, 2, window_records=100) as other:
+            await other.until(1)
+            await other.ack()
+            await cluster.until(
+                lambda: len(other.offsets() + consumer.offsets()) == 3, "the record behind it"
+            )
 
 
 @pytest.mark.parametrize("is_trimmed", [False, True])
-def test_a_retry_that_is_taken_away_frees_its_key(is_trimmed: bool) -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await create_queue(cluster, ordered_by_key=True)
-        for _ in range(2):
-            await store_each(cluster, {"key": b"a"})
-        async with SimConsumer(cluster, 1, window_records=100) as consumer:
-            await consumer.until(1)
-            later = pb.Retry(delay_ms=5_000)
-            await consumer.settle([settlement(consumer.received[0], retry=later)])
-            if is_trimmed:
-                trim = admin.DeleteRecordsRequest(topic="t")
-                trim.before.add(partition=0, offset=1)
-                await ask(cluster, 1, methods.DELETE_RECORDS, trim)
-            else:
-                cancel = admin.CancelRecordsRequest(topic="t", subscription="q")
-                cancel.records.add(partition=0, offset=0)
-                await ask(cluster, 1, methods.CANCEL_RECORDS, cancel)
-            await cluster.until(lambda: consumer.offsets() == [0, 1], "next record", within_s=10)
-
-    play(scenario)
+@with_topic
+async def test_a_retry_that_is_taken_away_frees_its_key(cluster: SimCluster, *, is_trimmed: bool):
+    await create_queue(cluster, ordered_by_key=True)
+    for _ in range(2):
+        await store_each(cluster, {"key": b"a"})
+    async with SimConsumer(cluster, 1, window_records=100) as consumer:
+        await consumer.until(1)
+        later = pb.Retry(delay_ms=5_000)
+        await consumer.settle([settlement(consumer.received[0], retry=later)])
+        if is_trimmed:
+            trim = admin.DeleteRecordsRequest(topic="t")
+            trim.before.add(partition=0, offset=1)
+            await ask(cluster, 1, methods.DELETE_RECORDS, trim)
+        else:
+            cancel = admin.CancelRecordsRequest(topic="t", subscription="q")
+            cancel.records.add(partition=0, offset=0)
+            await ask(cluster, 1, methods.CANCEL_RECORDS, cancel)
+        await cluster.until(lambda: consumer.offsets() == [0, 1], "next record", within_s=10)
 
 
-def test_a_record_that_nobody_takes_holds_up_its_key_until_it_expires() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await create_newest(cluster, ordered_by_key=True)
-        large = {"key": b"a", "value": bytes(200_000), "ttl_ms": 3_000}
-        await store_each(cluster, large, {"key": b"a"})
-        async with SimConsumer(
-            cluster, 1, window_records=100, max_message_bytes=100_000
-        ) as consumer:
-            await cluster.until(lambda: consumer.offsets() == [1], "next record", within_s=10)
-
-    play(scenario, nodes=1)
+@with_topic(nodes=1)
+async def test_a_record_that_nobody_takes_holds_up_its_key_until_it_expires(cluster: SimCluster):
+    await create_newest(cluster, ordered_by_key=True)
+    large = {"key": b"a", "value": bytes(200_000), "ttl_ms": 3_000}
+    await store_each(cluster, large, {"key": b"a"})
+    async with SimConsumer(cluster, 1, window_records=100, max_message_bytes=100_000) as consumer:
+        await cluster.until(lambda: consumer.offsets() == [1], "next record", within_s=10)
 
 
 def test_a_key_with_many_records_holds_up_others_only_beyond_the_bound(
@@ -151,7 +135,7 @@ def test_a_key_with_many_records_holds_up_others_only_beyond_the_bound(
                 await consumer.ack(consumer.received[number])
             assert sorted(consumer.offsets()) == list(range(84))
 
-    play(scenario, nodes=1)
+    with_topic.run(scenario, nodes=1)
 
 
 class _Worker:
@@ -238,7 +222,7 @@ def test_keys_stay_in_order_whatever_happens(seed: int) -> None:
             order = [offset for offset in worker.acknowledged if keys[offset] == key]
             assert order == sorted(set(order)), f"key {key}"
 
-    play(scenario)
+    with_topic.run(scenario)
 
 
 def _leased(queue: Queue) -> Iterator[int]:

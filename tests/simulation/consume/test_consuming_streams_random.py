@@ -13,7 +13,7 @@ import pytest
 from quorumq.channel import CallFailed
 from quorumq.v1 import messaging_pb2 as pb
 from tests.simulation.cluster import SimCluster
-from tests.simulation.reading_harness import Writer, play
+from tests.simulation.reading_harness import Writer, with_topic
 from tests.simulation.stream_harness import StreamConsumer, create_stream
 
 PARTITIONS = 4
@@ -141,7 +141,7 @@ def random_run(seed: int) -> None:
         for task in running:
             task.result()
 
-    play(scenario, seed=seed, partitions=PARTITIONS)
+    with_topic.run(scenario, seed=seed, partitions=PARTITIONS)
 
 
 @pytest.mark.longer

@@ -8,7 +8,7 @@ import pytest
 
 from tests.simulation.cluster import SimCluster
 from tests.simulation.produce.test_produce_seams import lead
-from tests.simulation.reading_harness import batch_of, group_of, play, record, store
+from tests.simulation.reading_harness import batch_of, group_of, record, store, with_topic
 from tests.simulation.stream_harness import StreamConsumer, create_stream
 from tests.tiers import tiered
 
@@ -34,41 +34,36 @@ async def deliver_everywhere(cluster: SimCluster, consumer: StreamConsumer) -> N
 
 @pytest.mark.longer
 @pytest.mark.parametrize(("node_id", "unreached"), tiered([(1, 2), (2, 1), (4, 1)], longer=2))
-def test_a_consumer_keeps_its_partitions_and_commits(node_id: int, unreached: int) -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await prepare(cluster)
-        async with consumer_on(cluster, node_id) as consumer:
-            await cluster.until(lambda: len(consumer.has) == PARTITIONS, "all partitions")
-            owned = consumer.has
-            await asyncio.sleep(1.0)  # The partitions quiesce.
-            cluster.network.partition([node_id], [unreached])
-            await asyncio.sleep(12.0)
-            await deliver_everywhere(cluster, consumer)
-            for partition, generation in owned.items():
-                result = await consumer.commit(partition, 1, generation)
-                assert (result.error.message, result.position) == ("", 1)
-            assert not consumer.revoked
-
-    play(scenario, nodes=4, partitions=PARTITIONS)
+@with_topic(nodes=4, partitions=PARTITIONS)
+async def test_a_consumer_keeps_its_partitions_and_commits(cluster, *, node_id, unreached):
+    await prepare(cluster)
+    async with consumer_on(cluster, node_id) as consumer:
+        await cluster.until(lambda: len(consumer.has) == PARTITIONS, "all partitions")
+        owned = consumer.has
+        await asyncio.sleep(1.0)  # The partitions quiesce.
+        cluster.network.partition([node_id], [unreached])
+        await asyncio.sleep(12.0)
+        await deliver_everywhere(cluster, consumer)
+        for partition, generation in owned.items():
+            result = await consumer.commit(partition, 1, generation)
+            assert (result.error.message, result.position) == ("", 1)
+        assert not consumer.revoked
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("cut_after_s", [0.1, 0.8])
-def test_partitions_are_handed_over_and_taken_back(cut_after_s: float) -> None:
+@with_topic(nodes=4, partitions=PARTITIONS)
+async def test_partitions_are_handed_over_and_taken_back(cluster, *, cut_after_s):
     """The later cut loses a request to the coordinator. The first consumer never commits."""
-
-    async def scenario(cluster: SimCluster) -> None:
-        await prepare(cluster)
-        async with consumer_on(cluster, 4) as first:
-            await deliver_everywhere(cluster, first)
-            await asyncio.sleep(cut_after_s)
-            cluster.network.partition([4], [1])
-            await asyncio.sleep(8.0)
-            async with consumer_on(cluster, 3) as other:
-                await cluster.until(
-                    lambda: len(first.has) == len(other.has) == 2, "a fair share", within_s=8.0
-                )
-                await other.close()
-            await cluster.until(lambda: len(first.has) == PARTITIONS, "the rest", within_s=5.0)
-
-    play(scenario, nodes=4, partitions=PARTITIONS)
+    await prepare(cluster)
+    async with consumer_on(cluster, 4) as first:
+        await deliver_everywhere(cluster, first)
+        await asyncio.sleep(cut_after_s)
+        cluster.network.partition([4], [1])
+        await asyncio.sleep(8.0)
+        async with consumer_on(cluster, 3) as other:
+            await cluster.until(
+                lambda: len(first.has) == len(other.has) == 2, "a fair share", within_s=8.0
+            )
+            await other.close()
+        await cluster.until(lambda: len(first.has) == PARTITIONS, "the rest", within_s=5.0)

@@ -15,7 +15,13 @@ from tests.simulation.cluster import SimCluster, SimNode
 from tests.simulation.consume.test_dead_letters import dead_letters, work_is_done
 from tests.simulation.consume.test_redriving import dead_group, leading, machine_of
 from tests.simulation.consuming_harness import SimConsumer, create_queue, settlement
-from tests.simulation.reading_harness import Writer, group_of, leading_node, play, store_values
+from tests.simulation.reading_harness import (
+    Writer,
+    group_of,
+    leading_node,
+    store_values,
+    with_topic,
+)
 from tests.tiers import tiered
 
 HOUR_MS = 3_600_000
@@ -79,7 +85,7 @@ def test_a_lease_that_was_committed_and_not_sent_comes_from_the_next_leader(
         await asyncio.sleep(0.05)  # longer than a message takes, and shorter than an election
         assert consumer.received == [first], "the leader was killed too late"
 
-    play(scenario)
+    with_topic.run(scenario)
 
 
 @pytest.mark.longer
@@ -87,38 +93,36 @@ def test_a_lease_that_was_committed_and_not_sent_comes_from_the_next_leader(
 @pytest.mark.parametrize(
     "step", ["proposed", "given up", "letter proposed", "letter stored", "end proposed", "settled"]
 )
-def test_a_dead_letter_arrives_once_though_a_leader_is_killed_at_every_step(
-    step: str, victim: str
-) -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await create(cluster, 1, "dead", partitions=1, replication_factor=3)
-        await create_queue(cluster, dead_letter_topic="dead")
-        await Writer(cluster, 0).write(1)
-        groups = {"source": group_of(cluster), "target": dead_group(cluster)}
-        leaders = {name: leading(cluster, group_id) for name, group_id in groups.items()}
-        (other,) = (n for n, node in cluster.nodes.items() if node not in leaders.values())
-        source, target = map(cluster.leader, groups.values())
-        assert source is not None
-        assert target is not None
-        async with SimConsumer(cluster, other, window_records=1) as consumer:
-            await consumer.until(1)
-            queue, ends = queue_of(cluster), (source.group.last_index, target.group.last_index)
-            steps: dict[str, Callable[[], object]] = {
-                "proposed": lambda: source.group.last_index > ends[0],
-                "given up": lambda: queue.dead_letters,
-                "letter proposed": lambda: target.group.last_index > ends[1],
-                "letter stored": lambda: target.store.machine.next_offset,
-                "end proposed": lambda: source.group.last_index > ends[0] + 1,
-                "settled": lambda: queue.settled.floor,
-            }
-            await asyncio.gather(
-                consumer.settle([settlement(consumer.received[0], dead_letter=pb.DeadLetter())]),
-                crash_when(leaders[victim], steps[step]),
-            )
-            await work_is_done(cluster, 1)
-            leaders[victim].start()
-            await asyncio.sleep(3.0)
-            assert [letter.value for letter in await dead_letters(cluster)] == [b"0.0"]
-            assert consumer.offsets() == [0]
-
-    play(scenario)
+@with_topic
+async def test_a_dead_letter_arrives_once_though_a_leader_is_killed_at_every_step(
+    cluster, *, step, victim
+):
+    await create(cluster, 1, "dead", partitions=1, replication_factor=3)
+    await create_queue(cluster, dead_letter_topic="dead")
+    await Writer(cluster, 0).write(1)
+    groups = {"source": group_of(cluster), "target": dead_group(cluster)}
+    leaders = {name: leading(cluster, group_id) for name, group_id in groups.items()}
+    (other,) = (n for n, node in cluster.nodes.items() if node not in leaders.values())
+    source, target = map(cluster.leader, groups.values())
+    assert source is not None
+    assert target is not None
+    async with SimConsumer(cluster, other, window_records=1) as consumer:
+        await consumer.until(1)
+        queue, ends = queue_of(cluster), (source.group.last_index, target.group.last_index)
+        steps: dict[str, Callable[[], object]] = {
+            "proposed": lambda: source.group.last_index > ends[0],
+            "given up": lambda: queue.dead_letters,
+            "letter proposed": lambda: target.group.last_index > ends[1],
+            "letter stored": lambda: target.store.machine.next_offset,
+            "end proposed": lambda: source.group.last_index > ends[0] + 1,
+            "settled": lambda: queue.settled.floor,
+        }
+        await asyncio.gather(
+            consumer.settle([settlement(consumer.received[0], dead_letter=pb.DeadLetter())]),
+            crash_when(leaders[victim], steps[step]),
+        )
+        await work_is_done(cluster, 1)
+        leaders[victim].start()
+        await asyncio.sleep(3.0)
+        assert [letter.value for letter in await dead_letters(cluster)] == [b"0.0"]
+        assert consumer.offsets() == [0]

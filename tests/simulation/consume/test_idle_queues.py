@@ -11,11 +11,12 @@ from node.log.maintenance import LeaderMaintenance
 from node.partition import commands
 from node.store.metadata import instances
 from node.store.metadata.topics import apply
-from tests.simulation.api.adapters import simulate
+from tests.simulation.api.adapters import with_api
 from tests.simulation.api.declared import declared
 from tests.simulation.api.test_queue_limits import into
 from tests.simulation.groups.test_stale_groups import calls_during
 from tests.simulation.redis import harness as redis
+from tests.simulation.redis.harness import with_redis
 
 KINDS = ({}, {"auto_delete": True}, {"idle_expiry_ms": 3_000_000}, {"message_ttl_ms": 3_000_000})
 
@@ -53,7 +54,7 @@ def test_unused_queues_get_no_visits_beside_a_busy_one(monkeypatch, idle_s):
         await asyncio.sleep(1)
         assert {one.local.group_id for one in ticks} == {busy.group_id}
 
-    simulate(scenario, nodes=1)
+    with_api.run(scenario, nodes=1)
 
 
 def test_a_resting_queue_expires_on_time_and_a_use_restarts_the_time(monkeypatch):
@@ -71,25 +72,23 @@ def test_a_resting_queue_expires_on_time_and_a_use_restarts_the_time(monkeypatch
             assert not await queue.exists()
         assert len(ticks) < 40
 
-    simulate(scenario, nodes=1)
+    with_api.run(scenario, nodes=1)
 
 
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.longer)])
-def test_a_message_expires_in_a_queue_that_nobody_touches_after_a_restart(nodes):
-    async def scenario(cluster):
-        dead = await declared(cluster, "dead")
-        queue = await declared(cluster, message_ttl_ms=20_000, **into("dead"))
-        await queue.publish(b"late")
-        await asyncio.sleep(2)
-        node = queue.leader_node
-        await node.crash()
-        node.start()
-        await asyncio.sleep(17)
-        assert await dead.values() == []
-        await asyncio.sleep(3)
-        assert await dead.values() == [b"late"]
-
-    simulate(scenario, nodes=nodes)
+@with_api
+async def test_a_message_expires_in_a_queue_that_nobody_touches_after_a_restart(cluster, *, nodes):
+    dead = await declared(cluster, "dead")
+    queue = await declared(cluster, message_ttl_ms=20_000, **into("dead"))
+    await queue.publish(b"late")
+    await asyncio.sleep(2)
+    node = queue.leader_node
+    await node.crash()
+    node.start()
+    await asyncio.sleep(17)
+    assert await dead.values() == []
+    await asyncio.sleep(3)
+    assert await dead.values() == [b"late"]
 
 
 def test_the_controller_checks_its_reach_only_while_it_misses_a_member(monkeypatch):
@@ -104,24 +103,22 @@ def test_the_controller_checks_its_reach_only_while_it_misses_a_member(monkeypat
         await asyncio.sleep(5)
         assert len(set(checks)) == 1
 
-    simulate(scenario)
+    with_api.run(scenario)
 
 
 @pytest.mark.longer
-def test_abandoned_redis_groups_add_no_work_to_each_xadd():
-    async def scenario(cluster):
-        client = cluster.connect()
+@with_redis(nodes=1)
+async def test_abandoned_redis_groups_add_no_work_to_each_xadd(cluster):
+    client = cluster.connect()
+    await client.call("XADD", "s", "*", "f", "v")
+    for number in range(50):
+        await client.call("XGROUP", "CREATE", "s", f"pod-{number}", "$")
+    await asyncio.sleep(2)
+    adding = asyncio.create_task(calls_during(5))
+    for _ in range(200):
         await client.call("XADD", "s", "*", "f", "v")
-        for number in range(50):
-            await client.call("XGROUP", "CREATE", "s", f"pod-{number}", "$")
-        await asyncio.sleep(2)
-        adding = asyncio.create_task(calls_during(5))
-        for _ in range(200):
-            await client.call("XADD", "s", "*", "f", "v")
-        assert 0 < (await adding)["QueueLeader.next_turn"] < 200
-        assert not (await calls_during(5))["Dispatcher.tick"]
-
-    redis.simulate(scenario, nodes=1)
+    assert 0 < (await adding)["QueueLeader.next_turn"] < 200
+    assert not (await calls_during(5))["Dispatcher.tick"]
 
 
 @pytest.mark.parametrize(
@@ -145,4 +142,4 @@ def test_the_limit_on_the_groups_of_a_stream_follows_the_version(monkeypatch, ve
         await client.call("XADD", "s", "*", "f", "v")
         assert await client.call("XREADGROUP", "GROUP", f"pod-{number}", "c", "STREAMS", "s", ">")
 
-    redis.simulate(scenario, nodes=1, before_start=prepare)
+    with_redis.run(scenario, nodes=1, prepare=prepare)

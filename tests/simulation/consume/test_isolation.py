@@ -14,10 +14,10 @@ from tests.simulation.consuming_harness import SimConsumer, create_queue, settle
 from tests.simulation.reading_harness import (
     batch_of,
     group_of,
-    play,
     record,
     store,
     transfer_leadership,
+    with_topic,
 )
 from tests.tiers import tiered
 
@@ -85,56 +85,50 @@ def test_only_the_job_that_kills_its_worker_is_given_up(
             tasks.cancel()
         assert len(done) == 12 * partitions - 1
 
-    play(scenario, partitions=partitions)
+    with_topic.run(scenario, partitions=partitions)
 
 
-def test_isolation_survives_a_leader_change_and_ends_with_the_last_suspect() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await create_queue(cluster, failed_attempts_max=3)
-        await lose_jobs(cluster, 1)
-        async with SimConsumer(cluster, 2, window_records=100) as consumer:
-            await consumer.until(1)
-            for partition in (0, 1):
-                await store_jobs(cluster, 10, partition)
-            await transfer_leadership(cluster)
-            await asyncio.sleep(3.0)
-            assert (consumer.offsets(0), consumer.offsets(1)) == ([0], [])
-            await consumer.ack()
-            await consumer.until(11)
-            await consumer.until(10, partition=1)
-
-    play(scenario, partitions=2)
+@with_topic(partitions=2)
+async def test_isolation_survives_a_leader_change_and_ends_with_the_last_suspect(cluster):
+    await create_queue(cluster, failed_attempts_max=3)
+    await lose_jobs(cluster, 1)
+    async with SimConsumer(cluster, 2, window_records=100) as consumer:
+        await consumer.until(1)
+        for partition in (0, 1):
+            await store_jobs(cluster, 10, partition)
+        await transfer_leadership(cluster)
+        await asyncio.sleep(3.0)
+        assert (consumer.offsets(0), consumer.offsets(1)) == ([0], [])
+        await consumer.ack()
+        await consumer.until(11)
+        await consumer.until(10, partition=1)
 
 
-def test_a_consumer_with_a_stuck_job_still_receives_ordinary_records() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await create_queue(cluster, failed_attempts_max=3)
-        await lose_jobs(cluster, 2)
-        async with SimConsumer(cluster, 2, window_records=100) as stuck:
-            await store_jobs(cluster, 1)
-            await stuck.until(1)
-            await asyncio.sleep(6.0)
-            await store_jobs(cluster, 3)
-            await stuck.until(4)
-            assert stuck.offsets() == [2, 3, 4, 5]
-            await stuck.ack()
-            await stuck.until(5)
-            assert stuck.offsets()[4:] == [0]
-
-    play(scenario)
-
-
-def test_a_pull_receives_one_suspect_and_nothing_else() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        async def pulled(request_id: str) -> list[pb.DeliveryRange]:
-            answer = await pull(cluster, request_id, max_records=10, wait_ms=7_000)
-            return [one for delivery in answer.deliveries for one in delivery.ranges]
-
-        await create_queue(cluster, failed_attempts_max=3)
-        await lose_jobs(cluster, 2)
-        ranges = await pulled("waits")
+@with_topic
+async def test_a_consumer_with_a_stuck_job_still_receives_ordinary_records(cluster: SimCluster):
+    await create_queue(cluster, failed_attempts_max=3)
+    await lose_jobs(cluster, 2)
+    async with SimConsumer(cluster, 2, window_records=100) as stuck:
+        await store_jobs(cluster, 1)
+        await stuck.until(1)
+        await asyncio.sleep(6.0)
         await store_jobs(cluster, 3)
-        assert [(one.first, one.last) for one in ranges + await pulled("b")] == [(0, 0), (1, 1)]
-        assert [(one.first, one.last) for one in await pulled("c")] == [(2, 4)]
+        await stuck.until(4)
+        assert stuck.offsets() == [2, 3, 4, 5]
+        await stuck.ack()
+        await stuck.until(5)
+        assert stuck.offsets()[4:] == [0]
 
-    play(scenario, nodes=1)
+
+@with_topic(nodes=1)
+async def test_a_pull_receives_one_suspect_and_nothing_else(cluster: SimCluster) -> None:
+    async def pulled(request_id: str) -> list[pb.DeliveryRange]:
+        answer = await pull(cluster, request_id, max_records=10, wait_ms=7_000)
+        return [one for delivery in answer.deliveries for one in delivery.ranges]
+
+    await create_queue(cluster, failed_attempts_max=3)
+    await lose_jobs(cluster, 2)
+    ranges = await pulled("waits")
+    await store_jobs(cluster, 3)
+    assert [(one.first, one.last) for one in ranges + await pulled("b")] == [(0, 0), (1, 1)]
+    assert [(one.first, one.last) for one in await pulled("c")] == [(2, 4)]

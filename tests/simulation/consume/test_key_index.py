@@ -10,7 +10,7 @@ from node.delivery.queue.scheduling import key_order
 from tests.simulation.cluster import SimCluster
 from tests.simulation.consume.test_consuming_order import create_newest, store_each
 from tests.simulation.consuming_harness import SimConsumer
-from tests.simulation.reading_harness import play
+from tests.simulation.reading_harness import with_topic
 
 
 def test_expired_records_of_a_blocked_key_hold_up_no_other_key(
@@ -30,4 +30,4 @@ def test_expired_records_of_a_blocked_key_hold_up_no_other_key(
             await consumer.until(3)
             assert consumer.offsets() == [0, 14, 13]
 
-    play(scenario, nodes=1)
+    with_topic.run(scenario, nodes=1)

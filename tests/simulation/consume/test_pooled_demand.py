@@ -21,7 +21,14 @@ from tests.simulation.consume.test_pulling import offsets, pull
 from tests.simulation.consume.test_silent_nodes import PARTITIONS, holding, serving
 from tests.simulation.consuming_harness import SimConsumer, settlement
 from tests.simulation.produce.test_produce_seams import lead
-from tests.simulation.reading_harness import batch_of, group_of, play, record, store, store_values
+from tests.simulation.reading_harness import (
+    batch_of,
+    group_of,
+    record,
+    store,
+    store_values,
+    with_topic,
+)
 
 
 def now() -> float:
@@ -54,17 +61,15 @@ async def work(consumer: SimConsumer, jobs: int) -> list[int]:
     return partitions
 
 
-def test_an_ack_and_the_next_lease_share_an_entry() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await create_newest(cluster)
-        await send(cluster, 0, 30)
-        async with SimConsumer(cluster, 2, window_records=1) as consumer:
-            await asyncio.sleep(2)
-            before = last_index(cluster)
-            await work(consumer, 20)
-            assert last_index(cluster) - before == 20
-
-    play(scenario)
+@with_topic
+async def test_an_ack_and_the_next_lease_share_an_entry(cluster: SimCluster) -> None:
+    await create_newest(cluster)
+    await send(cluster, 0, 30)
+    async with SimConsumer(cluster, 2, window_records=1) as consumer:
+        await asyncio.sleep(2)
+        before = last_index(cluster)
+        await work(consumer, 20)
+        assert last_index(cluster) - before == 20
 
 
 @pytest.mark.longer
@@ -88,26 +93,24 @@ def test_a_delivery_carries_the_result_of_an_ack_only_on_request(is_accepted: bo
             await work(consumer, 4)
         assert attached == ([1, 2, 3] if is_accepted else [])
 
-    play(scenario)
+    with_topic.run(scenario)
 
 
-def test_repeated_and_foreign_acks_do_not_widen_the_window() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await create_newest(cluster)
-        await send(cluster, 0, 30)
-        one, other = (SimConsumer(cluster, node_id, window_records=1) for node_id in (1, 2))
-        async with one, other:
-            await one.until(1)
-            await other.until(1)
-            acks = [
-                settlement(delivery, [(delivery.ranges[0].first,) * 2])
-                for delivery in (one.received[0], one.received[0], other.received[0])
-            ]
-            await asyncio.gather(one.settle(acks), one.settle(acks))
-            await asyncio.sleep(1)
-            assert (len(one.offsets()), len(other.offsets())) == (2, 2)
-
-    play(scenario)
+@with_topic
+async def test_repeated_and_foreign_acks_do_not_widen_the_window(cluster: SimCluster) -> None:
+    await create_newest(cluster)
+    await send(cluster, 0, 30)
+    one, other = (SimConsumer(cluster, node_id, window_records=1) for node_id in (1, 2))
+    async with one, other:
+        await one.until(1)
+        await other.until(1)
+        acks = [
+            settlement(delivery, [(delivery.ranges[0].first,) * 2])
+            for delivery in (one.received[0], one.received[0], other.received[0])
+        ]
+        await asyncio.gather(one.settle(acks), one.settle(acks))
+        await asyncio.sleep(1)
+        assert (len(one.offsets()), len(other.offsets())) == (2, 2)
 
 
 @pytest.mark.longer
@@ -135,86 +138,76 @@ def test_a_job_moves_the_credit_of_one_idle_worker(monkeypatch: pytest.MonkeyPat
             assert sum(len(worker.received) for worker in workers) == 11
             assert len(allows) == 2, "ten had credit there; one recalls its own and sends it"
 
-    play(scenario, partitions=3)
+    with_topic.run(scenario, partitions=3)
 
 
 @pytest.mark.longer
-def test_urgent_records_overtake_other_partitions_without_starving_them() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await create_newest(cluster)
-        for partition in range(3):
-            await send(cluster, partition, 40)
-        await send(cluster, 3, 21, priority=9)
-        await asyncio.sleep(1)
-        async with SimConsumer(cluster, 1, window_records=1) as consumer:
-            order = await work(consumer, 24)
-            assert order.count(3) == 21
-            assert sorted(order[7::8]) == [0, 1, 2]
-            assert set(await work(consumer, 24)) == {0, 1, 2}
-
-    play(scenario, partitions=4)
+@with_topic(partitions=4)
+async def test_urgent_records_overtake_other_partitions_without_starving_them(cluster: SimCluster):
+    await create_newest(cluster)
+    for partition in range(3):
+        await send(cluster, partition, 40)
+    await send(cluster, 3, 21, priority=9)
+    await asyncio.sleep(1)
+    async with SimConsumer(cluster, 1, window_records=1) as consumer:
+        order = await work(consumer, 24)
+        assert order.count(3) == 21
+        assert sorted(order[7::8]) == [0, 1, 2]
+        assert set(await work(consumer, 24)) == {0, 1, 2}
 
 
-def test_a_consumer_of_higher_priority_goes_first_until_it_is_full_or_cut_off() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await create_newest(cluster)
-        for partition in range(3):
-            await lead(cluster, group_of(cluster, partition), node_id=2)
-        high = SimConsumer(cluster, 1, window_records=1, priority=5)
-        async with high, SimConsumer(cluster, 3, window_records=30) as low:
-            for partition in (2, 1, 0):
-                await asyncio.sleep(0.3)
-                await store_values(cluster, 1, partition=partition)
-                assert await work(high, 1) == [partition]
+@with_topic(partitions=3)
+async def test_a_consumer_of_higher_priority_goes_first_until_it_is_full_or_cut_off(cluster):
+    await create_newest(cluster)
+    for partition in range(3):
+        await lead(cluster, group_of(cluster, partition), node_id=2)
+    high = SimConsumer(cluster, 1, window_records=1, priority=5)
+    async with high, SimConsumer(cluster, 3, window_records=30) as low:
+        for partition in (2, 1, 0):
             await asyncio.sleep(0.3)
-            await send(cluster, 1, 3)
-            await asyncio.sleep(0.2)
-            assert (len(high.offsets(1)), len(low.offsets(1))) == (1, 2)
-            await work(high, 1)
-            await asyncio.sleep(0.3)
-            cluster.network.isolate(1, cluster.nodes)
-            await store(cluster, batch_of([record(b"")]), partition=2, node_id=2)
-            await cluster.until(lambda: low.offsets(2), "the fallback", within_s=1)
-
-    play(scenario, partitions=3)
+            await store_values(cluster, 1, partition=partition)
+            assert await work(high, 1) == [partition]
+        await asyncio.sleep(0.3)
+        await send(cluster, 1, 3)
+        await asyncio.sleep(0.2)
+        assert (len(high.offsets(1)), len(low.offsets(1))) == (1, 2)
+        await work(high, 1)
+        await asyncio.sleep(0.3)
+        cluster.network.isolate(1, cluster.nodes)
+        await store(cluster, batch_of([record(b"")]), partition=2, node_id=2)
+        await cluster.until(lambda: low.offsets(2), "the fallback", within_s=1)
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("config", [{"ordered_by_key": True}, {"leased_records_max": 1}])
-def test_a_blocked_partition_gives_up_its_credit(config: dict[str, Any]) -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await create_newest(cluster, **config)
-        await send(cluster, 0, 50, key=b"hot")
-        async with SimConsumer(cluster, 1, window_records=2) as consumer:
-            await consumer.until(1)
-            await send(cluster, 2, 1)
-            await cluster.until(lambda: consumer.offsets(2), "the other record", within_s=0.2)
-
-    play(scenario, partitions=3)
+@with_topic(partitions=3)
+async def test_a_blocked_partition_gives_up_its_credit(cluster, *, config):
+    await create_newest(cluster, **config)
+    await send(cluster, 0, 50, key=b"hot")
+    async with SimConsumer(cluster, 1, window_records=2) as consumer:
+        await consumer.until(1)
+        await send(cluster, 2, 1)
+        await cluster.until(lambda: consumer.offsets(2), "the other record", within_s=0.2)
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("delay_ms", [0, 700])
-def test_a_record_wakes_one_long_poll_when_it_is_due(delay_ms: int) -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await create_newest(cluster)
-        async with TaskGroup("polls") as tasks:
-            polls = [
-                tasks.start(pull(cluster, f"{n}", node_id=1 + n % 3, wait_ms=20_000), name="poll")
-                for n in range(15)
-            ]
-            await asyncio.sleep(0.5)
-            for job in range(6):
-                await send(
-                    cluster, job % 3, 1, None, **({"delay_ms": delay_ms} if delay_ms else {})
-                )
-                await asyncio.sleep((delay_ms and delay_ms + TICK_MS) / 1000 + 0.1)
-                assert [len(offsets(p.result())) for p in polls if p.done()] == [1] * (job + 1)
-            tasks.cancel()
-        (queue,) = cluster.replicas(group_of(cluster))[0].store.machine.queues
-        assert queue.next_session == 3, "no poll opened a session in vain"
-
-    play(scenario, partitions=3)
+@with_topic(partitions=3)
+async def test_a_record_wakes_one_long_poll_when_it_is_due(cluster: SimCluster, *, delay_ms: int):
+    await create_newest(cluster)
+    async with TaskGroup("polls") as tasks:
+        polls = [
+            tasks.start(pull(cluster, f"{n}", node_id=1 + n % 3, wait_ms=20_000), name="poll")
+            for n in range(15)
+        ]
+        await asyncio.sleep(0.5)
+        for job in range(6):
+            await send(cluster, job % 3, 1, None, **({"delay_ms": delay_ms} if delay_ms else {}))
+            await asyncio.sleep((delay_ms and delay_ms + TICK_MS) / 1000 + 0.1)
+            assert [len(offsets(p.result())) for p in polls if p.done()] == [1] * (job + 1)
+        tasks.cancel()
+    (queue,) = cluster.replicas(group_of(cluster))[0].store.machine.queues
+    assert queue.next_session == 3, "no poll opened a session in vain"
 
 
 @pytest.mark.longer
@@ -222,27 +215,25 @@ def test_a_record_wakes_one_long_poll_when_it_is_due(delay_ms: int) -> None:
     "config",
     [{"ordered_by_key": True}, {"leased_records_max": 1}, {"single_active_consumer": True}],
 )
-def test_a_pull_without_a_wait_returns_at_once_from_a_blocked_queue(config: dict[str, Any]) -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await create_newest(cluster, **config)
-        await send(cluster, 0, 5, key=b"hot")
-        assert offsets(await pull(cluster, "first")) == [(0, 0)]
-        began = now()
-        assert not offsets(await pull(cluster, "second"))
-        assert now() - began < 0.15
-
-    play(scenario)
+@with_topic
+async def test_a_pull_without_a_wait_returns_at_once_from_a_blocked_queue(cluster, *, config):
+    await create_newest(cluster, **config)
+    await send(cluster, 0, 5, key=b"hot")
+    assert offsets(await pull(cluster, "first")) == [(0, 0)]
+    began = now()
+    assert not offsets(await pull(cluster, "second"))
+    assert now() - began < 0.15
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("option", ["session_timeout_ms", "lease_ms"])
-def test_a_consumer_keeps_its_records_when_its_node_reaches_only_some_leaders(option: str) -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        for partition in range(PARTITIONS):
-            await lead(cluster, group_of(cluster, partition), node_id=partition + 1)
-        async with holding(cluster, "queue", **{option: 5_000}) as consumer:
-            node_id = serving(cluster).node_id
-            cluster.network.partition([node_id], [node_id % 3 + 1])
-            assert not await consumer.getmany(timeout_ms=12_000)
-
-    play(scenario, partitions=PARTITIONS)
+@with_topic(partitions=PARTITIONS)
+async def test_a_consumer_keeps_its_records_when_its_node_reaches_only_some_leaders(
+    cluster, *, option
+):
+    for partition in range(PARTITIONS):
+        await lead(cluster, group_of(cluster, partition), node_id=partition + 1)
+    async with holding(cluster, "queue", **{option: 5_000}) as consumer:
+        node_id = serving(cluster).node_id
+        cluster.network.partition([node_id], [node_id % 3 + 1])
+        assert not await consumer.getmany(timeout_ms=12_000)

@@ -27,7 +27,7 @@ from tests.simulation.cluster import SimCluster
 from tests.simulation.consume.test_consuming_order import create_newest, store_each
 from tests.simulation.consuming_harness import SimConsumer, settlement
 from tests.simulation.queue_workers import check_replicas
-from tests.simulation.reading_harness import group_of, leading_node, play, transfer_leadership
+from tests.simulation.reading_harness import group_of, leading_node, transfer_leadership, with_topic
 
 _ACTIONS: list[dict[str, Any]] = [
     {},
@@ -208,4 +208,4 @@ def test_every_record_comes_to_its_end(seed: int) -> None:
             tasks.cancel()
         await cluster.until(lambda: check_replicas(cluster, (group_id,)), "replicas that agree")
 
-    play(scenario, seed=seed)
+    with_topic.run(scenario, seed=seed)

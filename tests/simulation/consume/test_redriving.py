@@ -24,7 +24,7 @@ from tests.simulation.admin_harness import ask, create, refused
 from tests.simulation.cluster import SimCluster, SimNode
 from tests.simulation.consume.test_consuming_order import create_newest
 from tests.simulation.consuming_harness import SimConsumer, create_queue, settlement
-from tests.simulation.reading_harness import at, batch_of, group_of, play, record, store
+from tests.simulation.reading_harness import at, batch_of, group_of, record, store, with_topic
 
 SUCCEEDED, FAILED = admin.OPERATION_STATE_SUCCEEDED, admin.OPERATION_STATE_FAILED
 
@@ -118,65 +118,59 @@ def leading(cluster: SimCluster, group_id: int) -> SimNode:
 
 
 @pytest.mark.longer
-def test_they_go_to_their_subscription_alone_and_their_attempts_begin_anew() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await give_up(cluster, 6)
-        await create_queue(cluster, "other")
-        await asyncio.sleep(2.0)  # longer than the first one lives
-        operation = await redrive(cluster, max_records=4)
-        assert (operation.state, operation.steps_done) == (SUCCEEDED, 4)
-        async with SimConsumer(cluster, 2, window_records=100) as consumer:
-            await consumer.until(4)
-            assert values(consumer) == [b"0", b"1", b"2", b"3"]
-            (leased,) = consumer.received[0].ranges
-            assert (leased.delivery_count, leased.failed_attempts) == (1, 0)
-            (first, *_) = consumer.received[0].batch.records.records
-            assert not first.headers, "it is the record that it was"
-            await consumer.ack()
-        assert await read(cluster, "dead") == [b"4", b"5"]
-        gone = admin.GetRecordRequest(topic="dead", partition=0, offset=3)
-        assert (await refused(cluster, 1, methods.GET_RECORD, gone)).reason == "RECORD_NOT_FOUND"
-        assert await read(cluster, "t") == [b"0", b"1", b"2", b"3", b"4", b"5"]
-        assert (await redrive(cluster)).steps_done == 2
-        async with SimConsumer(cluster, 2, name="other", window_records=100) as consumer:
-            await consumer.until(5)
-            await consumer.ack()
-            await asyncio.sleep(1.0)
-            assert values(consumer) == [b"1", b"2", b"3", b"4", b"5"]
-        assert await read(cluster, "dead") == []
-
-    play(scenario)
+@with_topic
+async def test_they_go_to_their_subscription_alone_and_their_attempts_begin_anew(cluster):
+    await give_up(cluster, 6)
+    await create_queue(cluster, "other")
+    await asyncio.sleep(2.0)  # longer than the first one lives
+    operation = await redrive(cluster, max_records=4)
+    assert (operation.state, operation.steps_done) == (SUCCEEDED, 4)
+    async with SimConsumer(cluster, 2, window_records=100) as consumer:
+        await consumer.until(4)
+        assert values(consumer) == [b"0", b"1", b"2", b"3"]
+        (leased,) = consumer.received[0].ranges
+        assert (leased.delivery_count, leased.failed_attempts) == (1, 0)
+        (first, *_) = consumer.received[0].batch.records.records
+        assert not first.headers, "it is the record that it was"
+        await consumer.ack()
+    assert await read(cluster, "dead") == [b"4", b"5"]
+    gone = admin.GetRecordRequest(topic="dead", partition=0, offset=3)
+    assert (await refused(cluster, 1, methods.GET_RECORD, gone)).reason == "RECORD_NOT_FOUND"
+    assert await read(cluster, "t") == [b"0", b"1", b"2", b"3", b"4", b"5"]
+    assert (await redrive(cluster)).steps_done == 2
+    async with SimConsumer(cluster, 2, name="other", window_records=100) as consumer:
+        await consumer.until(5)
+        await consumer.ack()
+        await asyncio.sleep(1.0)
+        assert values(consumer) == [b"1", b"2", b"3", b"4", b"5"]
+    assert await read(cluster, "dead") == []
 
 
-def test_they_are_not_among_the_records_of_others() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await give_up(cluster, 3)
-        await create_queue(cluster, "other")
-        await store(cluster, batch_of([record(b"before")]))  # nobody looks beyond it yet
-        assert (await redrive(cluster)).steps_done == 3
-        await store(cluster, batch_of([record(b"behind")]))
-        for name, offsets in (("other", [0, 1, 2, 3, 7]), ("q", [3, 4, 5, 6, 7])):
-            request = admin.BrowseRecordsRequest(topic="t", subscription=name, page_size=100)
-            answer = await ask(cluster, 1, methods.BROWSE_RECORDS, request)
-            assert [shown.offset for shown in answer.records] == offsets
-
-    play(scenario)
+@with_topic
+async def test_they_are_not_among_the_records_of_others(cluster: SimCluster) -> None:
+    await give_up(cluster, 3)
+    await create_queue(cluster, "other")
+    await store(cluster, batch_of([record(b"before")]))  # nobody looks beyond it yet
+    assert (await redrive(cluster)).steps_done == 3
+    await store(cluster, batch_of([record(b"behind")]))
+    for name, offsets in (("other", [0, 1, 2, 3, 7]), ("q", [3, 4, 5, 6, 7])):
+        request = admin.BrowseRecordsRequest(topic="t", subscription=name, page_size=100)
+        answer = await ask(cluster, 1, methods.BROWSE_RECORDS, request)
+        assert [shown.offset for shown in answer.records] == offsets
 
 
 @pytest.mark.longer
-def test_a_stream_that_has_read_all_others_has_nothing_old_left() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await give_up(cluster, 3)
-        config = admin.SubscriptionConfig(kind=admin.SUBSCRIPTION_KIND_STREAM)
-        stream = admin.CreateSubscriptionRequest(topic="t", name="s", config=config)
-        await ask(cluster, 1, methods.CREATE_SUBSCRIPTION, stream)
-        assert (await redrive(cluster)).steps_done == 3
-        await asyncio.sleep(2.0)
-        describe = admin.DescribeSubscriptionRequest(topic="t", name="s")
-        (seen,) = (await ask(cluster, 1, methods.DESCRIBE_SUBSCRIPTION, describe)).partitions
-        assert (seen.ack_floor, seen.backlog_records, seen.oldest_unsettled_ms) == (3, 0, 0)
-
-    play(scenario)
+@with_topic
+async def test_a_stream_that_has_read_all_others_has_nothing_old_left(cluster: SimCluster) -> None:
+    await give_up(cluster, 3)
+    config = admin.SubscriptionConfig(kind=admin.SUBSCRIPTION_KIND_STREAM)
+    stream = admin.CreateSubscriptionRequest(topic="t", name="s", config=config)
+    await ask(cluster, 1, methods.CREATE_SUBSCRIPTION, stream)
+    assert (await redrive(cluster)).steps_done == 3
+    await asyncio.sleep(2.0)
+    describe = admin.DescribeSubscriptionRequest(topic="t", name="s")
+    (seen,) = (await ask(cluster, 1, methods.DESCRIBE_SUBSCRIPTION, describe)).partitions
+    assert (seen.ack_floor, seen.backlog_records, seen.oldest_unsettled_ms) == (3, 0, 0)
 
 
 @pytest.mark.longer
@@ -212,35 +206,31 @@ def test_each_goes_once_though_leaders_are_killed_at_every_step() -> None:
             await asyncio.sleep(1.0)
             assert values(consumer) == [b"%d" % n for n in range(done)]
 
-    play(scenario)
+    with_topic.run(scenario)
 
 
 @pytest.mark.longer
-def test_what_nobody_can_have_stays_and_is_told() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await give_up(cluster, 4)
-        await give_up(cluster, 4, name="gone")
-        deletion = admin.DeleteSubscriptionRequest(topic="t", name="gone")
-        await ask(cluster, 1, methods.DELETE_SUBSCRIPTION, deletion)
-        operation = await redrive(cluster)
-        assert (operation.state, operation.steps_done) == (FAILED, 4)
-        assert operation.error.reason == errors_pb2.REASON_SUBSCRIPTION_NOT_FOUND
-        assert "4 dead letters stay" in operation.error.message
-        assert await read(cluster, "dead") == [b"0", b"1", b"2", b"3"]
-        named = admin.RedriveRequest(
-            dead_letter_topic="dead", source_topic="t", source_subscription="gone"
-        )
-        error = await refused(cluster, 2, methods.REDRIVE, named)
-        assert error.reason == "SUBSCRIPTION_NOT_FOUND"
-        operation = await redrive(
-            cluster, source_topic="t", source_subscription="gone", discard=True
-        )
-        assert (operation.state, operation.steps_done) == (SUCCEEDED, 4)
-        await cluster.until(
-            lambda: dead(cluster).first_offset == 8, "the room of what is gone given back"
-        )
-
-    play(scenario)
+@with_topic
+async def test_what_nobody_can_have_stays_and_is_told(cluster: SimCluster) -> None:
+    await give_up(cluster, 4)
+    await give_up(cluster, 4, name="gone")
+    deletion = admin.DeleteSubscriptionRequest(topic="t", name="gone")
+    await ask(cluster, 1, methods.DELETE_SUBSCRIPTION, deletion)
+    operation = await redrive(cluster)
+    assert (operation.state, operation.steps_done) == (FAILED, 4)
+    assert operation.error.reason == errors_pb2.REASON_SUBSCRIPTION_NOT_FOUND
+    assert "4 dead letters stay" in operation.error.message
+    assert await read(cluster, "dead") == [b"0", b"1", b"2", b"3"]
+    named = admin.RedriveRequest(
+        dead_letter_topic="dead", source_topic="t", source_subscription="gone"
+    )
+    error = await refused(cluster, 2, methods.REDRIVE, named)
+    assert error.reason == "SUBSCRIPTION_NOT_FOUND"
+    operation = await redrive(cluster, source_topic="t", source_subscription="gone", discard=True)
+    assert (operation.state, operation.steps_done) == (SUCCEEDED, 4)
+    await cluster.until(
+        lambda: dead(cluster).first_offset == 8, "the room of what is gone given back"
+    )
 
 
 async def store_unchecked(cluster: SimCluster, group_id: int, records: list[bytes]) -> None:
@@ -251,110 +241,97 @@ async def store_unchecked(cluster: SimCluster, group_id: int, records: list[byte
     await propose(local, Append(local.store.stamp(), batch_of_bytes(records), len(records)))
 
 
-def test_a_header_without_name_that_is_stored_already_holds_nothing_up() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await create_newest(cluster, failed_attempts_max=2, dead_letter_topic="dead")
-        await create(cluster, 1, "dead", partitions=1, replication_factor=3)
-        nameless = record(b"0", headers=[records_pb2.Header(value=b"v")]).SerializeToString()
-        await store_unchecked(cluster, group_of(cluster), [nameless, nameless])
-        async with SimConsumer(cluster, 1, window_records=100) as consumer:
-            await consumer.until(2)
-            await consumer.settle(
-                settlement(d, dead_letter=pb.DeadLetter()) for d in consumer.received
-            )
-            await cluster.until(lambda: dead(cluster).next_offset == 2, "the dead letters")
-            operation = await redrive(cluster)
-            assert (operation.state, operation.steps_done) == (SUCCEEDED, 2)
-            await consumer.until(4)
-
-    play(scenario)
-
-
-@pytest.mark.longer
-def test_what_is_refused_for_good_stays_and_the_others_go() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await give_up(cluster, 1)
-        told = encoded([("reason", "no"), ("topic", "t"), ("partition", 0), ("subscription", "q")])
-        letters = [record(b"%d" % n).SerializeToString() + told for n in range(1, 6)]
-        letters[2] += record(b"bad", subject="s" * 2_000).SerializeToString()
-        await store_unchecked(cluster, dead_group(cluster), letters)
+@with_topic
+async def test_a_header_without_name_that_is_stored_already_holds_nothing_up(cluster: SimCluster):
+    await create_newest(cluster, failed_attempts_max=2, dead_letter_topic="dead")
+    await create(cluster, 1, "dead", partitions=1, replication_factor=3)
+    nameless = record(b"0", headers=[records_pb2.Header(value=b"v")]).SerializeToString()
+    await store_unchecked(cluster, group_of(cluster), [nameless, nameless])
+    async with SimConsumer(cluster, 1, window_records=100) as consumer:
+        await consumer.until(2)
+        await consumer.settle(settlement(d, dead_letter=pb.DeadLetter()) for d in consumer.received)
+        await cluster.until(lambda: dead(cluster).next_offset == 2, "the dead letters")
         operation = await redrive(cluster)
-        assert (operation.state, operation.steps_done) == (FAILED, 5)
-        assert operation.error.reason == errors_pb2.REASON_MALFORMED_BATCH
-        assert "1 dead letters stay" in operation.error.message
-        assert await read(cluster, "dead") == [b"bad"]
-        async with SimConsumer(cluster, 2, window_records=100) as consumer:
-            await consumer.until(5)
-            assert values(consumer) == [b"0", b"1", b"2", b"4", b"5"]
-        assert (await redrive(cluster, discard=True)).state == SUCCEEDED
-        assert await read(cluster, "dead") == []
-
-    play(scenario)
-
-
-@pytest.mark.longer
-def test_filters_and_a_dry_run() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await give_up(cluster, 6)
-        await give_up(cluster, 6, name="other")
-        for count, wanted in (
-            (12, {}),
-            (6, {"key": b"1"}),
-            (6, {"reason_contains": "other"}),
-            (3, {"source_topic": "t", "source_subscription": "q", "key": b"0"}),
-            (0, {"source_topic": "dead"}),
-        ):
-            operation = await redrive(cluster, dry_run=True, **wanted)
-            assert (operation.state, operation.steps_done) == (SUCCEEDED, count), wanted
-        assert len(await read(cluster, "dead")) == 12, "nothing was moved"
-        await redrive(cluster, key=b"1", reason_contains="no q")
-        assert await read(cluster, "dead") == [b"0", b"2", b"4", *(b"%d" % n for n in range(6))]
-
-    play(scenario)
-
-
-@pytest.mark.longer
-def test_it_keeps_its_rate_and_can_be_cancelled() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await give_up(cluster, 12)
-        operation = await begin(cluster, records_per_s_max=2)
-        error = await refused(
-            cluster, 1, methods.REDRIVE, admin.RedriveRequest(dead_letter_topic="dead")
-        )
-        assert error.reason == "OPERATION_CONFLICT"
-        await asyncio.sleep(3.0)
-        cancel = admin.CancelOperationRequest(operation_id=operation.operation_id)
-        answer = await ask(cluster, 3, methods.CANCEL_OPERATION, cancel)
-        assert answer.operation.state == admin.OPERATION_STATE_CANCELLED
-        await asyncio.sleep(1.0)
-        left = len(await read(cluster, "dead"))
-        assert 4 <= 12 - left <= 8
-        await asyncio.sleep(5.0)
-        assert len(await read(cluster, "dead")) == left
-        assert (await redrive(cluster)).steps_done == left
-
-    play(scenario)
-
-
-@pytest.mark.longer
-def test_who_takes_over_passes_what_is_gone_already() -> None:
-    """Also if nothing is left up to where the redrive ends, and only newer letters come after."""
-
-    async def scenario(cluster: SimCluster) -> None:
-        await give_up(cluster, 2)
-        await give_up(cluster, 2, name="other")
-        operation = await begin(cluster, reason_contains="no other", records_per_s_max=1)
-        await cluster.until(lambda: dead(cluster).redrives.is_used, "a redrive that has begun")
-        await give_up(cluster, 2, name="later")
-        await cluster.until(lambda: not dead(cluster).redrives.present(2, 2), "both are back")
-        local = cluster.leader(dead_group(cluster))
-        assert local is not None
-        trim = local.store.due_trim(retention_ms=0, retention_bytes=0)
-        assert trim is not None
-        await propose(local, trim)
-        assert len(dead(cluster).holes) == 1
-        await leading(cluster, dead_group(cluster)).crash()
-        operation = await ended(cluster, operation)
         assert (operation.state, operation.steps_done) == (SUCCEEDED, 2)
+        await consumer.until(4)
 
-    play(scenario)
+
+@pytest.mark.longer
+@with_topic
+async def test_what_is_refused_for_good_stays_and_the_others_go(cluster: SimCluster) -> None:
+    await give_up(cluster, 1)
+    told = encoded([("reason", "no"), ("topic", "t"), ("partition", 0), ("subscription", "q")])
+    letters = [record(b"%d" % n).SerializeToString() + told for n in range(1, 6)]
+    letters[2] += record(b"bad", subject="s" * 2_000).SerializeToString()
+    await store_unchecked(cluster, dead_group(cluster), letters)
+    operation = await redrive(cluster)
+    assert (operation.state, operation.steps_done) == (FAILED, 5)
+    assert operation.error.reason == errors_pb2.REASON_MALFORMED_BATCH
+    assert "1 dead letters stay" in operation.error.message
+    assert await read(cluster, "dead") == [b"bad"]
+    async with SimConsumer(cluster, 2, window_records=100) as consumer:
+        await consumer.until(5)
+        assert values(consumer) == [b"0", b"1", b"2", b"4", b"5"]
+    assert (await redrive(cluster, discard=True)).state == SUCCEEDED
+    assert await read(cluster, "dead") == []
+
+
+@pytest.mark.longer
+@with_topic
+async def test_filters_and_a_dry_run(cluster: SimCluster) -> None:
+    await give_up(cluster, 6)
+    await give_up(cluster, 6, name="other")
+    for count, wanted in (
+        (12, {}),
+        (6, {"key": b"1"}),
+        (6, {"reason_contains": "other"}),
+        (3, {"source_topic": "t", "source_subscription": "q", "key": b"0"}),
+        (0, {"source_topic": "dead"}),
+    ):
+        operation = await redrive(cluster, dry_run=True, **wanted)
+        assert (operation.state, operation.steps_done) == (SUCCEEDED, count), wanted
+    assert len(await read(cluster, "dead")) == 12, "nothing was moved"
+    await redrive(cluster, key=b"1", reason_contains="no q")
+    assert await read(cluster, "dead") == [b"0", b"2", b"4", *(b"%d" % n for n in range(6))]
+
+
+@pytest.mark.longer
+@with_topic
+async def test_it_keeps_its_rate_and_can_be_cancelled(cluster: SimCluster) -> None:
+    await give_up(cluster, 12)
+    operation = await begin(cluster, records_per_s_max=2)
+    error = await refused(
+        cluster, 1, methods.REDRIVE, admin.RedriveRequest(dead_letter_topic="dead")
+    )
+    assert error.reason == "OPERATION_CONFLICT"
+    await asyncio.sleep(3.0)
+    cancel = admin.CancelOperationRequest(operation_id=operation.operation_id)
+    answer = await ask(cluster, 3, methods.CANCEL_OPERATION, cancel)
+    assert answer.operation.state == admin.OPERATION_STATE_CANCELLED
+    await asyncio.sleep(1.0)
+    left = len(await read(cluster, "dead"))
+    assert 4 <= 12 - left <= 8
+    await asyncio.sleep(5.0)
+    assert len(await read(cluster, "dead")) == left
+    assert (await redrive(cluster)).steps_done == left
+
+
+@pytest.mark.longer
+@with_topic
+async def test_who_takes_over_passes_what_is_gone_already(cluster: SimCluster) -> None:
+    """Also if nothing is left up to where the redrive ends, and only newer letters come after."""
+    await give_up(cluster, 2)
+    await give_up(cluster, 2, name="other")
+    operation = await begin(cluster, reason_contains="no other", records_per_s_max=1)
+    await cluster.until(lambda: dead(cluster).redrives.is_used, "a redrive that has begun")
+    await give_up(cluster, 2, name="later")
+    await cluster.until(lambda: not dead(cluster).redrives.present(2, 2), "both are back")
+    local = cluster.leader(dead_group(cluster))
+    assert local is not None
+    trim = local.store.due_trim(retention_ms=0, retention_bytes=0)
+    assert trim is not None
+    await propose(local, trim)
+    assert len(dead(cluster).holes) == 1
+    await leading(cluster, dead_group(cluster)).crash()
+    operation = await ended(cluster, operation)
+    assert (operation.state, operation.steps_done) == (SUCCEEDED, 2)

@@ -15,15 +15,15 @@ from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.cluster import SimCluster
 from tests.simulation.consume.test_consuming_order import create_newest
 from tests.simulation.consuming_harness import SimConsumer, create_queue, settlement
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import simulated
 from tests.simulation.reading_harness import (
     batch_of,
     group_of,
     leading_node,
-    play,
     record,
     store,
     transfer_leadership,
+    with_topic,
 )
 
 JOB_S = 0.001
@@ -79,124 +79,108 @@ async def fill(cluster: SimCluster, count: int, config=None, **fields) -> None:
     await store(cluster, batch_of([record(b"job", **fields)] * count))
 
 
-def test_jobs_share_entries_and_a_stuck_worker_keeps_only_its_window() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await fill(cluster, 500)
-        group = cluster.leader(group_of(cluster)).group
-        async with Worker(cluster, 1) as worker:
-            await worker.hurry()
-            index = group.last_index
-            await worker.work(100)
-            assert group.last_index - index < 25
-            await worker.hurry()
-            await asyncio.sleep(4 * TICK_S)
-            assert queue_of(cluster).leased_records == 1
-            assert waiting_histories(cluster) == {(0, 0)}
-            assert queue_of(cluster).settled.floor == len(worker.settled) == worker.done
-            await worker.hurry()
-            await worker.work(1, release=pb.Release())
-            assert worker.offsets()[: worker.done] == list(range(worker.done))
-            released = worker.done - 1
+@with_topic(nodes=1)
+async def test_jobs_share_entries_and_a_stuck_worker_keeps_only_its_window(cluster: SimCluster):
+    await fill(cluster, 500)
+    group = cluster.leader(group_of(cluster)).group
+    async with Worker(cluster, 1) as worker:
+        await worker.hurry()
+        index = group.last_index
+        await worker.work(100)
+        assert group.last_index - index < 25
+        await worker.hurry()
+        await asyncio.sleep(4 * TICK_S)
+        assert queue_of(cluster).leased_records == 1
+        assert waiting_histories(cluster) == {(0, 0)}
+        assert queue_of(cluster).settled.floor == len(worker.settled) == worker.done
+        await worker.hurry()
+        await worker.work(1, release=pb.Release())
+        assert worker.offsets()[: worker.done] == list(range(worker.done))
+        released = worker.done - 1
+        await worker.work(1)
+        assert worker.offsets()[released + 1] == released
+
+
+@with_topic(nodes=1)
+async def test_a_worker_that_dies_is_charged_only_for_the_record_that_it_had(cluster: SimCluster):
+    await fill(cluster, 300, {"failed_attempts_max": 2, "count_every_delivery": True})
+    async with Worker(cluster, 1) as worker:
+        await worker.hurry()
+    await cluster.until(lambda: not queue_of(cluster).sessions, "the end of the session")
+    assert waiting_histories(cluster) == {(0, 0), (1, 1)}
+    charged = [row for row in queue_of(cluster).waiting.values() if row.history.delivery_count]
+    assert [(row.base_offset, row.bits) for row in charged] == [(worker.done, 1)]
+
+
+@with_topic(nodes=1)
+async def test_a_reserved_record_is_not_sent_after_its_expiry(cluster: SimCluster) -> None:
+    await fill(cluster, 1_000, ttl_ms=2_000)
+    await asyncio.sleep(1.5)
+    now = cluster.leader(group_of(cluster)).store.stamp
+    async with Worker(cluster, 1) as worker:
+        await worker.hurry()
+        (expiry_ms,) = {one.history.expires_at_ms for one in queue_of(cluster).leases.values()}
+        while now().wall_time_ms < expiry_ms - 20:
             await worker.work(1)
-            assert worker.offsets()[released + 1] == released
-
-    play(scenario, nodes=1)
-
-
-def test_a_worker_that_dies_is_charged_only_for_the_record_that_it_had() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await fill(cluster, 300, {"failed_attempts_max": 2, "count_every_delivery": True})
-        async with Worker(cluster, 1) as worker:
-            await worker.hurry()
-        await cluster.until(lambda: not queue_of(cluster).sessions, "the end of the session")
-        assert waiting_histories(cluster) == {(0, 0), (1, 1)}
-        charged = [row for row in queue_of(cluster).waiting.values() if row.history.delivery_count]
-        assert [(row.base_offset, row.bits) for row in charged] == [(worker.done, 1)]
-
-    play(scenario, nodes=1)
-
-
-def test_a_reserved_record_is_not_sent_after_its_expiry() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await fill(cluster, 1_000, ttl_ms=2_000)
-        await asyncio.sleep(1.5)
-        now = cluster.leader(group_of(cluster)).store.stamp
-        async with Worker(cluster, 1) as worker:
-            await worker.hurry()
-            (expiry_ms,) = {one.history.expires_at_ms for one in queue_of(cluster).leases.values()}
-            while now().wall_time_ms < expiry_ms - 20:
-                await worker.work(1)
-            await worker.next_job()
-            assert queue_of(cluster).leased_records > 1
-            await asyncio.sleep((expiry_ms + 1 - now().wall_time_ms) / 1000)
-            await worker.work(1)
-            await asyncio.sleep(1)
-            assert len(worker.received) == worker.done
-            assert queue_of(cluster).dropped.ttl == 1_000 - worker.done
-
-    play(scenario, nodes=1)
+        await worker.next_job()
+        assert queue_of(cluster).leased_records > 1
+        await asyncio.sleep((expiry_ms + 1 - now().wall_time_ms) / 1000)
+        await worker.work(1)
+        await asyncio.sleep(1)
+        assert len(worker.received) == worker.done
+        assert queue_of(cluster).dropped.ttl == 1_000 - worker.done
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("fault", ["transfer", "crash", "reconnect"])
-def test_the_window_and_the_order_hold_across_a_fault(fault: str) -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await fill(cluster, 300)
-        leader = leading_node(cluster)
-        serving, other = (n for n, node in cluster.nodes.items() if node is not leader)
-        async with Worker(cluster, serving) as first:
-            await first.hurry()
-            if fault != "reconnect":
-                await (leader.crash() if fault == "crash" else transfer_leadership(cluster))
-                await first.work(40)
-            held = await first.next_job()
-        last = [pb.LastLease(partition=0, lease_id=held.lease_id)]
-        session_id = first.opened.session_id
-        async with Worker(cluster, other, session_id=session_id, last_lease_ids=last) as second:
-            second.received.append(held)
-            await asyncio.sleep(0.02)
-            await second.work(300 - first.done)
-            await cluster.until(lambda: queue_of(cluster).settled.floor == 300, "all are settled")
-        assert first.offsets()[:-1] + second.offsets() == list(range(300))
-        assert {one.ranges[0].delivery_count for one in second.received} == {1}
-
-    play(scenario)
+@with_topic
+async def test_the_window_and_the_order_hold_across_a_fault(cluster: SimCluster, *, fault: str):
+    await fill(cluster, 300)
+    leader = leading_node(cluster)
+    serving, other = (n for n, node in cluster.nodes.items() if node is not leader)
+    async with Worker(cluster, serving) as first:
+        await first.hurry()
+        if fault != "reconnect":
+            await (leader.crash() if fault == "crash" else transfer_leadership(cluster))
+            await first.work(40)
+        held = await first.next_job()
+    last = [pb.LastLease(partition=0, lease_id=held.lease_id)]
+    session_id = first.opened.session_id
+    async with Worker(cluster, other, session_id=session_id, last_lease_ids=last) as second:
+        second.received.append(held)
+        await asyncio.sleep(0.02)
+        await second.work(300 - first.done)
+        await cluster.until(lambda: queue_of(cluster).settled.floor == 300, "all are settled")
+    assert first.offsets()[:-1] + second.offsets() == list(range(300))
+    assert {one.ranges[0].delivery_count for one in second.received} == {1}
 
 
 @pytest.mark.longer
-def test_nothing_is_reserved_while_a_node_could_not_inherit_it() -> None:
-    async def main(random) -> None:
-        cluster = SimCluster(random, nodes=3)
-        cluster.nodes[3].machine_version_max = features.LEASE_RESERVES - 1
-        await cluster.start()
-        await cluster.create_topic("default/t", partitions=1)
-        await fill(cluster, 100)
-        async with Worker(cluster, 1) as worker:
-            for _ in range(80):
-                await worker.work(1)
-                assert queue_of(cluster).leased_records <= 1
-        await cluster.close()
-
-    run_simulation(main, seed=1)
+@simulated(nodes=3, machine_version={3: features.LEASE_RESERVES - 1})
+async def test_nothing_is_reserved_while_a_node_could_not_inherit_it(cluster):
+    await cluster.create_topic("default/t", partitions=1)
+    await fill(cluster, 100)
+    async with Worker(cluster, 1) as worker:
+        for _ in range(80):
+            await worker.work(1)
+            assert queue_of(cluster).leased_records <= 1
 
 
-def test_a_program_that_awaits_each_result_is_rarely_delayed() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await fill(cluster, 150)
-        loop, waits = asyncio.get_running_loop(), []
-        client = await ClusterBackend(cluster).connect()
-        async with client, client.consumer("t", "q", window_records=1) as consumer:
-            for _ in range(150):
-                job = await anext(consumer)
-                await asyncio.sleep(JOB_S)
-                job.ack()
-                began = loop.time()
-                await job.settled()
-                waits.append(loop.time() - began)
-                assert queue_of(cluster).settled.floor > job.offset
-        assert 1 <= sum(wait > 0.015 for wait in waits) <= 3
-
-    play(scenario, nodes=1)
+@with_topic(nodes=1)
+async def test_a_program_that_awaits_each_result_is_rarely_delayed(cluster: SimCluster) -> None:
+    await fill(cluster, 150)
+    loop, waits = asyncio.get_running_loop(), []
+    client = await ClusterBackend(cluster).connect()
+    async with client, client.consumer("t", "q", window_records=1) as consumer:
+        for _ in range(150):
+            job = await anext(consumer)
+            await asyncio.sleep(JOB_S)
+            job.ack()
+            began = loop.time()
+            await job.settled()
+            waits.append(loop.time() - began)
+            assert queue_of(cluster).settled.floor > job.offset
+    assert 1 <= sum(wait > 0.015 for wait in waits) <= 3
 
 
 @pytest.mark.longer
@@ -229,7 +213,7 @@ def test_fast_workers_do_each_job_once_while_connections_and_nodes_fail(seed: in
         troubling.cancel()
         await asyncio.wait([troubling])
 
-    play(scenario, seed=seed, partitions=partitions)
+    with_topic.run(scenario, seed=seed, partitions=partitions)
 
 
 @pytest.mark.longer
@@ -265,4 +249,4 @@ def test_workers_at_a_moderate_rate_share_entries_and_need_one_message_per_job(m
         await workers
         assert queue_of(cluster).acknowledged_records == 8 * 90
 
-    play(scenario, nodes=1)
+    with_topic.run(scenario, nodes=1)

@@ -11,7 +11,7 @@ from node.base.work import budget
 from tests.simulation.cluster import SimCluster
 from tests.simulation.consuming_harness import SimConsumer, create_queue
 from tests.simulation.produce.test_produce_seams import lead
-from tests.simulation.reading_harness import batch_of, group_of, play, record, store
+from tests.simulation.reading_harness import batch_of, group_of, record, store, with_topic
 
 QUEUES, RECORDS = 20, 200
 
@@ -55,7 +55,7 @@ def test_filtered_queues_share_the_budget_and_match_each_subject_once(
                     await consumer.until(RECORDS // QUEUES, partition)
                     assert consumer.offsets(partition) == list(range(number, RECORDS, QUEUES))
 
-    play(scenario, partitions=2, nodes=1)
+    with_topic.run(scenario, partitions=2, nodes=1)
     assert 500 <= max(spent_us) < 1_000
     assert len(matched) == 2 * RECORDS
 
@@ -86,5 +86,5 @@ def test_one_costly_record_does_not_exceed_the_budget(
             await consumer.until(1)
             assert consumer.offsets() == [1]
 
-    play(scenario, partitions=1, nodes=1)
+    with_topic.run(scenario, partitions=1, nodes=1)
     assert 1_000 < max(spent_us) < 11_000

@@ -10,8 +10,7 @@ from node.cli.nodes import recovery
 from node.store.metadata.topics.model import TRANSACTIONS_TOPIC
 from quorumq.v1 import admin_pb2 as admin
 from tests.conformance.delivery_backends import ClusterBackend
-from tests.simulation.admin_harness import play
-from tests.simulation.api.adapters import ANYONE, simulate, simulated, stored
+from tests.simulation.api.adapters import ANYONE, stored, with_api
 from tests.simulation.api.secured import refused
 from tests.simulation.coordinator.harness import (
     COMMIT,
@@ -24,6 +23,7 @@ from tests.simulation.coordinator.harness import (
     leading_node,
     records,
 )
+from tests.simulation.harness import simulated
 from tests.simulation.replication.test_claims import grow
 
 
@@ -49,10 +49,10 @@ def test_transactions_are_refused_until_the_last_node_is_upgraded():
         assert await asyncio.gather(*both) == [COMMITTED] * 2
         assert await Client(cluster, 3).values("b") == [b"1"] * 2
 
-    simulate(scenario, prepare=prepare)
+    with_api.run(scenario, prepare=prepare)
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_keys_keep_their_order_when_partitions_are_added_during_a_transaction(cluster):
     client, keys = Client(cluster), [b"%d" % n for n in range(8)]
     await client.topics("a")
@@ -75,7 +75,7 @@ async def test_keys_keep_their_order_when_partitions_are_added_during_a_transact
         assert values == [b"%03d" % n for n in range(2 * steps)]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_deleted_participant_does_not_hold_up_the_others(cluster):
     client = Client(cluster)
     await client.topics("a", "b")
@@ -85,7 +85,7 @@ async def test_a_deleted_participant_does_not_hold_up_the_others(cluster):
     assert await client.values("b") == [b"1"]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_hold_delays_commits_until_it_is_released_or_expires(cluster):
     client, holds = Client(cluster), cluster.nodes[1].services._transactions.holds
     await client.topics("a", "b")
@@ -112,7 +112,7 @@ def voters(cluster):
 
 
 @pytest.mark.longer
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_coordinators_gain_replicas_with_the_cluster_and_leave_a_drained_node(cluster):
     client = Client(cluster)
     await client.topics("a")
@@ -129,21 +129,19 @@ async def test_coordinators_gain_replicas_with_the_cluster_and_leave_a_drained_n
 
 
 @pytest.mark.longer
-def test_the_workers_of_a_node_share_the_coordinators():
-    async def scenario(cluster):
-        await Client(cluster).topics("a", "b")
-        for node_id in cluster.nodes:
-            batches = records("a", b"1"), records("b", b"1")
-            await Client(cluster, node_id).run(*batches, session=str(node_id), end=COMMIT)
-        assert await Client(cluster).values("b") == [b"1"] * 2
-        group_ids = internal_topic(cluster).group_ids
-        assert all(any(map(broker.replicas.get, group_ids)) for broker in cluster.brokers())
-
-    play(scenario, nodes=1, workers=2)
+@simulated(nodes=1, workers=2)
+async def test_the_workers_of_a_node_share_the_coordinators(cluster):
+    await Client(cluster).topics("a", "b")
+    for node_id in cluster.nodes:
+        batches = records("a", b"1"), records("b", b"1")
+        await Client(cluster, node_id).run(*batches, session=str(node_id), end=COMMIT)
+    assert await Client(cluster).values("b") == [b"1"] * 2
+    group_ids = internal_topic(cluster).group_ids
+    assert all(any(map(broker.replicas.get, group_ids)) for broker in cluster.brokers())
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_a_forced_recovery_includes_the_coordinators_and_aborts_what_is_open(cluster):
     client = Client(cluster)
     await client.topics("a")
@@ -163,7 +161,7 @@ async def test_a_forced_recovery_includes_the_coordinators_and_aborts_what_is_op
 
 
 @pytest.mark.exhaustive
-@simulated
+@with_api
 async def test_lost_coordinators_are_replaced_and_their_transactions_aborted(cluster):
     client = Client(cluster)
     await client.topics("a")

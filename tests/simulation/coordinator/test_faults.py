@@ -9,7 +9,7 @@ import pytest
 from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused
 from quorumq.v1 import transactions_pb2 as pb
-from tests.simulation.api.adapters import simulate, simulated
+from tests.simulation.api.adapters import with_api
 from tests.simulation.coordinator.harness import (
     ABORT,
     COMMIT,
@@ -51,95 +51,91 @@ def group_of(cluster, topic):
 @pytest.mark.parametrize("topics", ["ab", "a"])
 @pytest.mark.parametrize("victim", ["coordinator", "participant", "server"])
 @pytest.mark.exhaustive
-def test_a_failover_at_every_moment_leaves_a_transaction_whole(victim, topics):
-    async def scenario(cluster):
-        client = Client(cluster)
-        await client.topics(*topics)
-        await client.run(*(records(name, b"0") for name in topics), end=COMMIT)
-        expected, outcomes = [b"0"], Counter()
-        for number in range(2, 50):
-            value = b"%d" % number
-            request = step(*(records(name, value) for name in topics), number=number, end=COMMIT)
-            group_id = coordinator_of(cluster, "~~s")
-            node = leading_node(cluster, group_of(cluster, "a") if victim[0] == "p" else group_id)
-            other = cluster.nodes[node.node_id % 3 + 1]
-            running = asyncio.ensure_future(insist(cluster, request, other.node_id))
-            await asyncio.sleep((number - 2) * 0.0004)
-            node = other if victim == "server" else node
-            await node.crash()
-            is_committed = await running in COMMITS
-            outcomes[is_committed] += 1
-            expected += [value] * is_committed
-            node.start()
-            await asyncio.sleep(3)
-            await at_rest(cluster)
-        for name in topics:
-            assert await client.values(name) == expected
-        assert outcomes[True]
-        assert outcomes[False] or victim != "server"
-
-    simulate(scenario)
+@with_api
+async def test_a_failover_at_every_moment_leaves_a_transaction_whole(cluster, *, victim, topics):
+    client = Client(cluster)
+    await client.topics(*topics)
+    await client.run(*(records(name, b"0") for name in topics), end=COMMIT)
+    expected, outcomes = [b"0"], Counter()
+    for number in range(2, 50):
+        value = b"%d" % number
+        request = step(*(records(name, value) for name in topics), number=number, end=COMMIT)
+        group_id = coordinator_of(cluster, "~~s")
+        node = leading_node(cluster, group_of(cluster, "a") if victim[0] == "p" else group_id)
+        other = cluster.nodes[node.node_id % 3 + 1]
+        running = asyncio.ensure_future(insist(cluster, request, other.node_id))
+        await asyncio.sleep((number - 2) * 0.0004)
+        node = other if victim == "server" else node
+        await node.crash()
+        is_committed = await running in COMMITS
+        outcomes[is_committed] += 1
+        expected += [value] * is_committed
+        node.start()
+        await asyncio.sleep(3)
+        await at_rest(cluster)
+    for name in topics:
+        assert await client.values(name) == expected
+    assert outcomes[True]
+    assert outcomes[False] or victim != "server"
 
 
 @pytest.mark.parametrize("seed", tiered(range(40), quick=0, longer=1))
-def test_transactions_stay_whole_under_random_faults(seed):
-    async def scenario(cluster):
-        random, outcomes, copies = cluster.random, {}, []
-        await Client(cluster).topics("a", "b", partitions=2)
-        faults = cluster.network.faults
-        faults.call_loss, faults.duplicate, faults.reorder = 0.05, 0.02, 0.02
+@with_api
+async def test_transactions_stay_whole_under_random_faults(cluster, *, seed):
+    random, outcomes, copies = cluster.random, {}, []
+    await Client(cluster).topics("a", "b", partitions=2)
+    faults = cluster.network.faults
+    faults.call_loss, faults.duplicate, faults.reorder = 0.05, 0.02, 0.02
 
-        async def send_late(request):
-            await asyncio.sleep(random.choice([0, 0.002, 0.02, 1, 5]))
-            live = [node.node_id for node in cluster.nodes.values() if node.is_up]
-            with suppress(RequestRefused):
-                await Client(cluster, random.choice(live)).send(request)
+    async def send_late(request):
+        await asyncio.sleep(random.choice([0, 0.002, 0.02, 1, 5]))
+        live = [node.node_id for node in cluster.nodes.values() if node.is_up]
+        with suppress(RequestRefused):
+            await Client(cluster, random.choice(live)).send(request)
 
-        async def work(session):
-            for number in range(1, 16):
-                name, steps = f"{session}-{number}", random.choice([1, 1, 2, 3])
-                topics, ends = random.choice(["a", "ab"]), random.choice([COMMIT] * 3 + [ABORT])
-                written = []
-                for at in range(steps):
-                    value = f"{name}-{at}".encode()
-                    written += [(topic, value) for topic in topics]
-                    request = step(
-                        *(records(topic, value, keyed=True) for topic in topics),
-                        session=session,
-                        number=number,
-                        step=at,
-                        end=ends if at == steps - 1 else None,
-                    )
-                    copies.append(asyncio.ensure_future(send_late(request)))
-                    if (state := await insist(cluster, request)) is None:
-                        break
-                outcomes[name] = written if state in COMMITS else []
-                await asyncio.sleep(random.uniform(0, 0.4))
+    async def work(session):
+        for number in range(1, 16):
+            name, steps = f"{session}-{number}", random.choice([1, 1, 2, 3])
+            topics, ends = random.choice(["a", "ab"]), random.choice([COMMIT] * 3 + [ABORT])
+            written = []
+            for at in range(steps):
+                value = f"{name}-{at}".encode()
+                written += [(topic, value) for topic in topics]
+                request = step(
+                    *(records(topic, value, keyed=True) for topic in topics),
+                    session=session,
+                    number=number,
+                    step=at,
+                    end=ends if at == steps - 1 else None,
+                )
+                copies.append(asyncio.ensure_future(send_late(request)))
+                if (state := await insist(cluster, request)) is None:
+                    break
+            outcomes[name] = written if state in COMMITS else []
+            await asyncio.sleep(random.uniform(0, 0.4))
 
-        workers = asyncio.gather(*map(work, "xyz"))
-        while not workers.done():
-            await asyncio.sleep(random.uniform(0.1, 1))
-            node = cluster.nodes[random.randint(1, 3)]
-            if random.random() < 0.5:
-                await (node.crash() if random.random() < 0.7 else node.stop())
-                await asyncio.sleep(random.uniform(0, 2))
-                node.start()
-            else:
-                cluster.network.isolate(node.node_id, cluster.nodes)
-                await asyncio.sleep(random.uniform(0, 4))
-                cluster.network.heal()
-        await workers
-        await asyncio.gather(*copies)
-        faults.call_loss = 0
-        await at_rest(cluster)
-        stored = [(t, value) for t in "ab" for value in await Client(cluster).values(t)]
-        assert sorted(stored) == sorted(one for written in outcomes.values() for one in written)
-        assert stored
-
-    simulate(scenario, seed=seed)
+    workers = asyncio.gather(*map(work, "xyz"))
+    while not workers.done():
+        await asyncio.sleep(random.uniform(0.1, 1))
+        node = cluster.nodes[random.randint(1, 3)]
+        if random.random() < 0.5:
+            await (node.crash() if random.random() < 0.7 else node.stop())
+            await asyncio.sleep(random.uniform(0, 2))
+            node.start()
+        else:
+            cluster.network.isolate(node.node_id, cluster.nodes)
+            await asyncio.sleep(random.uniform(0, 4))
+            cluster.network.heal()
+    await workers
+    await asyncio.gather(*copies)
+    faults.call_loss = 0
+    await at_rest(cluster)
+    stored = [(t, value) for t in "ab" for value in await Client(cluster).values(t)]
+    assert sorted(stored) == sorted(one for written in outcomes.values() for one in written)
+    assert stored
 
 
-@simulated
+@with_api
 async def test_the_death_of_a_node_aborts_its_step_long_before_the_timeout(cluster):
     await Client(cluster).topics("a", "b")
     await Client(cluster).run(records("a", b"kept"), end=COMMIT)
@@ -158,7 +154,7 @@ async def test_the_death_of_a_node_aborts_its_step_long_before_the_timeout(clust
     assert await client.values("a") == [b"kept"]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_step_continues_after_its_deadline_and_its_state_survives_a_restart(cluster):
     client = Client(cluster)
     await client.topics("a", "b")

@@ -6,7 +6,7 @@ from node.api.exchanges.publishing import RoutedMessage
 from quorumq.v1 import queues_pb2 as queues
 from quorumq.v1 import routing_pb2 as routing
 from quorumq.v1.records_pb2 import Record
-from tests.simulation.api.adapters import ANYONE, simulated
+from tests.simulation.api.adapters import ANYONE, with_api
 from tests.simulation.api.secured import refused
 from tests.simulation.coordinator.harness import ABORT, COMMIT, Client, aborted
 from tests.simulation.routing.exchanges import RoutingCaller
@@ -18,7 +18,7 @@ def publish(exchange, *values, key="", **fields):
     return [routing.PublishRequest(exchange=exchange, records=listed)]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_every_bound_queue_gets_its_copies_or_none_does(cluster):
     client, caller = Client(cluster), RoutingCaller(cluster)
     await caller.exchange("events")
@@ -50,7 +50,7 @@ async def test_every_bound_queue_gets_its_copies_or_none_does(cluster):
     assert await client.values("picky") == [b"1"]
 
 
-@simulated
+@with_api
 async def test_an_exclusive_queue_gets_its_copies_after_a_commit_through_any_node(cluster):
     receiver = await RecordingReceiver.of(await OwningConnection(cluster, 3).declare("mine"))
     first, second = Client(cluster, 1), Client(cluster, 2)
@@ -66,7 +66,7 @@ async def test_an_exclusive_queue_gets_its_copies_after_a_commit_through_any_nod
     assert receiver.values == [b"2", b"3"]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_each_message_counts_once_as_routed_or_unroutable(cluster):
     client, counters = Client(cluster), cluster.nodes[1].broker.counters
     await RoutingCaller(cluster).queues("jobs")

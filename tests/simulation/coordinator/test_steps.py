@@ -8,7 +8,7 @@ from node.partition.coordinator import rows
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as messaging
 from quorumq.v1 import transactions_pb2 as pb
-from tests.simulation.api.adapters import ANYONE, simulated
+from tests.simulation.api.adapters import ANYONE, with_api
 from tests.simulation.api.secured import refused
 from tests.simulation.coordinator.harness import (
     ABORT,
@@ -27,7 +27,7 @@ from tests.simulation.coordinator.harness import (
 )
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_records_acknowledgements_and_positions_commit_together(cluster):
     client = Client(cluster)
     await client.topics("in", queue="workers", stream="readers")
@@ -56,7 +56,7 @@ async def test_records_acknowledgements_and_positions_commit_together(cluster):
     assert (counters.transactions_begun, counters.transactions_committed) == (2, 2)
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_every_kind_of_abort_hides_the_records_and_names_its_cause(cluster):
     client = Client(cluster)
     await client.topics("in", queue="workers")
@@ -96,7 +96,7 @@ async def test_every_kind_of_abort_hides_the_records_and_names_its_cause(cluster
     assert (sum(aborts.values()), aborts["TRANSACTION_TIMED_OUT"]) == (8, 1)
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_newer_producer_fences_the_older_one_but_not_its_commits(cluster):
     client = Client(cluster)
     await client.topics("a", "b")
@@ -116,7 +116,7 @@ async def test_a_newer_producer_fences_the_older_one_but_not_its_commits(cluster
         await client.abort(transactional_id="app")
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_operators_see_transactions_but_clients_never_see_the_coordinators(cluster):
     client = Client(cluster)
     assert not (await client.listing()).transactions
@@ -158,7 +158,7 @@ async def test_operators_see_transactions_but_clients_never_see_the_coordinators
     assert len(described.partitions) == 8
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_invalid_steps_are_refused_before_anything_begins(cluster):
     client = Client(cluster)
     await client.topics("a")
@@ -182,7 +182,7 @@ async def test_invalid_steps_are_refused_before_anything_begins(cluster):
 
 
 @pytest.mark.exhaustive
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_state_and_logs_do_not_grow_with_the_number_of_transactions(cluster):
     client = Client(cluster)
     await client.topics("a", "b")

@@ -3,7 +3,6 @@
 import asyncio
 import itertools
 from contextlib import contextmanager
-from dataclasses import replace
 from typing import NamedTuple
 
 import pytest
@@ -18,7 +17,7 @@ from node.protocols.activemq.destinations.service import Destinations
 from node.store.metadata.listing import topic_names
 from quorumq.v1.queues_pb2 import GetQueueRequest
 from tests.simulation.amqp.harness import AmqpCluster
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import simulated
 from tests.simulation.protocol_servers import ProtocolNode, server_parts
 
 DLQ = "ActiveMQ.DLQ"
@@ -170,27 +169,4 @@ def fails(problem, match=""):
     assert caught.value.problem is problem, caught.value
 
 
-def simulate(scenario, *, seed=1, nodes=1, security=None):
-    async def run(random):
-        cluster = DestinationCluster(random, nodes=nodes)
-        if security is not None:
-            cluster.service_options = replace(cluster.service_options, security=security)
-        try:
-            await cluster.start()
-            return await scenario(cluster)
-        finally:
-            await cluster.close()
-
-    return run_simulation(run, seed=seed)
-
-
-def simulated(**options):
-    """Turns a scenario into a test."""
-
-    def decorate(scenario):
-        def test():
-            simulate(scenario, **options)
-
-        return test
-
-    return decorate
+with_destinations = simulated(kind=DestinationCluster, nodes=1)

@@ -7,13 +7,13 @@ import pytest
 from node.api.queues.consuming import Disposition
 from node.protocols.activemq.destinations.destination import parse_destination
 from node.protocols.activemq.destinations.errors import Problem
-from tests.simulation.destinations.harness import DLQ, fails, simulated
+from tests.simulation.destinations.harness import DLQ, fails, with_destinations
 
 REPLIES = "temp-queue://ID:a:1"
 
 
 @pytest.mark.longer
-@simulated(nodes=3)
+@with_destinations(nodes=3)
 async def test_a_client_id_is_unique_but_follows_its_client(cluster):
     first = await cluster.named("app", 1, connection_id="ID:a")
     for node_id in (1, 2):
@@ -31,7 +31,7 @@ async def test_a_client_id_is_unique_but_follows_its_client(cluster):
     await cluster.named("app", 1)
 
 
-@simulated(nodes=3)
+@with_destinations(nodes=3)
 async def test_request_and_reply_across_nodes(cluster):
     requester, responder = cluster.jms(1, connection_id="ID:a"), cluster.jms(2)
     replies, events = parse_destination(REPLIES), []
@@ -59,7 +59,7 @@ async def test_request_and_reply_across_nodes(cluster):
 
 
 @pytest.mark.longer
-@simulated(nodes=3)
+@with_destinations(nodes=3)
 async def test_a_temporary_topic_copies_to_each_subscriber(cluster):
     jms, other, name = cluster.jms(1), cluster.jms(2), "temp-topic://ID:a:1"
     await jms.client.create_temporary(parse_destination(name))
@@ -75,7 +75,7 @@ async def test_a_temporary_topic_copies_to_each_subscriber(cluster):
 
 
 @pytest.mark.longer
-@simulated(nodes=3)
+@with_destinations(nodes=3)
 async def test_a_transaction_sends_and_acknowledges_together(cluster):
     jms = cluster.jms(1)
     client = jms.client
@@ -106,7 +106,7 @@ async def test_a_transaction_sends_and_acknowledges_together(cluster):
         await client.commit("tx")
 
 
-@simulated()
+@with_destinations
 async def test_a_failed_send_rolls_its_transaction_back(cluster):
     jms = cluster.jms()
     await jms.send("in", "job")
@@ -121,7 +121,7 @@ async def test_a_failed_send_rolls_its_transaction_back(cluster):
     assert (await cluster.queue("out")).ready_messages == 0
 
 
-@simulated()
+@with_destinations
 async def test_the_only_message_of_an_aborted_transaction_is_no_dead_letter(cluster):
     jms, channel = cluster.jms(), await cluster.channel()
     letters = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "letters"}
@@ -137,7 +137,7 @@ async def test_the_only_message_of_an_aborted_transaction_is_no_dead_letter(clus
     assert (await cluster.queue("letters")).ready_messages == 0
 
 
-@simulated()
+@with_destinations
 async def test_a_full_exclusive_queue_aborts_the_commit_without_a_dead_letter(cluster):
     jms, channel = cluster.jms(), await cluster.channel()
     letters = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "letters"}
@@ -154,7 +154,7 @@ async def test_a_full_exclusive_queue_aborts_the_commit_without_a_dead_letter(cl
 
 
 @pytest.mark.longer
-@simulated(nodes=3)
+@with_destinations(nodes=3)
 async def test_a_transaction_whose_input_went_to_another_consumer_stores_nothing(cluster):
     jms = cluster.jms(1)
     await jms.send("in", "job")
@@ -170,7 +170,7 @@ async def test_a_transaction_whose_input_went_to_another_consumer_stores_nothing
     assert await (await jms.subscribe("out")).bodies(0) == []
 
 
-@simulated()
+@with_destinations
 async def test_closing_returns_what_a_transaction_has_acknowledged(cluster):
     jms = cluster.jms()
     await jms.send("q", "1", "2")
@@ -182,7 +182,7 @@ async def test_closing_returns_what_a_transaction_has_acknowledged(cluster):
 
 
 @pytest.mark.longer
-@simulated()
+@with_destinations
 async def test_a_temporary_queue_is_browsed_in_memory_and_on_disk(cluster):
     jms, name = cluster.jms(), "temp-queue://ID:a:1"
     await jms.client.create_temporary(parse_destination(name))
@@ -198,7 +198,7 @@ async def test_a_temporary_queue_is_browsed_in_memory_and_on_disk(cluster):
     assert len(await (await jms.subscribe(name)).take(56)) == 56
 
 
-@simulated()
+@with_destinations
 async def test_the_dead_letter_of_a_temporary_queue_names_it(cluster):
     jms, name = cluster.jms(), "temp-queue://ID:a:1"
     await jms.client.create_temporary(parse_destination(name))

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from node.base.filters.selector import Selector
-from tests.simulation.stomp.harness import simulate
+from tests.simulation.stomp.harness import with_stomp
 
 SELECTOR = " OR ".join(["a LIKE '%ab%'"] * 150 + ["wanted IS NOT NULL"])
 MESSAGES = 8
@@ -46,6 +46,6 @@ def test_the_loop_runs_between_costly_evaluations(destination, options, monkeypa
         assert await client.bodies(1) == [b"this"]
 
     monkeypatch.setattr(Selector, "selects", counted)
-    simulate(scenario)
+    with_stomp.run(scenario)
     assert len(counts) >= MESSAGES
     assert max(counts) <= 2  # A budget may be refilled in the iteration that has just used it.

@@ -10,7 +10,7 @@ from node.base.rpc.errors import RequestRefused
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.queues_pb2 import DeclareQueueRequest
 from tests.simulation.consume.test_redriving import ended
-from tests.simulation.destinations.harness import DLQ, simulated
+from tests.simulation.destinations.harness import DLQ, with_destinations
 
 # These are the settings that docs/protocols/activemq.md recommends.
 RECOMMENDED = {
@@ -31,7 +31,7 @@ async def summary(cluster):
     return await cluster.api().admin.summarize_dead_letters(request, RequestContext())
 
 
-@simulated()
+@with_destinations
 async def test_poisoned_messages_are_listed_and_redriven(cluster):
     await declare(cluster, "pre")
     jms, bodies = cluster.jms(), [str(number) for number in range(5)]
@@ -57,7 +57,7 @@ async def test_poisoned_messages_are_listed_and_redriven(cluster):
 
 
 @pytest.mark.longer
-@simulated()
+@with_destinations
 async def test_the_recommended_settings_keep_groups_on_several_partitions(cluster):
     await declare(cluster, "q", config=RECOMMENDED, partitions=3, replication_factor=1)
     jms = cluster.jms()
@@ -88,7 +88,7 @@ async def test_the_recommended_settings_keep_groups_on_several_partitions(cluste
     assert await (await jms.subscribe("q")).bodies(2) == ["9", "1"]
 
 
-@simulated()
+@with_destinations
 async def test_a_declaration_with_impossible_partitions_is_refused(cluster):
     await declare(cluster, "q", partitions=2)
     assert (await declare(cluster, "q")).already_existed

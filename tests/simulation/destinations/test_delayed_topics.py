@@ -13,8 +13,8 @@ from node.base.records.deaths import DEATHS_HEADER
 from node.protocols.activemq.destinations.destination import parse_destination
 from node.protocols.activemq.destinations.errors import Problem
 from tests.integration import backups
-from tests.simulation.destinations.harness import DLQ, fails, simulate, simulated
-from tests.simulation.destinations.test_destination_rights import run  # noqa: F401
+from tests.simulation.destinations.harness import DLQ, fails, with_destinations
+from tests.simulation.destinations.test_destination_rights import with_users
 from tests.simulation.destinations.test_scheduled_messages import MANAGEMENT
 from tests.simulation.destinations.test_transacted_schedules import stored_count
 from tests.simulation.whole.environment import repeatable_process
@@ -35,7 +35,7 @@ async def jobs(jms, action, **fields):
     await jms.send(MANAGEMENT, None, properties={"AMQ_SCHEDULER_ACTION": action}, **fields)
 
 
-@simulated()
+@with_destinations
 async def test_the_message_reaches_exactly_those_who_are_subscribed_when_it_is_due(cluster):
     jms, topic, body = await cluster.named("app"), "topic://VirtualTopic.t", "x" * 100_000
     early, queues = await jms.subscribe(topic), await jms.subscribe(">")
@@ -67,7 +67,7 @@ async def test_the_message_reaches_exactly_those_who_are_subscribed_when_it_is_d
         assert node.counters["length_limit_dropped_records"] == 0
 
 
-@simulated()
+@with_destinations
 async def test_only_a_committed_message_is_delivered_and_its_lifetime_begins_when_due(cluster):
     jms, now_ms = cluster.jms(), cluster.now_ms()
     await jms.client.prepare_producer(parse_destination("Consumer.A.VirtualTopic.t"))
@@ -84,7 +84,7 @@ async def test_only_a_committed_message_is_delivered_and_its_lifetime_begins_whe
     assert await (await jms.subscribe(DLQ)).bodies(2) == ["kept", "kept"]
 
 
-@simulated()
+@with_destinations
 async def test_waiting_messages_are_listed_and_removed_and_go_with_their_topic(cluster):
     jms, name = cluster.jms(), "topic://" + "long@" * 20
     reports = await jms.subscribe("reports")
@@ -106,7 +106,7 @@ async def test_waiting_messages_are_listed_and_removed_and_go_with_their_topic(c
         assert cluster.topic_names() == before
 
 
-@simulated()
+@with_destinations
 async def test_the_limits_of_the_topic_apply_and_a_full_queue_makes_the_message_wait(cluster):
     jms = cluster.jms()
     async with native(cluster) as client:
@@ -125,7 +125,7 @@ async def test_the_limits_of_the_topic_apply_and_a_full_queue_makes_the_message_
         assert (await cluster.queue("refused")).ready_messages == 0
 
 
-@simulated()
+@with_destinations
 async def test_policies_leave_a_holding_queue_out(cluster):
     jms = cluster.jms()
     consumer = await jms.subscribe("topic://t")
@@ -151,10 +151,10 @@ def test_a_topic_without_a_holding_queue_uses_a_schedule(obstacle):
 
     version = features.MACHINE_VERSION + (obstacle == "version")
     with patch.object(features, "DELAYED_TOPICS", version):
-        simulate(scenario)
+        with_destinations.run(scenario)
 
 
-def test_the_rights_on_a_holding_queue_are_those_on_its_topic(run):  # noqa: F811
+def test_the_rights_on_a_holding_queue_are_those_on_its_topic():
     async def scenario(users):
         owner = await users.jms("owner", "admin default/t", "admin default/reports")
         await owner.client.prepare_producer(parse_destination("topic://t"))
@@ -177,11 +177,11 @@ def test_the_rights_on_a_holding_queue_are_those_on_its_topic(run):  # noqa: F81
         await jobs(owner, "BROWSE", reply_to=parse_destination("reports"))
         assert await reports.bodies(0) == []
 
-    run(scenario)
+    with_users.run(scenario)
 
 
 @pytest.mark.longer
-@simulated()
+@with_destinations
 async def test_a_single_topic_is_restored_with_its_waiting_messages(cluster):
     jms = cluster.jms()
     await jms.send("topic://t", "later", properties={"AMQ_SCHEDULED_DELAY": 20_000})
@@ -198,22 +198,22 @@ async def test_a_single_topic_is_restored_with_its_waiting_messages(cluster):
 
 @pytest.mark.longer
 @pytest.mark.parametrize("seed", range(1, 7))
-def test_each_message_arrives_once_although_nodes_crash_and_partitions_are_added(seed):
-    async def scenario(cluster):
-        jms, bodies = cluster.jms(), [f"{number:03}" for number in range(60)]
-        for number, body in enumerate(bodies):
-            delay = {"AMQ_SCHEDULED_DELAY": 3_000 + 100 * number}
-            await jms.send("topic://t", body, properties=delay, group_id=f"g{number % 7}")
-        async with native(cluster) as client:
-            growing = asyncio.ensure_future(client.admin.alter_topic("t", partitions=3))
-            await asyncio.sleep(2 + 0.045 * seed)
-            for node in cluster.nodes.values():
-                await node.crash()
-                await asyncio.sleep(1.5)
-                node.start()
-                await asyncio.sleep(1.013)
-            await growing
-            await asyncio.sleep(15)
-            assert sorted(await backups.values(client, "t")) == [one.encode() for one in bodies]
-
-    simulate(scenario, seed=seed, nodes=3)
+@with_destinations(nodes=3)
+async def test_each_message_arrives_once_although_nodes_crash_and_partitions_are_added(
+    cluster, *, seed
+):
+    jms, bodies = cluster.jms(), [f"{number:03}" for number in range(60)]
+    for number, body in enumerate(bodies):
+        delay = {"AMQ_SCHEDULED_DELAY": 3_000 + 100 * number}
+        await jms.send("topic://t", body, properties=delay, group_id=f"g{number % 7}")
+    async with native(cluster) as client:
+        growing = asyncio.ensure_future(client.admin.alter_topic("t", partitions=3))
+        await asyncio.sleep(2 + 0.045 * seed)
+        for node in cluster.nodes.values():
+            await node.crash()
+            await asyncio.sleep(1.5)
+            node.start()
+            await asyncio.sleep(1.013)
+        await growing
+        await asyncio.sleep(15)
+        assert sorted(await backups.values(client, "t")) == [one.encode() for one in bodies]

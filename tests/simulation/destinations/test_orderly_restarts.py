@@ -7,11 +7,11 @@ import pytest
 from node.protocols.activemq.openwire import commands as c
 from node.protocols.amqp import methods as m
 from tests.conformance.delivery_backends import ClusterBackend
-from tests.simulation.amqp import harness as amqp
+from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.amqp.test_consuming import fill
 from tests.simulation.amqp.test_leasing_ahead import queue_of
-from tests.simulation.openwire import harness as openwire
-from tests.simulation.stomp import harness as stomp
+from tests.simulation.openwire.harness import with_openwire
+from tests.simulation.stomp.harness import with_stomp
 
 QUEUE = c.WireQueue("q")
 each_size = pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.longer)])
@@ -29,71 +29,63 @@ async def restarts(cluster):
 
 @pytest.mark.longer
 @each_size
-def test_only_the_messages_that_a_jms_application_has_seen_count(nodes):
-    async def scenario(cluster):
-        client = await cluster.connect(is_fault_tolerant=True)
-        await client.send(QUEUE, *"abcde")
-        consumer = await client.consume(QUEUE)
-        consumer.ack(await consumer.take(2), c.AckType.DELIVERED)
-        await consumer.take(3)
-        await client.sync()
-        async for _ in restarts(cluster):
-            await cluster.fail_over(client, 1)
-            assert [one.redeliveries for one in await consumer.take(5)] == [1, 1, 0, 0, 0]
-        assert await consumer.rest() == []
-
-    openwire.simulate(scenario, nodes=nodes)
+@with_openwire
+async def test_only_the_messages_that_a_jms_application_has_seen_count(cluster, *, nodes):
+    client = await cluster.connect(is_fault_tolerant=True)
+    await client.send(QUEUE, *"abcde")
+    consumer = await client.consume(QUEUE)
+    consumer.ack(await consumer.take(2), c.AckType.DELIVERED)
+    await consumer.take(3)
+    await client.sync()
+    async for _ in restarts(cluster):
+        await cluster.fail_over(client, 1)
+        assert [one.redeliveries for one in await consumer.take(5)] == [1, 1, 0, 0, 0]
+    assert await consumer.rest() == []
 
 
 @each_size
-def test_the_messages_of_a_stomp_client_do_not_count(nodes):
-    async def scenario(cluster):
+@with_stomp
+async def test_the_messages_of_a_stomp_client_do_not_count(cluster, *, nodes):
+    client = await cluster.connect()
+    await client.publish("/queue/q", b"a", b"b")
+    await client.subscribe("/queue/q", "client")
+    await client.take(2)
+    async for _ in restarts(cluster):
         client = await cluster.connect()
-        await client.publish("/queue/q", b"a", b"b")
         await client.subscribe("/queue/q", "client")
-        await client.take(2)
-        async for _ in restarts(cluster):
-            client = await cluster.connect()
-            await client.subscribe("/queue/q", "client")
-            assert not any("redelivered" in one.headers for one in await client.take(2))
-
-    stomp.simulate(scenario, nodes=nodes)
+        assert not any("redelivered" in one.headers for one in await client.take(2))
 
 
 @each_size
-def test_amqp_messages_are_flagged_but_keep_their_delivery_limit(nodes):
-    async def scenario(cluster):
+@with_amqp
+async def test_amqp_messages_are_flagged_but_keep_their_delivery_limit(cluster, *, nodes):
+    channel = await cluster.channel(1)
+    await fill(channel, "q", 3, arguments={"x-delivery-limit": 0})
+    await channel.consume("q")
+    await channel.take(3)
+    async for _ in restarts(cluster):
         channel = await cluster.channel(1)
-        await fill(channel, "q", 3, arguments={"x-delivery-limit": 0})
         await channel.consume("q")
-        await channel.take(3)
-        async for _ in restarts(cluster):
-            channel = await cluster.channel(1)
-            await channel.consume("q")
-            assert all(one.redelivered for one in await channel.take(3))
-        histories = [lease.history for lease in queue_of(cluster).leases.values()]
-        assert {(one.delivery_count, one.failed_attempts) for one in histories} == {(2, 0)}
-        await channel.call(m.ChannelClose(reply_code=200))
-        assert queue_of(cluster).dropped.attempt_limit == 3
-
-    amqp.simulate(scenario, nodes=nodes)
+        assert all(one.redelivered for one in await channel.take(3))
+    histories = [lease.history for lease in queue_of(cluster).leases.values()]
+    assert {(one.delivery_count, one.failed_attempts) for one in histories} == {(2, 0)}
+    await channel.call(m.ChannelClose(reply_code=200))
+    assert queue_of(cluster).dropped.attempt_limit == 3
 
 
 @each_size
-def test_a_native_consumer_keeps_its_records(nodes):
-    async def scenario(cluster):
-        async with await ClusterBackend(cluster).connect() as client:
-            queue = (await client.routing.declare_queue("q", delivery_limit=0)).queue
-            for value in (b"a", b"b", b"c"):
-                await client.send("q", value)
-            async with client.consumer(queue.topic, queue.subscription) as consumer:
-                (await anext(consumer)).ack()
-                async for _ in restarts(cluster):
-                    assert queue_of(cluster).dropped.attempt_limit == 0
-                for value in (b"b", b"c"):
-                    record = await anext(consumer)
-                    assert (record.value, record.delivery_count) == (value, 1)
-                    record.ack()
-                    await record.settled()
-
-    amqp.simulate(scenario, nodes=nodes)
+@with_amqp
+async def test_a_native_consumer_keeps_its_records(cluster, *, nodes):
+    async with await ClusterBackend(cluster).connect() as client:
+        queue = (await client.routing.declare_queue("q", delivery_limit=0)).queue
+        for value in (b"a", b"b", b"c"):
+            await client.send("q", value)
+        async with client.consumer(queue.topic, queue.subscription) as consumer:
+            (await anext(consumer)).ack()
+            async for _ in restarts(cluster):
+                assert queue_of(cluster).dropped.attempt_limit == 0
+            for value in (b"b", b"c"):
+                record = await anext(consumer)
+                assert (record.value, record.delivery_count) == (value, 1)
+                record.ack()
+                await record.settled()

@@ -15,12 +15,12 @@ from node.protocols.amqp import methods as m
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.queues_pb2 import DeleteQueueRequest
 from quorumq.v1.records_pb2 import Header, Record
-from tests.simulation.destinations.harness import DLQ, fails, simulated
+from tests.simulation.destinations.harness import DLQ, fails, with_destinations
 
 NUMBERS = [str(number) for number in range(50)]
 
 
-@simulated()
+@with_destinations
 async def test_a_message_returns_as_it_was_sent(cluster):
     jms = cluster.jms()
     properties = {
@@ -63,7 +63,7 @@ async def test_a_message_returns_as_it_was_sent(cluster):
 
 
 @pytest.mark.longer
-@simulated()
+@with_destinations
 async def test_prefetch_and_both_kinds_of_acknowledgement(cluster):
     jms = cluster.jms()
     await jms.send("q", *NUMBERS[:6])
@@ -87,7 +87,7 @@ async def test_prefetch_and_both_kinds_of_acknowledgement(cluster):
     ]
 
 
-@simulated()
+@with_destinations
 async def test_priorities_are_strict(cluster):
     jms = cluster.jms()
     for priority in range(10):
@@ -97,7 +97,7 @@ async def test_priorities_are_strict(cluster):
     )
 
 
-@simulated()
+@with_destinations
 async def test_poisoned_and_expired_messages_reach_the_dead_letter_queue(cluster):
     jms = cluster.jms()
     expires_at_ms = cluster.now_ms() + 2_000
@@ -118,7 +118,7 @@ async def test_poisoned_and_expired_messages_reach_the_dead_letter_queue(cluster
     assert await others.bodies(1) == ["direct"]
 
 
-@simulated()
+@with_destinations
 async def test_amqp_shares_the_queue_whoever_has_created_it(cluster):
     jms, channel = cluster.jms(), await cluster.channel()
     await jms.send("ours", "from jms")
@@ -144,7 +144,7 @@ async def test_amqp_shares_the_queue_whoever_has_created_it(cluster):
     assert info.ready_messages == info.unacknowledged_messages == 0
 
 
-@simulated()
+@with_destinations
 async def test_records_of_other_protocols_become_messages(cluster):
     consumer = await cluster.jms().subscribe("q")
     headers = [Header(name="content-type", value=b"text/plain"), Header(name="region", value=b"eu")]
@@ -160,7 +160,7 @@ async def test_records_of_other_protocols_become_messages(cluster):
     assert len({one.message_id for one in (text, *others)}) == 3
 
 
-@simulated(nodes=3)
+@with_destinations(nodes=3)
 async def test_a_send_that_is_repeated_on_another_node_is_stored_once(cluster):
     for node_id in (1, 2):
         await cluster.jms(node_id).send(
@@ -171,7 +171,7 @@ async def test_a_send_that_is_repeated_on_another_node_is_stored_once(cluster):
 
 
 @pytest.mark.longer
-@simulated(nodes=3)
+@with_destinations(nodes=3)
 async def test_an_acknowledgement_after_the_loss_of_its_lease_is_not_confirmed(cluster):
     jms = cluster.jms(1)
     await jms.send("q", "job")
@@ -187,7 +187,7 @@ async def test_an_acknowledgement_after_the_loss_of_its_lease_is_not_confirmed(c
     await jms.flush()
 
 
-@simulated()
+@with_destinations
 async def test_selectors_leave_other_messages_in_the_queue(cluster):
     jms = cluster.jms()
     for number in range(6):
@@ -199,7 +199,7 @@ async def test_selectors_leave_other_messages_in_the_queue(cluster):
 
 
 @pytest.mark.longer
-@simulated(nodes=3)
+@with_destinations(nodes=3)
 async def test_a_group_stays_with_its_consumer(cluster):
     jms = cluster.jms(3)
     consumers = [await cluster.jms(n).subscribe("q", is_auto_ack=True) for n in (1, 1, 2)]
@@ -211,7 +211,7 @@ async def test_a_group_stays_with_its_consumer(cluster):
 
 
 @pytest.mark.longer
-@simulated(nodes=3)
+@with_destinations(nodes=3)
 async def test_an_exclusive_consumer_gets_everything_until_it_leaves(cluster):
     plain = await cluster.jms(1).subscribe("q")
     first = await cluster.jms(2).subscribe("q", is_exclusive=True)
@@ -223,7 +223,7 @@ async def test_an_exclusive_consumer_gets_everything_until_it_leaves(cluster):
     assert plain.received == []
 
 
-@simulated()
+@with_destinations
 async def test_a_pull_ends_when_no_message_is_ready(cluster):
     jms = cluster.jms()
     await jms.send("q", "other", properties={"n": 1})
@@ -237,7 +237,7 @@ async def test_a_pull_ends_when_no_message_is_ready(cluster):
 
 
 @pytest.mark.longer
-@simulated(nodes=3)
+@with_destinations(nodes=3)
 async def test_a_pull_that_got_nothing_reserves_no_later_message(cluster):
     consumers = [await cluster.jms(n).subscribe("q", credit=1) for n in (1, 2)]
     for consumer in consumers:
@@ -252,7 +252,7 @@ async def test_a_pull_that_got_nothing_reserves_no_later_message(cluster):
         assert (await consumer.take())[0].message.body == expected
 
 
-@simulated()
+@with_destinations
 async def test_a_browser_changes_nothing(cluster):
     jms, bodies = cluster.jms(), [*map(str, range(450)), "x" * 100_000]
     await jms.send("q", *bodies, properties={"wanted": True})
@@ -267,7 +267,7 @@ async def test_a_browser_changes_nothing(cluster):
 
 
 @pytest.mark.longer
-@simulated(nodes=3)
+@with_destinations(nodes=3)
 async def test_patterns_and_composites_follow_the_catalog(cluster):
     jms = cluster.jms(2)
     await jms.send("a.old", "old")
@@ -285,7 +285,7 @@ async def test_patterns_and_composites_follow_the_catalog(cluster):
     assert consumer.error.problem is Problem.INVALID_DESTINATION
 
 
-@simulated()
+@with_destinations
 async def test_bad_messages_fail_alone(cluster):
     jms = cluster.jms()
     for name in ("", "x" * 501, "q__topic", "durable:a:b", "\udc80"):
@@ -299,7 +299,7 @@ async def test_bad_messages_fail_alone(cluster):
     assert await (await jms.subscribe("q")).bodies(1) == ["good"]
 
 
-@simulated()
+@with_destinations
 async def test_a_destination_in_use_is_not_deleted(cluster):
     jms = cluster.jms()
     consumer = await jms.subscribe("q")
@@ -311,7 +311,7 @@ async def test_a_destination_in_use_is_not_deleted(cluster):
     assert cluster.topic_names() == [f"default/{DLQ}"]
 
 
-@simulated()
+@with_destinations
 async def test_a_topic_without_dedup_ids_and_priorities_takes_messages(cluster):
     config = admin.TopicConfig(dedup_window_count=0, feature_level=1, partitions=3)
     await cluster.api().admin.create_topic(
@@ -322,7 +322,7 @@ async def test_a_topic_without_dedup_ids_and_priorities_takes_messages(cluster):
     assert sorted(await (await jms.subscribe("q")).bodies(50)) == sorted(NUMBERS)
 
 
-@simulated()
+@with_destinations
 async def test_a_selector_sees_the_cause_that_is_delivered(cluster):
     jms = cluster.jms()
     await jms.send("q", "late", expires_at_ms=cluster.now_ms() + 500)

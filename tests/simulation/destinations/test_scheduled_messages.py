@@ -7,31 +7,29 @@ import pytest
 from node.messaging.schedules.directory import ScheduleDirectory
 from node.protocols.activemq.destinations.destination import parse_destination
 from node.protocols.activemq.destinations.errors import Problem
-from tests.simulation.destinations.harness import fails, simulate, simulated
+from tests.simulation.destinations.harness import fails, with_destinations
 
 MANAGEMENT = "topic://ActiveMQ.Scheduler.Management"
 
 
 @pytest.mark.parametrize("name", ["q", "topic://t", "temp-queue://ID:a:1"])
-def test_a_delayed_message_goes_to_whoever_consumes_when_it_is_due(name):
-    async def scenario(cluster):
-        jms = cluster.jms()
-        if name.startswith("temp"):
-            await jms.client.create_temporary(parse_destination(name))
-        sent_ms = cluster.now_ms()
-        fields = {"timestamp_ms": sent_ms, "expires_at_ms": sent_ms + 3_000, "message_id": "ID:a:1"}
-        await jms.send(name, "later", properties={"AMQ_SCHEDULED_DELAY": "10000"}, **fields)
-        await asyncio.sleep(5)
-        (taken,) = await (await jms.subscribe(name)).take()
-        assert 10_000 <= cluster.now_ms() - sent_ms < 12_000
-        message = taken.message
-        assert (message.message_id, message.properties) == ("ID:a:1", {"scheduledJobId": "ID:a:1"})
-        assert message.expires_at_ms == message.timestamp_ms + 3_000 > cluster.now_ms()
-
-    simulate(scenario)
+@with_destinations
+async def test_a_delayed_message_goes_to_whoever_consumes_when_it_is_due(cluster, *, name):
+    jms = cluster.jms()
+    if name.startswith("temp"):
+        await jms.client.create_temporary(parse_destination(name))
+    sent_ms = cluster.now_ms()
+    fields = {"timestamp_ms": sent_ms, "expires_at_ms": sent_ms + 3_000, "message_id": "ID:a:1"}
+    await jms.send(name, "later", properties={"AMQ_SCHEDULED_DELAY": "10000"}, **fields)
+    await asyncio.sleep(5)
+    (taken,) = await (await jms.subscribe(name)).take()
+    assert 10_000 <= cluster.now_ms() - sent_ms < 12_000
+    message = taken.message
+    assert (message.message_id, message.properties) == ("ID:a:1", {"scheduledJobId": "ID:a:1"})
+    assert message.expires_at_ms == message.timestamp_ms + 3_000 > cluster.now_ms()
 
 
-@simulated()
+@with_destinations
 async def test_each_occurrence_is_a_message_of_its_own(cluster):
     jms = cluster.jms()
     consumer = await jms.subscribe("q")
@@ -52,7 +50,7 @@ async def test_each_occurrence_is_a_message_of_its_own(cluster):
         await jms.send("q", "x", properties={"AMQ_SCHEDULED_CRON": "often"})
 
 
-@simulated()
+@with_destinations
 async def test_only_a_cron_expression_with_both_day_fields_is_marked_as_activemqs(cluster):
     jms = cluster.jms()
     for cron in ("0 9 1-7 * 1", "0 9 ? * 1", "0 9 1-7 * *", "0 9 L * 1"):
@@ -67,7 +65,7 @@ async def test_only_a_cron_expression_with_both_day_fields_is_marked_as_activemq
 
 
 @pytest.mark.longer
-@simulated()
+@with_destinations
 async def test_jobs_are_browsed_and_removed(cluster):
     jms = cluster.jms()
     consumer, reports = await jms.subscribe("q,topic://t"), await jms.subscribe("reports")

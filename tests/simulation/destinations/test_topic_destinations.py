@@ -12,7 +12,7 @@ from node.store.metadata.listing import queue_keys
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2 as queues
 from quorumq.v1.records_pb2 import Record
-from tests.simulation.destinations.harness import DLQ, fails, simulate, simulated
+from tests.simulation.destinations.harness import DLQ, fails, with_destinations
 
 NUMBERS = [str(number) for number in range(20)]
 
@@ -35,7 +35,7 @@ def test_wildcards(pattern, matching, others):
     assert [name for name in matching + others if matches(pattern, name)] == matching
 
 
-@simulated(nodes=3)
+@with_destinations(nodes=3)
 async def test_subscribers_get_all_later_messages_and_share_a_read(cluster):
     jms = cluster.jms(3)
     await jms.send("topic://t", "too early")
@@ -55,7 +55,7 @@ async def test_subscribers_get_all_later_messages_and_share_a_read(cluster):
     assert counters.read_streams_now == reads - 1
 
 
-@simulated()
+@with_destinations
 async def test_a_slow_subscriber_delays_nobody_and_misses_nothing(cluster):
     jms, bodies = cluster.jms(), [f"{number:020000}" for number in range(100)]
     fast, slow = await jms.subscribe("topic://t"), await jms.subscribe("topic://t", credit=0)
@@ -70,26 +70,24 @@ async def test_a_slow_subscriber_delays_nobody_and_misses_nothing(cluster):
 
 
 @pytest.mark.parametrize("seed", range(1, 6))
-def test_a_subscriber_outlasts_a_leader_and_new_partitions(seed):
-    async def scenario(cluster):
-        await cluster.jms().send("topic://t", "too early")
-        (group_id,) = cluster.brokers()[0].catalog.topic_by_name("default/t").group_ids
-        await cluster.until(lambda: cluster.brokers()[0].router.leadership(group_id), "a leader")
-        leader = cluster.brokers()[0].router.leadership(group_id)[0]
-        jms = cluster.jms(leader % 3 + 1)
-        consumer = await jms.subscribe("topic://t")
-        await alter(cluster, "t", partitions=3)
-        for body in NUMBERS:
-            if body == "10":
-                await cluster.nodes[leader].crash()
-            await jms.send("topic://t", body, group_id=body)
-        assert sorted(await consumer.bodies(20)) == sorted(NUMBERS)
-
-    simulate(scenario, seed=seed, nodes=3)
+@with_destinations(nodes=3)
+async def test_a_subscriber_outlasts_a_leader_and_new_partitions(cluster, *, seed):
+    await cluster.jms().send("topic://t", "too early")
+    (group_id,) = cluster.brokers()[0].catalog.topic_by_name("default/t").group_ids
+    await cluster.until(lambda: cluster.brokers()[0].router.leadership(group_id), "a leader")
+    leader = cluster.brokers()[0].router.leadership(group_id)[0]
+    jms = cluster.jms(leader % 3 + 1)
+    consumer = await jms.subscribe("topic://t")
+    await alter(cluster, "t", partitions=3)
+    for body in NUMBERS:
+        if body == "10":
+            await cluster.nodes[leader].crash()
+        await jms.send("topic://t", body, group_id=body)
+    assert sorted(await consumer.bodies(20)) == sorted(NUMBERS)
 
 
 @pytest.mark.longer
-@simulated(nodes=3)
+@with_destinations(nodes=3)
 async def test_a_pattern_gets_the_first_message_of_a_new_topic(cluster):
     jms = cluster.jms(2)
     await jms.send("topic://a.old", "too early")
@@ -104,23 +102,21 @@ async def test_a_pattern_gets_the_first_message_of_a_new_topic(cluster):
 
 
 @pytest.mark.parametrize("order", [("x", "topic://x"), ("topic://x", "x")])
-def test_a_queue_and_a_topic_of_one_name_stay_distinct(order):
-    async def scenario(cluster):
-        jms = cluster.jms()
-        consumers = {name: await jms.subscribe(name) for name in order}
-        everything = await jms.subscribe("topic://>")
-        for name in order:
-            await cluster.jms().send(name, name)
-        for name in order:
-            assert await consumers[name].bodies(1) == [name]
-        assert str((await everything.take())[0].message.destination) == "topic://x"
-        assert await everything.bodies(0) == []
-        assert (await cluster.queue("x")).consumers == 1
-
-    simulate(scenario)
+@with_destinations
+async def test_a_queue_and_a_topic_of_one_name_stay_distinct(cluster, *, order):
+    jms = cluster.jms()
+    consumers = {name: await jms.subscribe(name) for name in order}
+    everything = await jms.subscribe("topic://>")
+    for name in order:
+        await cluster.jms().send(name, name)
+    for name in order:
+        assert await consumers[name].bodies(1) == [name]
+    assert str((await everything.take())[0].message.destination) == "topic://x"
+    assert await everything.bodies(0) == []
+    assert (await cluster.queue("x")).consumers == 1
 
 
-@simulated()
+@with_destinations
 async def test_advisory_destinations_create_nothing(cluster):
     jms, name = cluster.jms(), "topic://ActiveMQ.Advisory.TempQueue,ActiveMQ.Advisory.>"
     consumer = await jms.subscribe(name)
@@ -129,7 +125,7 @@ async def test_advisory_destinations_create_nothing(cluster):
 
 
 @pytest.mark.longer
-@simulated()
+@with_destinations
 async def test_the_time_limit_of_a_topic_spares_backlogs(cluster):
     jms = await cluster.named("app")
     await jms.send("topic://VirtualTopic.t", "too early")
@@ -152,7 +148,7 @@ async def test_the_time_limit_of_a_topic_spares_backlogs(cluster):
 
 
 @pytest.mark.longer
-@simulated(nodes=3)
+@with_destinations(nodes=3)
 async def test_a_durable_subscription_is_resumed_replaced_and_removed(cluster):
     first = await cluster.named("app", 1)
     await first.subscribe("topic://t", durable_name="d", selector="n = 1")
@@ -183,7 +179,7 @@ async def test_a_durable_subscription_is_resumed_replaced_and_removed(cluster):
         await cluster.jms().subscribe("topic://t", durable_name="d")
 
 
-@simulated()
+@with_destinations
 async def test_a_durable_pattern_covers_topics_that_appear_while_it_is_away(cluster):
     jms = await cluster.named("app")
     await jms.send("topic://a.old", "too early")
@@ -202,7 +198,7 @@ async def test_a_durable_pattern_covers_topics_that_appear_while_it_is_away(clus
 
 
 @pytest.mark.longer
-@simulated(nodes=3)
+@with_destinations(nodes=3)
 async def test_the_queues_of_a_virtual_topic_share_its_records(cluster):
     a1, a2 = [await cluster.jms(n).subscribe("Consumer.A.VirtualTopic.t") for n in (1, 2)]
     b = await cluster.jms(3).subscribe("Consumer.B.VirtualTopic.>")
@@ -230,36 +226,34 @@ async def test_the_queues_of_a_virtual_topic_share_its_records(cluster):
         ("Consumer.A.VirtualTopic.>", "Consumer.A.VirtualTopic.>", "Consumer.A."),
     ],
 )
-def test_a_subscriber_with_a_pattern_shows_its_backlog(destination, name, prefix):
-    async def scenario(cluster):
-        jms, api = await cluster.named("app"), cluster.api().queues
-        options = {"durable_name": "d"} if name.startswith("durable:") else {}
-        consumer = await jms.subscribe(destination, credit=1, **options)
-        await jms.send("topic://VirtualTopic.a,topic://VirtualTopic.b,topic://other", "1", "2")
-        await consumer.take(1)
-        await asyncio.sleep(5)  # What was leased ahead has returned by now.
-        info = await cluster.queue(name)
-        assert (info.ready_messages, info.unacknowledged_messages, info.consumers) == (3, 1, 1)
-        assert info.member_queues == [f"{prefix}VirtualTopic.{one}" for one in "ab"]
-        assert info.activity.published.total == 4
+@with_destinations
+async def test_a_subscriber_with_a_pattern_shows_its_backlog(cluster, *, destination, name, prefix):
+    jms, api = await cluster.named("app"), cluster.api().queues
+    options = {"durable_name": "d"} if name.startswith("durable:") else {}
+    consumer = await jms.subscribe(destination, credit=1, **options)
+    await jms.send("topic://VirtualTopic.a,topic://VirtualTopic.b,topic://other", "1", "2")
+    await consumer.take(1)
+    await asyncio.sleep(5)  # What was leased ahead has returned by now.
+    info = await cluster.queue(name)
+    assert (info.ready_messages, info.unacknowledged_messages, info.consumers) == (3, 1, 1)
+    assert info.member_queues == [f"{prefix}VirtualTopic.{one}" for one in "ab"]
+    assert info.activity.published.total == 4
 
-        async def listed(**fields):
-            request = queues.ListQueuesRequest(prefix=prefix[:-1], **fields)
-            return (await api.list_queues(request, RequestContext())).queues
+    async def listed(**fields):
+        request = queues.ListQueuesRequest(prefix=prefix[:-1], **fields)
+        return (await api.list_queues(request, RequestContext())).queues
 
-        (first,) = await listed(page_size=1, with_counts=True)
-        assert (first.name, first.ready_messages) == (name, 3)
-        assert sum(one.ready_messages for one in (await listed(with_counts=True))[1:]) == 3
-        uncounted = (await listed())[0]
-        assert uncounted.member_queues == info.member_queues
-        assert not uncounted.HasField("ready_messages")
-        purged = await api.purge_queue(queues.PurgeQueueRequest(name=name), RequestContext())
-        assert (purged.purged_messages, (await cluster.queue(name)).ready_messages) == (3, 0)
-
-    simulate(scenario)
+    (first,) = await listed(page_size=1, with_counts=True)
+    assert (first.name, first.ready_messages) == (name, 3)
+    assert sum(one.ready_messages for one in (await listed(with_counts=True))[1:]) == 3
+    uncounted = (await listed())[0]
+    assert uncounted.member_queues == info.member_queues
+    assert not uncounted.HasField("ready_messages")
+    purged = await api.purge_queue(queues.PurgeQueueRequest(name=name), RequestContext())
+    assert (purged.purged_messages, (await cluster.queue(name)).ready_messages) == (3, 0)
 
 
-@simulated()
+@with_destinations
 async def test_a_member_whose_name_would_be_too_long_is_left_out(cluster):
     jms, name = await cluster.named("app"), "durable:app:" + "%3A" * 200
     (await jms.subscribe("topic://a.>", durable_name=":" * 200)).subscription.close()

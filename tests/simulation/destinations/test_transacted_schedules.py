@@ -17,7 +17,7 @@ from node.protocols.activemq.destinations.errors import DestinationError, Proble
 from node.store.metadata.objects.model import SCHEDULE_KIND
 from quorumq.v1.schedules_pb2 import ListSchedulesRequest
 from tests.simulation.coordinator.harness import machines
-from tests.simulation.destinations.harness import fails, simulate, simulated
+from tests.simulation.destinations.harness import fails, with_destinations
 
 TWICE = {"AMQ_SCHEDULED_PERIOD": 500, "AMQ_SCHEDULED_REPEAT": 1}
 EVERYTHING = ["plain", "tick", "tick", "tock", "tock"]
@@ -90,16 +90,14 @@ def without_conclusions():
 @pytest.mark.parametrize(
     "plain", [pytest.param((), marks=pytest.mark.longer), ("plain",)], ids=["alone", "mixed"]
 )
-def test_a_crash_after_the_commit_loses_no_schedule(plain):
-    async def scenario(cluster):
-        jms = await prepared(cluster, plain=plain)
-        await crash(cluster, await commit_until(jms, is_committed=True))
-        await assert_delivered(cluster, [*plain, *EVERYTHING[1:]])
-
-    simulate(scenario)
+@with_destinations
+async def test_a_crash_after_the_commit_loses_no_schedule(cluster, *, plain):
+    jms = await prepared(cluster, plain=plain)
+    await crash(cluster, await commit_until(jms, is_committed=True))
+    await assert_delivered(cluster, [*plain, *EVERYTHING[1:]])
 
 
-@simulated()
+@with_destinations
 async def test_a_crash_before_the_commit_leaves_no_schedule(cluster):
     with patch.object(rounds, "PENDING_MS_MAX", 4_000):
         await crash(cluster, await commit_until(await prepared(cluster), is_committed=False))
@@ -110,18 +108,18 @@ async def test_a_crash_before_the_commit_leaves_no_schedule(cluster):
 
 @pytest.mark.longer
 @pytest.mark.parametrize("is_committed", [False, True])
-def test_a_transaction_that_is_repeated_after_a_crash_schedules_once(is_committed):
-    async def scenario(cluster):
-        with patch("node.messaging.schedules.timer.GRACE_MS", 3_600_000):
-            jms = await prepared(cluster, plain=())
-            await crash(cluster, await commit_until(jms, is_committed=is_committed))
-            await (await prepared(cluster)).client.commit(1)
-            await assert_delivered(cluster, EVERYTHING)
+@with_destinations
+async def test_a_transaction_that_is_repeated_after_a_crash_schedules_once(
+    cluster, *, is_committed
+):
+    with patch("node.messaging.schedules.timer.GRACE_MS", 3_600_000):
+        jms = await prepared(cluster, plain=())
+        await crash(cluster, await commit_until(jms, is_committed=is_committed))
+        await (await prepared(cluster)).client.commit(1)
+        await assert_delivered(cluster, EVERYTHING)
 
-    simulate(scenario)
 
-
-@simulated()
+@with_destinations
 async def test_a_refused_schedule_rolls_the_transaction_back(cluster):
     jms = await prepared(cluster)
     await jms.send("q", "never", properties={"AMQ_SCHEDULED_CRON": "often"}, transaction=1)
@@ -132,7 +130,7 @@ async def test_a_refused_schedule_rolls_the_transaction_back(cluster):
 
 
 @pytest.mark.longer
-@simulated()
+@with_destinations
 async def test_a_commit_that_comes_after_the_timer_has_given_up_fails(cluster):
     commit_buffered = TransactionApi.commit_buffered
 
@@ -151,7 +149,7 @@ async def test_a_commit_that_comes_after_the_timer_has_given_up_fails(cluster):
 
 
 @pytest.mark.longer
-@simulated()
+@with_destinations
 async def test_the_outcome_is_remembered_while_a_schedule_is_pending(cluster):
     def has_session():
         tables = (one.coordinator for one in machines(cluster))
@@ -191,7 +189,7 @@ def test_a_node_that_is_cut_off_at_any_point_commits_all_or_nothing(seed):
         await assert_delivered(cluster, EVERYTHING if is_committed else [])
 
     with patch.object(rounds, "PENDING_MS_MAX", 10_000):
-        simulate(scenario, seed=seed, nodes=3)
+        with_destinations.run(scenario, seed=seed, nodes=3)
 
 
 @pytest.mark.longer
@@ -203,4 +201,4 @@ def test_older_nodes_get_no_pending_schedule():
         assert stored_count(cluster) == 0
 
     with patch.object(features, "PENDING_SCHEDULES", features.MACHINE_VERSION + 1):
-        simulate(scenario)
+        with_destinations.run(scenario)

@@ -8,12 +8,11 @@ import pytest
 from cluster import features
 from node.base.rpc.errors import RequestRefused
 from tests.integration.backups import produce
-from tests.simulation.backup.harness import play
+from tests.simulation.backup.harness import with_backups
 from tests.simulation.clocks.harness import DAY_MS, GRACE_S, move_clocks, restart
-from tests.simulation.cluster import SimCluster
-from tests.simulation.compaction.harness import play as play_compacted
+from tests.simulation.compaction.harness import with_compaction
 from tests.simulation.entries.harness import Caller, assert_rising, group_of, leading
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import simulated
 
 
 async def contents(redis, key="s"):
@@ -23,48 +22,42 @@ async def contents(redis, key="s"):
 
 @pytest.mark.longer
 @pytest.mark.parametrize("seed", [1, *(pytest.param(n, marks=pytest.mark.longer) for n in (2, 3))])
-def test_failovers_lose_and_repeat_nothing(seed):
-    async def scenario(random):
-        cluster = SimCluster(random, checkpoint_entries_max=10)
-        await cluster.start()
-        await Caller(cluster)("XADD s 1 n first")
-        expected = {b"1-0": b"first"}
-        for round_ in range(4):
-            await cluster.until(lambda: cluster.leader(group_of(cluster, "s")), "leader")
-            node_id, local = leading(cluster, "s")
-            redis, follower = Caller(cluster, node_id % 3 + 1), (node_id + 1) % 3 + 1
-            reading = asyncio.ensure_future(redis("XREAD BLOCK 0 STREAMS s $"))
-            await asyncio.sleep(0.1)
-            names = [b"%d.%d" % (round_, n) for n in range(20)]
-            doomed = list(expected)[-3:-1]
-            deleting = asyncio.ensure_future(redis("XDEL s 0-1", *doomed))
-            last = local.raft.last_index
-            adding = asyncio.ensure_future(
-                redis.pipeline([f"XADD s * n {n.decode()}" for n in names])
-            )
-            # The leader dies when a follower has the entries, and nobody has an answer yet.
-            copy = cluster.nodes[follower].broker.replicas.get(local.raft.group_id)
-            while copy.group.last_index < last + 2:  # noqa: ASYNC110
-                await asyncio.sleep(0.00005)
-            await cluster.nodes[node_id].crash()
-            assert await deleting == len(doomed)
-            ids = await adding
-            assert (await reading)[b"s"][0][0] == ids[0]
-            expected = {k: v for k, v in expected.items() if k not in doomed}
-            expected.update(zip(ids, names, strict=True))
-            for _ in range(random.choice([0, 30])):  # The dead node then needs a checkpoint.
-                expected[await redis("XADD s * n more")] = b"more"
-            cluster.nodes[node_id].start()
-            await asyncio.sleep(5)
-        assert_rising(list(expected))
-        for node_id in cluster.nodes:
-            entries = await Caller(cluster, node_id)("XRANGE s - +")
-            assert [(one, fields[1]) for one, fields in entries] == list(expected.items())
-        tables = [one.store.machine.entries for one in cluster.replicas(group_of(cluster, "s"))]
-        assert len({(one.last_id, one.max_deleted_id) for one in tables}) == 1
-        await cluster.close()
-
-    run_simulation(scenario, seed=seed)
+@simulated(checkpoint_entries_max=10)
+async def test_failovers_lose_and_repeat_nothing(cluster, *, seed):
+    random = cluster.random
+    await Caller(cluster)("XADD s 1 n first")
+    expected = {b"1-0": b"first"}
+    for round_ in range(4):
+        await cluster.until(lambda: cluster.leader(group_of(cluster, "s")), "leader")
+        node_id, local = leading(cluster, "s")
+        redis, follower = Caller(cluster, node_id % 3 + 1), (node_id + 1) % 3 + 1
+        reading = asyncio.ensure_future(redis("XREAD BLOCK 0 STREAMS s $"))
+        await asyncio.sleep(0.1)
+        names = [b"%d.%d" % (round_, n) for n in range(20)]
+        doomed = list(expected)[-3:-1]
+        deleting = asyncio.ensure_future(redis("XDEL s 0-1", *doomed))
+        last = local.raft.last_index
+        adding = asyncio.ensure_future(redis.pipeline([f"XADD s * n {n.decode()}" for n in names]))
+        # The leader dies when a follower has the entries, and nobody has an answer yet.
+        copy = cluster.nodes[follower].broker.replicas.get(local.raft.group_id)
+        while copy.group.last_index < last + 2:  # noqa: ASYNC110
+            await asyncio.sleep(0.00005)
+        await cluster.nodes[node_id].crash()
+        assert await deleting == len(doomed)
+        ids = await adding
+        assert (await reading)[b"s"][0][0] == ids[0]
+        expected = {k: v for k, v in expected.items() if k not in doomed}
+        expected.update(zip(ids, names, strict=True))
+        for _ in range(random.choice([0, 30])):  # The dead node then needs a checkpoint.
+            expected[await redis("XADD s * n more")] = b"more"
+        cluster.nodes[node_id].start()
+        await asyncio.sleep(5)
+    assert_rising(list(expected))
+    for node_id in cluster.nodes:
+        entries = await Caller(cluster, node_id)("XRANGE s - +")
+        assert [(one, fields[1]) for one, fields in entries] == list(expected.items())
+    tables = [one.store.machine.entries for one in cluster.replicas(group_of(cluster, "s"))]
+    assert len({(one.last_id, one.max_deleted_id) for one in tables}) == 1
 
 
 async def jump_and_return(scene):
@@ -91,62 +84,56 @@ async def assert_restored(scene):
     await scene.client.admin.delete_topic("copy")
 
 
-def test_backups_keep_ids_and_deletions_through_a_time_correction():
-    async def scenario(scene):
-        await Caller(scene.cluster).pipeline([f"XADD s {n} n {n}" for n in (1, 2, 3)])
-        await produce(scene.client, "s", [b"a", b"b"])
-        await assert_restored(scene)
-        early = await Caller(scene.cluster).ids("s")
-        await jump_and_return(scene)
-        redis = Caller(scene.cluster)
-        await redis("XADD s IDMP p 1 * n 4")
-        assert_rising(ids := await redis.ids("s"))
-        assert (ids[:5], len(ids)) == (early, 9)
-        await assert_restored(scene)
-        assert await redis("XDEL s", ids[0], ids[2], ids[4], ids[-1]) == 4
-        await assert_restored(scene)
-
-    play(scenario)
+@with_backups
+async def test_backups_keep_ids_and_deletions_through_a_time_correction(scene):
+    await Caller(scene.cluster).pipeline([f"XADD s {n} n {n}" for n in (1, 2, 3)])
+    await produce(scene.client, "s", [b"a", b"b"])
+    await assert_restored(scene)
+    early = await Caller(scene.cluster).ids("s")
+    await jump_and_return(scene)
+    redis = Caller(scene.cluster)
+    await redis("XADD s IDMP p 1 * n 4")
+    assert_rising(ids := await redis.ids("s"))
+    assert (ids[:5], len(ids)) == (early, 9)
+    await assert_restored(scene)
+    assert await redis("XDEL s", ids[0], ids[2], ids[4], ids[-1]) == 4
+    await assert_restored(scene)
 
 
-def test_records_from_before_the_upgrade_get_lasting_ids():
-    async def scenario(scene):
-        await scene.client.admin.create_topic("s")
-        await produce(scene.client, "s", [b"a", b"b"])
-        await jump_and_return(scene)
-        for line in ("XADD s * n 1", "XLEN s", "XDEL s 1"):
-            with pytest.raises(RequestRefused, match="FEATURE_NOT_ENABLED"):
-                await Caller(scene.cluster)(line)
-        assert (await scene.client.admin.get_entry("s", 0, 0))[1] == ""
-        scene.cluster.nodes[1].machine_version_max = features.MACHINE_VERSION
-        await restart(scene.cluster)
-        await Caller(scene.cluster)("XADD s * n 1")
-        assert_rising(ids := await Caller(scene.cluster).ids("s"))
-        await jump_and_return(scene)
-        assert_rising(later := await Caller(scene.cluster).ids("s"))
-        assert (len(ids), later[:6]) == (6, ids)
-        await assert_restored(scene)
-
-    play(scenario, version=features.REDIS_STREAMS - 1)
+@with_backups(machine_version=features.REDIS_STREAMS - 1)
+async def test_records_from_before_the_upgrade_get_lasting_ids(scene):
+    await scene.client.admin.create_topic("s")
+    await produce(scene.client, "s", [b"a", b"b"])
+    await jump_and_return(scene)
+    for line in ("XADD s * n 1", "XLEN s", "XDEL s 1"):
+        with pytest.raises(RequestRefused, match="FEATURE_NOT_ENABLED"):
+            await Caller(scene.cluster)(line)
+    assert (await scene.client.admin.get_entry("s", 0, 0))[1] == ""
+    scene.cluster.nodes[1].machine_version_max = features.MACHINE_VERSION
+    await restart(scene.cluster)
+    await Caller(scene.cluster)("XADD s * n 1")
+    assert_rising(ids := await Caller(scene.cluster).ids("s"))
+    await jump_and_return(scene)
+    assert_rising(later := await Caller(scene.cluster).ids("s"))
+    assert (len(ids), later[:6]) == (6, ids)
+    await assert_restored(scene)
 
 
-def test_compaction_keeps_the_ids_of_the_survivors():
-    async def scenario(topic):
-        redis, random = Caller(topic.cluster), Random(1)
-        latest = {}
-        for batch in range(50):
-            keys = [random.randrange(30) for _ in range(4)]
-            lines = [f"XADD t {batch + 1}-{n // 2} key {key}" for n, key in enumerate(keys)]
-            ids = await redis.pipeline(lines)  # Every second one is refused.
-            latest.update(zip(keys[::2], ids[::2], strict=True))
-        with pytest.raises(RequestRefused, match="no field 'key'"):
-            await redis("XADD t * value 1")
-        machine = leading(topic.cluster, "t")[1].store.machine
-        await topic.cluster.until(lambda: machine.count_records() == len(latest), "compaction")
-        await asyncio.sleep(5)
-        assert topic.cluster.brokers()[0].counters.compaction_reclaimed_bytes
-        entries = await redis("XRANGE t - +")
-        assert {int(fields[1]): one for one, fields in entries} == latest
-        assert await redis("XREVRANGE t + -") == entries[::-1]
-
-    play_compacted(scenario, nodes=1)
+@with_compaction(nodes=1)
+async def test_compaction_keeps_the_ids_of_the_survivors(topic):
+    redis, random = Caller(topic.cluster), Random(1)
+    latest = {}
+    for batch in range(50):
+        keys = [random.randrange(30) for _ in range(4)]
+        lines = [f"XADD t {batch + 1}-{n // 2} key {key}" for n, key in enumerate(keys)]
+        ids = await redis.pipeline(lines)  # Every second one is refused.
+        latest.update(zip(keys[::2], ids[::2], strict=True))
+    with pytest.raises(RequestRefused, match="no field 'key'"):
+        await redis("XADD t * value 1")
+    machine = leading(topic.cluster, "t")[1].store.machine
+    await topic.cluster.until(lambda: machine.count_records() == len(latest), "compaction")
+    await asyncio.sleep(5)
+    assert topic.cluster.brokers()[0].counters.compaction_reclaimed_bytes
+    entries = await redis("XRANGE t - +")
+    assert {int(fields[1]): one for one, fields in entries} == latest
+    assert await redis("XREVRANGE t + -") == entries[::-1]

@@ -5,7 +5,7 @@ import pytest
 from node.partition.machine import PartitionMachine
 from node.protocols.redis.entry_ids import format_id, parse_id
 from tests.integration.backups import produce
-from tests.simulation.backup.harness import play
+from tests.simulation.backup.harness import with_backups
 from tests.simulation.clocks.harness import restart
 from tests.simulation.entries.harness import Caller, leading
 
@@ -96,21 +96,19 @@ def segments(machine):
 
 @pytest.mark.longer
 @pytest.mark.parametrize("steps", [60, pytest.param(500, marks=pytest.mark.longer)])
-def test_a_partition_behaves_like_a_list_of_entries(steps):
-    async def scenario(scene):
-        random, redis = scene.cluster.random, Caller(scene.cluster)
-        model = Model(random)
-        await redis.create_stream(b"s")
-        await redis(f"XSETID s {text(FUTURE)}")
-        for step in range(1, steps + 1):
-            (action,) = random.choices([add, add_natively, delete, trim], [5, 1, 4, 1])
-            await action(model, redis, scene)
-            if step % 55 == 0:
-                await restart(scene.cluster)
-                redis = Caller(scene.cluster)
-            await check(model, redis)
-        await redis("XADD s IDMP p 1 * value 1")
-        state = segments(leading(scene.cluster, "s")[1].store.machine)
-        assert segments(PartitionMachine.restored(1, state)) == state
-
-    play(scenario)
+@with_backups
+async def test_a_partition_behaves_like_a_list_of_entries(scene, *, steps):
+    random, redis = scene.cluster.random, Caller(scene.cluster)
+    model = Model(random)
+    await redis.create_stream(b"s")
+    await redis(f"XSETID s {text(FUTURE)}")
+    for step in range(1, steps + 1):
+        (action,) = random.choices([add, add_natively, delete, trim], [5, 1, 4, 1])
+        await action(model, redis, scene)
+        if step % 55 == 0:
+            await restart(scene.cluster)
+            redis = Caller(scene.cluster)
+        await check(model, redis)
+    await redis("XADD s IDMP p 1 * value 1")
+    state = segments(leading(scene.cluster, "s")[1].store.machine)
+    assert segments(PartitionMachine.restored(1, state)) == state

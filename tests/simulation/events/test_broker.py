@@ -8,14 +8,14 @@ import pytest
 from node.protocols.activemq.destinations.destination import parse_destination
 from node.protocols.amqp import methods as m
 from quorumq.v1 import admin_pb2 as admin
-from tests.simulation.api.adapters import api_of, simulate, simulated
+from tests.simulation.api.adapters import api_of, with_api
 from tests.simulation.api.declared import Declared, declared
-from tests.simulation.destinations import harness as destinations
+from tests.simulation.destinations.harness import with_destinations
 from tests.simulation.events.harness import events, history, native, why_missing
-from tests.simulation.matrix import clients as matrix
 from tests.simulation.matrix import senders
+from tests.simulation.matrix.clients import with_every_client
 from tests.simulation.matrix.creators import Queue
-from tests.simulation.mqtt import harness as mqtt
+from tests.simulation.mqtt.harness import with_mqtt
 from tests.simulation.policies.harness import set_policy
 
 
@@ -41,32 +41,30 @@ def test_an_unused_queue_leaves_its_reason_behind(caplog):
         assert await history(api, topic="brief") == [("AutoDelete", 2), ("IdleExpiry", 2)]
 
     with caplog.at_level(logging.INFO):
-        simulate(scenario, nodes=1)
+        with_api.run(scenario, nodes=1)
     assert "deleted 'default/idle' with 47 messages" in caplog.text
 
 
 @pytest.mark.longer
-def test_an_mqtt_session_says_why_it_ended():
-    async def scenario(cluster):
-        await set_policy(cluster, "capped", idle_expiry_ms=10_000)
-        for name, expiry_s in (("brief", 5), ("capped", 900), ("clean", 900)):
-            device = await cluster.resume(name, session_expiry=expiry_s)
-            await device.subscribe("news", 1)
-            await device.disconnect()
-        await (await cluster.connect("sender")).publish("news")
-        await cluster.connect("clean")
-        await asyncio.sleep(20)
-        found = await events(api_of(cluster), scope="EVENT_SCOPE_QUEUE")
-        assert [(one.operation, one.messages, one.policy) for one in found] == [
-            ("CleanStart", 1, ""),
-            ("SessionExpiry", 1, ""),
-            ("IdleExpiry", 1, "rules"),
-        ]
-
-    mqtt.simulate(scenario)
+@with_mqtt
+async def test_an_mqtt_session_says_why_it_ended(cluster):
+    await set_policy(cluster, "capped", idle_expiry_ms=10_000)
+    for name, expiry_s in (("brief", 5), ("capped", 900), ("clean", 900)):
+        device = await cluster.resume(name, session_expiry=expiry_s)
+        await device.subscribe("news", 1)
+        await device.disconnect()
+    await (await cluster.connect("sender")).publish("news")
+    await cluster.connect("clean")
+    await asyncio.sleep(20)
+    found = await events(api_of(cluster), scope="EVENT_SCOPE_QUEUE")
+    assert [(one.operation, one.messages, one.policy) for one in found] == [
+        ("CleanStart", 1, ""),
+        ("SessionExpiry", 1, ""),
+        ("IdleExpiry", 1, "rules"),
+    ]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_drops_name_their_limit_and_its_policy(cluster):
     api = api_of(cluster)
     await set_policy(cluster, "^capped", name="cap", is_operator=True, length_max=10)
@@ -92,29 +90,27 @@ async def test_drops_name_their_limit_and_its_policy(cluster):
 
 
 @pytest.mark.longer
-def test_exclusive_queues_and_capped_streams_report_their_losses():
-    async def scenario(clients):
-        owner = await clients.cluster.channel()
-        for name, arguments in (("a", {"x-max-length": 2}), ("b", {"x-expires": 2_000}), ("c", {})):
-            await owner.declare(name, arguments, exclusive=True)
-            for _ in range(3):
-                await senders.amqp(clients, Queue(name, name), "job")
-            await clients.redis.call("XADD", "s", "MAXLEN", 1, "*", 1, 1)
-        await asyncio.sleep(3)
-        await owner.get("c")
-        assert (await owner.call(m.QueueDelete(queue="c"))).message_count == 2
-        await owner.client.close()
-        assert [await history(clients.api, queue=name) for name in "abcs"] == [
-            [("LengthLimit", 1), ("ConnectionClosed", 2)],
-            [("IdleExpiry", 3)],
-            [("DeleteExclusiveQueue", 3)],
-            [("TrimEntries", 2)],
-        ]
-
-    matrix.simulate(scenario)
+@with_every_client
+async def test_exclusive_queues_and_capped_streams_report_their_losses(clients):
+    owner = await clients.cluster.channel()
+    for name, arguments in (("a", {"x-max-length": 2}), ("b", {"x-expires": 2_000}), ("c", {})):
+        await owner.declare(name, arguments, exclusive=True)
+        for _ in range(3):
+            await senders.amqp(clients, Queue(name, name), "job")
+        await clients.redis.call("XADD", "s", "MAXLEN", 1, "*", 1, 1)
+    await asyncio.sleep(3)
+    await owner.get("c")
+    assert (await owner.call(m.QueueDelete(queue="c"))).message_count == 2
+    await owner.client.close()
+    assert [await history(clients.api, queue=name) for name in "abcs"] == [
+        [("LengthLimit", 1), ("ConnectionClosed", 2)],
+        [("IdleExpiry", 3)],
+        [("DeleteExclusiveQueue", 3)],
+        [("TrimEntries", 2)],
+    ]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_failed_and_rejected_messages_have_events_of_their_own(cluster):
     await set_policy(cluster, "^q", delivery_limit=1)
     queue = await declared(cluster)
@@ -130,24 +126,22 @@ async def test_failed_and_rejected_messages_have_events_of_their_own(cluster):
     ]
 
 
-def test_an_ended_mqtt_session_counts_what_its_client_had_not_acknowledged():
-    async def scenario(cluster):
-        device = await cluster.resume("device", auto_ack=False)
-        await device.subscribe("news", 2)
-        sender = await cluster.connect("sender")
-        for qos in (1, 2):
-            await sender.publish("news", qos=qos)
-        await device.take(2)
-        await device.disconnect()
-        await cluster.connect("device")
-        await asyncio.sleep(1)
-        assert await history(api_of(cluster)) == [("CleanStart", 2)]
-
-    mqtt.simulate(scenario)
+@with_mqtt
+async def test_an_ended_mqtt_session_counts_what_its_client_had_not_acknowledged(cluster):
+    device = await cluster.resume("device", auto_ack=False)
+    await device.subscribe("news", 2)
+    sender = await cluster.connect("sender")
+    for qos in (1, 2):
+        await sender.publish("news", qos=qos)
+    await device.take(2)
+    await device.disconnect()
+    await cluster.connect("device")
+    await asyncio.sleep(1)
+    assert await history(api_of(cluster)) == [("CleanStart", 2)]
 
 
 @pytest.mark.longer
-@destinations.simulated()
+@with_destinations
 async def test_a_temporary_jms_queue_reports_damage_and_its_end(cluster):
     jms, name = cluster.jms(), "temp-queue://ID:a:1"
     await jms.client.create_temporary(parse_destination(name))

@@ -5,14 +5,14 @@ import asyncio
 import pytest
 
 from quorumq.v1 import queues_pb2 as pb
-from tests.simulation.api.adapters import api_of, simulated
+from tests.simulation.api.adapters import api_of, with_api
 from tests.simulation.api.declared import Declared, declared
 from tests.simulation.events.harness import events, history, native, why_missing
 
 pytestmark = pytest.mark.longer
 
 
-@simulated
+@with_api
 async def test_an_answered_deletion_survives_its_node_and_a_restart_of_all(cluster):
     await (await declared(cluster)).publish(b"1", b"2")
     leader = cluster.brokers()[0].controller.leader_node
@@ -30,7 +30,7 @@ async def test_an_answered_deletion_survives_its_node_and_a_restart_of_all(clust
         assert await history(api_of(cluster, node_id)) == [("DeleteQueue", 2)]
 
 
-@simulated
+@with_api
 async def test_a_purge_without_a_controller_is_recorded_once_later(cluster):
     request = pb.DeclareQueueRequest(name="q", replication_factor=1, shared=False)
     await api_of(cluster).queues.declare_queue(request, native())
@@ -56,7 +56,7 @@ async def test_a_purge_without_a_controller_is_recorded_once_later(cluster):
     assert machine.applied_index == applied, "an idle event log writes nothing"
 
 
-@simulated
+@with_api
 async def test_each_leader_reports_only_its_own_drops(cluster):
     queue = await declared(cluster, length_max=1)
     leader = queue.avoid_leader()

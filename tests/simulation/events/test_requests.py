@@ -11,18 +11,19 @@ from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2, routing_pb2
 from tests.accounts import terms
 from tests.simulation.admin.test_accounts import account_of
-from tests.simulation.api.adapters import api_of, simulated
+from tests.simulation.api.adapters import api_of, with_api
 from tests.simulation.api.declared import declared
 from tests.simulation.api.secured import TOPIC, refused, root, secured
 from tests.simulation.events.harness import events, history, native, why_missing
 from tests.simulation.groups import harness as groups
 from tests.simulation.kafka import test_share_admin as kafka
+from tests.simulation.kafka.test_share_admin import with_shares
 from tests.simulation.matrix import creators, senders
-from tests.simulation.matrix.clients import simulate
+from tests.simulation.matrix.clients import with_every_client
 from tests.simulation.policies.harness import delete_policy, request_for, set_policy
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_each_removal_of_an_operator_is_counted(cluster):
     api, queue = api_of(cluster), await declared(cluster)
     named = {"topic": "q", "subscription": "queue"}
@@ -50,7 +51,7 @@ async def test_each_removal_of_an_operator_is_counted(cluster):
             await events(api, **wrong)
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_only_real_changes_of_limits_are_recorded(cluster):
     api, queue = api_of(cluster), await declared(cluster)
     for length in (5, 5, 7):
@@ -71,46 +72,42 @@ async def test_only_real_changes_of_limits_are_recorded(cluster):
     ]
 
 
-def test_the_clients_of_other_protocols_are_named():
-    async def scenario(clients):
-        for create in (creators.amqp_classic, creators.sqs_standard, creators.redis):
-            queue = await create(clients, create.__name__)
-            for _ in range(5):
-                await senders.redis(clients, queue, "job")
-        await clients.amqp.call(m.QueuePurge(queue="amqp_classic"))
-        await clients.sqs.call("DeleteQueue", QueueUrl=await clients.sqs.create("sqs_standard"))
-        await clients.redis.call("XTRIM", "redis", "MAXLEN", 4)
-        await clients.redis.call(
-            "XDEL", "redis", await clients.redis.call("XADD", "redis", "*", 1, 1)
-        )
-        await clients.redis.call("XGROUP", "SETID", "redis", "work", "$")
-        await clients.redis.call("XADD", "new", "*", 1, 1)
-        await clients.redis.call("RENAME", "new", "newer")
-        await clients.redis.call("DEL", "redis")
-        await clients.redis.call("EXPIRE", "newer", 1)
-        await asyncio.sleep(3)
+@with_every_client
+async def test_the_clients_of_other_protocols_are_named(clients):
+    for create in (creators.amqp_classic, creators.sqs_standard, creators.redis):
+        queue = await create(clients, create.__name__)
+        for _ in range(5):
+            await senders.redis(clients, queue, "job")
+    await clients.amqp.call(m.QueuePurge(queue="amqp_classic"))
+    await clients.sqs.call("DeleteQueue", QueueUrl=await clients.sqs.create("sqs_standard"))
+    await clients.redis.call("XTRIM", "redis", "MAXLEN", 4)
+    await clients.redis.call("XDEL", "redis", await clients.redis.call("XADD", "redis", "*", 1, 1))
+    await clients.redis.call("XGROUP", "SETID", "redis", "work", "$")
+    await clients.redis.call("XADD", "new", "*", 1, 1)
+    await clients.redis.call("RENAME", "new", "newer")
+    await clients.redis.call("DEL", "redis")
+    await clients.redis.call("EXPIRE", "newer", 1)
+    await asyncio.sleep(3)
 
-        found = await events(clients.api)
-        assert [(one.operation, one.name, one.messages) for one in found] == [
-            ("PurgeQueue", "amqp_classic", 5),
-            ("DeleteQueue", "sqs_standard", 5),
-            ("TrimEntries", "redis", 1),
-            ("DeleteEntries", "redis", 1),
-            ("LengthLimit", "redis::work", 1),
-            ("Seek", "redis::work", 4),
-            ("RenameTopic", "new", 0),
-            ("DeleteTopic", "redis", 4),
-            ("KeyExpiry", "newer", 1),
-        ]
-        callers = [(one.principal, one.protocol, one.host) for one in found]
-        assert callers[0] == ("anonymous", "amqp", "10.0.0.1")
-        assert callers[-2:] == [("anonymous", "redis", "10.0.0.2"), ("", "", "")]
-
-    simulate(scenario)
+    found = await events(clients.api)
+    assert [(one.operation, one.name, one.messages) for one in found] == [
+        ("PurgeQueue", "amqp_classic", 5),
+        ("DeleteQueue", "sqs_standard", 5),
+        ("TrimEntries", "redis", 1),
+        ("DeleteEntries", "redis", 1),
+        ("LengthLimit", "redis::work", 1),
+        ("Seek", "redis::work", 4),
+        ("RenameTopic", "new", 0),
+        ("DeleteTopic", "redis", 4),
+        ("KeyExpiry", "newer", 1),
+    ]
+    callers = [(one.principal, one.protocol, one.host) for one in found]
+    assert callers[0] == ("anonymous", "amqp", "10.0.0.1")
+    assert callers[-2:] == [("anonymous", "redis", "10.0.0.2"), ("", "", "")]
 
 
 @pytest.mark.longer
-@kafka.simulated()
+@with_shares
 async def test_the_changes_of_a_kafka_group_name_its_subscription(cluster):
     group = await kafka.filled(cluster)
     assert await group.reset(0) == await group.reset(1) == ["NONE"]
@@ -157,7 +154,7 @@ async def test_a_caller_sees_only_the_events_of_its_resources(setup):
         await api.queues.get_queue(lookup, replace(worker(), is_call=True))
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_deleted_queue_counts_what_its_consumers_held(cluster):
     api, queue = api_of(cluster), await declared(cluster)
     await queue.publish(*[b"job"] * 5)
@@ -166,22 +163,20 @@ async def test_a_deleted_queue_counts_what_its_consumers_held(cluster):
     assert await history(api, queue="q") == [("DeleteQueue", 5)]
 
 
-def test_the_removals_of_a_redis_group_are_found_by_the_name_of_the_stream():
-    async def scenario(clients):
-        call = clients.redis.call
-        await creators.redis(clients, "s")
-        ids = [await call("XADD", "s", "*", 1, 1) for _ in range(3)]
-        await call("XREADGROUP", "GROUP", "work", "ann", "STREAMS", "s", ">")
-        await call("XACKDEL", "s", "work", "IDS", 2, ids[0], "1-1")
-        for consumer in ("ann", "nobody"):
-            await call("XGROUP", "DELCONSUMER", "s", "work", consumer)
-        expected = [("DeleteEntries", 1), ("DeleteConsumer", 2)]
-        assert await history(clients.api, queue="s") == expected
-
-    simulate(scenario)
+@with_every_client
+async def test_the_removals_of_a_redis_group_are_found_by_the_name_of_the_stream(clients):
+    call = clients.redis.call
+    await creators.redis(clients, "s")
+    ids = [await call("XADD", "s", "*", 1, 1) for _ in range(3)]
+    await call("XREADGROUP", "GROUP", "work", "ann", "STREAMS", "s", ">")
+    await call("XACKDEL", "s", "work", "IDS", 2, ids[0], "1-1")
+    for consumer in ("ann", "nobody"):
+        await call("XGROUP", "DELCONSUMER", "s", "work", consumer)
+    expected = [("DeleteEntries", 1), ("DeleteConsumer", 2)]
+    assert await history(clients.api, queue="s") == expected
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_reset_by_a_kafka_tool_is_told_from_the_commits_of_consumers(cluster):
     await groups.filled_topic(cluster, partitions=1, records=10)
     member, outsider = groups.SimulatedMember(cluster), groups.SimulatedMember(cluster)

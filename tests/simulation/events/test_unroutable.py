@@ -7,18 +7,16 @@ import pytest
 from node.protocols.amqp import methods as m
 from quorumq.v1 import routing_pb2 as pb
 from quorumq.v1.mqtt_pb2 import DeleteMqttMappingRequest, SetMqttMappingRequest
-from tests.simulation.amqp import harness as amqp
-from tests.simulation.api.adapters import api_of, simulated
+from tests.simulation.amqp.harness import with_amqp
+from tests.simulation.api.adapters import api_of, with_api
 from tests.simulation.api.declared import declared
 from tests.simulation.api.secured import refused, root
 from tests.simulation.events.harness import events, native
-from tests.simulation.mqtt.harness import simulate
-from tests.simulation.mqtt.test_rights import run
-
-__all__ = ["run"]
+from tests.simulation.mqtt.harness import with_mqtt
+from tests.simulation.mqtt.test_rights import with_mqtt_users
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_an_exchange_counts_until_it_is_deleted(cluster):
     routing = api_of(cluster).routing
     declaration = pb.DeclareExchangeRequest(name="x", config={"type": "EXCHANGE_TYPE_DIRECT"})
@@ -56,53 +54,47 @@ async def test_an_exchange_counts_until_it_is_deleted(cluster):
 
 
 @pytest.mark.longer
-def test_mqtt_counts_what_no_node_has_a_receiver_for():
-    async def scenario(cluster):
-        await (await cluster.connect("near", 1)).subscribe("near", 1)
-        await (await cluster.connect("far", 2)).subscribe("far", 1)
-        offline = await cluster.resume("offline", 3)
-        await offline.subscribe("stored", 1)
-        await offline.disconnect()
-        for node_id in (1, 3):
-            sender = await cluster.connect(f"sender{node_id}", node_id)
-            await sender.publish("stored")
-            await sender.publish("kept", b"1", retain=True)
-            for qos in (0, 1, 2):
-                for topic in ("near", "far", f"lost/{qos}"):
-                    await sender.publish(topic, qos=qos)
-        (event,) = await events(api_of(cluster, 2))
-        assert (event.messages, event.recent_keys) == (6, ["lost/2", "lost/1", "lost/0"])
-
-    simulate(scenario, nodes=3)
-
-
-def test_amqp_counts_only_committed_messages():
-    async def scenario(cluster):
-        channel = await cluster.channel()
-        await channel.call(m.TxSelect())
-        for key, ending in (("undone", m.TxRollback), ("kept", m.TxCommit)):
-            channel.publish(key, b"job", exchange="amq.direct")
-            await channel.call(ending())
-        (event,) = await events(api_of(cluster))
-        assert (event.name, event.messages, event.recent_keys) == ("amq.direct", 1, ["kept"])
-        counters = cluster.brokers()[0].counters
-        assert counters.unroutable_by_exchange == {"default/amq.direct": 1}
-
-    amqp.simulate(scenario, nodes=1)
-
-
-def test_an_exchange_counts_mapped_mqtt_messages_once_and_keeps_no_topics(run):
-    async def scenario(site):
-        ann = await site.user("ann", "admin default/*", "deny consume mqtt-topic:default/dev/#")
-        request = SetMqttMappingRequest(mapping={"topic_filter": "#", "exchange": "amq.topic"})
-        await site.manage.mqtt_admin.set_mqtt_mapping(request, root())
-        device = await site.resume("root", "device")
+@with_mqtt(nodes=3)
+async def test_mqtt_counts_what_no_node_has_a_receiver_for(cluster):
+    await (await cluster.connect("near", 1)).subscribe("near", 1)
+    await (await cluster.connect("far", 2)).subscribe("far", 1)
+    offline = await cluster.resume("offline", 3)
+    await offline.subscribe("stored", 1)
+    await offline.disconnect()
+    for node_id in (1, 3):
+        sender = await cluster.connect(f"sender{node_id}", node_id)
+        await sender.publish("stored")
+        await sender.publish("kept", b"1", retain=True)
         for qos in (0, 1, 2):
-            await device.publish("dev/7", b"1", qos=qos, retain=qos == 1)
-        removal = DeleteMqttMappingRequest(mapping=request.mapping)
-        await site.manage.mqtt_admin.delete_mqtt_mapping(removal, root())
-        for who in (ann, root):
-            (event,) = await events(site.manage, who, exchange="amq.topic", operation="Unroutable")
-            assert (event.messages, event.recent_keys) == (3, [])
+            for topic in ("near", "far", f"lost/{qos}"):
+                await sender.publish(topic, qos=qos)
+    (event,) = await events(api_of(cluster, 2))
+    assert (event.messages, event.recent_keys) == (6, ["lost/2", "lost/1", "lost/0"])
 
-    run(scenario)
+
+@with_amqp(nodes=1)
+async def test_amqp_counts_only_committed_messages(cluster):
+    channel = await cluster.channel()
+    await channel.call(m.TxSelect())
+    for key, ending in (("undone", m.TxRollback), ("kept", m.TxCommit)):
+        channel.publish(key, b"job", exchange="amq.direct")
+        await channel.call(ending())
+    (event,) = await events(api_of(cluster))
+    assert (event.name, event.messages, event.recent_keys) == ("amq.direct", 1, ["kept"])
+    counters = cluster.brokers()[0].counters
+    assert counters.unroutable_by_exchange == {"default/amq.direct": 1}
+
+
+@with_mqtt_users
+async def test_an_exchange_counts_mapped_mqtt_messages_once_and_keeps_no_topics(site):
+    ann = await site.user("ann", "admin default/*", "deny consume mqtt-topic:default/dev/#")
+    request = SetMqttMappingRequest(mapping={"topic_filter": "#", "exchange": "amq.topic"})
+    await site.manage.mqtt_admin.set_mqtt_mapping(request, root())
+    device = await site.resume("root", "device")
+    for qos in (0, 1, 2):
+        await device.publish("dev/7", b"1", qos=qos, retain=qos == 1)
+    removal = DeleteMqttMappingRequest(mapping=request.mapping)
+    await site.manage.mqtt_admin.delete_mqtt_mapping(removal, root())
+    for who in (ann, root):
+        (event,) = await events(site.manage, who, exchange="amq.topic", operation="Unroutable")
+        assert (event.messages, event.recent_keys) == (3, [])

@@ -11,8 +11,7 @@ from node.server.services import ServiceOptions
 from node.store.metadata.topics.model import GROUPS_TOPIC
 from quorumq.v1 import admin_pb2 as admin
 from tests.conformance.delivery_backends import ClusterBackend
-from tests.simulation.admin_harness import play
-from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated
+from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.groups.harness import (
     SESSION_S,
     TOPIC,
@@ -24,6 +23,7 @@ from tests.simulation.groups.harness import (
     persistently,
     shard_of,
 )
+from tests.simulation.harness import simulated
 from tests.simulation.replication.test_claims import grow
 
 
@@ -56,7 +56,7 @@ def voters(cluster):
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_nodes_with_a_kafka_port_coordinate_for_a_leader_without_one(cluster):
     member = await entered(cluster)
     leader = coordinator_of(cluster)
@@ -84,7 +84,7 @@ async def test_nodes_with_a_kafka_port_coordinate_for_a_leader_without_one(clust
 
 
 @pytest.mark.exhaustive
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_group_follows_its_partition_to_new_nodes_and_off_a_drained_one(cluster):
     async def change():
         await grow(cluster, 2, 3)
@@ -100,7 +100,8 @@ async def test_a_group_follows_its_partition_to_new_nodes_and_off_a_drained_one(
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("how", ["wipe", "salvage"])
-def test_a_group_survives_the_loss_of_its_coordinators_data(how):
+@with_api
+async def test_a_group_survives_the_loss_of_its_coordinators_data(cluster, *, how):
     async def replace(node):
         await node.crash(wipe=how == "wipe")
         if how == "salvage":
@@ -108,27 +109,22 @@ def test_a_group_survives_the_loss_of_its_coordinators_data(how):
         node.start()
         await asyncio.sleep(30)
 
-    async def scenario(cluster):
-        member = await entered(cluster)
-        await staying(member, replace(cluster.nodes[coordinator_of(cluster)]))
-
-    simulate(scenario)
+    member = await entered(cluster)
+    await staying(member, replace(cluster.nodes[coordinator_of(cluster)]))
 
 
 @pytest.mark.longer
-def test_the_workers_of_a_node_share_the_groups():
-    async def scenario(cluster):
-        await filled_topic(cluster)
-        members = [SimulatedMember(cluster, f"group-{number}") for number in range(8)]
-        await asyncio.gather(*(member.enter() for member in members))
-        assert {coordinator_of(cluster, member.group) for member in members} == set(cluster.nodes)
-        assert await members[0].listed() == [member.group for member in members]
-
-    play(scenario, nodes=1, workers=2)
+@simulated(nodes=1, workers=2)
+async def test_the_workers_of_a_node_share_the_groups(cluster):
+    await filled_topic(cluster)
+    members = [SimulatedMember(cluster, f"group-{number}") for number in range(8)]
+    await asyncio.gather(*(member.enter() for member in members))
+    assert {coordinator_of(cluster, member.group) for member in members} == set(cluster.nodes)
+    assert await members[0].listed() == [member.group for member in members]
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_a_forced_recovery_includes_the_groups(cluster):
     member = await entered(cluster)
     await asyncio.sleep(0.5)
@@ -143,7 +139,7 @@ async def test_a_forced_recovery_includes_the_groups(cluster):
 
 
 @pytest.mark.exhaustive
-@simulated
+@with_api
 async def test_the_members_of_a_lost_partition_join_again_and_keep_their_offsets(cluster):
     async def shrink():
         await set_factor(cluster, GROUPS_TOPIC, 1)
@@ -168,46 +164,42 @@ async def test_the_members_of_a_lost_partition_join_again_and_keep_their_offsets
 
 @pytest.mark.longer
 @pytest.mark.parametrize("peers", ["all", "leader"])
-def test_a_coordinator_without_a_replica_stops_when_it_is_cut_off(monkeypatch, peers):
-    async def scenario(cluster):
-        member, shard = await entered(cluster), shard_of(cluster)
-        cut = cluster.nodes if peers == "all" else [coordinator_of(cluster)]
-        (outsider,) = (
-            n for n, node in cluster.nodes.items() if not node.broker.replicas.get(shard)
-        )
-        monkeypatch.setattr(CoordinatorLocator, "has_port", lambda _, node_id: node_id == outsider)
-        await staying(member, asyncio.sleep(2))
-        assert coordinator_of(cluster) == outsider
-        member.node_id = outsider
-        cluster.network.isolate(outsider, cut)
-        # Its successor removes the member after this time, and gives its partitions to others.
-        with fails("NOT_COORDINATOR"):
-            await member.stay(SESSION_S)
-
-    simulate(scenario, nodes=4)
+@with_api(nodes=4)
+async def test_a_coordinator_without_a_replica_stops_when_it_is_cut_off(
+    cluster, *, monkeypatch, peers
+):
+    member, shard = await entered(cluster), shard_of(cluster)
+    cut = cluster.nodes if peers == "all" else [coordinator_of(cluster)]
+    (outsider,) = (n for n, node in cluster.nodes.items() if not node.broker.replicas.get(shard))
+    monkeypatch.setattr(CoordinatorLocator, "has_port", lambda _, node_id: node_id == outsider)
+    await staying(member, asyncio.sleep(2))
+    assert coordinator_of(cluster) == outsider
+    member.node_id = outsider
+    cluster.network.isolate(outsider, cut)
+    # Its successor removes the member after this time, and gives its partitions to others.
+    with fails("NOT_COORDINATOR"):
+        await member.stay(SESSION_S)
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("workers", [1, 2])
-def test_topics_that_come_and_go_move_no_coordinator(workers):
+@with_api
+async def test_topics_that_come_and_go_move_no_coordinator(cluster, *, workers):
     def leaderships(cluster):
         broker = cluster.brokers()[0]
         group_ids = broker.catalog.internal_topic(GROUPS_TOPIC).group_ids
         return list(map(broker.cluster.host.peers.leader_of, group_ids))
 
-    async def scenario(cluster):
-        api, random, names = api_of(cluster), Random(1), []
-        await api.groups.find_coordinators(["g"], ANYONE)
-        await asyncio.sleep(15)
-        before = leaderships(cluster)
-        for turn in range(4):
-            for number in range(12):
-                names.append(f"t{turn}-{number}")
-                await api.admin.create_topic(admin.CreateTopicRequest(name=names[-1]), ANYONE)
-            random.shuffle(names)
-            while len(names) > 6:
-                await api.admin.delete_topic(admin.DeleteTopicRequest(name=names.pop()), ANYONE)
-            await asyncio.sleep(11)
-        assert leaderships(cluster) == before
-
-    simulate(scenario, workers=workers)
+    api, random, names = api_of(cluster), Random(1), []
+    await api.groups.find_coordinators(["g"], ANYONE)
+    await asyncio.sleep(15)
+    before = leaderships(cluster)
+    for turn in range(4):
+        for number in range(12):
+            names.append(f"t{turn}-{number}")
+            await api.admin.create_topic(admin.CreateTopicRequest(name=names[-1]), ANYONE)
+        random.shuffle(names)
+        while len(names) > 6:
+            await api.admin.delete_topic(admin.DeleteTopicRequest(name=names.pop()), ANYONE)
+        await asyncio.sleep(11)
+    assert leaderships(cluster) == before

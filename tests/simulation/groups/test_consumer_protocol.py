@@ -19,30 +19,21 @@ from tests.simulation.groups.wire_members import (
     EpochConsumer,
     settle,
 )
-from tests.simulation.kafka.harness import KafkaCluster, simulate
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import simulated
+from tests.simulation.kafka.harness import KafkaCluster, with_kafka
 from tests.simulation.mirrors.test_read_only import with_clients
 
 
-def with_orders(partitions, nodes=1):
-    """Turns `scenario(cluster, consumer)` into a test. `consumer(id)` makes a member."""
-
-    def decorate(scenario):
-        async def run(cluster):
-            await cluster.connect().create_topic("orders", partitions)
-            await coordinator_for(cluster, "g")
-            await scenario(cluster, partial(EpochConsumer, cluster))
-
-        def test():
-            simulate(run, nodes=nodes)
-
-        return test
-
-    return decorate
+@with_kafka(nodes=1).extend
+async def with_orders(cluster, *, partitions):
+    """Also passes a function that makes a member from its id."""
+    await cluster.connect().create_topic("orders", partitions)
+    await coordinator_for(cluster, "g")
+    yield cluster, partial(EpochConsumer, cluster)
 
 
 @pytest.mark.longer
-@with_orders(4)
+@with_orders(partitions=4)
 async def test_a_partition_moves_only_after_its_owner_has_given_it_up(cluster, consumer):
     old, new = consumer("old"), consumer("new")
     assert await settle(old) == [4]
@@ -70,7 +61,7 @@ async def test_a_partition_moves_only_after_its_owner_has_given_it_up(cluster, c
 
 
 @pytest.mark.longer
-@with_orders(4)
+@with_orders(partitions=4)
 async def test_members_that_do_not_revoke_or_stay_silent_are_removed(cluster, consumer):
     stuck, new, last = consumer("stuck"), consumer("new"), consumer("last")
     await settle(stuck)
@@ -85,7 +76,7 @@ async def test_members_that_do_not_revoke_or_stay_silent_are_removed(cluster, co
 
 
 @pytest.mark.longer
-@with_orders(1)
+@with_orders(partitions=1)
 async def test_an_expression_follows_new_grown_and_recreated_topics(cluster, consumer):
     members = [consumer(name, topics=(), regex="ord.*s|team/.*") for name in "ab"]
     client = cluster.connect()
@@ -114,25 +105,25 @@ async def test_an_expression_follows_new_grown_and_recreated_topics(cluster, con
 
 @pytest.mark.longer
 @pytest.mark.parametrize("is_cooperative", [True, False])
-def test_a_rolling_restart_changes_the_protocol_in_both_directions(is_cooperative):
-    async def scenario(cluster, consumer):
-        classic = partial(ClassicConsumer, cluster, is_cooperative=is_cooperative)
-        members, observer = [classic() for _ in range(3)], consumer("observer")
+@with_orders(partitions=6)
+async def test_a_rolling_restart_changes_the_protocol_in_both_directions(
+    cluster, consumer, *, is_cooperative
+):
+    classic = partial(ClassicConsumer, cluster, is_cooperative=is_cooperative)
+    members, observer = [classic() for _ in range(3)], consumer("observer")
+    assert await settle(*members) == [2, 2, 2]
+    for turn in range(6):
+        await members.pop(0).leave()
+        identities = [one.member_id for one in members]
+        members.append(consumer(f"new{turn}") if turn < 3 else classic())
         assert await settle(*members) == [2, 2, 2]
-        for turn in range(6):
-            await members.pop(0).leave()
-            identities = [one.member_id for one in members]
-            members.append(consumer(f"new{turn}") if turn < 3 else classic())
-            assert await settle(*members) == [2, 2, 2]
-            assert [one.member_id for one in members[:2]] == identities
-            assert await members[0].commit(dict.fromkeys(members[0].owned, turn)) == "NONE"
-            types = sorted(one.member_type for one in (await observer.describe()).members)
-            assert types == [[0, 0, 1], [0, 1, 1], [1, 1, 1], [0, 1, 1], [0, 0, 1], []][turn]
-
-    with_orders(6)(scenario)()
+        assert [one.member_id for one in members[:2]] == identities
+        assert await members[0].commit(dict.fromkeys(members[0].owned, turn)) == "NONE"
+        types = sorted(one.member_type for one in (await observer.describe()).members)
+        assert types == [[0, 0, 1], [0, 1, 1], [1, 1, 1], [0, 1, 1], [0, 0, 1], []][turn]
 
 
-@with_orders(1)
+@with_orders(partitions=1)
 async def test_a_group_with_a_custom_assignor_is_not_converted(cluster, consumer):
     classic, new = ClassicConsumer(cluster), consumer("new")
     classic.protocol, classic.user_data = "stream", b"tasks"
@@ -143,7 +134,7 @@ async def test_a_group_with_a_custom_assignor_is_not_converted(cluster, consumer
 
 
 @pytest.mark.longer
-@with_orders(4, nodes=3)
+@with_orders(partitions=4, nodes=3)
 async def test_a_failover_during_a_move_keeps_the_partition_with_its_owner(cluster, consumer):
     old, new = consumer("old"), consumer("new", instance="two")
     await settle(old)
@@ -163,7 +154,7 @@ async def test_a_failover_during_a_move_keeps_the_partition_with_its_owner(clust
 
 
 @pytest.mark.exhaustive
-@with_orders(300)
+@with_orders(partitions=300)
 async def test_a_member_that_joins_a_group_of_100_stops_only_what_moves(cluster, consumer):
     members = [consumer(f"member{number}") for number in range(100)]
     assert await settle(*members) == [3] * 100
@@ -178,20 +169,14 @@ async def test_a_member_that_joins_a_group_of_100_stops_only_what_moves(cluster,
 
 
 @pytest.mark.longer
-def test_a_cluster_of_an_older_version_refuses_the_protocol():
-    async def scenario(random):
-        cluster = KafkaCluster(random, nodes=1)
-        cluster.nodes[1].machine_version_max = features.GROUP_COORDINATORS - 1
-        await cluster.start()
-        await cluster.connect().create_topic("orders")
-        member, first = EpochConsumer(cluster, "a"), ("orders", 0)
-        assert await member.beat() == "UNSUPPORTED_VERSION"
-        assert "upgraded" in member.response.error_message
-        assert await member.commit({first: 1}, epoch=-1, leader_epoch=3) == "NONE"
-        assert (await member.committed([first]))[first].committed_leader_epoch == -1
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+@simulated(kind=KafkaCluster, nodes=1, machine_version={1: features.GROUP_COORDINATORS - 1})
+async def test_a_cluster_of_an_older_version_refuses_the_protocol(cluster):
+    await cluster.connect().create_topic("orders")
+    member, first = EpochConsumer(cluster, "a"), ("orders", 0)
+    assert await member.beat() == "UNSUPPORTED_VERSION"
+    assert "upgraded" in member.response.error_message
+    assert await member.commit({first: 1}, epoch=-1, leader_epoch=3) == "NONE"
+    assert (await member.committed([first]))[first].committed_leader_epoch == -1
 
 
 @pytest.mark.longer
@@ -233,22 +218,20 @@ async def test_a_member_gets_only_the_topics_that_it_may_consume(setup):
 
 
 @pytest.mark.longer
-def test_a_member_continues_on_a_promoted_standby():
-    async def scenario(source, standby, old, new):
-        await old.kafka.create_topic("orders")
-        first, member = ("orders", 0), EpochConsumer(source.cluster, "a")
-        await settle(member)
-        assert await member.commit({first: 0}, leader_epoch=3) == "NONE"
-        await standby.mirror()
-        await standby.caught_up()
-        member.disconnect()
-        member.cluster = standby.cluster
-        assert (await member.beat(), await member.beat()) == (
-            "UNKNOWN_MEMBER_ID",
-            "POLICY_VIOLATION",
-        )
-        await standby.promote()
-        assert await settle(member) == [1]
-        assert (await member.committed([first]))[first].committed_leader_epoch == 3
-
-    with_clients(scenario)
+@with_clients
+async def test_a_member_continues_on_a_promoted_standby(source, standby, old, new):
+    await old.kafka.create_topic("orders")
+    first, member = ("orders", 0), EpochConsumer(source.cluster, "a")
+    await settle(member)
+    assert await member.commit({first: 0}, leader_epoch=3) == "NONE"
+    await standby.mirror()
+    await standby.caught_up()
+    member.disconnect()
+    member.cluster = standby.cluster
+    assert (await member.beat(), await member.beat()) == (
+        "UNKNOWN_MEMBER_ID",
+        "POLICY_VIOLATION",
+    )
+    await standby.promote()
+    assert await settle(member) == [1]
+    assert (await member.committed([first]))[first].committed_leader_epoch == 3

@@ -8,7 +8,7 @@ import pytest
 from node.api.topics.groups import GroupRefused, GroupState
 from node.base.rpc.errors import RequestRefused
 from node.server.services import ServiceOptions
-from tests.simulation.api.adapters import simulate, simulated
+from tests.simulation.api.adapters import with_api
 from tests.simulation.groups.harness import (
     SESSION_S,
     TOPIC,
@@ -25,7 +25,7 @@ async def replaced(cluster, old):
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_a_failover_keeps_members_generation_and_offsets(cluster):
     await filled_topic(cluster)
     first, second = SimulatedMember(cluster), SimulatedMember(cluster, instance="two")
@@ -47,7 +47,7 @@ async def test_a_failover_keeps_members_generation_and_offsets(cluster):
         await second.commit(1, partition=1)
 
 
-@simulated
+@with_api
 async def test_members_that_never_return_expire_on_the_next_coordinator(cluster):
     await filled_topic(cluster)
     member = SimulatedMember(cluster)
@@ -57,7 +57,7 @@ async def test_members_that_never_return_expire_on_the_next_coordinator(cluster)
     assert (await member.describe()).state is GroupState.EMPTY
 
 
-@simulated
+@with_api
 async def test_a_coordinator_that_is_cut_off_refuses_waiting_joins_and_commits(cluster):
     await filled_topic(cluster)
     member, late = SimulatedMember(cluster), SimulatedMember(cluster)
@@ -74,7 +74,7 @@ async def test_a_coordinator_that_is_cut_off_refuses_waiting_joins_and_commits(c
     assert await SimulatedMember(cluster).committed() == {(TOPIC, 0): 1}
 
 
-@simulated
+@with_api
 async def test_a_delayed_commit_of_a_deposed_coordinator_does_not_overwrite_a_newer_one(cluster):
     await filled_topic(cluster)
     stale, current = SimulatedMember(cluster), SimulatedMember(cluster)
@@ -100,7 +100,7 @@ async def test_a_delayed_commit_of_a_deposed_coordinator_does_not_overwrite_a_ne
     assert await current.committed() == {(TOPIC, 0): 4}
 
 
-@simulated
+@with_api
 async def test_commits_work_after_the_epoch_went_back(cluster):
     await filled_topic(cluster)
     member = SimulatedMember(cluster)
@@ -113,34 +113,31 @@ async def test_commits_work_after_the_epoch_went_back(cluster):
     assert await member.committed() == {(TOPIC, 0): 2}
 
 
-def test_the_controller_of_an_old_cluster_moves_to_a_node_with_a_kafka_port():
-    async def scenario(cluster):
-        node = cluster.nodes[coordinator_of(cluster) % 3 + 1]
-        await node.stop()
-        cluster.service_options = ServiceOptions(protocol_endpoints={"kafka": "only:9092"})
-        node.start()
-        await cluster.until(lambda: coordinator_of(cluster) == node.node_id, "the hand-over")
-        await asyncio.sleep(10)
-        assert coordinator_of(cluster) == node.node_id
-
-    simulate(scenario, prepare=lambda cluster: setattr(cluster.nodes[3], "machine_version_max", 20))
+@with_api(prepare=lambda cluster: setattr(cluster.nodes[3], "machine_version_max", 20))
+async def test_the_controller_of_an_old_cluster_moves_to_a_node_with_a_kafka_port(cluster):
+    node = cluster.nodes[coordinator_of(cluster) % 3 + 1]
+    await node.stop()
+    cluster.service_options = ServiceOptions(protocol_endpoints={"kafka": "only:9092"})
+    node.start()
+    await cluster.until(lambda: coordinator_of(cluster) == node.node_id, "the hand-over")
+    await asyncio.sleep(10)
+    assert coordinator_of(cluster) == node.node_id
 
 
-def test_groups_wait_until_every_node_is_upgraded():
-    async def scenario(cluster):
-        with fails("COORDINATOR_NOT_AVAILABLE"):
-            await coordinator_for(cluster)
-        member = SimulatedMember(cluster)
-        member.node_id = coordinator_of(cluster)  # It would otherwise ask for the coordinator.
-        with fails("NOT_COORDINATOR"):
-            await member.join()
-
-    simulate(scenario, prepare=lambda cluster: setattr(cluster.nodes[3], "machine_version_max", 7))
+@with_api(prepare=lambda cluster: setattr(cluster.nodes[3], "machine_version_max", 7))
+async def test_groups_wait_until_every_node_is_upgraded(cluster):
+    with fails("COORDINATOR_NOT_AVAILABLE"):
+        await coordinator_for(cluster)
+    member = SimulatedMember(cluster)
+    member.node_id = coordinator_of(cluster)  # It would otherwise ask for the coordinator.
+    with fails("NOT_COORDINATOR"):
+        await member.join()
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("seed", range(3))
-def test_no_acknowledged_commit_is_lost_under_crashes_and_partitions(seed):
+@with_api
+async def test_no_acknowledged_commit_is_lost_under_crashes_and_partitions(cluster, *, seed):
     async def disturb(cluster):
         for _ in range(5):
             await asyncio.sleep(cluster.random.uniform(0.5, 1.5))
@@ -154,26 +151,23 @@ def test_no_acknowledged_commit_is_lost_under_crashes_and_partitions(seed):
                 await asyncio.sleep(2.5)
                 cluster.network.heal()
 
-    async def scenario(cluster):
-        await filled_topic(cluster, partitions=1)
-        member, sent, acknowledged, reads = SimulatedMember(cluster), 0, -1, 0
-        faults = asyncio.ensure_future(disturb(cluster))
-        while not faults.done():
-            await asyncio.sleep(0.15)
-            if not coordinator_of(cluster):
-                continue
-            with suppress(GroupRefused, RequestRefused, TimeoutError):
-                async with asyncio.timeout(0.5):
-                    await member.commit(sent := sent + 1)
-                    acknowledged = sent
-            if not coordinator_of(cluster):
-                continue
-            with suppress(GroupRefused, RequestRefused, TimeoutError):
-                async with asyncio.timeout(0.5):
-                    found = await member.committed((TOPIC, 0))
-                assert acknowledged <= found.get((TOPIC, 0), -1) <= sent
-                reads += 1
-        await faults
-        assert reads > 10
-
-    simulate(scenario, seed=seed)
+    await filled_topic(cluster, partitions=1)
+    member, sent, acknowledged, reads = SimulatedMember(cluster), 0, -1, 0
+    faults = asyncio.ensure_future(disturb(cluster))
+    while not faults.done():
+        await asyncio.sleep(0.15)
+        if not coordinator_of(cluster):
+            continue
+        with suppress(GroupRefused, RequestRefused, TimeoutError):
+            async with asyncio.timeout(0.5):
+                await member.commit(sent := sent + 1)
+                acknowledged = sent
+        if not coordinator_of(cluster):
+            continue
+        with suppress(GroupRefused, RequestRefused, TimeoutError):
+            async with asyncio.timeout(0.5):
+                found = await member.committed((TOPIC, 0))
+            assert acknowledged <= found.get((TOPIC, 0), -1) <= sent
+            reads += 1
+    await faults
+    assert reads > 10

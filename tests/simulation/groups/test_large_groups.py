@@ -10,7 +10,7 @@ from node.base.rpc.call import Deadline
 from node.delivery.kafka_groups import topic_patterns
 from node.delivery.kafka_groups.epoch_member import EpochMember
 from node.protocols.kafka.names import kafka_name
-from tests.simulation.api.adapters import ANYONE, api_of, simulate
+from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.groups.harness import (
     TOPIC,
     SimulatedMember,
@@ -82,7 +82,7 @@ def test_a_large_group_is_saved_loaded_and_expired_in_steps(monkeypatch):
         assert (sum(removed), term.used_bytes) == (MEMBERS, 0)
         assert not entry_of(cluster).has_members
 
-    simulate(scenario, nodes=1)
+    with_api.run(scenario, nodes=1)
     assert max(*encoded, *loaded, *removed) < MEMBERS / 4
 
 
@@ -98,4 +98,4 @@ def test_the_matches_of_all_expressions_share_one_limit(monkeypatch):
             assert sorted(await patterns.matching(f"a|b|{number}", kafka_name)) == names
         assert list(patterns._matches) == ["a|b|3", "a|b|0"]
 
-    simulate(scenario, nodes=1)
+    with_api.run(scenario, nodes=1)

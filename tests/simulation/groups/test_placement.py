@@ -17,7 +17,7 @@ from node.store.metadata.coordinator_placement import CoordinatorPlacement
 from node.store.metadata.objects.group_records import stored_group
 from node.store.metadata.objects.model import OBJECT_BYTES_MAX
 from quorumq.v1 import admin_pb2 as admin
-from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated
+from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.groups.harness import (
     SESSION_S,
     TOPIC,
@@ -82,7 +82,7 @@ def test_active_groups_cause_no_controller_entries(count, nodes):
         assert len({coordinator_of(cluster, name) for name in names}) == nodes
 
     starts = asyncio.Semaphore(200)
-    simulate(scenario, nodes=nodes)
+    with_api.run(scenario, nodes=nodes)
 
 
 def stop_after(monkeypatch, owner, name):
@@ -155,10 +155,10 @@ def test_a_group_is_carried_over_without_a_rebalance_despite_a_crash(monkeypatch
         await members[0].commit(4)
         assert await members[0].committed() == {(TOPIC, 0): 4}
 
-    simulate(scenario, nodes=nodes, prepare=old_node(nodes))
+    with_api.run(scenario, nodes=nodes, prepare=old_node(nodes))
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_late_commit_of_the_controller_does_not_replace_one_of_the_partition(cluster):
     config = {"partitions": 1}
     await api_of(cluster).admin.create_topic(
@@ -190,26 +190,26 @@ async def test_a_late_commit_of_the_controller_does_not_replace_one_of_the_parti
 
 
 @pytest.mark.parametrize("step", ["rows", "object"])
-def test_the_departure_of_the_last_member_is_completed_after_a_crash(monkeypatch, step):
-    async def scenario(cluster):
-        await filled_topic(cluster)
-        member = SimulatedMember(cluster)
-        await member.enter()
-        has_run = stop_after(monkeypatch, *STEPS[step])
-        leaving = asyncio.ensure_future(member.leave())
-        await has_run.wait()
-        await cluster.nodes[1].crash()
-        leaving.cancel()
-        cluster.nodes[1].start()
-        await asyncio.sleep(4)
-        entry = entry_of(cluster)
-        assert (entry.has_members, entry.active_topics, entry.generation) == (False, [], 2)
-        assert cluster.leader(shard_of(cluster)).store.machine.group_rows.groups == {}
+@with_api(nodes=1)
+async def test_the_departure_of_the_last_member_is_completed_after_a_crash(
+    cluster, *, monkeypatch, step
+):
+    await filled_topic(cluster)
+    member = SimulatedMember(cluster)
+    await member.enter()
+    has_run = stop_after(monkeypatch, *STEPS[step])
+    leaving = asyncio.ensure_future(member.leave())
+    await has_run.wait()
+    await cluster.nodes[1].crash()
+    leaving.cancel()
+    cluster.nodes[1].start()
+    await asyncio.sleep(4)
+    entry = entry_of(cluster)
+    assert (entry.has_members, entry.active_topics, entry.generation) == (False, [], 2)
+    assert cluster.leader(shard_of(cluster)).store.machine.group_rows.groups == {}
 
-    simulate(scenario, nodes=1)
 
-
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_the_object_of_a_group_with_members_is_repaired_after_a_late_write(cluster):
     await filled_topic(cluster)
     member = SimulatedMember(cluster)
@@ -235,7 +235,7 @@ async def join_with(cluster, group, metadata):
     await api.sync(group, GroupSync(claim=claim, assignments={}), ANYONE)
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_members_beyond_the_size_of_an_object_survive_a_restart(cluster):
     await filled_topic(cluster)
     sizes = [OBJECT_BYTES_MAX, 1 << 20]  # The second group fills a page.
@@ -260,11 +260,11 @@ def test_the_partitions_of_a_node_share_its_memory_limit(monkeypatch):
         with fails("GROUP_MAX_SIZE_REACHED"):
             await join_with(cluster, "h", bytes(60_000))
 
-    simulate(scenario, nodes=1)
+    with_api.run(scenario, nodes=1)
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_every_node_shows_the_members(cluster):
     await filled_topic(cluster)
     members = [SimulatedMember(cluster) for _ in range(2)]

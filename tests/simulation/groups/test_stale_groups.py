@@ -13,7 +13,7 @@ from node.store.metadata.objects import group_summary
 from node.store.metadata.objects.group_records import stored_keys
 from node.store.metadata.topics import apply, subscription_settings
 from quorumq.v1 import admin_pb2 as admin
-from tests.simulation.api.adapters import ANYONE, api_of, simulate
+from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.secured import refused
 from tests.simulation.groups.harness import TOPIC, SimulatedMember, coordinator_of, filled_topic
 
@@ -85,30 +85,28 @@ def test_idle_groups_cause_no_work_and_keep_nobody_out(monkeypatch, count):
         await member.commit(2)
         assert len(await member.listed()) == count + 1
 
-    simulate(scenario, nodes=1)
+    with_api.run(scenario, nodes=1)
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.longer)])
-def test_offsets_and_groups_expire_across_restarts(short_expiry, nodes):
-    async def scenario(cluster):
-        await filled_topic(cluster)
-        await abandon(cluster, range(2))
-        for number in range(3):
-            await asyncio.sleep(13)
-            await restart_coordinator(cluster)
-            if number == 1:
-                await asyncio.sleep(2)
-                await SimulatedMember(cluster, "pod-1").commit(2, partition=1)
-        assert stored_keys(catalog_of(cluster)) == ["pod-0", "pod-1"]
-        await asyncio.sleep(25)
-        assert await SimulatedMember(cluster).listed() == ["pod-1"]
-        await asyncio.sleep(45)
-        catalog = catalog_of(cluster)
-        assert (stored_keys(catalog), catalog.idle_marks) == ([], {})
-        assert catalog.subscription_count == 0
-
-    simulate(scenario, nodes=nodes)
+@with_api
+async def test_offsets_and_groups_expire_across_restarts(cluster, *, short_expiry, nodes):
+    await filled_topic(cluster)
+    await abandon(cluster, range(2))
+    for number in range(3):
+        await asyncio.sleep(13)
+        await restart_coordinator(cluster)
+        if number == 1:
+            await asyncio.sleep(2)
+            await SimulatedMember(cluster, "pod-1").commit(2, partition=1)
+    assert stored_keys(catalog_of(cluster)) == ["pod-0", "pod-1"]
+    await asyncio.sleep(25)
+    assert await SimulatedMember(cluster).listed() == ["pod-1"]
+    await asyncio.sleep(45)
+    catalog = catalog_of(cluster)
+    assert (stored_keys(catalog), catalog.idle_marks) == ([], {})
+    assert catalog.subscription_count == 0
 
 
 def test_statistics_leave_out_old_empty_groups_of_a_crowded_topic(monkeypatch):
@@ -127,7 +125,7 @@ def test_statistics_leave_out_old_empty_groups_of_a_crowded_topic(monkeypatch):
         }
         assert known == {"billing": 5, "pod-3": 4}
 
-    simulate(scenario, nodes=1)
+    with_api.run(scenario, nodes=1)
 
 
 @pytest.mark.longer
@@ -147,4 +145,4 @@ def test_a_cluster_with_an_older_node_keeps_the_old_limit_and_expiry(monkeypatch
         await asyncio.sleep(30)
         assert await SimulatedMember(cluster).listed() == []
 
-    simulate(scenario, prepare=prepare)
+    with_api.run(scenario, prepare=prepare)

@@ -8,7 +8,7 @@ from node.api.topics.groups import GroupState
 from node.delivery.kafka_groups import coordinator
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
-from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated
+from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.secured import refused
 from tests.simulation.api.subscriber import subscribe
 from tests.simulation.groups.harness import TOPIC, SimulatedMember, fails, filled_topic
@@ -24,7 +24,7 @@ async def subscriptions(cluster):
     return [(row.topic, row.name) for row in listed.subscriptions]
 
 
-@simulated
+@with_api
 async def test_lag_and_members_appear_in_the_subscription_of_each_topic(cluster):
     api = api_of(cluster, 2)
     for name in (TOPIC, OTHER):
@@ -50,7 +50,7 @@ async def test_lag_and_members_appear_in_the_subscription_of_each_topic(cluster)
         await members[1].heartbeat()
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_native_consumers_and_members_take_turns_on_the_same_positions(cluster):
     api, member = api_of(cluster), SimulatedMember(cluster)
     await filled_topic(cluster, partitions=1)
@@ -81,7 +81,7 @@ async def test_native_consumers_and_members_take_turns_on_the_same_positions(clu
     assert await member.committed() == {(TOPIC, 0): 4}
 
 
-@simulated
+@with_api
 async def test_a_queue_of_the_groups_name_is_left_alone(cluster):
     await filled_topic(cluster)
     config = {"kind": admin.SUBSCRIPTION_KIND_QUEUE}
@@ -96,28 +96,25 @@ async def test_a_queue_of_the_groups_name_is_left_alone(cluster):
 
 
 @pytest.mark.parametrize("kind", ["QUEUE", "STREAM"])
-def test_a_subscription_that_others_use_keeps_a_member_from_that_topic_only(kind):
-    @simulated(nodes=1)
-    async def scenario(cluster):
-        api, free = api_of(cluster), "default/free"
-        for name in (TOPIC, free):
-            await filled_topic(cluster, name, partitions=1)
-        config = {"kind": f"SUBSCRIPTION_KIND_{kind}"}
-        request = admin.CreateSubscriptionRequest(topic=TOPIC, name="billing", config=config)
-        await api.admin.create_subscription(request, ANYONE)
-        member = SimulatedMember(cluster, "billing", free, TOPIC)
-        async with subscribe(api, pb.OpenSession(**NAMED, window_records=10), ANYONE):
-            await asyncio.sleep(3)
-            await member.enter()
-            await member.commit(2)
-            assert await member.committed((free, 0)) == {(free, 0): 2}
-            with fails("INCONSISTENT_GROUP_PROTOCOL"):
-                await member.committed((TOPIC, 0))
-
-    scenario()
+@with_api(nodes=1)
+async def test_a_subscription_that_others_use_keeps_a_member_from_that_topic_only(cluster, *, kind):
+    api, free = api_of(cluster), "default/free"
+    for name in (TOPIC, free):
+        await filled_topic(cluster, name, partitions=1)
+    config = {"kind": f"SUBSCRIPTION_KIND_{kind}"}
+    request = admin.CreateSubscriptionRequest(topic=TOPIC, name="billing", config=config)
+    await api.admin.create_subscription(request, ANYONE)
+    member = SimulatedMember(cluster, "billing", free, TOPIC)
+    async with subscribe(api, pb.OpenSession(**NAMED, window_records=10), ANYONE):
+        await asyncio.sleep(3)
+        await member.enter()
+        await member.commit(2)
+        assert await member.committed((free, 0)) == {(free, 0): 2}
+        with fails("INCONSISTENT_GROUP_PROTOCOL"):
+            await member.committed((TOPIC, 0))
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_offsets_follow_added_partitions_and_end_with_their_topic(cluster):
     api, member = api_of(cluster).admin, SimulatedMember(cluster, "ü/" * 300)
     await filled_topic(cluster, partitions=1)
@@ -136,7 +133,7 @@ async def test_offsets_follow_added_partitions_and_end_with_their_topic(cluster)
     assert await member.committed((TOPIC, 0)) == {}
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_offsets_do_not_expire_while_members_come_and_go_without_committing(cluster):
     await filled_topic(cluster, partitions=1)
     config = {"kind": admin.SUBSCRIPTION_KIND_STREAM, "idle_expiry_ms": 12_000}
@@ -153,7 +150,7 @@ async def test_offsets_do_not_expire_while_members_come_and_go_without_committin
     assert await subscriptions(cluster) == []
 
 
-@simulated
+@with_api
 async def test_deleting_the_last_offset_of_a_topic_deletes_its_subscription(cluster):
     await filled_topic(cluster)
     member = SimulatedMember(cluster)
@@ -187,4 +184,4 @@ def test_an_abandoned_group_is_deleted_unless_it_has_offsets(monkeypatch):
             one.key for term in members[0].api._coordinator.terms() for one in term.hosted()
         ] == ["live"]
 
-    simulate(scenario, nodes=1)
+    with_api.run(scenario, nodes=1)

@@ -10,7 +10,7 @@ from cluster.controller.commands import Done
 from node.store.metadata.topics.commands import AllocateProducerIds, FinishGrowth
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import security_pb2 as security
-from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated
+from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.secured import refused
 from tests.simulation.growth.harness import (
     KEYS,
@@ -25,7 +25,7 @@ from tests.simulation.growth.harness import (
 )
 
 
-@simulated
+@with_api
 async def test_partitions_are_added_once_and_spread_over_the_nodes(cluster):
     await create(cluster, 3)
     await produce(cluster, round_of(0))
@@ -50,14 +50,14 @@ async def test_partitions_are_added_once_and_spread_over_the_nodes(cluster):
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_concurrent_requests_end_at_the_highest_count(cluster):
     await create(cluster, 1)
     await asyncio.gather(grow(cluster, 2, 1), grow(cluster, 5, 2), grow(cluster, 3, 3))
     assert (topic_of(cluster, 2).partitions, len(topic_of(cluster, 2).group_ids)) == (5, 5)
 
 
-@simulated
+@with_api
 async def test_the_quota_applies_and_a_growth_that_no_longer_fits_is_cancelled(cluster):
     await create(cluster)
     quota = security.SetQuotaRequest(quota={"namespace": "default", "partitions_max": 4})
@@ -80,7 +80,7 @@ async def test_the_quota_applies_and_a_growth_that_no_longer_fits_is_cancelled(c
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_nothing_begins_while_a_partition_has_no_leader(cluster):
     await create(cluster, 3, replication_factor=1)
     await cluster.nodes[3].crash()
@@ -98,31 +98,29 @@ def test_an_older_node_prevents_growth():
         with refused("FEATURE_NOT_ENABLED", "Upgrade all nodes"):
             await grow(cluster, 3)
 
-    simulate(scenario, prepare=prepare)
+    with_api.run(scenario, prepare=prepare)
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("delay_s", [0, 0.003, 0.008])
-def test_a_growth_finishes_by_itself_after_all_nodes_lose_power(delay_s):
-    async def scenario(cluster):
-        await create(cluster)
-        await produce(cluster, round_of(0))
-        await begin_growth(cluster, 5)
-        await asyncio.sleep(delay_s)
-        await asyncio.gather(*(node.crash() for node in cluster.nodes.values()))
-        for node in cluster.nodes.values():
-            node.start()
-        await cluster.until(lambda: getattr(topic_of(cluster), "partitions", 0) == 5, "the growth")
-        await produce(cluster, round_of(1))
-        history = await read_all(cluster)
-        history.assert_rounds([0, 1])
-        assert history.partitions == set(range(5))
-
-    simulate(scenario)
+@with_api
+async def test_a_growth_finishes_by_itself_after_all_nodes_lose_power(cluster, *, delay_s):
+    await create(cluster)
+    await produce(cluster, round_of(0))
+    await begin_growth(cluster, 5)
+    await asyncio.sleep(delay_s)
+    await asyncio.gather(*(node.crash() for node in cluster.nodes.values()))
+    for node in cluster.nodes.values():
+        node.start()
+    await cluster.until(lambda: getattr(topic_of(cluster), "partitions", 0) == 5, "the growth")
+    await produce(cluster, round_of(1))
+    history = await read_all(cluster)
+    history.assert_rounds([0, 1])
+    assert history.partitions == set(range(5))
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_one_request_can_also_change_the_replication_factor(cluster):
     await create(cluster, 2, replication_factor=1)
     config = {"partitions": 4, "replication_factor": 3}
@@ -135,7 +133,7 @@ async def test_one_request_can_also_change_the_replication_factor(cluster):
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_a_node_that_missed_a_growth_does_not_leave_out_partitions(cluster):
     await create(cluster)
     await asyncio.sleep(1)
@@ -157,7 +155,7 @@ async def test_a_node_that_missed_a_growth_does_not_leave_out_partitions(cluster
             assert told.partition_count == partitions
 
 
-@simulated
+@with_api
 async def test_calls_reach_a_partition_that_is_added_after_their_lookup(cluster):
     await create(cluster)
     await subscribe(cluster, "reader", "STREAM")

@@ -8,7 +8,7 @@ import pytest
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1.records_pb2 import Record
-from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated, stored
+from tests.simulation.api.adapters import ANYONE, api_of, stored, with_api
 from tests.simulation.growth.harness import (
     KEYS,
     KeyHistory,
@@ -29,44 +29,44 @@ from tests.simulation.growth.harness import (
 @pytest.mark.parametrize(
     ("kind", "config"), [("STREAM", {}), ("QUEUE", {"ordered_by_key": True})], ids=str
 )
-def test_an_ordered_subscription_finishes_older_partitions_first_also_after_a_seek(kind, config):
-    async def scenario(cluster):
-        await create(cluster)
-        await subscribe(cluster, "s", kind, "latest", **config)
-        history, finishing = KeyHistory(), {1, 2, 3, 4}
+@with_api
+async def test_an_ordered_subscription_finishes_older_partitions_first_also_after_a_seek(
+    cluster, *, kind, config
+):
+    await create(cluster)
+    await subscribe(cluster, "s", kind, "latest", **config)
+    history, finishing = KeyHistory(), {1, 2, 3, 4}
 
-        async def check():
-            finishing.discard(0)
-            await asyncio.sleep(5)
-            assert history.partitions == {0, 1}
-            finishing.add(0)
-            await cluster.until(lambda: len(history) == 3 * KEYS, "all records", within_s=10)
-            history.assert_rounds(range(3))
-            assert history.partitions == set(range(5))
+    async def check():
+        finishing.discard(0)
+        await asyncio.sleep(5)
+        assert history.partitions == {0, 1}
+        finishing.add(0)
+        await cluster.until(lambda: len(history) == 3 * KEYS, "all records", within_s=10)
+        history.assert_rounds(range(3))
+        assert history.partitions == set(range(5))
 
-        def start():
-            allowed = finishing.__contains__
-            return asyncio.ensure_future(consume(cluster, "s", history, may_finish=allowed))
+    def start():
+        allowed = finishing.__contains__
+        return asyncio.ensure_future(consume(cluster, "s", history, may_finish=allowed))
 
-        consumer = start()
-        for number, partitions in enumerate((3, 5, 5)):
-            await produce(cluster, round_of(number))
-            await grow(cluster, partitions)
-        await check()
-        await asyncio.sleep(1)
-        await cancel(consumer)
-        seek = admin.SeekRequest(topic="jobs", subscription="s", start={"earliest": {}})
-        await api_of(cluster).admin.seek(seek, ANYONE)
-        history = KeyHistory()
-        consumer = start()
-        await check()
-        await cancel(consumer)
-
-    simulate(scenario)
+    consumer = start()
+    for number, partitions in enumerate((3, 5, 5)):
+        await produce(cluster, round_of(number))
+        await grow(cluster, partitions)
+    await check()
+    await asyncio.sleep(1)
+    await cancel(consumer)
+    seek = admin.SeekRequest(topic="jobs", subscription="s", start={"earliest": {}})
+    await api_of(cluster).admin.seek(seek, ANYONE)
+    history = KeyHistory()
+    consumer = start()
+    await check()
+    await cancel(consumer)
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_an_unordered_queue_does_not_wait(cluster):
     await create(cluster)
     await subscribe(cluster, "q", "QUEUE", "latest")
@@ -80,7 +80,7 @@ async def test_an_unordered_queue_does_not_wait(cluster):
     await cancel(consumer)
 
 
-@simulated
+@with_api
 async def test_a_waiting_pull_receives_from_an_added_partition(cluster):
     await create(cluster, 1)
     await subscribe(cluster, "q", "QUEUE", ordered_by_key=True)
@@ -96,7 +96,7 @@ async def test_a_waiting_pull_receives_from_an_added_partition(cluster):
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_subscriptions_from_latest_begin_at_the_first_record_of_added_partitions(cluster):
     await create(cluster, 1)
     for kind in ("QUEUE", "STREAM"):
@@ -113,7 +113,7 @@ async def test_subscriptions_from_latest_begin_at_the_first_record_of_added_part
     await cancel(*consumers)
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_dead_letters_keep_their_partition_when_their_topic_grows(cluster):
     await create(cluster, 1)
     await grow(cluster, 2)
@@ -141,26 +141,24 @@ async def test_dead_letters_keep_their_partition_when_their_topic_grows(cluster)
 
 @pytest.mark.longer
 @pytest.mark.parametrize("replication_factor", [1, 3])
-def test_a_read_of_the_whole_topic_follows_in_order(replication_factor):
-    async def scenario(cluster):
-        await create(cluster, replication_factor=replication_factor)
-        history = KeyHistory()
-        reader = asyncio.ensure_future(read_all(cluster, 3, history, follow=True))
-        for number in range(9):
-            # These rounds take more than one turn of a Read, so that partitions would alternate.
-            padding = [{"name": "padding", "value": bytes(20_000)}]
-            await produce(cluster, round_of(number, headers=padding))
-            await grow(cluster, 2 + number // 3)
-        await cluster.until(lambda: len(history) == 9 * KEYS, "all records", within_s=2)
-        await cancel(reader)
-        history.assert_rounds(range(9))
-        for node_id in cluster.nodes:
-            (await read_all(cluster, node_id)).assert_rounds(range(9))
-
-    simulate(scenario)
+@with_api
+async def test_a_read_of_the_whole_topic_follows_in_order(cluster, *, replication_factor):
+    await create(cluster, replication_factor=replication_factor)
+    history = KeyHistory()
+    reader = asyncio.ensure_future(read_all(cluster, 3, history, follow=True))
+    for number in range(9):
+        # These rounds take more than one turn of a Read, so that partitions would alternate.
+        padding = [{"name": "padding", "value": bytes(20_000)}]
+        await produce(cluster, round_of(number, headers=padding))
+        await grow(cluster, 2 + number // 3)
+    await cluster.until(lambda: len(history) == 9 * KEYS, "all records", within_s=2)
+    await cancel(reader)
+    history.assert_rounds(range(9))
+    for node_id in cluster.nodes:
+        (await read_all(cluster, node_id)).assert_rounds(range(9))
 
 
-@simulated
+@with_api
 async def test_a_read_does_not_wait_for_deleted_records_on_other_nodes(cluster):
     await create(cluster, 1, replication_factor=1)
     await produce(cluster, round_of(0))
@@ -173,7 +171,7 @@ async def test_a_read_does_not_wait_for_deleted_records_on_other_nodes(cluster):
         (await asyncio.wait_for(reading, 2)).assert_rounds([1])
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_reader_of_named_partitions_is_told_of_each_growth(cluster):
     await create(cluster, 1)
     await produce(cluster, round_of(0))

@@ -10,7 +10,7 @@ from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1.records_pb2 import Record
-from tests.simulation.api.adapters import ANYONE, api_of, simulated, stored
+from tests.simulation.api.adapters import ANYONE, api_of, stored, with_api
 from tests.simulation.api.secured import refused
 from tests.simulation.growth.harness import (
     KEYS,
@@ -55,7 +55,7 @@ async def lagging_node(cluster):
     return lagging, controller
 
 
-@simulated
+@with_api
 async def test_a_stale_batch_is_refused_but_a_repeat_is_answered(cluster):
     await create(cluster)
 
@@ -82,7 +82,7 @@ async def test_a_stale_batch_is_refused_but_a_repeat_is_answered(cluster):
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_a_pipelined_stream_without_partitions_keeps_the_order_of_keys(cluster):
     await create(cluster)
     answers = {}
@@ -110,7 +110,7 @@ async def test_a_pipelined_stream_without_partitions_keeps_the_order_of_keys(clu
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_the_publisher_keeps_the_order_of_keys_through_any_node(cluster):
     await create(cluster)
 
@@ -128,7 +128,7 @@ async def test_the_publisher_keeps_the_order_of_keys_through_any_node(cluster):
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_a_node_with_an_old_catalog_stores_nothing_by_the_old_map(cluster):
     await create(cluster)
     await produce(cluster, round_of(0))
@@ -151,7 +151,7 @@ async def test_a_node_with_an_old_catalog_stores_nothing_by_the_old_map(cluster)
     assert cluster.nodes[lagging].services.inflight_bytes == 0
 
 
-@simulated
+@with_api
 async def test_a_name_that_is_opened_during_a_growth_is_fenced_in_added_partitions(cluster):
     await create(cluster)
     request = pb.OpenProducerRequest(name="billing", topics=["jobs"])

@@ -7,7 +7,7 @@ import pytest
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1.records_pb2 import Record
-from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated, stored
+from tests.simulation.api.adapters import ANYONE, api_of, stored, with_api
 from tests.simulation.growth.harness import (
     KeyHistory,
     cancel,
@@ -45,32 +45,32 @@ async def waits(cluster, partition, offset):
 @pytest.mark.parametrize(
     ("kind", "config"), [("STREAM", {}), ("QUEUE", {"ordered_by_key": True})], ids=str
 )
-def test_a_seek_by_time_into_a_compacted_partition_waits_and_the_trace_says_so(kind, config):
-    async def scenario(cluster):
-        await create(cluster, 1, compaction=True)
-        await produce(cluster, values(0))
-        await grow(cluster, 2)
-        await produce(cluster, values(1, 2), partition=1)
-        await asyncio.sleep(12)
-        await subscribe(cluster, "s", kind, **config)
-        seek = admin.SeekRequest(topic="jobs", subscription="s", start={"time_ms": 1})
-        await api_of(cluster).admin.seek(seek, ANYONE)
-        history, finishing = KeyHistory(), set()
-        consumer = asyncio.ensure_future(
-            consume(cluster, "s", history, may_finish=finishing.__contains__)
-        )
-        await asyncio.sleep(4)
-        assert history.values == {b"k": [0]}
-        assert "older partitions" in await waits(cluster, 1, 1)
-        finishing.add(0)
-        await cluster.until(lambda: len(history) == 2, "the added partition", within_s=5)
-        assert history.values == {b"k": [0, 2]}
-        await cancel(consumer)
+@with_api
+async def test_a_seek_by_time_into_a_compacted_partition_waits_and_the_trace_says_so(
+    cluster, *, kind, config
+):
+    await create(cluster, 1, compaction=True)
+    await produce(cluster, values(0))
+    await grow(cluster, 2)
+    await produce(cluster, values(1, 2), partition=1)
+    await asyncio.sleep(12)
+    await subscribe(cluster, "s", kind, **config)
+    seek = admin.SeekRequest(topic="jobs", subscription="s", start={"time_ms": 1})
+    await api_of(cluster).admin.seek(seek, ANYONE)
+    history, finishing = KeyHistory(), set()
+    consumer = asyncio.ensure_future(
+        consume(cluster, "s", history, may_finish=finishing.__contains__)
+    )
+    await asyncio.sleep(4)
+    assert history.values == {b"k": [0]}
+    assert "older partitions" in await waits(cluster, 1, 1)
+    finishing.add(0)
+    await cluster.until(lambda: len(history) == 2, "the added partition", within_s=5)
+    assert history.values == {b"k": [0, 2]}
+    await cancel(consumer)
 
-    simulate(scenario)
 
-
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_pulls_that_do_not_wait_drain_an_ordered_queue(cluster):
     await create(cluster, 1)
     await subscribe(cluster, "s", "QUEUE", ordered_by_key=True)
@@ -84,7 +84,7 @@ async def test_pulls_that_do_not_wait_drain_an_ordered_queue(cluster):
         await settle(cluster, delivery, ack={})
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_trace_reports_no_wait_that_has_ended(cluster):
     await create(cluster, 1)
     await subscribe(cluster, "s", "QUEUE", ordered_by_key=True)
@@ -99,7 +99,7 @@ async def test_a_trace_reports_no_wait_that_has_ended(cluster):
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_a_stream_does_not_wait_for_redriven_dead_letters(cluster):
     api = api_of(cluster)
     await create(cluster, 1)
@@ -125,7 +125,7 @@ async def test_a_stream_does_not_wait_for_redriven_dead_letters(cluster):
     await cancel(consumer)
 
 
-@simulated
+@with_api
 async def test_statistics_include_added_partitions(cluster):
     await create(cluster, 1)
     await subscribe(cluster, "s", "QUEUE")

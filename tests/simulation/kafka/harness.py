@@ -2,12 +2,11 @@
 
 import asyncio
 import struct
-from dataclasses import replace
 
 from kafka.protocol.admin import CreateTopicsRequest
 from kafka.protocol.api_header import ResponseClassRegistry
 
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import simulated
 from tests.simulation.protocol_servers import ProtocolCluster
 from tests.simulation.sockets import ClientEnd
 
@@ -103,17 +102,4 @@ class KafkaCluster(ProtocolCluster):
         return WireClient(self.nodes[node_id].kafka, self.new_peer(host), client_id)
 
 
-def simulate(scenario, *, seed=1, security=None, **options):
-    """Runs `await scenario(cluster)` on a started KafkaCluster."""
-
-    async def run(random):
-        cluster = KafkaCluster(random, **options)
-        if security is not None:
-            cluster.service_options = replace(cluster.service_options, security=security)
-        try:
-            await cluster.start()
-            return await scenario(cluster)
-        finally:
-            await cluster.close()
-
-    return run_simulation(run, seed=seed)
+with_kafka = simulated(kind=KafkaCluster)

@@ -11,13 +11,13 @@ from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.records_pb2 import Record
 from tests.kafka.parity.batches import records_in
 from tests.simulation.api.adapters import ANYONE, api_of
-from tests.simulation.backup.harness import BackupScene, inline
+from tests.simulation.backup.harness import BackupScene
+from tests.simulation.harness import simulated
 from tests.simulation.kafka.admin import DELETE, SET, alter
-from tests.simulation.kafka.harness import KafkaCluster, simulate
+from tests.simulation.kafka.harness import KafkaCluster, with_kafka
 from tests.simulation.kafka.records import TOPIC, batch_of, fetch, placed, produce
 from tests.simulation.kafka.test_fetch import offset_at
 from tests.simulation.kafka.test_topic_admin import new
-from tests.simulation.loop import run_simulation
 from tests.simulation.mirrors.harness import two_sites
 
 TYPE, APPEND_TIME = "message.timestamp.type", "LogAppendTime"
@@ -41,78 +41,65 @@ async def is_shown(cluster):
     return described.topic.uses_append_time
 
 
-def test_records_of_every_protocol_keep_the_type_that_they_were_stored_with():
-    async def scenario(cluster):
-        await cluster.create_topic(f"default/{TOPIC}", partitions=1, replication_factor=2)
-        leader, _, (outsider,) = await placed(cluster)
-        client, api = cluster.connect(leader), api_of(cluster, outsider)
-        await produce(client, batch_of(b"before"))
-        assert await alter(client, (TYPE, SET, APPEND_TIME)) == 0
-        assert await is_shown(cluster)
-        await produce(client, batch_of(b"a", None))
-        await asyncio.sleep(1)
-        native = [Record(value=b"n", timestamp_ms=time_ms) for time_ms in (5, FUTURE_MS)]
-        target = await api.log_writing.target(f"default/{TOPIC}", 0, ANYONE)
-        answer = await (await api.log_writing.append(target, encode_batch(native), None, ANYONE))
-        assert await alter(client, (TYPE, DELETE, None)) == 0
-        assert not await is_shown(cluster)
-        await produce(client, batch_of(b"after"))
+@with_kafka
+async def test_records_of_every_protocol_keep_the_type_that_they_were_stored_with(cluster):
+    await cluster.create_topic(f"default/{TOPIC}", partitions=1, replication_factor=2)
+    leader, _, (outsider,) = await placed(cluster)
+    client, api = cluster.connect(leader), api_of(cluster, outsider)
+    await produce(client, batch_of(b"before"))
+    assert await alter(client, (TYPE, SET, APPEND_TIME)) == 0
+    assert await is_shown(cluster)
+    await produce(client, batch_of(b"a", None))
+    await asyncio.sleep(1)
+    native = [Record(value=b"n", timestamp_ms=time_ms) for time_ms in (5, FUTURE_MS)]
+    target = await api.log_writing.target(f"default/{TOPIC}", 0, ANYONE)
+    answer = await (await api.log_writing.append(target, encode_batch(native), None, ANYONE))
+    assert await alter(client, (TYPE, DELETE, None)) == 0
+    assert not await is_shown(cluster)
+    await produce(client, batch_of(b"after"))
 
-        first_ms, second_ms = (await stored_at(cluster, 1)).append_time_ms, answer.append_time_ms
-        expected = [(0, 1_000), *[(1, first_ms)] * 2, *[(1, second_ms)] * 2, (0, 1_000)]
-        for node_id in (leader, outsider):
-            for offset in (0, 4):
-                assert await times_from(cluster.connect(node_id), offset) == expected[offset:]
-        assert await offset_at(client, 1_001) == (1, first_ms)
-        assert (
-            await offset_at(client, first_ms + 1) == await offset_at(client, -3) == (3, second_ms)
-        )
-        assert await offset_at(client, second_ms + 1) == (-1, -1)
-        assert not (await stored_at(cluster, 1)).record.HasField("timestamp_ms")
-        assert (await stored_at(cluster, 4)).record.timestamp_ms == FUTURE_MS
-
-    simulate(scenario)
+    first_ms, second_ms = (await stored_at(cluster, 1)).append_time_ms, answer.append_time_ms
+    expected = [(0, 1_000), *[(1, first_ms)] * 2, *[(1, second_ms)] * 2, (0, 1_000)]
+    for node_id in (leader, outsider):
+        for offset in (0, 4):
+            assert await times_from(cluster.connect(node_id), offset) == expected[offset:]
+    assert await offset_at(client, 1_001) == (1, first_ms)
+    assert await offset_at(client, first_ms + 1) == await offset_at(client, -3) == (3, second_ms)
+    assert await offset_at(client, second_ms + 1) == (-1, -1)
+    assert not (await stored_at(cluster, 1)).record.HasField("timestamp_ms")
+    assert (await stored_at(cluster, 4)).record.timestamp_ms == FUTURE_MS
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("copy", ["backup", "mirror"])
-def test_a_copy_keeps_the_timestamps_and_the_config(copy, monkeypatch):
-    async def scenario(source, target):
-        old, new = source.cluster.connect(), target.cluster.connect()
-        await old.create_topic(TOPIC)
-        await produce(old, batch_of(b"before"))
-        assert await alter(old, (TYPE, SET, APPEND_TIME)) == 0
-        await produce(old, batch_of(b"a"))
-        await asyncio.sleep(2)
-        if copy == "backup":
-            scene = BackupScene(source.cluster, source.client)
-            await scene.create()
-            await scene.restore(target.client)
-        else:  # The mirror copies what exists, and follows the log from there.
-            await target.mirror()
-            await target.caught_up()
-            await produce(old, batch_of(b"b"))
-            await target.caught_up()
-            await target.promote()
-        copied = await times_from(old, 0)
-        assert [kind for kind, _ in copied] == [0, 1, 1][: 2 + (copy == "mirror")]
-        offset = await produce(new, batch_of(b"after"))
-        own_ms = (await stored_at(target.cluster, offset)).append_time_ms
-        assert await times_from(new, 0) == [*copied, (1, own_ms)]
-        assert await offset_at(new, 1_001) == (1, copied[1][1])
-
-    monkeypatch.setattr(asyncio, "to_thread", inline)
-    two_sites(scenario, nodes=(1, 1), cluster=KafkaCluster)
+@two_sites(nodes=1, kind=KafkaCluster)
+async def test_a_copy_keeps_the_timestamps_and_the_config(source, target, *, copy):
+    old, new = source.cluster.connect(), target.cluster.connect()
+    await old.create_topic(TOPIC)
+    await produce(old, batch_of(b"before"))
+    assert await alter(old, (TYPE, SET, APPEND_TIME)) == 0
+    await produce(old, batch_of(b"a"))
+    await asyncio.sleep(2)
+    if copy == "backup":
+        scene = BackupScene(source.cluster, source.client)
+        await scene.create()
+        await scene.restore(target.client)
+    else:  # The mirror copies what exists, and follows the log from there.
+        await target.mirror()
+        await target.caught_up()
+        await produce(old, batch_of(b"b"))
+        await target.caught_up()
+        await target.promote()
+    copied = await times_from(old, 0)
+    assert [kind for kind, _ in copied] == [0, 1, 1][: 2 + (copy == "mirror")]
+    offset = await produce(new, batch_of(b"after"))
+    own_ms = (await stored_at(target.cluster, offset)).append_time_ms
+    assert await times_from(new, 0) == [*copied, (1, own_ms)]
+    assert await offset_at(new, 1_001) == (1, copied[1][1])
 
 
-def test_the_config_is_refused_while_a_node_would_ignore_it():
-    async def run(random):
-        cluster = KafkaCluster(random, nodes=1)
-        cluster.nodes[1].machine_version_max = 20
-        await cluster.start()
-        request = CreateTopicsRequest(topics=[new(TOPIC, configs=[(TYPE, APPEND_TIME)])])
-        (refused,) = (await cluster.connect().call(request, 7)).topics
-        assert refused.error_code == KafkaCode.UNSUPPORTED_VERSION
-        await cluster.close()
-
-    run_simulation(run, seed=1)
+@simulated(kind=KafkaCluster, nodes=1, machine_version={1: 20})
+async def test_the_config_is_refused_while_a_node_would_ignore_it(cluster):
+    request = CreateTopicsRequest(topics=[new(TOPIC, configs=[(TYPE, APPEND_TIME)])])
+    (refused,) = (await cluster.connect().call(request, 7)).topics
+    assert refused.error_code == KafkaCode.UNSUPPORTED_VERSION

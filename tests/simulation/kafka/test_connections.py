@@ -17,7 +17,7 @@ from node.protocols.kafka.codec import parse_request
 from node.protocols.kafka.request_check import ELEMENTS_MAX, MalformedRequest
 from node.protocols.kafka.routes import KafkaRoute
 from node.protocols.kafka.server import RECEIVING_BYTES_MAX
-from tests.simulation.kafka.harness import simulate
+from tests.simulation.kafka.harness import with_kafka
 
 PRODUCE, FETCH, METADATA = 0, 1, 3
 
@@ -59,11 +59,9 @@ async def opened(cluster):
     return client
 
 
-def one_node(scenario):
-    def test():
-        simulate(lambda cluster: scenario(cluster, Echo(cluster.nodes[1].kafka)), nodes=1)
-
-    return test
+@with_kafka(nodes=1).extend
+async def one_node(cluster):
+    yield cluster, Echo(cluster.nodes[1].kafka)
 
 
 @one_node
@@ -215,7 +213,8 @@ async def test_bad_input_closes_its_connection_after_the_earlier_responses(clust
 
 
 @pytest.mark.longer
-def test_every_version_of_every_api_parses_and_no_prefix_of_it_does():
+@with_kafka(nodes=1)
+async def test_every_version_of_every_api_parses_and_no_prefix_of_it_does(cluster):
     def filled(kind, version):
         values = {}
         for field in kind._struct.untagged_fields(version):
@@ -225,17 +224,14 @@ def test_every_version_of_every_api_parses_and_no_prefix_of_it_does():
                 values[field.name] = "é"
         return kind(**values)
 
-    async def scenario(cluster):
-        routes, client = cluster.nodes[1].kafka.routes, cluster.connect()
-        for route in (route for route in routes.values() if not route.is_raw):
-            for version in range(route.min_version, route.max_version + 1):
-                data = client.frame(filled(route.request, version), version)[4:]
-                assert type(parse_request(data, routes).body) is route.request
-                for end in range(len(data)):
-                    with pytest.raises(MalformedRequest):
-                        parse_request(data[:end], routes)
-
-    simulate(scenario, nodes=1)
+    routes, client = cluster.nodes[1].kafka.routes, cluster.connect()
+    for route in (route for route in routes.values() if not route.is_raw):
+        for version in range(route.min_version, route.max_version + 1):
+            data = client.frame(filled(route.request, version), version)[4:]
+            assert type(parse_request(data, routes).body) is route.request
+            for end in range(len(data)):
+                with pytest.raises(MalformedRequest):
+                    parse_request(data[:end], routes)
 
 
 @one_node

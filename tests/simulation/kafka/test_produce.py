@@ -11,7 +11,7 @@ from node.api.topics.log_writing import LogWritingApi
 from node.protocols.connection.inflations import USER_INFLATIONS_MAX
 from node.protocols.kafka.batches.batch_format import HEADER_BYTES, framed, parse_header
 from node.protocols.kafka.batches.decompression import KafkaCodec
-from tests.simulation.kafka.harness import simulate
+from tests.simulation.kafka.harness import with_kafka
 from tests.simulation.kafka.records import (
     TOPIC,
     batch_of,
@@ -33,77 +33,65 @@ async def prepared(cluster, **configs):
     return numbered, *(await placed(cluster))[:2]
 
 
-def test_pipelined_batches_keep_their_order_on_any_node_and_with_any_acks():
-    async def scenario(cluster):
-        _, leader, followers = await prepared(cluster)
-        expected = []
-        for node_id in (leader, followers[0]):
-            client = cluster.connect(node_id)
-            # A batch that is decoded in steps must not be overtaken by the small one behind it.
-            values = [b"%d" % n * (200_000 if n % 7 == 0 else 1) for n in range(20)]
-            sent = [
-                produce(client, batch_of(v), acks=(0, 1, -1)[n % 3]) for n, v in enumerate(values)
-            ]
-            offsets = [len(expected) + n if n % 3 else None for n in range(20)]
-            assert await asyncio.gather(*sent) == offsets
-            expected += values
-        assert await read_all(cluster.connect(followers[1])) == expected
-
-    simulate(scenario)
+@with_kafka
+async def test_pipelined_batches_keep_their_order_on_any_node_and_with_any_acks(cluster):
+    _, leader, followers = await prepared(cluster)
+    expected = []
+    for node_id in (leader, followers[0]):
+        client = cluster.connect(node_id)
+        # A batch that is decoded in steps must not be overtaken by the small one behind it.
+        values = [b"%d" % n * (200_000 if n % 7 == 0 else 1) for n in range(20)]
+        sent = [produce(client, batch_of(v), acks=(0, 1, -1)[n % 3]) for n, v in enumerate(values)]
+        offsets = [len(expected) + n if n % 3 else None for n in range(20)]
+        assert await asyncio.gather(*sent) == offsets
+        expected += values
+    assert await read_all(cluster.connect(followers[1])) == expected
 
 
-def test_a_batch_waits_for_its_predecessor_from_another_node():
-    async def scenario(cluster):
-        numbered, leader, followers = await prepared(cluster)
-        new, old = cluster.connect(leader), cluster.connect(followers[0])
-        later = [produce(new, numbered(n)) for n in (1, 2)]
-        await asyncio.sleep(0.3)
-        assert await produce(old, numbered(0)) == 0
-        assert await asyncio.gather(*later) == [1, 2]
-        assert await produce(old, numbered(1)) == 1
-        assert await produce(new, numbered(5)) == "OUT_OF_ORDER_SEQUENCE_NUMBER"
-
-    simulate(scenario)
+@with_kafka
+async def test_a_batch_waits_for_its_predecessor_from_another_node(cluster):
+    numbered, leader, followers = await prepared(cluster)
+    new, old = cluster.connect(leader), cluster.connect(followers[0])
+    later = [produce(new, numbered(n)) for n in (1, 2)]
+    await asyncio.sleep(0.3)
+    assert await produce(old, numbered(0)) == 0
+    assert await asyncio.gather(*later) == [1, 2]
+    assert await produce(old, numbered(1)) == 1
+    assert await produce(new, numbered(5)) == "OUT_OF_ORDER_SEQUENCE_NUMBER"
 
 
-def test_a_gap_is_reported_only_behind_a_batch_that_will_not_be_retried():
-    async def scenario(cluster):
-        numbered, leader, _ = await prepared(cluster, **{"max.message.bytes": "1000"})
-        client = cluster.connect(leader)
-        damaged = numbered(0)[:-1] + b"?"
-        results = await asyncio.gather(*(produce(client, b) for b in (damaged, numbered(1))))
-        assert results == ["CORRUPT_MESSAGE", "REQUEST_TIMED_OUT"]
-        batches = numbered(0), numbered(1, bytes(2_000)), numbered(2)
-        results = await asyncio.gather(*(produce(client, batch) for batch in batches))
-        assert results == [0, "MESSAGE_TOO_LARGE", "OUT_OF_ORDER_SEQUENCE_NUMBER"]
-
-    simulate(scenario, nodes=1)
+@with_kafka(nodes=1)
+async def test_a_gap_is_reported_only_behind_a_batch_that_will_not_be_retried(cluster):
+    numbered, leader, _ = await prepared(cluster, **{"max.message.bytes": "1000"})
+    client = cluster.connect(leader)
+    damaged = numbered(0)[:-1] + b"?"
+    results = await asyncio.gather(*(produce(client, b) for b in (damaged, numbered(1))))
+    assert results == ["CORRUPT_MESSAGE", "REQUEST_TIMED_OUT"]
+    batches = numbered(0), numbered(1, bytes(2_000)), numbered(2)
+    results = await asyncio.gather(*(produce(client, batch) for batch in batches))
+    assert results == [0, "MESSAGE_TOO_LARGE", "OUT_OF_ORDER_SEQUENCE_NUMBER"]
 
 
-def test_a_producer_continues_in_a_topic_that_was_created_again():
-    async def scenario(cluster):
-        numbered, leader, _ = await prepared(cluster)
-        client = cluster.connect(leader)
-        assert await produce(client, numbered(0)) == 0
-        await client.call(DeleteTopicsRequest(topic_names=[TOPIC], timeout_ms=5_000), 4)
-        assert await produce(client, numbered(1)) == "UNKNOWN_TOPIC_OR_PARTITION"
-        await client.create_topic(TOPIC)
-        assert await asyncio.gather(*(produce(client, numbered(n)) for n in (1, 2))) == [0, 1]
-
-    simulate(scenario, nodes=1)
+@with_kafka(nodes=1)
+async def test_a_producer_continues_in_a_topic_that_was_created_again(cluster):
+    numbered, leader, _ = await prepared(cluster)
+    client = cluster.connect(leader)
+    assert await produce(client, numbered(0)) == 0
+    await client.call(DeleteTopicsRequest(topic_names=[TOPIC], timeout_ms=5_000), 4)
+    assert await produce(client, numbered(1)) == "UNKNOWN_TOPIC_OR_PARTITION"
+    await client.create_topic(TOPIC)
+    assert await asyncio.gather(*(produce(client, numbered(n)) for n in (1, 2))) == [0, 1]
 
 
-def test_refusals():
-    async def scenario(cluster):
-        client = cluster.connect()
-        await client.create_topic(TOPIC, configs={"cleanup.policy": "compact"})
-        assert await produce(client, batch_of(b"v")) == "INVALID_RECORD"
-        foreign = batch_of(b"v", key=b"k", producer=(await new_producer(client) + 1, 0, 0))
-        assert await produce(client, foreign) == "UNKNOWN_PRODUCER_ID"
-        await produce(client, batch_of(b"v"), acks=0)
-        await cluster.until(lambda: client.is_closed, "a closed connection")
-
-    simulate(scenario)
+@with_kafka
+async def test_refusals(cluster):
+    client = cluster.connect()
+    await client.create_topic(TOPIC, configs={"cleanup.policy": "compact"})
+    assert await produce(client, batch_of(b"v")) == "INVALID_RECORD"
+    foreign = batch_of(b"v", key=b"k", producer=(await new_producer(client) + 1, 0, 0))
+    assert await produce(client, foreign) == "UNKNOWN_PRODUCER_ID"
+    await produce(client, batch_of(b"v"), acks=0)
+    await cluster.until(lambda: client.is_closed, "a closed connection")
 
 
 async def disturb(cluster):
@@ -126,32 +114,29 @@ async def disturb(cluster):
 
 @pytest.mark.longer
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_no_false_gap_and_no_duplicate_under_faults(seed):
+@with_kafka
+async def test_no_false_gap_and_no_duplicate_under_faults(cluster, *, seed):
     count = 150
-
-    async def scenario(cluster):
-        numbered, leader, _ = await prepared(cluster)
-        faults = asyncio.create_task(disturb(cluster))
-        client, first = cluster.connect(leader), 0
-        while first < count:
-            await asyncio.sleep(0.02)
-            sent = [produce(client, numbered(n)) for n in range(first, min(count, first + 5))]
-            # An impatient client abandons its requests, which may still arrive later.
-            await asyncio.wait(sent, timeout=cluster.random.choice([0.002, 1, 15]))
-            results = [one.result() if one.done() else "abandoned" for one in sent]
-            assert "OUT_OF_ORDER_SEQUENCE_NUMBER" not in results
-            assert all(r == first + n for n, r in enumerate(results) if isinstance(r, int))
-            stored = next((n for n, r in enumerate(results) if isinstance(r, str)), len(results))
-            first += stored
-            if {"abandoned", "closed"} & set(results):
-                client.close()
-                client = cluster.connect(cluster.random.choice(list(cluster.nodes)))
-        faults.cancel()
-        cluster.network.heal()
-        leader, _, _ = await placed(cluster)
-        assert await read_all(cluster.connect(leader)) == [b"%d" % n for n in range(count)]
-
-    simulate(scenario, seed=seed)
+    numbered, leader, _ = await prepared(cluster)
+    faults = asyncio.create_task(disturb(cluster))
+    client, first = cluster.connect(leader), 0
+    while first < count:
+        await asyncio.sleep(0.02)
+        sent = [produce(client, numbered(n)) for n in range(first, min(count, first + 5))]
+        # An impatient client abandons its requests, which may still arrive later.
+        await asyncio.wait(sent, timeout=cluster.random.choice([0.002, 1, 15]))
+        results = [one.result() if one.done() else "abandoned" for one in sent]
+        assert "OUT_OF_ORDER_SEQUENCE_NUMBER" not in results
+        assert all(r == first + n for n, r in enumerate(results) if isinstance(r, int))
+        stored = next((n for n, r in enumerate(results) if isinstance(r, str)), len(results))
+        first += stored
+        if {"abandoned", "closed"} & set(results):
+            client.close()
+            client = cluster.connect(cluster.random.choice(list(cluster.nodes)))
+    faults.cancel()
+    cluster.network.heal()
+    leader, _, _ = await placed(cluster)
+    assert await read_all(cluster.connect(leader)) == [b"%d" % n for n in range(count)]
 
 
 def test_batches_that_grow_keep_their_reservation_until_they_are_queued(monkeypatch):
@@ -178,4 +163,4 @@ def test_batches_that_grow_keep_their_reservation_until_they_are_queued(monkeypa
         assert sorted(await asyncio.gather(*sent)) == [1, 2, 3]
 
     monkeypatch.setattr(LogWritingApi, "append", waiting)
-    simulate(scenario, nodes=1)
+    with_kafka.run(scenario, nodes=1)

@@ -9,7 +9,7 @@ from node.protocols.kafka.batches.decompression import KafkaCodec
 from node.protocols.kafka.errors import KafkaCode as Code
 from node.protocols.kafka.produce import RECORD_ERRORS_MAX
 from tests.fuzz.kafka import plain_records
-from tests.simulation.kafka.harness import simulate
+from tests.simulation.kafka.harness import with_kafka
 from tests.simulation.kafka.records import TOPIC, read_all
 
 VALID, KEYLESS = (1_000, b"k", b"v", []), (1_000, None, b"v", [])
@@ -35,7 +35,8 @@ async def send(client, *batches, version=9):
     return (await client.call(request, version)).responses[0].partition_responses
 
 
-def test_each_invalid_record_is_named_with_its_fault():
+@with_kafka(nodes=1)
+async def test_each_invalid_record_is_named_with_its_fault(cluster):
     late, large = (2**60, b"k", b"v", []), (1_000, b"k", bytes(6_000), [])
     named = (1_000, b"k", b"v", [("name", b"")])
     cases = [
@@ -50,21 +51,17 @@ def test_each_invalid_record_is_named_with_its_fault():
         (batch(VALID, VALID, damage=lambda body: body[:-1]), Code.INVALID_RECORD, {1: "truncated"}),
         (batch(VALID, damage=lambda body: body * 2), Code.INVALID_RECORD, {}),
     ]
-
-    async def scenario(cluster):
-        client = cluster.connect()
-        configs = {"cleanup.policy": "compact", "max.message.bytes": "5000"}
-        await client.create_topic(TOPIC, 2, configs)
-        for data, code, expected in cases:
-            refused, stored = await send(client, data, batch(VALID))
-            assert (refused.error_code, stored.error_code, stored.record_errors) == (code, 0, [])
-            found = {e.batch_index: e.batch_index_error_message for e in refused.record_errors}
-            assert list(found) == list(expected)
-            assert all(text in found[index] for index, text in expected.items())
-            assert refused.error_message.startswith(f"record {min(found)} " if found else "a ")
-            assert (await send(client, data, version=7))[0].error_code == code
-        assert await read_all(client) == []
-        first, second = await send(client, *[batch(*[KEYLESS] * 600)] * 2)
-        assert len(first.record_errors) + len(second.record_errors) == RECORD_ERRORS_MAX
-
-    simulate(scenario, nodes=1)
+    client = cluster.connect()
+    configs = {"cleanup.policy": "compact", "max.message.bytes": "5000"}
+    await client.create_topic(TOPIC, 2, configs)
+    for data, code, expected in cases:
+        refused, stored = await send(client, data, batch(VALID))
+        assert (refused.error_code, stored.error_code, stored.record_errors) == (code, 0, [])
+        found = {e.batch_index: e.batch_index_error_message for e in refused.record_errors}
+        assert list(found) == list(expected)
+        assert all(text in found[index] for index, text in expected.items())
+        assert refused.error_message.startswith(f"record {min(found)} " if found else "a ")
+        assert (await send(client, data, version=7))[0].error_code == code
+    assert await read_all(client) == []
+    first, second = await send(client, *[batch(*[KEYLESS] * 600)] * 2)
+    assert len(first.record_errors) + len(second.record_errors) == RECORD_ERRORS_MAX

@@ -29,12 +29,11 @@ from node.protocols.kafka.errors import KafkaCode as Code
 from node.protocols.kafka.errors import KafkaRefused
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import security_pb2 as pb
-from tests.simulation.api.secured import ROOT_TOKEN, caller, refused, root
+from tests.simulation.api.secured import caller, refused, root
 from tests.simulation.groups.harness import SimulatedMember
-from tests.simulation.kafka.harness import KafkaCluster, simulate
-from tests.simulation.kafka.test_logins import PASSWORD, denials, plain, run, scram
-
-__all__ = ["run"]
+from tests.simulation.harness import ROOT_TOKEN
+from tests.simulation.kafka.harness import KafkaCluster, with_kafka
+from tests.simulation.kafka.test_logins import PASSWORD, denials, plain, scram, with_kafka_logins
 
 SHA_256, SHA_512 = 1, 2
 
@@ -179,202 +178,190 @@ def test_a_binding_is_refused_rather_than_widened(given, reason):
         rule_of(given)
 
 
-def test_filters_select_the_entries_of_every_protocol(run):
-    async def scenario(cluster, setup):
-        client = await as_root(cluster)
-        exact, prefix = binding("READ TOPIC orders"), binding("WRITE TOPIC or", PREFIXED)
-        every, group = binding("DESCRIBE TOPIC *"), binding("READ GROUP orders")
-        wrong = exact._replace(host="10.0.0.1")
-        codes = await create(client, exact, wrong, prefix, every, group, exact, version=1)
-        assert codes == [0, Code.INVALID_REQUEST, 0, 0, 0, 0]
-        await setup.grant("ada", "consume orders", "consume other queue")
-        for version in (1, 2, 3):
-            assert await described(client, version) == {exact, prefix, every, group}
-        assert await described(client, name="orders") == {exact, group}
-        topic = {"kind": Resource.TOPIC, "name": "orders", "pattern": MATCH}
-        assert await described(client, **topic) == {exact, prefix, every}
-        assert await described(client, pattern=0) == Code.INVALID_REQUEST
+@with_kafka_logins
+async def test_filters_select_the_entries_of_every_protocol(cluster, setup):
+    client = await as_root(cluster)
+    exact, prefix = binding("READ TOPIC orders"), binding("WRITE TOPIC or", PREFIXED)
+    every, group = binding("DESCRIBE TOPIC *"), binding("READ GROUP orders")
+    wrong = exact._replace(host="10.0.0.1")
+    codes = await create(client, exact, wrong, prefix, every, group, exact, version=1)
+    assert codes == [0, Code.INVALID_REQUEST, 0, 0, 0, 0]
+    await setup.grant("ada", "consume orders", "consume other queue")
+    for version in (1, 2, 3):
+        assert await described(client, version) == {exact, prefix, every, group}
+    assert await described(client, name="orders") == {exact, group}
+    topic = {"kind": Resource.TOPIC, "name": "orders", "pattern": MATCH}
+    assert await described(client, **topic) == {exact, prefix, every}
+    assert await described(client, pattern=0) == Code.INVALID_REQUEST
 
-        ada, _ = await plain(cluster, "ada", await token_of(setup))
-        denied = Code.CLUSTER_AUTHORIZATION_FAILED
-        assert await described(ada) == await deleted(ada) == await credentials(ada) == denied
-        assert await create(ada, exact) == await alter(ada, upsertion(SHA_256)) == [denied]
-        assert len(denials(setup)) == 1 + 5  # The first grant did not find the user.
+    ada, _ = await plain(cluster, "ada", await token_of(setup))
+    denied = Code.CLUSTER_AUTHORIZATION_FAILED
+    assert await described(ada) == await deleted(ada) == await credentials(ada) == denied
+    assert await create(ada, exact) == await alter(ada, upsertion(SHA_256)) == [denied]
+    assert len(denials(setup)) == 1 + 5  # The first grant did not find the user.
 
-        assert await deleted(client, operation=Operation.READ, **topic) == {exact}
-        assert await deleted(client) == {prefix, every, group}
-        left = await setup.manage.security.list_acls(pb.ListAclsRequest(), root())
-        assert [entry.subscription for entry in left.entries] == ["queue"]
-
-    run(scenario)
+    assert await deleted(client, operation=Operation.READ, **topic) == {exact}
+    assert await deleted(client) == {prefix, every, group}
+    left = await setup.manage.security.list_acls(pb.ListAclsRequest(), root())
+    assert [entry.subscription for entry in left.entries] == ["queue"]
 
 
-def test_bindings_allow_no_more_than_in_kafka(run):
-    async def scenario(cluster, setup):
-        client, topic = await as_root(cluster), "default/orders"
-        await create(
-            client,
-            binding("CREATE CLUSTER kafka-cluster"),
-            binding("IDEMPOTENT_WRITE CLUSTER kafka-cluster"),
-            binding("READ TOPIC orders"),
-            binding("READ GROUP bill@", PREFIXED),
-        )
-        token = await token_of(setup)
-        (ada, _), context, api = await plain(cluster, "ada", token), caller(token), setup.manage
-        for name in ("orders", "other"):
-            await ada.create_topic(name)
-        asked = MetadataRequest(
-            topics=None,
-            include_cluster_authorized_operations=True,
-            include_topic_authorized_operations=True,
-        )
-        response = await ada.call(asked, 10)
-        visible = {Operation.READ, Operation.CREATE, Operation.DESCRIBE, Operation.DESCRIBE_CONFIGS}
-        assert {t.name: t.authorized_operations for t in response.topics} == {"orders": visible}
-        assert response.authorized_operations == {Operation.CREATE}
-        asked = wire.DescribeClusterRequest(include_cluster_authorized_operations=True)
-        assert (await ada.call(asked, 1)).authorized_operations == {Operation.CREATE}
-        assert (await client.call(asked, 1)).authorized_operations == {5, 7, 8, 9, 10, 11, 12}
+@with_kafka_logins
+async def test_bindings_allow_no_more_than_in_kafka(cluster, setup):
+    client, topic = await as_root(cluster), "default/orders"
+    await create(
+        client,
+        binding("CREATE CLUSTER kafka-cluster"),
+        binding("IDEMPOTENT_WRITE CLUSTER kafka-cluster"),
+        binding("READ TOPIC orders"),
+        binding("READ GROUP bill@", PREFIXED),
+    )
+    token = await token_of(setup)
+    (ada, _), context, api = await plain(cluster, "ada", token), caller(token), setup.manage
+    for name in ("orders", "other"):
+        await ada.create_topic(name)
+    asked = MetadataRequest(
+        topics=None,
+        include_cluster_authorized_operations=True,
+        include_topic_authorized_operations=True,
+    )
+    response = await ada.call(asked, 10)
+    visible = {Operation.READ, Operation.CREATE, Operation.DESCRIBE, Operation.DESCRIBE_CONFIGS}
+    assert {t.name: t.authorized_operations for t in response.topics} == {"orders": visible}
+    assert response.authorized_operations == {Operation.CREATE}
+    asked = wire.DescribeClusterRequest(include_cluster_authorized_operations=True)
+    assert (await ada.call(asked, 1)).authorized_operations == {Operation.CREATE}
+    assert (await client.call(asked, 1)).authorized_operations == {5, 7, 8, 9, 10, 11, 12}
 
-        member = SimulatedMember(cluster, "bill@1", topic, context=context)
-        await member.enter()
-        await member.commit(0)
-        await member.leave()
-        stranger = SimulatedMember(cluster, "shipping", topic, context=context)
-        without_topics = SimulatedMember(cluster, "shipping", context=context)
-        without_topics.topics = ()
-        delete_topic = admin.DeleteTopicRequest(name=topic)
-        for request in (
-            stranger.join(),
-            without_topics.join(),
-            api.groups.delete("bill@1", context()),
-            api.admin.delete_topic(delete_topic, context()),
-        ):
-            with refused("PERMISSION_DENIED"):
-                await request
-        others = [Permission(Action.CONSUME, topic, "queue"), Permission(Action.PRODUCE, topic)]
-        assert await api.security.held_permissions(others, context()) == []
-        await create(client, binding("DELETE GROUP bill@1"))
-        asked = wire.DescribeGroupsRequest(groups=["bill@1"], include_authorized_operations=True)
-        assert (await ada.call(asked, 5)).groups[0].authorized_operations == {3, 6, 8}
-        assert await api.groups.delete_offsets("bill@1", [(topic, 0)], context()) == {}
-        await api.groups.delete("bill@1", context())
-
-    run(scenario)
-
-
-def test_a_deny_excludes_even_the_owner_of_a_group(run):
-    async def scenario(cluster, setup):
-        client, topic = await as_root(cluster), "default/orders"
-        await client.create_topic("orders")
-        everybody, deny = (
-            binding("ALL TOPIC *", principal="User:*"),
-            binding("DENY READ GROUP bi@l"),
-        )
-        assert await create(client, everybody, binding("DENY ALTER_CONFIGS TOPIC orders")) == [0, 0]
-        token = await token_of(setup)
-        (ada, _), context = await plain(cluster, "ada", token), caller(token)
-        assert await set_retention(ada, "orders") == Code.TOPIC_AUTHORIZATION_FAILED
-        member = SimulatedMember(cluster, "bi@l", topic, context=context)
-        await member.enter()
-        await member.commit(0)
-
-        assert await create(client, deny) == [0]
-        assert await described(client, kind=Resource.GROUP) == {deny}
-        await asyncio.sleep(1)
-        for request in (member.commit(0), member.join()):
-            with refused("PERMISSION_DENIED"):
-                await request
-        assert await deleted(client, kind=Resource.GROUP) == {deny}
-        await asyncio.sleep(1)
-        await member.commit(0)
-
-    run(scenario)
-
-
-def test_denies_hide_configs_and_keep_records_from_a_dead_letter_topic(run):
-    async def scenario(cluster, setup):
-        client = await as_root(cluster)
-        for name in ("orders", "dead"):
-            await client.create_topic(name)
-        await create(client, binding("ALL TOPIC *"), binding("ALTER_CONFIGS GROUP g"))
-        ada, _ = await plain(cluster, "ada", await token_of(setup))
-
-        async def codes():
-            topic = wire.DescribeConfigsRequest.DescribeConfigsResource(
-                resource_type=2, resource_name="orders", configuration_keys=None
-            )
-            shown = await ada.call(wire.DescribeConfigsRequest(resources=[topic]), 4)
-            setting = await set_config(ada, 32, "g", "errors.deadletterqueue.topic.name", "dead")
-            return shown.results[0].error_code, setting
-
-        assert await codes() == (0, 0)
-        await create(client, binding("DENY DESCRIBE_CONFIGS TOPIC orders"))
-        assert await codes() == (Code.TOPIC_AUTHORIZATION_FAILED, 0)
-        await create(client, binding("DENY READ TOPIC orders"))
-        assert (await codes())[1] in (
-            Code.GROUP_AUTHORIZATION_FAILED,
-            Code.TOPIC_AUTHORIZATION_FAILED,
-        )
-
-    run(scenario)
-
-
-def test_each_change_of_a_topic_has_its_own_operation(run):
-    async def scenario(cluster, setup):
-        client, topic = await as_root(cluster), "default/orders"
-        await client.create_topic("orders")
-        await create(client, binding("ALTER TOPIC orders"))
-        token = await token_of(setup)
-        (ada, _), context, api = await plain(cluster, "ada", token), caller(token), setup.manage
-        grow = admin.AlterTopicRequest(name=topic, config={"partitions": 2})
-        await api.admin.alter_topic(grow, context())
-        grow.update_mask.paths.extend(["partitions", "retention_ms"])
+    member = SimulatedMember(cluster, "bill@1", topic, context=context)
+    await member.enter()
+    await member.commit(0)
+    await member.leave()
+    stranger = SimulatedMember(cluster, "shipping", topic, context=context)
+    without_topics = SimulatedMember(cluster, "shipping", context=context)
+    without_topics.topics = ()
+    delete_topic = admin.DeleteTopicRequest(name=topic)
+    for request in (
+        stranger.join(),
+        without_topics.join(),
+        api.groups.delete("bill@1", context()),
+        api.admin.delete_topic(delete_topic, context()),
+    ):
         with refused("PERMISSION_DENIED"):
-            await api.admin.alter_topic(grow, context())
-        assert await set_retention(ada, "orders") == Code.TOPIC_AUTHORIZATION_FAILED
-        await create(client, binding("ALTER_CONFIGS TOPIC orders"), binding("DELETE TOPIC orders"))
-        assert await set_retention(ada, "orders") == 0
-        await api.admin.delete_topic(admin.DeleteTopicRequest(name=topic), context())
-
-    run(scenario)
-
-
-def test_scram_credentials_are_the_password_of_a_user(run):
-    async def scenario(cluster, setup):
-        client = await as_root(cluster)
-        assert await alter(client, upsertion(SHA_512)) == [0]
-        assert await credentials(client) == {"ada": {SHA_512: 4_096}}
-        assert (await scram(cluster, "ada", PASSWORD, "sha512"))[1] == 0
-        assert (await scram(cluster, "ada", PASSWORD))[1] == Code.SASL_AUTHENTICATION_FAILED
-        native = RequestContext(origin=Origin, credentials=lambda: Password("ada", PASSWORD))
-        who_am_i = setup.manage.security.who_am_i
-        assert (await who_am_i(pb.WhoAmIRequest(), native)).principal == "ada"
-
-        assert await alter(client, upsertion(SHA_256, "new", iterations=5_000)) == [0]
-        with refused("UNAUTHENTICATED", "password was changed"):
-            await who_am_i(pb.WhoAmIRequest(), native)
-        assert (await plain(cluster, "ada", "new"))[1] == 0
-        found = {"ada": {SHA_256: 5_000, SHA_512: 4_096}, "bob": Code.RESOURCE_NOT_FOUND}
-        assert await credentials(client, "ada", "bob") == found
-        assert await credentials(client, "ada", "ada") == {"ada": Code.DUPLICATE_RESOURCE}
-        wrong = upsertion(SHA_256, iterations=1), upsertion(1, name="root"), upsertion(3, name="c")
-        codes = [Code.UNACCEPTABLE_CREDENTIAL] * 2 + [Code.UNSUPPORTED_SASL_MECHANISM]
-        assert await alter(client, *wrong) == codes
-        assert await alter(client, upsertion(1), delete=[1]) == [Code.DUPLICATE_RESOURCE]
-        assert await alter(client, delete=[SHA_256, SHA_512]) == [0]
-        assert await alter(client, delete=[SHA_256]) == [Code.RESOURCE_NOT_FOUND]
-        assert (await plain(cluster, "ada", "new"))[1] == Code.SASL_AUTHENTICATION_FAILED
-        (user,) = (await setup.manage.security.list_users(pb.ListUsersRequest(), root())).users
-        assert (user.name, user.has_password) == ("ada", False)
-        first = json.loads((setup.folder / "audit").read_text().splitlines()[0])
-        assert first["operation"] == "AlterScramCredentials"
-        assert first["request"] == {"kind": "set SCRAM-SHA-512", "name": "ada"}
-
-    run(scenario)
+            await request
+    others = [Permission(Action.CONSUME, topic, "queue"), Permission(Action.PRODUCE, topic)]
+    assert await api.security.held_permissions(others, context()) == []
+    await create(client, binding("DELETE GROUP bill@1"))
+    asked = wire.DescribeGroupsRequest(groups=["bill@1"], include_authorized_operations=True)
+    assert (await ada.call(asked, 5)).groups[0].authorized_operations == {3, 6, 8}
+    assert await api.groups.delete_offsets("bill@1", [(topic, 0)], context()) == {}
+    await api.groups.delete("bill@1", context())
 
 
-def test_the_quotas_of_users_are_the_byte_rates_of_principals(run):
+@with_kafka_logins
+async def test_a_deny_excludes_even_the_owner_of_a_group(cluster, setup):
+    client, topic = await as_root(cluster), "default/orders"
+    await client.create_topic("orders")
+    everybody, deny = (
+        binding("ALL TOPIC *", principal="User:*"),
+        binding("DENY READ GROUP bi@l"),
+    )
+    assert await create(client, everybody, binding("DENY ALTER_CONFIGS TOPIC orders")) == [0, 0]
+    token = await token_of(setup)
+    (ada, _), context = await plain(cluster, "ada", token), caller(token)
+    assert await set_retention(ada, "orders") == Code.TOPIC_AUTHORIZATION_FAILED
+    member = SimulatedMember(cluster, "bi@l", topic, context=context)
+    await member.enter()
+    await member.commit(0)
+
+    assert await create(client, deny) == [0]
+    assert await described(client, kind=Resource.GROUP) == {deny}
+    await asyncio.sleep(1)
+    for request in (member.commit(0), member.join()):
+        with refused("PERMISSION_DENIED"):
+            await request
+    assert await deleted(client, kind=Resource.GROUP) == {deny}
+    await asyncio.sleep(1)
+    await member.commit(0)
+
+
+@with_kafka_logins
+async def test_denies_hide_configs_and_keep_records_from_a_dead_letter_topic(cluster, setup):
+    client = await as_root(cluster)
+    for name in ("orders", "dead"):
+        await client.create_topic(name)
+    await create(client, binding("ALL TOPIC *"), binding("ALTER_CONFIGS GROUP g"))
+    ada, _ = await plain(cluster, "ada", await token_of(setup))
+
+    async def codes():
+        topic = wire.DescribeConfigsRequest.DescribeConfigsResource(
+            resource_type=2, resource_name="orders", configuration_keys=None
+        )
+        shown = await ada.call(wire.DescribeConfigsRequest(resources=[topic]), 4)
+        setting = await set_config(ada, 32, "g", "errors.deadletterqueue.topic.name", "dead")
+        return shown.results[0].error_code, setting
+
+    assert await codes() == (0, 0)
+    await create(client, binding("DENY DESCRIBE_CONFIGS TOPIC orders"))
+    assert await codes() == (Code.TOPIC_AUTHORIZATION_FAILED, 0)
+    await create(client, binding("DENY READ TOPIC orders"))
+    assert (await codes())[1] in (
+        Code.GROUP_AUTHORIZATION_FAILED,
+        Code.TOPIC_AUTHORIZATION_FAILED,
+    )
+
+
+@with_kafka_logins
+async def test_each_change_of_a_topic_has_its_own_operation(cluster, setup):
+    client, topic = await as_root(cluster), "default/orders"
+    await client.create_topic("orders")
+    await create(client, binding("ALTER TOPIC orders"))
+    token = await token_of(setup)
+    (ada, _), context, api = await plain(cluster, "ada", token), caller(token), setup.manage
+    grow = admin.AlterTopicRequest(name=topic, config={"partitions": 2})
+    await api.admin.alter_topic(grow, context())
+    grow.update_mask.paths.extend(["partitions", "retention_ms"])
+    with refused("PERMISSION_DENIED"):
+        await api.admin.alter_topic(grow, context())
+    assert await set_retention(ada, "orders") == Code.TOPIC_AUTHORIZATION_FAILED
+    await create(client, binding("ALTER_CONFIGS TOPIC orders"), binding("DELETE TOPIC orders"))
+    assert await set_retention(ada, "orders") == 0
+    await api.admin.delete_topic(admin.DeleteTopicRequest(name=topic), context())
+
+
+@with_kafka_logins
+async def test_scram_credentials_are_the_password_of_a_user(cluster, setup):
+    client = await as_root(cluster)
+    assert await alter(client, upsertion(SHA_512)) == [0]
+    assert await credentials(client) == {"ada": {SHA_512: 4_096}}
+    assert (await scram(cluster, "ada", PASSWORD, "sha512"))[1] == 0
+    assert (await scram(cluster, "ada", PASSWORD))[1] == Code.SASL_AUTHENTICATION_FAILED
+    native = RequestContext(origin=Origin, credentials=lambda: Password("ada", PASSWORD))
+    who_am_i = setup.manage.security.who_am_i
+    assert (await who_am_i(pb.WhoAmIRequest(), native)).principal == "ada"
+
+    assert await alter(client, upsertion(SHA_256, "new", iterations=5_000)) == [0]
+    with refused("UNAUTHENTICATED", "password was changed"):
+        await who_am_i(pb.WhoAmIRequest(), native)
+    assert (await plain(cluster, "ada", "new"))[1] == 0
+    found = {"ada": {SHA_256: 5_000, SHA_512: 4_096}, "bob": Code.RESOURCE_NOT_FOUND}
+    assert await credentials(client, "ada", "bob") == found
+    assert await credentials(client, "ada", "ada") == {"ada": Code.DUPLICATE_RESOURCE}
+    wrong = upsertion(SHA_256, iterations=1), upsertion(1, name="root"), upsertion(3, name="c")
+    codes = [Code.UNACCEPTABLE_CREDENTIAL] * 2 + [Code.UNSUPPORTED_SASL_MECHANISM]
+    assert await alter(client, *wrong) == codes
+    assert await alter(client, upsertion(1), delete=[1]) == [Code.DUPLICATE_RESOURCE]
+    assert await alter(client, delete=[SHA_256, SHA_512]) == [0]
+    assert await alter(client, delete=[SHA_256]) == [Code.RESOURCE_NOT_FOUND]
+    assert (await plain(cluster, "ada", "new"))[1] == Code.SASL_AUTHENTICATION_FAILED
+    (user,) = (await setup.manage.security.list_users(pb.ListUsersRequest(), root())).users
+    assert (user.name, user.has_password) == ("ada", False)
+    first = json.loads((setup.folder / "audit").read_text().splitlines()[0])
+    assert first["operation"] == "AlterScramCredentials"
+    assert first["request"] == {"kind": "set SCRAM-SHA-512", "name": "ada"}
+
+
+def test_the_quotas_of_users_are_the_byte_rates_of_principals():
     entry = wire.AlterClientQuotasRequest.EntryData
 
     async def set_rate(client, name, value, kind="user", *, validate_only=False):
@@ -406,7 +393,7 @@ def test_the_quotas_of_users_are_the_byte_rates_of_principals(run):
         (one,) = (await setup.manage.security.list_quotas(pb.ListQuotasRequest(), root())).quotas
         assert (one.quota.principal, one.quota.produce_bytes_per_s) == ("ada", 1_000)
 
-    run(scenario)
+    with_kafka_logins.run(scenario)
 
 
 @pytest.mark.longer
@@ -425,4 +412,4 @@ def test_a_cluster_with_an_older_node_refuses_what_that_node_would_misread(monke
 
     start = KafkaCluster.start
     monkeypatch.setattr(KafkaCluster, "start", with_older_node)
-    simulate(scenario, nodes=3)
+    with_kafka.run(scenario, nodes=3)

@@ -17,28 +17,19 @@ from node.v1.backup_pb2 import ExportCatalogRequest
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import messaging_pb2 as messaging
 from tests.simulation.api.adapters import ANYONE, api_of
-from tests.simulation.backup.harness import BackupScene, inline
+from tests.simulation.backup.harness import BackupScene
 from tests.simulation.groups.harness import SimulatedMember
-from tests.simulation.kafka.harness import KafkaCluster, simulate
+from tests.simulation.harness import simulated
+from tests.simulation.kafka.harness import KafkaCluster, with_kafka
 from tests.simulation.kafka.records import TOPIC, batch_of, produce
 from tests.simulation.kafka.share_admin import GROUP, ShareAdmin, code
-from tests.simulation.kafka.test_logins import plain, run
-from tests.simulation.loop import run_simulation
+from tests.simulation.kafka.test_logins import plain, with_kafka_logins
 from tests.simulation.mirrors.harness import two_sites
-
-__all__ = ["run"]
 
 QUEUE = {"topic": TOPIC, "name": GROUP}
 
 
-def simulated(**options):
-    def decorate(scenario):
-        def test():
-            simulate(scenario, **{"nodes": 1, **options})
-
-        return test
-
-    return decorate
+with_shares = with_kafka(nodes=1)
 
 
 async def filled(cluster, partitions=1, topic=TOPIC):
@@ -63,7 +54,7 @@ async def lease_one(cluster, **fields):
     await api_of(cluster).receive(request, ANYONE)
 
 
-@simulated()
+@with_shares
 async def test_a_group_is_a_queue_that_begins_where_its_config_says(cluster):
     group = await filled(cluster, 2)
     assert await group.beat() == [0, 1]
@@ -85,7 +76,7 @@ async def test_a_group_is_a_queue_that_begins_where_its_config_says(cluster):
         assert (await other.offsets())[0] == first
 
 
-@simulated()
+@with_shares
 async def test_configs_change_only_the_settings_that_they_name_and_outlast_the_group(cluster):
     async def settings(topic=TOPIC):
         config = (await queue_of(cluster, topic)).subscription.config
@@ -118,7 +109,7 @@ async def test_configs_change_only_the_settings_that_they_name_and_outlast_the_g
     assert (code(listed), listed.config_resources) == ("NONE", [])
 
 
-@simulated()
+@with_shares
 async def test_offsets_are_reset_and_deleted_only_while_nobody_consumes(cluster):
     group = await filled(cluster, 2)
     assert await group.reset(1, 9, 0) == [
@@ -142,7 +133,7 @@ async def test_offsets_are_reset_and_deleted_only_while_nobody_consumes(cluster)
     assert [await group.beat(), await group.reset(0)] == ["GROUP_ID_NOT_FOUND"] * 2
 
 
-@simulated()
+@with_shares
 async def test_an_operator_cannot_move_the_queue_under_its_members(cluster):
     group, admin = await filled(cluster), api_of(cluster).admin
     await group.reset(0)
@@ -162,7 +153,7 @@ async def test_an_operator_cannot_move_the_queue_under_its_members(cluster):
 
 
 @pytest.mark.exhaustive
-@simulated()
+@with_shares
 async def test_an_abandoned_group_keeps_its_queue_and_goes_with_its_topic(cluster):
     group = await filled(cluster)
     await group.beat()
@@ -175,7 +166,7 @@ async def test_an_abandoned_group_keeps_its_queue_and_goes_with_its_topic(cluste
 
 
 @pytest.mark.longer
-@simulated(nodes=3)
+@with_shares(nodes=3)
 async def test_a_partition_without_a_leader_delays_no_member_and_gets_its_queue_later(cluster):
     await cluster.connect().create_topic(TOPIC, 3, replication_factor=1)
     group = ShareAdmin(cluster)
@@ -193,7 +184,7 @@ async def test_a_partition_without_a_leader_delays_no_member_and_gets_its_queue_
 
 
 @pytest.mark.longer
-@simulated(nodes=3)
+@with_shares(nodes=3)
 async def test_members_keep_their_partitions_when_any_node_fails(cluster):
     async def assignments():
         return [await group.beat(member) for member in "abc"]
@@ -210,7 +201,8 @@ async def test_members_keep_their_partitions_when_any_node_fails(cluster):
         await asyncio.sleep(3)
 
 
-def test_share_groups_and_group_configs_are_refused_until_the_upgrade():
+@simulated(kind=KafkaCluster, nodes=1, machine_version={1: features.SHARE_GROUPS - 1})
+async def test_share_groups_and_group_configs_are_refused_until_the_upgrade(cluster):
     async def answers(cluster):
         group = ShareAdmin(cluster)
         found = [await group.configure(share_isolation_level=None), await group.reset(0)]
@@ -218,119 +210,103 @@ def test_share_groups_and_group_configs_are_refused_until_the_upgrade():
         found.append(await group.beat())
         return found, len((await cluster.connect().call(request, 4)).finalized_features)
 
-    async def scenario(random):
-        cluster = KafkaCluster(random, nodes=1)
-        cluster.nodes[1].machine_version_max = features.SHARE_GROUPS - 1
-        await cluster.start()
-        await filled(cluster)
-        assert await answers(cluster) == (["UNSUPPORTED_VERSION"] * 3, 1)
-        await cluster.nodes[1].crash()
-        cluster.nodes[1].machine_version_max = features.SHARE_GROUPS
-        await cluster.start()
-        assert await answers(cluster) == (["NONE", ["NONE"], [0]], 3)
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+    await filled(cluster)
+    assert await answers(cluster) == (["UNSUPPORTED_VERSION"] * 3, 1)
+    await cluster.nodes[1].crash()
+    cluster.nodes[1].machine_version_max = features.SHARE_GROUPS
+    await cluster.start()
+    assert await answers(cluster) == (["NONE", ["NONE"], [0]], 3)
 
 
 @pytest.mark.longer
-def test_a_backup_has_groups_with_their_configs(monkeypatch):
-    async def scenario(source, target):
-        group, copy = await filled(source.cluster), ShareAdmin(target.cluster)
-        await group.configure(share_delivery_count_limit=3)
-        await group.reset(1)
-        await group.beat()
-        scene = BackupScene(source.cluster, source.client)
-        await scene.create()
-        request = ExportCatalogRequest(table="objects")
-        rows = (await source.call(EXPORT_CATALOG, request)).rows.objects
-        (record,) = (zlib.decompress(row.value) for row in rows if row.kind == GROUP_KIND)
-        assert source.catalog.cluster_id.encode() not in record  # That id is a secret.
-        await scene.restore(target.client)
-        assert await copy.configs() == {"share.delivery.count.limit": "3"}
-        assert [(await copy.described()).group_state, await copy.offsets()] == ["Empty", [(1, 2)]]
-
-    monkeypatch.setattr(asyncio, "to_thread", inline)
-    two_sites(scenario, nodes=(1, 1), cluster=KafkaCluster)
+@two_sites(nodes=1, kind=KafkaCluster)
+async def test_a_backup_has_groups_with_their_configs(source, target):
+    group, copy = await filled(source.cluster), ShareAdmin(target.cluster)
+    await group.configure(share_delivery_count_limit=3)
+    await group.reset(1)
+    await group.beat()
+    scene = BackupScene(source.cluster, source.client)
+    await scene.create()
+    request = ExportCatalogRequest(table="objects")
+    rows = (await source.call(EXPORT_CATALOG, request)).rows.objects
+    (record,) = (zlib.decompress(row.value) for row in rows if row.kind == GROUP_KIND)
+    assert source.catalog.cluster_id.encode() not in record  # That id is a secret.
+    await scene.restore(target.client)
+    assert await copy.configs() == {"share.delivery.count.limit": "3"}
+    assert [(await copy.described()).group_state, await copy.offsets()] == ["Empty", [(1, 2)]]
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("pattern", ["", "^orders$"])
-def test_a_mirror_copies_groups_with_their_configs(pattern):
-    async def scenario(source, standby):
-        group, copy = await filled(source.cluster), ShareAdmin(standby.cluster)
-        for one in (group, ShareAdmin(source.cluster, "future")):
-            await one.configure(share_delivery_count_limit=3)
-        await standby.mirror(pattern=pattern)
-        await standby.caught_up()
-        await group.reset(1)
-        await standby.caught_up()
-        assert group_settings(standby.catalog, "future").share_delivery_count_limit == (
-            5 if pattern else 3
-        )
-        assert await copy.beat() == "POLICY_VIOLATION"
-        await standby.promote()
-        assert await copy.configs() == {"share.delivery.count.limit": "3"}
-        assert [await copy.beat(), await copy.offsets()] == [[0], [(1, 2)]]
-
-    two_sites(scenario, nodes=(1, 1), cluster=KafkaCluster)
+@two_sites(nodes=1, kind=KafkaCluster)
+async def test_a_mirror_copies_groups_with_their_configs(source, standby, *, pattern):
+    group, copy = await filled(source.cluster), ShareAdmin(standby.cluster)
+    for one in (group, ShareAdmin(source.cluster, "future")):
+        await one.configure(share_delivery_count_limit=3)
+    await standby.mirror(pattern=pattern)
+    await standby.caught_up()
+    await group.reset(1)
+    await standby.caught_up()
+    assert group_settings(standby.catalog, "future").share_delivery_count_limit == (
+        5 if pattern else 3
+    )
+    assert await copy.beat() == "POLICY_VIOLATION"
+    await standby.promote()
+    assert await copy.configs() == {"share.delivery.count.limit": "3"}
+    assert [await copy.beat(), await copy.offsets()] == [[0], [(1, 2)]]
 
 
-def test_each_request_needs_its_right(run):
-    async def scenario(cluster, setup):
-        async def user(name, *rights):
-            await setup.user(name, *rights)
-            client, _ = await plain(cluster, name, setup.tokens[name].secret)
-            return ShareAdmin(cluster, client=client)
+@with_kafka_logins
+async def test_each_request_needs_its_right(cluster, setup):
+    async def user(name, *rights):
+        await setup.user(name, *rights)
+        client, _ = await plain(cluster, name, setup.tokens[name].secret)
+        return ShareAdmin(cluster, client=client)
 
-        denied, limit = "GROUP_AUTHORIZATION_FAILED", {"share_delivery_count_limit": 3}
-        await setup.topic(TOPIC)
-        ada, bob = await user("ada", f"consume {TOPIC}"), await user("bob", "consume other")
-        cyd = await user("cyd", f"admin {TOPIC}")
-        dan = await user("dan", f"alter_configs consumer-group:{GROUP}")
-        assert [await one.configure(**limit) for one in (ada, cyd, dan)] == [denied, denied, "NONE"]
-        assert await dan.configure(errors_deadletterqueue_topic_name="other") == denied
-        assert await bob.reset(0) == ["TOPIC_AUTHORIZATION_FAILED"]
-        assert await ada.beat() == [0]
-        assert (await ada.described()).authorized_operations == {Operation.READ, Operation.DESCRIBE}
-        assert len((await cyd.described()).authorized_operations) == 5
-        await ada.leave()
-        for call in (bob.beat, bob.offsets, bob.reset, bob.configs, ada.delete_offsets, ada.delete):
-            assert await call() in (denied, "TOPIC_AUTHORIZATION_FAILED"), call
-        listed = await ada.client.call(wire.ListConfigResourcesRequest(resource_types=[]), 1)
-        assert code(listed) == "CLUSTER_AUTHORIZATION_FAILED"
-        assert [await ada.reset(0), await ada.configure(**limit)] == [["NONE"], denied]
-        # A reset would show records that the queue does not deliver.
-        eve = await user("eve", f"consume {TOPIC} {GROUP}")
-        assert await eve.reset(0) == ["TOPIC_AUTHORIZATION_FAILED"]
-        fay = await user("fay", f"admin {TOPIC} {GROUP}")
-        gus = await user("gus", f"read {TOPIC}", f"consume consumer-group:{GROUP}")
-        assert [await fay.reset(0), await gus.reset(0)] == [["NONE"]] * 2
-        assert [await cyd.configure(**limit), await cyd.delete_offsets()] == ["NONE"] * 2
-        audit = (setup.folder / "audit").read_text()
-        for operation in ("AlterGroupConfigs", "AlterShareGroupOffsets", "DeleteShareGroupOffsets"):
-            assert operation in audit
-
-    run(scenario)
+    denied, limit = "GROUP_AUTHORIZATION_FAILED", {"share_delivery_count_limit": 3}
+    await setup.topic(TOPIC)
+    ada, bob = await user("ada", f"consume {TOPIC}"), await user("bob", "consume other")
+    cyd = await user("cyd", f"admin {TOPIC}")
+    dan = await user("dan", f"alter_configs consumer-group:{GROUP}")
+    assert [await one.configure(**limit) for one in (ada, cyd, dan)] == [denied, denied, "NONE"]
+    assert await dan.configure(errors_deadletterqueue_topic_name="other") == denied
+    assert await bob.reset(0) == ["TOPIC_AUTHORIZATION_FAILED"]
+    assert await ada.beat() == [0]
+    assert (await ada.described()).authorized_operations == {Operation.READ, Operation.DESCRIBE}
+    assert len((await cyd.described()).authorized_operations) == 5
+    await ada.leave()
+    for call in (bob.beat, bob.offsets, bob.reset, bob.configs, ada.delete_offsets, ada.delete):
+        assert await call() in (denied, "TOPIC_AUTHORIZATION_FAILED"), call
+    listed = await ada.client.call(wire.ListConfigResourcesRequest(resource_types=[]), 1)
+    assert code(listed) == "CLUSTER_AUTHORIZATION_FAILED"
+    assert [await ada.reset(0), await ada.configure(**limit)] == [["NONE"], denied]
+    # A reset would show records that the queue does not deliver.
+    eve = await user("eve", f"consume {TOPIC} {GROUP}")
+    assert await eve.reset(0) == ["TOPIC_AUTHORIZATION_FAILED"]
+    fay = await user("fay", f"admin {TOPIC} {GROUP}")
+    gus = await user("gus", f"read {TOPIC}", f"consume consumer-group:{GROUP}")
+    assert [await fay.reset(0), await gus.reset(0)] == [["NONE"]] * 2
+    assert [await cyd.configure(**limit), await cyd.delete_offsets()] == ["NONE"] * 2
+    audit = (setup.folder / "audit").read_text()
+    for operation in ("AlterGroupConfigs", "AlterShareGroupOffsets", "DeleteShareGroupOffsets"):
+        assert operation in audit
 
 
 @pytest.mark.parametrize("right", ["admin cluster", "consume default/*"])
-def test_a_denied_topic_is_no_error_of_the_group(run, right):
-    async def scenario(cluster, setup):
-        await setup.topic(TOPIC)
-        await setup.user("ada", right, f"deny read {TOPIC}")
-        client, _ = await plain(cluster, "ada", setup.tokens["ada"].secret)
-        ada = ShareAdmin(cluster, client=client)
-        assert await ada.beat() == "TOPIC_AUTHORIZATION_FAILED"
-        await setup.revoke("ada", f"deny read {TOPIC}")
-        assert await ada.beat() == [0]
-        await setup.grant("ada", f"deny read {TOPIC}")
-        assert await ada.beat() == []
-        await setup.revoke("ada", f"deny read {TOPIC}", right)
-        assert await ada.beat() == []
-        await setup.grant("ada", right)
-        assert await ada.beat() == [0]
-        await setup.grant("ada", f"deny read {TOPIC}", f"deny consume consumer-group:{GROUP}")
-        assert await ada.beat() == "GROUP_AUTHORIZATION_FAILED"
-
-    run(scenario)
+@with_kafka_logins
+async def test_a_denied_topic_is_no_error_of_the_group(cluster, setup, *, right):
+    await setup.topic(TOPIC)
+    await setup.user("ada", right, f"deny read {TOPIC}")
+    client, _ = await plain(cluster, "ada", setup.tokens["ada"].secret)
+    ada = ShareAdmin(cluster, client=client)
+    assert await ada.beat() == "TOPIC_AUTHORIZATION_FAILED"
+    await setup.revoke("ada", f"deny read {TOPIC}")
+    assert await ada.beat() == [0]
+    await setup.grant("ada", f"deny read {TOPIC}")
+    assert await ada.beat() == []
+    await setup.revoke("ada", f"deny read {TOPIC}", right)
+    assert await ada.beat() == []
+    await setup.grant("ada", right)
+    assert await ada.beat() == [0]
+    await setup.grant("ada", f"deny read {TOPIC}", f"deny consume consumer-group:{GROUP}")
+    assert await ada.beat() == "GROUP_AUTHORIZATION_FAILED"

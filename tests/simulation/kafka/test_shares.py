@@ -11,7 +11,8 @@ from node.delivery.queue.session import fetcher
 from node.protocols.kafka.messages.shares import ShareFetchRequest
 from node.protocols.kafka.shares import sessions
 from quorumq.v1 import admin_pb2 as pb
-from tests.simulation.kafka.harness import KafkaCluster, simulate
+from tests.simulation.harness import simulated
+from tests.simulation.kafka.harness import KafkaCluster, with_kafka
 from tests.simulation.kafka.records import TOPIC, batch_of, placed, produce
 from tests.simulation.kafka.shares import (
     ACCEPT,
@@ -23,7 +24,6 @@ from tests.simulation.kafka.shares import (
     ShareMember,
 )
 from tests.simulation.kafka.transactions import SimulatedProducer, succeed
-from tests.simulation.loop import run_simulation
 
 FIRST, STRICT = (TOPIC, 0), {"share_acquire_mode": 1}
 SETTINGS = {"lease_ms": 30_000, "failed_attempts_max": 5, "retry_delay_ms": 0}
@@ -60,26 +60,14 @@ class Scene:
         return self.member("a"), self.member("b")
 
 
-def play(scenario, **options):
-    async def run(cluster):
-        servers = [node.client_endpoint for node in cluster.nodes.values()]
-        async with quorumq.connect(servers, channels=cluster.clients.channel) as client:
-            await scenario(Scene(cluster, client))
-
-    simulate(run, **{"nodes": 1, **options})
+@with_kafka(nodes=1).extend
+async def with_scene(cluster):
+    servers = [node.client_endpoint for node in cluster.nodes.values()]
+    async with quorumq.connect(servers, channels=cluster.clients.channel) as client:
+        yield Scene(cluster, client)
 
 
-def played(**options):
-    def decorate(scenario):
-        def test():
-            play(scenario, **options)
-
-        return test
-
-    return decorate
-
-
-@played()
+@with_scene
 async def test_each_type_of_acknowledgement_has_its_effect(scene):
     a, b = await scene.filled(6)
     assert [one.value for one in await a.fetch()] == [b"%d" % n for n in range(6)]
@@ -96,7 +84,7 @@ async def test_each_type_of_acknowledgement_has_its_effect(scene):
 
 
 @pytest.mark.longer
-@played()
+@with_scene
 async def test_a_lock_expires_unless_it_is_renewed_and_then_settles_nothing(scene):
     a, b = await scene.filled(2)
     await a.fetch()
@@ -119,7 +107,7 @@ async def test_a_lock_expires_unless_it_is_renewed_and_then_settles_nothing(scen
     assert await a.counts((1, 1, RELEASE)) == {1: 4}
 
 
-@played()
+@with_scene
 async def test_the_last_attempt_is_delivered_alone_and_then_the_record_is_dropped(scene):
     a, _ = await scene.filled(3, failed_attempts_max=3)
     assert await a.counts() == dict.fromkeys(range(3), 1)
@@ -134,7 +122,7 @@ async def test_the_last_attempt_is_delivered_alone_and_then_the_record_is_droppe
 
 
 @pytest.mark.longer
-@played()
+@with_scene
 async def test_only_the_batch_mode_exceeds_its_limits_to_finish_a_batch(scene):
     a, b = await scene.filled(4, 4, 4, 200, 4, leased_records_max=100)
     assert list(await a.counts(max_records=5)) == list(range(8))
@@ -148,7 +136,7 @@ async def test_only_the_batch_mode_exceeds_its_limits_to_finish_a_batch(scene):
 
 
 @pytest.mark.longer
-@played()
+@with_scene
 async def test_interleaved_leases_arrive_in_the_order_of_their_offsets(scene):
     a, _ = await scene.filled(8)
     await a.fetch(max_records=7, **STRICT)
@@ -160,7 +148,7 @@ async def test_interleaved_leases_arrive_in_the_order_of_their_offsets(scene):
     assert found == [(0, 3, 0), (2, 3, 2), (4, 3, 4), (6, 2, 6), (7, 1, 7)]
 
 
-@played()
+@with_scene
 async def test_invalid_requests_change_nothing(scene):
     a, b = await scene.filled(3)
     assert await a.fetch(epoch=1) == "SHARE_SESSION_NOT_FOUND"
@@ -184,7 +172,7 @@ async def test_invalid_requests_change_nothing(scene):
 
 
 @pytest.mark.longer
-@played()
+@with_scene
 async def test_a_session_follows_topics_and_partitions(scene):
     for topic, partitions in ((TOPIC, 2), ("more", 1)):
         await create_queue(scene.client, topic, partitions=partitions)
@@ -206,7 +194,7 @@ async def test_a_session_follows_topics_and_partitions(scene):
 
 
 @pytest.mark.longer
-@played()
+@with_scene
 async def test_only_committed_and_surviving_records_are_acquired(scene):
     await create_queue(scene.client, compaction=True)
     a, producer = scene.member(), SimulatedProducer(scene.cluster.connect())
@@ -224,7 +212,7 @@ async def test_only_committed_and_surviving_records_are_acquired(scene):
 
 
 @pytest.mark.longer
-@played()
+@with_scene
 async def test_a_waiting_fetch_costs_nothing_and_is_served_at_once(scene):
     await create_queue(scene.client, placement="shared")
     loop, members = asyncio.get_running_loop(), [scene.member(f"m{n}") for n in range(50)]
@@ -248,7 +236,7 @@ async def test_a_waiting_fetch_costs_nothing_and_is_served_at_once(scene):
 
 
 @pytest.mark.longer
-@played()
+@with_scene
 async def test_members_share_log_entries(scene):
     await scene.filled(*[10] * 160)
     (group_id,) = scene.cluster.brokers()[0].catalog.topic_by_name(f"default/{TOPIC}").group_ids
@@ -260,7 +248,7 @@ async def test_members_share_log_entries(scene):
 
 
 @pytest.mark.longer
-@played()
+@with_scene
 async def test_a_full_queue_leases_in_the_entry_that_frees_it_but_starves_no_member(scene):
     a, b = await scene.filled(*[100] * 12, leased_records_max=100)
     (group_id,) = scene.cluster.brokers()[0].catalog.topic_by_name(f"default/{TOPIC}").group_ids
@@ -275,7 +263,7 @@ async def test_a_full_queue_leases_in_the_entry_that_frees_it_but_starves_no_mem
 
 
 @pytest.mark.longer
-@played()
+@with_scene
 async def test_a_policy_delays_retries_and_keeps_dead_letters_for_a_redrive(scene):
     a, _ = await scene.filled(2)
     await scene.client.routing.declare_queue("failed")
@@ -295,7 +283,7 @@ async def test_a_policy_delays_retries_and_keeps_dead_letters_for_a_redrive(scen
 
 
 @pytest.mark.longer
-@played()
+@with_scene
 async def test_operators_see_the_records_as_those_of_any_queue(scene):
     await scene.admin.create_topic("failed")
     a, _ = await scene.filled(4, dead_letter_topic="failed")
@@ -315,7 +303,7 @@ async def test_operators_see_the_records_as_those_of_any_queue(scene):
 
 
 @pytest.mark.longer
-@played()
+@with_scene
 async def test_a_trace_counts_the_failures_of_a_record_that_a_policy_has_dead_lettered(scene):
     await scene.client.routing.declare_queue("failed")
     await scene.client.policies.set_policy(
@@ -331,7 +319,7 @@ async def test_a_trace_counts_the_failures_of_a_record_that_a_policy_has_dead_le
 
 
 @pytest.mark.longer
-@played(nodes=3)
+@with_scene(nodes=3)
 async def test_records_are_settled_through_a_leader_change_before_the_member_is_redirected(scene):
     await scene.filled(3)
     leader, (other, _), _ = await placed(scene.cluster)
@@ -346,21 +334,19 @@ async def test_records_are_settled_through_a_leader_change_before_the_member_is_
 
 @pytest.mark.longer
 @pytest.mark.parametrize("end", ["crash", "stop"])
-def test_the_end_of_a_node_neither_delays_records_nor_uses_up_their_attempts(end):
-    async def scenario(scene):
-        await scene.filled(3, failed_attempts_max=1)
-        leader, _, _ = await placed(scene.cluster)
-        a = scene.member("a", leader)
-        await a.fetch()
-        assert await a.acknowledge((1, 1, ACCEPT)) == "NONE"
-        began = now()
-        await getattr(scene.cluster.nodes[leader], end)()
-        successor, _, _ = await placed(scene.cluster)
-        heir = scene.member("a" if end == "crash" else "b", successor)
-        assert [one.offset for one in await heir.collect(2)] == [0, 2]
-        assert now() - began < 10
-
-    play(scenario, nodes=3)
+@with_scene(nodes=3)
+async def test_the_end_of_a_node_neither_delays_records_nor_uses_up_their_attempts(scene, *, end):
+    await scene.filled(3, failed_attempts_max=1)
+    leader, _, _ = await placed(scene.cluster)
+    a = scene.member("a", leader)
+    await a.fetch()
+    assert await a.acknowledge((1, 1, ACCEPT)) == "NONE"
+    began = now()
+    await getattr(scene.cluster.nodes[leader], end)()
+    successor, _, _ = await placed(scene.cluster)
+    heir = scene.member("a" if end == "crash" else "b", successor)
+    assert [one.offset for one in await heir.collect(2)] == [0, 2]
+    assert now() - began < 10
 
 
 @pytest.mark.longer
@@ -379,22 +365,16 @@ def test_sessions_and_what_they_hold_are_limited(monkeypatch):
         await asyncio.sleep(0.1)
         assert await c.counts() == {2: 1}
 
-    play(scenario)
+    with_scene.run(scenario)
 
 
 @pytest.mark.longer
-def test_an_older_cluster_refuses_sessions():
-    async def scenario(random):
-        cluster = KafkaCluster(random, nodes=1)
-        cluster.nodes[1].machine_version_max = features.SHARE_GROUPS - 1
-        await cluster.start()
-        assert await ShareMember(cluster, cluster.connect()).fetch() == "UNSUPPORTED_VERSION"
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+@simulated(kind=KafkaCluster, nodes=1, machine_version={1: features.SHARE_GROUPS - 1})
+async def test_an_older_cluster_refuses_sessions(cluster):
+    assert await ShareMember(cluster, cluster.connect()).fetch() == "UNSUPPORTED_VERSION"
 
 
-@played()
+@with_scene
 async def test_only_a_single_record_exceeds_the_bytes_of_a_fetch(scene):
     await create_queue(scene.client, partitions=4)
     batches = [[4_000], [4_000], [6_000, 6_000, *[1] * 50], [30_000], *[[1]] * 40]

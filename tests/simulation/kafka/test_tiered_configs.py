@@ -17,7 +17,7 @@ from node.store.metadata.topics.topic_settings import settings_of
 from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.api.adapters import ANYONE, api_of
 from tests.simulation.kafka.admin import DELETE, SET, alter, overrides
-from tests.simulation.kafka.harness import simulate
+from tests.simulation.kafka.harness import with_kafka
 from tests.simulation.kafka.records import TOPIC, batch_of, produce
 from tests.simulation.kafka.test_topic_admin import new, stored
 from tests.simulation.policies.harness import delete_policy, set_policy
@@ -85,69 +85,63 @@ def test_a_mirror_omits_tiering_that_it_cannot_copy():
     assert translated({**ON, MS: "7", "cleanup.policy": "compact"}) == ((0, 0), True, 1)
 
 
-def test_nodes_without_a_store_refuse_tiering_but_answer_its_queries():
-    async def scenario(cluster):
-        client = cluster.connect()
-        request = wire.CreateTopicsRequest(topics=[new(configs=ON.items())])
-        (result,) = (await client.call(request, 7)).topics
-        assert result.error_code == Code.INVALID_CONFIG
-        assert "remote_store" in result.error_message
-        await client.create_topic(TOPIC, 1, {MS: "5"})
-        assert await alter(client, (ENABLE, SET, "true")) == Code.INVALID_CONFIG
-        assert await offsets(client) == [0, 0, -1, -1]
-        for which, version in (LOCAL, 7), (TIERED, 8), (PENDING, 10), (-7, 11):
-            assert await offset_of(client, which, version) == "UNSUPPORTED_VERSION"
-
-    simulate(scenario, nodes=1)
+@with_kafka(nodes=1)
+async def test_nodes_without_a_store_refuse_tiering_but_answer_its_queries(cluster):
+    client = cluster.connect()
+    request = wire.CreateTopicsRequest(topics=[new(configs=ON.items())])
+    (result,) = (await client.call(request, 7)).topics
+    assert result.error_code == Code.INVALID_CONFIG
+    assert "remote_store" in result.error_message
+    await client.create_topic(TOPIC, 1, {MS: "5"})
+    assert await alter(client, (ENABLE, SET, "true")) == Code.INVALID_CONFIG
+    assert await offsets(client) == [0, 0, -1, -1]
+    for which, version in (LOCAL, 7), (TIERED, 8), (PENDING, 10), (-7, 11):
+        assert await offset_of(client, which, version) == "UNSUPPORTED_VERSION"
 
 
-def test_the_configs_show_native_settings_and_policies():
-    async def scenario(cluster):
-        async def alter_natively(**config):
-            request = pb.AlterTopicRequest(name=TOPIC, config=config)
-            await api_of(cluster).admin.alter_topic(request, ANYONE)
+@with_kafka(nodes=1, remote_store=True)
+async def test_the_configs_show_native_settings_and_policies(cluster):
+    async def alter_natively(**config):
+        request = pb.AlterTopicRequest(name=TOPIC, config=config)
+        await api_of(cluster).admin.alter_topic(request, ANYONE)
 
-        client = cluster.connect()
-        await client.create_topic(TOPIC)
-        await alter_natively(local_retention_bytes=500)
-        assert await overrides(client) == {**ON, BYTES: "500"}
-        assert await alter(client, (MS, SET, "60000")) == 0
-        assert limits_of(settings_of(stored(cluster))) == (500, 60_000)
-        assert await alter(client, kind=wire.AlterConfigsRequest) == Code.INVALID_CONFIG
-        await alter_natively(local_retention_bytes=0, local_retention_ms=0)
-        assert await overrides(client) == {}
+    client = cluster.connect()
+    await client.create_topic(TOPIC)
+    await alter_natively(local_retention_bytes=500)
+    assert await overrides(client) == {**ON, BYTES: "500"}
+    assert await alter(client, (MS, SET, "60000")) == 0
+    assert limits_of(settings_of(stored(cluster))) == (500, 60_000)
+    assert await alter(client, kind=wire.AlterConfigsRequest) == Code.INVALID_CONFIG
+    await alter_natively(local_retention_bytes=0, local_retention_ms=0)
+    assert await overrides(client) == {}
 
-        await set_policy(cluster, local_retention_ms=9_000)
-        assert (written := await shown(client)) == {**ON, BYTES: "-2", MS: "9000"}
-        assert await offsets(client) == [0, 0, -1, 0]
-        assert await alter(client, *written.items(), kind=wire.AlterConfigsRequest) == 0
-        await delete_policy(cluster)
-        assert await shown(client) == {ENABLE: "false", BYTES: "-2", MS: "-2"}
-
-    simulate(scenario, nodes=1, remote_store=True)
+    await set_policy(cluster, local_retention_ms=9_000)
+    assert (written := await shown(client)) == {**ON, BYTES: "-2", MS: "9000"}
+    assert await offsets(client) == [0, 0, -1, 0]
+    assert await alter(client, *written.items(), kind=wire.AlterConfigsRequest) == 0
+    await delete_policy(cluster)
+    assert await shown(client) == {ENABLE: "false", BYTES: "-2", MS: "-2"}
 
 
 @pytest.mark.longer
-def test_remote_records_stay_when_copying_stops_and_go_when_tiering_is_disabled():
-    async def scenario(cluster):
-        client = cluster.connect()
-        await client.create_topic(TOPIC, 1, {**ON, MS: "1000"})
-        assert await produce(client, batch_of(b"a", b"b", b"c")) == 0
-        assert await produce(client, batch_of(b"d")) == 3  # The last batch always stays local.
-        async with asyncio.timeout(120):
-            while await offset_of(client, TIERED) < 2:  # noqa: ASYNC110
-                await asyncio.sleep(1)
-        assert await alter(client, (COPY_DISABLE, SET, "true"), (MS, DELETE, None)) == 0
-        assert await produce(client, batch_of(b"e")) == 4
-        await asyncio.sleep(60)
-        cluster.remote.is_down = True
-        assert await offsets(client) == [0, 3, 2, 3]
+@with_kafka(nodes=1, remote_store=True)
+async def test_remote_records_stay_when_copying_stops_and_go_when_tiering_is_disabled(cluster):
+    client = cluster.connect()
+    await client.create_topic(TOPIC, 1, {**ON, MS: "1000"})
+    assert await produce(client, batch_of(b"a", b"b", b"c")) == 0
+    assert await produce(client, batch_of(b"d")) == 3  # The last batch always stays local.
+    async with asyncio.timeout(120):
+        while await offset_of(client, TIERED) < 2:  # noqa: ASYNC110
+            await asyncio.sleep(1)
+    assert await alter(client, (COPY_DISABLE, SET, "true"), (MS, DELETE, None)) == 0
+    assert await produce(client, batch_of(b"e")) == 4
+    await asyncio.sleep(60)
+    cluster.remote.is_down = True
+    assert await offsets(client) == [0, 3, 2, 3]
 
-        off = (ENABLE, SET, "false"), (DELETE_ON_DISABLE, SET, "true")
-        assert await alter(client, off[0]) == Code.INVALID_CONFIG
-        assert await alter(client, *off, validate_only=True) == 0
-        assert await offsets(client) == [0, 3, 2, 3]
-        assert await alter(client, *off) == 0
-        assert await offsets(client) == [3, 3, -1, -1]
-
-    simulate(scenario, nodes=1, remote_store=True)
+    off = (ENABLE, SET, "false"), (DELETE_ON_DISABLE, SET, "true")
+    assert await alter(client, off[0]) == Code.INVALID_CONFIG
+    assert await alter(client, *off, validate_only=True) == 0
+    assert await offsets(client) == [0, 3, 2, 3]
+    assert await alter(client, *off) == 0
+    assert await offsets(client) == [3, 3, -1, -1]

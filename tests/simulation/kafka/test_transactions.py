@@ -11,10 +11,10 @@ from cluster import features
 from node.protocols.kafka.batches.batch_encoder import gap_marker
 from node.protocols.kafka.errors import KafkaCode
 from tests.simulation.groups.harness import SimulatedMember, coordinator_for, coordinator_of, fails
-from tests.simulation.kafka.harness import KafkaCluster, simulate
+from tests.simulation.kafka.harness import KafkaCluster, with_kafka
 from tests.simulation.kafka.records import TOPIC, batch_of, fetch, placed, produce, values_in
 from tests.simulation.kafka.test_fetch import delete_before
-from tests.simulation.kafka.test_record_security import run_secured
+from tests.simulation.kafka.test_record_security import with_kafka_users
 from tests.simulation.kafka.transactions import (
     GROUP,
     SimulatedProducer,
@@ -37,181 +37,163 @@ async def opened(cluster, name="payments", *, timeout_ms=60_000, is_old=False):
     return producer
 
 
-def run(scenario, nodes=1, **options):
-    async def with_topic(cluster):
-        client = cluster.connect()
-        await client.create_topic(TOPIC, 2)
-        await scenario(cluster, client)
-
-    simulate(with_topic, nodes=nodes, **options)
+@with_kafka(nodes=1).extend
+async def with_two_partitions(cluster):
+    client = cluster.connect()
+    await client.create_topic(TOPIC, 2)
+    yield cluster, client
 
 
 @both_protocols
-def test_records_and_offsets_take_effect_together(is_old):
-    async def scenario(cluster, client):
-        producer = await opened(cluster, is_old=is_old)
-        assert producer.epoch == 0  # Flink takes this for an unused id.
-        await succeed(*producer.sending(b"a"), *producer.sending(b"b", partition=1))
-        await succeed(*producer.staging(1))
-        assert await produce(client, batch_of(b"plain")) == 1
-        (hidden,), (shown,) = [await fetch(client, 0, isolation_level=n) for n in (1, 0)]
-        assert (values_in(hidden), hidden.last_stable_offset, hidden.high_watermark) == ({}, 0, 2)
-        assert values_in(shown) == {0: b"a", 1: b"plain"}
-        assert [await listed_offset(client, isolation_level=n) for n in (1, 0)] == [0, 2]
-        assert [await listed_offset(client, isolation_level=n, time_ms=5) for n in (1, 0)] == [
-            -1,
-            0,
-        ]
-        assert await committed_offset(client) == "UNSTABLE_OFFSET_COMMIT"
-        assert await committed_offset(client, is_stable=False) == -1
-        with fails("NON_EMPTY_GROUP"):
-            member = SimulatedMember(cluster)
-            await member.api.delete(GROUP, member.context())
+@with_two_partitions
+async def test_records_and_offsets_take_effect_together(cluster, client, *, is_old):
+    producer = await opened(cluster, is_old=is_old)
+    assert producer.epoch == 0  # Flink takes this for an unused id.
+    await succeed(*producer.sending(b"a"), *producer.sending(b"b", partition=1))
+    await succeed(*producer.staging(1))
+    assert await produce(client, batch_of(b"plain")) == 1
+    (hidden,), (shown,) = [await fetch(client, 0, isolation_level=n) for n in (1, 0)]
+    assert (values_in(hidden), hidden.last_stable_offset, hidden.high_watermark) == ({}, 0, 2)
+    assert values_in(shown) == {0: b"a", 1: b"plain"}
+    assert [await listed_offset(client, isolation_level=n) for n in (1, 0)] == [0, 2]
+    assert [await listed_offset(client, isolation_level=n, time_ms=5) for n in (1, 0)] == [
+        -1,
+        0,
+    ]
+    assert await committed_offset(client) == "UNSTABLE_OFFSET_COMMIT"
+    assert await committed_offset(client, is_stable=False) == -1
+    with fails("NON_EMPTY_GROUP"):
+        member = SimulatedMember(cluster)
+        await member.api.delete(GROUP, member.context())
 
-        waiting = asyncio.create_task(fetch(client, 0, isolation_level=1, max_wait_ms=60_000))
-        await asyncio.sleep(1)
-        await succeed(producer.end(commit=True))
-        assert values_in((await asyncio.wait_for(waiting, 1))[0]) == {0: b"a", 1: b"plain"}
-        assert await stable_offset(client) == 1
+    waiting = asyncio.create_task(fetch(client, 0, isolation_level=1, max_wait_ms=60_000))
+    await asyncio.sleep(1)
+    await succeed(producer.end(commit=True))
+    assert values_in((await asyncio.wait_for(waiting, 1))[0]) == {0: b"a", 1: b"plain"}
+    assert await stable_offset(client) == 1
 
-        await succeed(*producer.sending(b"c"), *producer.staging(2), producer.end(commit=False))
-        assert await settled_values(client, 2) == [[b"a", b"plain"], [b"b"]]
-        assert await stable_offset(client) == 1
-        # An abort marker carries the consumer over the aborted record at the end.
-        (tail,) = await fetch(client, 2, isolation_level=1)
-        assert bytes(tail.records) == gap_marker(3)
-        await succeed(*producer.sending(b"d"), producer.end(commit=True))
-        assert await settled_values(client) == [[b"a", b"plain", b"d"]]
-
-    run(scenario)
+    await succeed(*producer.sending(b"c"), *producer.staging(2), producer.end(commit=False))
+    assert await settled_values(client, 2) == [[b"a", b"plain"], [b"b"]]
+    assert await stable_offset(client) == 1
+    # An abort marker carries the consumer over the aborted record at the end.
+    (tail,) = await fetch(client, 2, isolation_level=1)
+    assert bytes(tail.records) == gap_marker(3)
+    await succeed(*producer.sending(b"d"), producer.end(commit=True))
+    assert await settled_values(client) == [[b"a", b"plain", b"d"]]
 
 
-def test_records_behind_an_open_transaction_are_not_reported_as_deleted():
-    async def scenario(cluster, client):
-        producer = await opened(cluster)
-        await succeed(*producer.sending(b"open"))
-        await produce(client, batch_of(b"a", b"b", b"c"))
-        for offset in (2, -1):
-            assert await delete_before(client, offset) == "POLICY_VIOLATION"
-        await succeed(producer.end(commit=True))
-        assert [await delete_before(client, offset) for offset in (2, -1)] == [2, 4]
-
-    run(scenario)
+@with_two_partitions
+async def test_records_behind_an_open_transaction_are_not_reported_as_deleted(cluster, client):
+    producer = await opened(cluster)
+    await succeed(*producer.sending(b"open"))
+    await produce(client, batch_of(b"a", b"b", b"c"))
+    for offset in (2, -1):
+        assert await delete_before(client, offset) == "POLICY_VIOLATION"
+    await succeed(producer.end(commit=True))
+    assert [await delete_before(client, offset) for offset in (2, -1)] == [2, 4]
 
 
-def test_late_requests_do_not_reach_the_next_transaction():
+@with_two_partitions
+async def test_late_requests_do_not_reach_the_next_transaction(cluster, client):
     """A late EndTxn tore the next transaction in KAFKA-17754."""
-
-    async def scenario(cluster, client):
-        producer = await opened(cluster)
-        first, lost, staged = producer.produce(b"a"), producer.produce(b"lost"), producer.stage(1)
-        abort = producer.end(commit=False)
-        await succeed(first, first, abort, abort)
-        await succeed(producer.produce(b"b"))
-        for late in (abort, first, lost, staged):
-            await late.send(client)
-        commit = producer.end(commit=True)
-        await succeed(producer.produce(b"c", partition=1), commit, commit)
-        await succeed(producer.produce(b"d"))
-        await commit.send(client)
-        await succeed(producer.end(commit=False))
-        assert await settled_values(client, 2) == [[b"b"], [b"c"]]
-        assert await stable_offset(client) == -1
-
-    run(scenario)
+    producer = await opened(cluster)
+    first, lost, staged = producer.produce(b"a"), producer.produce(b"lost"), producer.stage(1)
+    abort = producer.end(commit=False)
+    await succeed(first, first, abort, abort)
+    await succeed(producer.produce(b"b"))
+    for late in (abort, first, lost, staged):
+        await late.send(client)
+    commit = producer.end(commit=True)
+    await succeed(producer.produce(b"c", partition=1), commit, commit)
+    await succeed(producer.produce(b"d"))
+    await commit.send(client)
+    await succeed(producer.end(commit=False))
+    assert await settled_values(client, 2) == [[b"b"], [b"c"]]
+    assert await stable_offset(client) == -1
 
 
-def test_late_requests_of_an_old_client_leave_no_hanging_transaction():
-    async def scenario(cluster, client):
-        producer = await opened(cluster, is_old=True)
-        assert await producer.produce(b"not added", partition=1) == "INVALID_TXN_STATE"
-        added, first = producer.sending(b"a")
-        commit = producer.end(commit=True)
-        await succeed(added, added, first, first, commit, commit)
-        assert await producer.end(commit=False) == "INVALID_TXN_STATE"
-        assert await producer.produce(b"late") == await producer.stage(5) == "INVALID_TXN_STATE"
-        assert await settled_values(client, 2) == [[b"a"], []]
-        assert await committed_offset(client) == -1
-        assert await producer.add_partitions(0, 2) == "OPERATION_NOT_ATTEMPTED"
-        assert await producer.add_partitions(0, topic="none") == "UNKNOWN_TOPIC_OR_PARTITION"
-
-    run(scenario)
+@with_two_partitions
+async def test_late_requests_of_an_old_client_leave_no_hanging_transaction(cluster, client):
+    producer = await opened(cluster, is_old=True)
+    assert await producer.produce(b"not added", partition=1) == "INVALID_TXN_STATE"
+    added, first = producer.sending(b"a")
+    commit = producer.end(commit=True)
+    await succeed(added, added, first, first, commit, commit)
+    assert await producer.end(commit=False) == "INVALID_TXN_STATE"
+    assert await producer.produce(b"late") == await producer.stage(5) == "INVALID_TXN_STATE"
+    assert await settled_values(client, 2) == [[b"a"], []]
+    assert await committed_offset(client) == -1
+    assert await producer.add_partitions(0, 2) == "OPERATION_NOT_ATTEMPTED"
+    assert await producer.add_partitions(0, topic="none") == "UNKNOWN_TOPIC_OR_PARTITION"
 
 
 @pytest.mark.longer
 @both_protocols
-def test_a_successor_and_a_timeout_abort_and_fence(is_old):
-    async def scenario(cluster, client):
-        zombie = await opened(cluster, is_old=is_old)
-        await succeed(*zombie.sending(b"zombie"), *zombie.staging(1))
-        producer = await opened(cluster, timeout_ms=2_000, is_old=is_old)
-        assert await zombie.produce(b"x") == await zombie.stage(2) == "INVALID_PRODUCER_EPOCH"
-        assert await zombie.end(commit=True) == await zombie.init() == "PRODUCER_FENCED"
-        await succeed(*producer.sending(b"slow"))
-        assert await settled_values(client) == [[]]
-        assert await producer.end(commit=True) == "PRODUCER_FENCED"
-        resume = producer.init()  # This is how a client recovers under KIP-360.
-        await succeed(resume, resume)
-        await succeed(*producer.sending(b"a"), producer.end(commit=True))
-        assert (await settled_values(client), await stable_offset(client)) == ([[b"a"]], -1)
+@with_two_partitions
+async def test_a_successor_and_a_timeout_abort_and_fence(cluster, client, *, is_old):
+    zombie = await opened(cluster, is_old=is_old)
+    await succeed(*zombie.sending(b"zombie"), *zombie.staging(1))
+    producer = await opened(cluster, timeout_ms=2_000, is_old=is_old)
+    assert await zombie.produce(b"x") == await zombie.stage(2) == "INVALID_PRODUCER_EPOCH"
+    assert await zombie.end(commit=True) == await zombie.init() == "PRODUCER_FENCED"
+    await succeed(*producer.sending(b"slow"))
+    assert await settled_values(client) == [[]]
+    assert await producer.end(commit=True) == "PRODUCER_FENCED"
+    resume = producer.init()  # This is how a client recovers under KIP-360.
+    await succeed(resume, resume)
+    await succeed(*producer.sending(b"a"), producer.end(commit=True))
+    assert (await settled_values(client), await stable_offset(client)) == ([[b"a"]], -1)
 
-        stranger = SimulatedProducer(client, "other", is_old=is_old)
-        for timeout_ms in (0, 3_600_001):
-            assert await stranger.init(timeout_ms) == "INVALID_TRANSACTION_TIMEOUT"
-        stranger.producer_id, stranger.epoch = producer.producer_id, producer.epoch
-        assert await stranger.produce(b"x") == "INVALID_PRODUCER_ID_MAPPING"
-        assert await SimulatedProducer(client, "").init() == "INVALID_REQUEST"
-
-    run(scenario)
+    stranger = SimulatedProducer(client, "other", is_old=is_old)
+    for timeout_ms in (0, 3_600_001):
+        assert await stranger.init(timeout_ms) == "INVALID_TRANSACTION_TIMEOUT"
+    stranger.producer_id, stranger.epoch = producer.producer_id, producer.epoch
+    assert await stranger.produce(b"x") == "INVALID_PRODUCER_ID_MAPPING"
+    assert await SimulatedProducer(client, "").init() == "INVALID_REQUEST"
 
 
-def test_only_current_members_stage_offsets():
-    async def scenario(cluster, client):
-        producer, member = await opened(cluster), SimulatedMember(cluster)
-        await member.enter()
-        earlier = member.claim
-        await member.join()  # Staging is allowed before the assignment is known.
-        assert await producer.stage(1, claim=earlier) == "ILLEGAL_GENERATION"
-        await succeed(producer.stage(2, claim=member.claim))
-        await member.leave()
-        assert await producer.stage(3, claim=member.claim) == "UNKNOWN_MEMBER_ID"
-        assert await committed_offset(client) == "UNSTABLE_OFFSET_COMMIT"
-        await succeed(producer.end(commit=True))
-        assert await stable_offset(client) == 2
-
-    run(scenario)
+@with_two_partitions
+async def test_only_current_members_stage_offsets(cluster, client):
+    producer, member = await opened(cluster), SimulatedMember(cluster)
+    await member.enter()
+    earlier = member.claim
+    await member.join()  # Staging is allowed before the assignment is known.
+    assert await producer.stage(1, claim=earlier) == "ILLEGAL_GENERATION"
+    await succeed(producer.stage(2, claim=member.claim))
+    await member.leave()
+    assert await producer.stage(3, claim=member.claim) == "UNKNOWN_MEMBER_ID"
+    assert await committed_offset(client) == "UNSTABLE_OFFSET_COMMIT"
+    await succeed(producer.end(commit=True))
+    assert await stable_offset(client) == 2
 
 
 @pytest.mark.longer
-def test_a_deposed_group_coordinator_does_not_acknowledge_a_staged_offset():
+@with_two_partitions(nodes=3)
+async def test_a_deposed_group_coordinator_does_not_acknowledge_a_staged_offset(cluster, _client):
     """The next owner has read a stable offset, so the earlier member must not commit."""
+    old, member = await coordinator_for(cluster), SimulatedMember(cluster)
+    producer = await opened(cluster)
+    await member.enter()
+    offsets = member.api._coordinator._offsets
+    write, is_held, may_go = offsets.write, asyncio.Event(), asyncio.Event()
 
-    async def scenario(cluster, _client):
-        old, member = await coordinator_for(cluster), SimulatedMember(cluster)
-        producer = await opened(cluster)
-        await member.enter()
-        offsets = member.api._coordinator._offsets
-        write, is_held, may_go = offsets.write, asyncio.Event(), asyncio.Event()
+    async def delayed(*arguments):
+        is_held.set()
+        await may_go.wait()
+        return await write(*arguments)
 
-        async def delayed(*arguments):
-            is_held.set()
-            await may_go.wait()
-            return await write(*arguments)
-
-        offsets.write, step = delayed, producer.stage(1, claim=member.claim)
-        staging = asyncio.create_task(step.send(cluster.connect(old)))
-        await is_held.wait()
-        await cluster.nodes[old].broker.hand_over_leaderships(within_s=2)
-        await cluster.until(lambda: coordinator_of(cluster) not in (0, old), "a new coordinator")
-        successor = cluster.connect(coordinator_of(cluster))
-        await member.leave()
-        assert await stable_offset(successor) == -1
-        may_go.set()
-        assert await staging == "NOT_COORDINATOR"
-        assert await committed_offset(successor) == "UNSTABLE_OFFSET_COMMIT"
-        assert await step.send(successor) == "UNKNOWN_MEMBER_ID"
-
-    run(scenario, nodes=3)
+    offsets.write, step = delayed, producer.stage(1, claim=member.claim)
+    staging = asyncio.create_task(step.send(cluster.connect(old)))
+    await is_held.wait()
+    await cluster.nodes[old].broker.hand_over_leaderships(within_s=2)
+    await cluster.until(lambda: coordinator_of(cluster) not in (0, old), "a new coordinator")
+    successor = cluster.connect(coordinator_of(cluster))
+    await member.leave()
+    assert await stable_offset(successor) == -1
+    may_go.set()
+    assert await staging == "NOT_COORDINATOR"
+    assert await committed_offset(successor) == "UNSTABLE_OFFSET_COMMIT"
+    assert await step.send(successor) == "UNKNOWN_MEMBER_ID"
 
 
 def test_tools_find_and_abort_a_whole_transaction():
@@ -256,76 +238,72 @@ def test_tools_find_and_abort_a_whole_transaction():
         assert await producer.end(commit=True) == "PRODUCER_FENCED"
         assert await settled_values(client, 2) == [[b"plain"], []]
 
-    run(scenario)
+    with_two_partitions.run(scenario)
 
 
 @pytest.mark.longer
 @both_protocols
-def test_a_transaction_survives_the_failure_of_each_role(is_old):
+@with_two_partitions(nodes=3)
+async def test_a_transaction_survives_the_failure_of_each_role(cluster, _client, *, is_old):
     """A node dies during each request: its coordinator, its partition's leader or the group's."""
 
-    async def scenario(cluster, _client):
-        async def persist(step):
-            code = await retried(lambda: step.send(cluster.connect(coordinator_of(cluster) or 1)))
-            assert code == "NONE"
+    async def persist(step):
+        code = await retried(lambda: step.send(cluster.connect(coordinator_of(cluster) or 1)))
+        assert code == "NONE"
 
-        producer = await opened(cluster, timeout_ms=3_600_000, is_old=is_old)
-        steps = [*producer.sending(b"a"), *producer.staging(1), producer.end(commit=True)]
-        for step in steps:
-            for role in range(3):
-                leaders = (await find_coordinator(cluster.connect(), "payments")).node_id
-                victim = cluster.nodes[
-                    [leaders, (await placed(cluster))[0], coordinator_of(cluster) or 1][role]
-                ]
-                attempt = asyncio.create_task(step.send(cluster.connect(victim.node_id % 3 + 1)))
-                await asyncio.sleep(0.001 * role)
-                await victim.crash()
-                await persist(step)
-                victim.start()
-                await attempt
-                await cluster.until(lambda victim=victim: victim.kafka, "a restart")
-                await asyncio.sleep(2)
-        client = cluster.connect(coordinator_of(cluster))
-        assert (await settled_values(client), await stable_offset(client)) == ([[b"a"]], 1)
-
-    run(scenario, nodes=3)
+    producer = await opened(cluster, timeout_ms=3_600_000, is_old=is_old)
+    steps = [*producer.sending(b"a"), *producer.staging(1), producer.end(commit=True)]
+    for step in steps:
+        for role in range(3):
+            leaders = (await find_coordinator(cluster.connect(), "payments")).node_id
+            victim = cluster.nodes[
+                [leaders, (await placed(cluster))[0], coordinator_of(cluster) or 1][role]
+            ]
+            attempt = asyncio.create_task(step.send(cluster.connect(victim.node_id % 3 + 1)))
+            await asyncio.sleep(0.001 * role)
+            await victim.crash()
+            await persist(step)
+            victim.start()
+            await attempt
+            await cluster.until(lambda victim=victim: victim.kafka, "a restart")
+            await asyncio.sleep(2)
+    client = cluster.connect(coordinator_of(cluster))
+    assert (await settled_values(client), await stable_offset(client)) == ([[b"a"]], 1)
 
 
 @pytest.mark.longer
-def test_rights_and_quotas_apply(tmp_path):
-    async def scenario(setup, user):
-        denied = "TRANSACTIONAL_ID_AUTHORIZATION_FAILED"
-        alice = SimulatedProducer(await user("alice", "produce"), "pay-1")
-        assert await alice.init() == denied
-        await setup.grant("alice", "produce transactional-id:pay-*")
-        await succeed(alice.init())
-        await succeed(alice.produce(b"a"))
-        assert await SimulatedProducer(alice.client, "other").init() == denied
-        assert await alice.add_partitions(0, topic="other") == "TOPIC_AUTHORIZATION_FAILED"
+@with_kafka_users
+async def test_rights_and_quotas_apply(setup, user):
+    denied = "TRANSACTIONAL_ID_AUTHORIZATION_FAILED"
+    alice = SimulatedProducer(await user("alice", "produce"), "pay-1")
+    assert await alice.init() == denied
+    await setup.grant("alice", "produce transactional-id:pay-*")
+    await succeed(alice.init())
+    await succeed(alice.produce(b"a"))
+    assert await SimulatedProducer(alice.client, "other").init() == denied
+    assert await alice.add_partitions(0, topic="other") == "TOPIC_AUTHORIZATION_FAILED"
 
-        bob = SimulatedProducer(await user("bob", "produce", "consume"), "pay-1")
-        bob.producer_id, bob.epoch = alice.producer_id, alice.epoch
-        for step in (bob.produce(b"b"), bob.add_offsets(), bob.end(commit=False), bob.init()):
-            assert await step == denied
-        forged = batch_of(b"b", producer=(alice.producer_id, 9, 0))
-        assert await produce(bob.client, forged) == "TOPIC_AUTHORIZATION_FAILED"
-        request = admin.DescribeTransactionsRequest(transactional_ids=["pay-1"])
-        for client, is_shown in ((alice.client, True), (bob.client, False)):
-            (one,) = (await client.call(request, 0)).transaction_states
-            assert (one.error_code == 0) == is_shown
-        await succeed(alice.end(commit=True))
-        assert await settled_values(bob.client) == [[b"a"]]
+    bob = SimulatedProducer(await user("bob", "produce", "consume"), "pay-1")
+    bob.producer_id, bob.epoch = alice.producer_id, alice.epoch
+    for step in (bob.produce(b"b"), bob.add_offsets(), bob.end(commit=False), bob.init()):
+        assert await step == denied
+    forged = batch_of(b"b", producer=(alice.producer_id, 9, 0))
+    assert await produce(bob.client, forged) == "TOPIC_AUTHORIZATION_FAILED"
+    request = admin.DescribeTransactionsRequest(transactional_ids=["pay-1"])
+    for client, is_shown in ((alice.client, True), (bob.client, False)):
+        (one,) = (await client.call(request, 0)).transaction_states
+        assert (one.error_code == 0) == is_shown
+    await succeed(alice.end(commit=True))
+    assert await settled_values(bob.client) == [[b"a"]]
 
-        await setup.quota(principal="alice", produce_bytes_per_s=10_000)
-        began = asyncio.get_running_loop().time()
-        await succeed(*(alice.produce(bytes(10_000)) for _ in range(4)))
-        assert asyncio.get_running_loop().time() - began > 1.9
+    await setup.quota(principal="alice", produce_bytes_per_s=10_000)
+    began = asyncio.get_running_loop().time()
+    await succeed(*(alice.produce(bytes(10_000)) for _ in range(4)))
+    assert asyncio.get_running_loop().time() - began > 1.9
 
-        await setup.grant("bob", "produce transactional-id:pay-1")
-        await succeed(SimulatedProducer(bob.client, "pay-1").init())
-        assert await alice.produce(b"c") == "INVALID_PRODUCER_EPOCH"
-
-    run_secured(scenario, tmp_path)
+    await setup.grant("bob", "produce transactional-id:pay-1")
+    await succeed(SimulatedProducer(bob.client, "pay-1").init())
+    assert await alice.produce(b"c") == "INVALID_PRODUCER_EPOCH"
 
 
 def test_transactions_are_refused_below_their_machine_version():

@@ -4,8 +4,8 @@ import itertools
 
 from node.protocols.amqp import methods as m
 from tests.simulation.amqp.test_publishing import confirming
+from tests.simulation.harness import simulated
 from tests.simulation.kafka.harness import KafkaCluster
-from tests.simulation.loop import run_simulation
 from tests.simulation.openwire.client import JmsClient
 from tests.simulation.redis.harness import WireClient
 from tests.simulation.sqs.harness import Sqs
@@ -48,16 +48,8 @@ class Clients:
         return "10.0.0.2", next(self.numbers)
 
 
-def simulate(scenario):
-    """Runs `await scenario(Clients)`."""
-
-    async def run(random):
-        cluster = WholeCluster(random, nodes=1)
-        try:
-            await cluster.start()
-            await (clients := Clients(cluster)).open()
-            await scenario(clients)
-        finally:
-            await cluster.close()
-
-    run_simulation(run, seed=1)
+@simulated(kind=WholeCluster, nodes=1).extend
+async def with_every_client(cluster):
+    clients = Clients(cluster)
+    await clients.open()
+    yield clients

@@ -5,7 +5,7 @@ from node.base.filters.selector import Selector
 from node.protocols.activemq.openwire.commands import WireQueue
 from quorumq.v1.records_pb2 import Header, Record
 from tests.simulation.matrix import creators, senders
-from tests.simulation.matrix.clients import simulate
+from tests.simulation.matrix.clients import with_every_client
 from tests.simulation.matrix.receivers import SELECTING
 
 BACKLOG = 300
@@ -32,4 +32,4 @@ def test_no_protocol_evaluates_the_backlog_again(monkeypatch):
         counts["receiveNoWait"] = len(evaluations)
         assert max(counts.values()) <= 2, counts
 
-    simulate(scenario)
+    with_every_client.run(scenario)

@@ -1,6 +1,7 @@
 """Runs two simulated clusters, either of which can mirror the other."""
 
 import asyncio
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from random import Random
 
@@ -9,7 +10,7 @@ from quorumq import methods
 from quorumq.testing.in_process import InProcessChannel, InProcessNetwork
 from quorumq.v1 import mirrors_pb2 as pb
 from tests.simulation.admin_harness import ask
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import Simulation
 from tests.simulation.redis.harness import RedisCluster
 
 NAME = "dr"
@@ -117,19 +118,16 @@ class Site:
         return values
 
 
-def two_sites(scenario, *, seed=1, nodes=(3, 3), cluster=RedisCluster, **options):
-    """Runs `await scenario(source, standby)`, before either has a mirror."""
-
-    async def run(random):
-        source, standby = (Site(cluster(random, nodes=count, **options)) for count in nodes)
-        try:
-            await source.start(standby)
-            await standby.start(source)
-            return await scenario(source, standby)
-        finally:
-            try:
-                await standby.close()
-            finally:
-                await source.close()
-
-    return run_simulation(run, seed=seed)
+@Simulation
+@asynccontextmanager
+async def two_sites(random, *, nodes=(3, 3), kind=RedisCluster, **options):
+    """Passes a source and a standby, before either has a mirror. `nodes` has the size of each, or
+    one size for both."""
+    sizes = (nodes, nodes) if isinstance(nodes, int) else nodes
+    source, standby = (Site(kind(random, nodes=size, **options)) for size in sizes)
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(source.close)
+        stack.push_async_callback(standby.close)
+        await source.start(standby)
+        await standby.start(source)
+        yield source, standby

@@ -16,16 +16,14 @@ pytestmark = pytest.mark.longer
 
 
 @pytest.mark.parametrize("force", [False, True])
-def test_a_pattern_that_matches_nothing_is_a_notice(force):
-    async def scenario(source, standby):
-        await create_queue(source, "jobs", "shared")
-        assert not (await standby.mirror(pattern="typo")).mirror.notices
-        (notice,) = (await standby.caught_up()).notices
-        assert "nothing at the source matches" in notice.message
-        promoted = await standby.promote(force=force)
-        assert (list(promoted.promotion.notes), list(promoted.notices)) == ([notice], [])
-
-    two_sites(scenario, nodes=(1, 1))
+@two_sites(nodes=1)
+async def test_a_pattern_that_matches_nothing_is_a_notice(source, standby, *, force):
+    await create_queue(source, "jobs", "shared")
+    assert not (await standby.mirror(pattern="typo")).mirror.notices
+    (notice,) = (await standby.caught_up()).notices
+    assert "nothing at the source matches" in notice.message
+    promoted = await standby.promote(force=force)
+    assert (list(promoted.promotion.notes), list(promoted.notices)) == ([notice], [])
 
 
 class SlowEmptyBroker:
@@ -55,32 +53,32 @@ def test_a_new_drain_is_copying_until_it_finds_that_nothing_matches(monkeypatch)
         assert list((await standby.promote()).promotion.notes) == [notice]
 
     monkeypatch.setattr(stomp.StompSource, "BROKER", SlowEmptyBroker)
-    two_sites(scenario, nodes=(1, 1))
+    two_sites.run(scenario, nodes=1)
 
 
 @PLACEMENTS
-def test_a_hand_over_is_a_warning_only_while_it_keeps_a_topic_read_only(placement):
-    async def scenario(east, west):
-        await create_queue(east, "jobs", placement)
+@two_sites(nodes=1)
+async def test_a_hand_over_is_a_warning_only_while_it_keeps_a_topic_read_only(
+    east, west, *, placement
+):
+    await create_queue(east, "jobs", placement)
+    await west.mirror()
+    await west.promote()
+    (outgoing,) = east.catalog.mirror_by_name
+    (notice,) = (await east.status(outgoing)).notices
+    assert notice.subject == "topic default/jobs"
+    assert "has handed over" in (await mirror_warnings(east.client))[0]
+    with pytest.raises(QuorumqError, match=r"has ended; .* delete it and create it anew"):
+        await west.alter(paused=False)
+    with pytest.raises(QuorumqError, match=f"another mirror {NAME}; delete it first"):
         await west.mirror()
-        await west.promote()
-        (outgoing,) = east.catalog.mirror_by_name
-        (notice,) = (await east.status(outgoing)).notices
-        assert notice.subject == "topic default/jobs"
-        assert "has handed over" in (await mirror_warnings(east.client))[0]
-        with pytest.raises(QuorumqError, match=r"has ended; .* delete it and create it anew"):
-            await west.alter(paused=False)
-        with pytest.raises(QuorumqError, match=f"another mirror {NAME}; delete it first"):
-            await west.mirror()
 
-        await east.mirror("back")
-        (notice,) = (await east.caught_up("back")).notices
-        assert "mirror resume back --replace" in notice.message
-        with pytest.raises(QuorumqError, match="resume --replace"):
-            await east.promote("back")
-        await replace(east, "back")
-        (notice,) = (await east.status(outgoing)).notices
-        assert "none of its topics is left" in notice.message
-        assert not await mirror_warnings(east.client)
-
-    two_sites(scenario, nodes=(1, 1))
+    await east.mirror("back")
+    (notice,) = (await east.caught_up("back")).notices
+    assert "mirror resume back --replace" in notice.message
+    with pytest.raises(QuorumqError, match="resume --replace"):
+        await east.promote("back")
+    await replace(east, "back")
+    (notice,) = (await east.status(outgoing)).notices
+    assert "none of its topics is left" in notice.message
+    assert not await mirror_warnings(east.client)

@@ -26,64 +26,62 @@ async def promote_anyway(site, **how):
 
 
 @PLACEMENTS
-def test_a_forced_promotion_under_the_standbys_own_policy_needs_a_confirmation(placement):
-    async def scenario(source, standby):
-        mirrors = standby.client.mirrors
-        await standby.client.policies.set_policy("own", "jobs", length_max=2)
-        await create_queue(source, "jobs", placement)
-        await send(source, "jobs", range(5))
-        await standby.mirror()
-        await standby.caught_up()
-        assert losses(await mirrors.estimate_promotion(NAME)) == {"jobs": (3, "length_max")}
-        with pytest.raises(QuorumqError, match="promotion would delete 3 messages"):
-            await mirrors.promote_mirror(NAME, force=True)
-        await promote_anyway(standby, force=True)
-        await asyncio.sleep(5)
-        assert await standby.drain("jobs") == values([3, 4])
-
-    two_sites(scenario, nodes=(1, 1))
+@two_sites(nodes=1)
+async def test_a_forced_promotion_under_the_standbys_own_policy_needs_a_confirmation(
+    source, standby, *, placement
+):
+    mirrors = standby.client.mirrors
+    await standby.client.policies.set_policy("own", "jobs", length_max=2)
+    await create_queue(source, "jobs", placement)
+    await send(source, "jobs", range(5))
+    await standby.mirror()
+    await standby.caught_up()
+    assert losses(await mirrors.estimate_promotion(NAME)) == {"jobs": (3, "length_max")}
+    with pytest.raises(QuorumqError, match="promotion would delete 3 messages"):
+        await mirrors.promote_mirror(NAME, force=True)
+    await promote_anyway(standby, force=True)
+    await asyncio.sleep(5)
+    assert await standby.drain("jobs") == values([3, 4])
 
 
 @pytest.mark.longer
-def test_what_the_source_would_have_deleted_is_estimated_but_stops_no_failover():
-    async def scenario(source, standby):
-        client, redis = source.client, source.cluster.connect()
-        await client.policies.set_policy("theirs", "aged", message_ttl_ms=20_000)
-        await client.admin.create_topic("log", retention_ms=20_000)
-        for name in "aged", "timed":
-            await create_queue(source, name, "shared")
-        for name in "aged", "timed", "log":
-            await send(source, name, range(2))
-        await client.send("timed", b"brief", options=RecordOptions(ttl_ms=20_000))
-        await redis.call("XADD", "stream", "*", "a", "b")
-        await redis.call("EXPIRE", "stream", "20")
-        await standby.mirror()
-        await standby.caught_up()
-        assert not (await standby.client.mirrors.estimate_promotion(NAME)).may_delete_data
-        standby.link.cut()
-        await asyncio.sleep(30)
-        assert losses(await standby.client.mirrors.estimate_promotion(NAME)) == {
-            "aged": (2, "message_ttl_ms"),
-            "log": (2, "retention_ms"),
-            "stream": (1, "deadline"),
-            "timed": (1, "deadline"),
-        }
-        await standby.promote(force=True)
-        assert await standby.drain("timed") == values(range(2))
+@two_sites(nodes=1)
+async def test_what_the_source_would_have_deleted_is_estimated_but_stops_no_failover(
+    source, standby
+):
+    client, redis = source.client, source.cluster.connect()
+    await client.policies.set_policy("theirs", "aged", message_ttl_ms=20_000)
+    await client.admin.create_topic("log", retention_ms=20_000)
+    for name in "aged", "timed":
+        await create_queue(source, name, "shared")
+    for name in "aged", "timed", "log":
+        await send(source, name, range(2))
+    await client.send("timed", b"brief", options=RecordOptions(ttl_ms=20_000))
+    await redis.call("XADD", "stream", "*", "a", "b")
+    await redis.call("EXPIRE", "stream", "20")
+    await standby.mirror()
+    await standby.caught_up()
+    assert not (await standby.client.mirrors.estimate_promotion(NAME)).may_delete_data
+    standby.link.cut()
+    await asyncio.sleep(30)
+    assert losses(await standby.client.mirrors.estimate_promotion(NAME)) == {
+        "aged": (2, "message_ttl_ms"),
+        "log": (2, "retention_ms"),
+        "stream": (1, "deadline"),
+        "timed": (1, "deadline"),
+    }
+    await standby.promote(force=True)
+    assert await standby.drain("timed") == values(range(2))
 
-    two_sites(scenario, nodes=(1, 1))
 
-
-def with_backlog(scenario, monkeypatch):
+@two_sites(nodes=1, kind=WholeCluster).extend
+async def with_backlog(source, site):
     """The source plays ActiveMQ, and has three messages in the queue `jobs`."""
-
-    async def run(source, site):
-        SocketLink(source.cluster.nodes[1], monkeypatch)
+    with pytest.MonkeyPatch.context() as patch:
+        SocketLink(source.cluster.nodes[1], patch)
         await source.client.routing.declare_queue("jobs")
         await send(source, "jobs", range(3))
-        await scenario(source, site)
-
-    two_sites(run, nodes=(1, 1), cluster=WholeCluster)
+        yield source, site
 
 
 def start_drain(site, **settings):
@@ -108,46 +106,40 @@ async def lengths(site):
         ({"partitions": 2}, False),
     ],
 )
-def test_a_queue_expires_only_after_its_drain_has_ended(monkeypatch, layout, is_deleted):
-    async def scenario(_source, site):
-        await site.client.policies.set_policy("idle", "", idle_expiry_ms=6_000)
-        for name in "jobs", "other":
-            await site.client.routing.declare_queue(name, **layout)
-        await start_drain(site)
-        assert await lengths(site) == {"jobs": 3}
-        await site.alter(paused=True)
-        assert await lengths(site) == {"jobs": 3}
-        with pytest.raises(QuorumqError, match="3 messages and would let 1 unused queue expire"):
-            await site.promote()
-        await asyncio.sleep(90)  # A shared queue is parked meanwhile.
-        await (site.client.mirrors.delete_mirror(NAME) if is_deleted else promote_anyway(site))
-        await asyncio.sleep(3)
-        assert site.catalog.topic_by_name("default/jobs")
-        assert await lengths(site) == {}
-
-    with_backlog(scenario, monkeypatch)
+@with_backlog
+async def test_a_queue_expires_only_after_its_drain_has_ended(_source, site, *, layout, is_deleted):
+    await site.client.policies.set_policy("idle", "", idle_expiry_ms=6_000)
+    for name in "jobs", "other":
+        await site.client.routing.declare_queue(name, **layout)
+    await start_drain(site)
+    assert await lengths(site) == {"jobs": 3}
+    await site.alter(paused=True)
+    assert await lengths(site) == {"jobs": 3}
+    with pytest.raises(QuorumqError, match="3 messages and would let 1 unused queue expire"):
+        await site.promote()
+    await asyncio.sleep(90)  # A shared queue is parked meanwhile.
+    await (site.client.mirrors.delete_mirror(NAME) if is_deleted else promote_anyway(site))
+    await asyncio.sleep(3)
+    assert site.catalog.topic_by_name("default/jobs")
+    assert await lengths(site) == {}
 
 
-def test_messages_that_arrive_during_a_promotion_need_the_confirmation_too(monkeypatch):
-    async def scenario(_source, site):
-        await site.client.policies.set_policy("idle", "", idle_expiry_ms=6_000)
-        await start_drain(site)
-        await site.client.mirrors.promote_mirror(NAME)
-        status = await site.until(lambda one: one.state == pb.MIRROR_STATE_RUNNING)
-        assert "deletes 3 messages" in str(status.notices)
-        assert "deletes 3 messages" in str((await promote_anyway(site)).promotion.notes)
-
-    with_backlog(scenario, monkeypatch)
+@with_backlog
+async def test_messages_that_arrive_during_a_promotion_need_the_confirmation_too(_source, site):
+    await site.client.policies.set_policy("idle", "", idle_expiry_ms=6_000)
+    await start_drain(site)
+    await site.client.mirrors.promote_mirror(NAME)
+    status = await site.until(lambda one: one.state == pb.MIRROR_STATE_RUNNING)
+    assert "deletes 3 messages" in str(status.notices)
+    assert "deletes 3 messages" in str((await promote_anyway(site)).promotion.notes)
 
 
-def test_a_promotion_that_has_begun_takes_a_confirmation(monkeypatch):
-    async def scenario(_source, site):
-        await site.client.policies.set_policy("idle", "", idle_expiry_ms=6_000)
-        await start_drain(site)
-        await site.client.mirrors.promote_mirror(NAME)
-        assert "deletes 3 messages" in str((await promote_anyway(site)).promotion.notes)
-
-    with_backlog(scenario, monkeypatch)
+@with_backlog
+async def test_a_promotion_that_has_begun_takes_a_confirmation(_source, site):
+    await site.client.policies.set_policy("idle", "", idle_expiry_ms=6_000)
+    await start_drain(site)
+    await site.client.mirrors.promote_mirror(NAME)
+    assert "deletes 3 messages" in str((await promote_anyway(site)).promotion.notes)
 
 
 def test_waiting_dead_letters_that_the_standbys_policy_would_drop_need_a_confirmation(monkeypatch):
@@ -168,27 +160,25 @@ def test_waiting_dead_letters_that_the_standbys_policy_would_drop_need_a_confirm
         with pytest.raises(QuorumqError, match="promotion would delete 3 messages"):
             await standby.client.mirrors.promote_mirror(NAME, force=True)
 
-    two_sites(scenario, nodes=(1, 1))
+    two_sites.run(scenario, nodes=1)
 
 
 @pytest.mark.longer
-def test_a_drain_into_a_ttl_needs_a_confirmation_whenever_that_appears(monkeypatch):
-    async def scenario(source, site):
-        policies = site.client.policies
-        await site.client.routing.declare_queue("jobs")
-        await policies.set_policy("brief", "", message_ttl_ms=1_000)
-        assert (await start_drain(site, dry_run=True)).impact.may_delete_data
-        with pytest.raises(QuorumqError, match=r"allow_data_loss is needed.*'jobs'"):
-            await start_drain(site)
-        await policies.delete_policy("brief")
+@with_backlog
+async def test_a_drain_into_a_ttl_needs_a_confirmation_whenever_that_appears(source, site):
+    policies = site.client.policies
+    await site.client.routing.declare_queue("jobs")
+    await policies.set_policy("brief", "", message_ttl_ms=1_000)
+    assert (await start_drain(site, dry_run=True)).impact.may_delete_data
+    with pytest.raises(QuorumqError, match=r"allow_data_loss is needed.*'jobs'"):
         await start_drain(site)
-        assert await site.drain("jobs") == values(range(3))
+    await policies.delete_policy("brief")
+    await start_drain(site)
+    assert await site.drain("jobs") == values(range(3))
 
-        await policies.set_policy("brief", "", message_ttl_ms=1_000)
-        await send(source, "jobs", [3])
-        await site.until(lambda one: "message_ttl_ms here would delete" in str(one.problems))
-        await asyncio.sleep(10)
-        await site.client.mirrors.alter_mirror(NAME, allow_data_loss=True)
-        assert await site.drain("jobs") == values([3])
-
-    with_backlog(scenario, monkeypatch)
+    await policies.set_policy("brief", "", message_ttl_ms=1_000)
+    await send(source, "jobs", [3])
+    await site.until(lambda one: "message_ttl_ms here would delete" in str(one.problems))
+    await asyncio.sleep(10)
+    await site.client.mirrors.alter_mirror(NAME, allow_data_loss=True)
+    assert await site.drain("jobs") == values([3])

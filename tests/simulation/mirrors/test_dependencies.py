@@ -18,41 +18,39 @@ def leader(site, topic):
 
 
 @PLACEMENTS
-def test_a_transaction_with_a_topic_that_has_not_arrived_is_aborted(placement, monkeypatch):
-    async def scenario(source, standby):
-        await create_queue(source, "left", placement)
-        await standby.mirror()
-        await standby.caught_up()
-        monkeypatch.setattr(MirrorRun, "copy_rows", lose_rows)
-        await create_queue(source, "right", placement)
-        async with source.client.transaction() as transaction:
-            transaction.send("left", b"x")
-            transaction.send("right", b"x")
-        await asyncio.sleep(1)
-        await standby.promote(force=True)
-        assert await standby.read("left") == []
+@two_sites(nodes=1)
+async def test_a_transaction_with_a_topic_that_has_not_arrived_is_aborted(
+    source, standby, *, placement, monkeypatch
+):
+    await create_queue(source, "left", placement)
+    await standby.mirror()
+    await standby.caught_up()
+    monkeypatch.setattr(MirrorRun, "copy_rows", lose_rows)
+    await create_queue(source, "right", placement)
+    async with source.client.transaction() as transaction:
+        transaction.send("left", b"x")
+        transaction.send("right", b"x")
+    await asyncio.sleep(1)
+    await standby.promote(force=True)
+    assert await standby.read("left") == []
 
-    two_sites(scenario, nodes=(1, 1))
 
-
-def test_a_drained_partition_still_supplies_entries_that_another_awaits():
-    async def scenario(source, standby):
-        for name in "early", "late":
-            await create_queue(source, name, "dedicated")
-        await standby.mirror()
-        await standby.caught_up()
-        late = leader(standby, "late").raft
-        gate, late.gate = late.gate, refuse_all
-        await send(source, "late", range(1))
-        promoting = asyncio.ensure_future(standby.promote())
-        await asyncio.sleep(3)
-        # A commit logs such entries also in a participant that has none of its work.
-        await propose(early := leader(source, "early"), AwaitPlaces(UNSTAMPED))
-        topic_id = source.catalog.topic_by_name("default/early").topic_id
-        place = LogPlace(topic_id, 0, early.group.applied_index)
-        await propose(leader(source, "late"), AwaitPlaces(UNSTAMPED, (place,)))
-        late.gate = gate
-        await promoting
-        assert await standby.drain("late") == [b"0"]
-
-    two_sites(scenario, nodes=(1, 1))
+@two_sites(nodes=1)
+async def test_a_drained_partition_still_supplies_entries_that_another_awaits(source, standby):
+    for name in "early", "late":
+        await create_queue(source, name, "dedicated")
+    await standby.mirror()
+    await standby.caught_up()
+    late = leader(standby, "late").raft
+    gate, late.gate = late.gate, refuse_all
+    await send(source, "late", range(1))
+    promoting = asyncio.ensure_future(standby.promote())
+    await asyncio.sleep(3)
+    # A commit logs such entries also in a participant that has none of its work.
+    await propose(early := leader(source, "early"), AwaitPlaces(UNSTAMPED))
+    topic_id = source.catalog.topic_by_name("default/early").topic_id
+    place = LogPlace(topic_id, 0, early.group.applied_index)
+    await propose(leader(source, "late"), AwaitPlaces(UNSTAMPED, (place,)))
+    late.gate = gate
+    await promoting
+    assert await standby.drain("late") == [b"0"]

@@ -35,67 +35,67 @@ def set_aside(site):
 
 @pytest.mark.longer
 @PLACEMENTS
-def test_records_that_a_forced_promotion_left_behind_are_reported_and_kept(placement):
-    async def scenario(east, west):
-        for name in "ahead", "equal":
-            await create_queue(east, name, placement)
-            await send(east, name, range(3))
-        await finish(east, "ahead", 1)
-        await west.mirror()
-        await west.caught_up()
-        west.link.cut()
-        await send(east, "ahead", range(3, 6))
-        await create_queue(east, "late", placement)
-        await send(east, "late", [9])
-        await west.promote(force=True)
-        await send(west, "ahead", [7])
+@two_sites(nodes=1)
+async def test_records_that_a_forced_promotion_left_behind_are_reported_and_kept(
+    east, west, *, placement
+):
+    for name in "ahead", "equal":
+        await create_queue(east, name, placement)
+        await send(east, name, range(3))
+    await finish(east, "ahead", 1)
+    await west.mirror()
+    await west.caught_up()
+    west.link.cut()
+    await send(east, "ahead", range(3, 6))
+    await create_queue(east, "late", placement)
+    await send(east, "late", [9])
+    await west.promote(force=True)
+    await send(west, "ahead", [7])
 
-        taken = "this cluster has another topic of that name; "
-        report = {
-            "topic default/ahead": taken + "only this cluster has offsets 3 to 5 of partition 0",
-            "topic default/equal": taken + "the source has all its records",
-            "topic default/late": "the source has no such topic;"
-            " only this cluster has offset 0 of partition 0",
-        }
-        assert await obstacles(east) == report
-        await east.mirror("back", keep_deleted_ms=KEEP_MS)
-        await east.until(lambda one: by_subject(one.problems) == report, "back")
-        await east.alter("back", paused=False)
-        assert by_subject((await east.caught_up("back")).problems) == report
-        with pytest.raises(QuorumqError, match="has not copied everything"):
-            await east.promote("back")
-        assert not set_aside(east)
-        assert west.catalog.cluster_id not in str(await east.client.mirrors.list_mirrors())
-
-        assert (await replace(east, "back")).set_aside_topics == 1
-        assert await east.read("ahead") == await west.read("ahead")
-        assert list(east.catalog.mirror_by_name) == ["back"]
-        status = await east.until(lambda one: not one.set_aside_topics, "back")
-        ahead, late = set_aside(east)
-        assert "offsets 3 to 5" in by_subject(status.notices)[f"topic {ahead}"]
-        assert await east.drain(ahead) == values(range(1, 6))
-        assert await east.read(late) == [(0, 0, b"9")]
-        await east.client.admin.delete_topic(ahead)
+    taken = "this cluster has another topic of that name; "
+    report = {
+        "topic default/ahead": taken + "only this cluster has offsets 3 to 5 of partition 0",
+        "topic default/equal": taken + "the source has all its records",
+        "topic default/late": "the source has no such topic;"
+        " only this cluster has offset 0 of partition 0",
+    }
+    assert await obstacles(east) == report
+    await east.mirror("back", keep_deleted_ms=KEEP_MS)
+    await east.until(lambda one: by_subject(one.problems) == report, "back")
+    await east.alter("back", paused=False)
+    assert by_subject((await east.caught_up("back")).problems) == report
+    with pytest.raises(QuorumqError, match="has not copied everything"):
         await east.promote("back")
-        assert list(by_subject((await east.status("back")).notices)) == [f"topic {late}"]
-        assert await east.drain("ahead") == values([1, 2, 7])
+    assert not set_aside(east)
+    assert west.catalog.cluster_id not in str(await east.client.mirrors.list_mirrors())
 
-    two_sites(scenario, nodes=(1, 1))
+    assert (await replace(east, "back")).set_aside_topics == 1
+    assert await east.read("ahead") == await west.read("ahead")
+    assert list(east.catalog.mirror_by_name) == ["back"]
+    status = await east.until(lambda one: not one.set_aside_topics, "back")
+    ahead, late = set_aside(east)
+    assert "offsets 3 to 5" in by_subject(status.notices)[f"topic {ahead}"]
+    assert await east.drain(ahead) == values(range(1, 6))
+    assert await east.read(late) == [(0, 0, b"9")]
+    await east.client.admin.delete_topic(ahead)
+    await east.promote("back")
+    assert list(by_subject((await east.status("back")).notices)) == [f"topic {late}"]
+    assert await east.drain("ahead") == values([1, 2, 7])
 
 
-def test_a_transaction_that_only_the_former_source_has_committed_counts_as_its_own():
-    async def scenario(east, west):
-        await create_queue(east, "jobs", "dedicated")
-        await west.mirror()
-        async with east.client.transaction() as transaction:
-            transaction.send("jobs", b"0")
-            await transaction.flush()
-            await west.caught_up()
-            assert west.machine("jobs").next_offset == 1
-            await west.promote(force=True)
-        assert "only this cluster has offset 0" in (await obstacles(east))["topic default/jobs"]
-
-    two_sites(scenario, nodes=(1, 1))
+@two_sites(nodes=1)
+async def test_a_transaction_that_only_the_former_source_has_committed_counts_as_its_own(
+    east, west
+):
+    await create_queue(east, "jobs", "dedicated")
+    await west.mirror()
+    async with east.client.transaction() as transaction:
+        transaction.send("jobs", b"0")
+        await transaction.flush()
+        await west.caught_up()
+        assert west.machine("jobs").next_offset == 1
+        await west.promote(force=True)
+    assert "only this cluster has offset 0" in (await obstacles(east))["topic default/jobs"]
 
 
 async def definitions(site):
@@ -125,93 +125,85 @@ async def define(site, name):
 
 @pytest.mark.longer
 @pytest.mark.parametrize("force", [False, pytest.param(True, marks=pytest.mark.exhaustive)])
-def test_definitions_follow_a_failover_a_failback_and_a_second_failover(force):
-    async def scenario(east, west):
-        for name in "kept", "gone":
-            await define(east, name)
-        await west.mirror(include_security=True)
-        await west.caught_up()
-        await west.promote(force=force)
-        await define(west, "new")
-        await west.client.routing.delete_queue("gone")
-        await west.client.routing.delete_exchange("gone")
-        await west.client.policies.delete_policy("gone")
-        await west.client.security.delete_user("gone")
-        await west.client.routing.delete_exchange("kept")
-        await west.client.routing.declare_exchange("kept", "direct")
-        await west.client.routing.bind("kept", queue="kept")
-        expected = await definitions(west)
+@two_sites(nodes=1)
+async def test_definitions_follow_a_failover_a_failback_and_a_second_failover(east, west, *, force):
+    for name in "kept", "gone":
+        await define(east, name)
+    await west.mirror(include_security=True)
+    await west.caught_up()
+    await west.promote(force=force)
+    await define(west, "new")
+    await west.client.routing.delete_queue("gone")
+    await west.client.routing.delete_exchange("gone")
+    await west.client.policies.delete_policy("gone")
+    await west.client.security.delete_user("gone")
+    await west.client.routing.delete_exchange("kept")
+    await west.client.routing.declare_exchange("kept", "direct")
+    await west.client.routing.bind("kept", queue="kept")
+    expected = await definitions(west)
 
-        planned = await obstacles(east, include_security=True)
-        assert {"user gone", "exchange default gone", "policy default/gone"} < set(planned)
-        for active, standby, name in (west, east, "back"), (east, west, "again"):
-            await standby.mirror(name, include_security=True, keep_deleted_ms=KEEP_MS)
-            await replace(standby, name)
-            await active.client.routing.publish("kept", name.encode())
-            await standby.promote(name)
-            with pytest.raises(QuorumqError, match="read-only"):
-                await active.client.routing.publish("kept", b"refused")
-            await standby.until(lambda one: not one.set_aside_topics, name)
-            assert await definitions(standby) == expected
-        await west.client.routing.publish("kept", b"last")
-        queue = await west.client.routing.get_queue("kept")
-        drained = await west.drain(queue.topic, queue.subscription)
-        assert drained == [b"kept", b"back", b"again", b"last"]
-        (gone,) = set_aside(east)
-        assert await east.drain(gone, queue.subscription) == [b"gone"]
-        assert not set_aside(west)
-
-    two_sites(scenario, nodes=(1, 1))
+    planned = await obstacles(east, include_security=True)
+    assert {"user gone", "exchange default gone", "policy default/gone"} < set(planned)
+    for active, standby, name in (west, east, "back"), (east, west, "again"):
+        await standby.mirror(name, include_security=True, keep_deleted_ms=KEEP_MS)
+        await replace(standby, name)
+        await active.client.routing.publish("kept", name.encode())
+        await standby.promote(name)
+        with pytest.raises(QuorumqError, match="read-only"):
+            await active.client.routing.publish("kept", b"refused")
+        await standby.until(lambda one: not one.set_aside_topics, name)
+        assert await definitions(standby) == expected
+    await west.client.routing.publish("kept", b"last")
+    queue = await west.client.routing.get_queue("kept")
+    drained = await west.drain(queue.topic, queue.subscription)
+    assert drained == [b"kept", b"back", b"again", b"last"]
+    (gone,) = set_aside(east)
+    assert await east.drain(gone, queue.subscription) == [b"gone"]
+    assert not set_aside(west)
 
 
 @pytest.mark.exhaustive
-def test_clusters_that_copy_each_other_have_no_leftovers():
-    async def scenario(east, west):
-        for site, name in (east, "of-east"), (west, "of-west"):
-            await create_queue(site, name, "shared")
-            await site.mirror()
-            await asyncio.sleep(1)
-        for site in east, west:
-            status = await replace(site, "dr")
-            assert (status.state, status.topics) == (pb.MIRROR_STATE_RUNNING, 1)
-            assert not set_aside(site)
-
-    two_sites(scenario, nodes=(1, 1))
+@two_sites(nodes=1)
+async def test_clusters_that_copy_each_other_have_no_leftovers(east, west):
+    for site, name in (east, "of-east"), (west, "of-west"):
+        await create_queue(site, name, "shared")
+        await site.mirror()
+        await asyncio.sleep(1)
+    for site in east, west:
+        status = await replace(site, "dr")
+        assert (status.state, status.topics) == (pb.MIRROR_STATE_RUNNING, 1)
+        assert not set_aside(site)
 
 
 @pytest.mark.longer
-def test_a_promotion_does_not_take_back_other_topics_that_were_handed_over():
-    async def scenario(east, west):
-        for source, standby, name in (east, west, "westward"), (west, east, "eastward"):
-            await create_queue(source, name, "shared")
-            await standby.mirror(pattern=name)
-            await standby.promote()
-        for site, name in (east, "westward"), (west, "eastward"):
-            with pytest.raises(QuorumqError, match="read-only"):
-                await site.client.send(name, b"refused")
-        await east.mirror("back", pattern="^west")
-        await replace(east, "back")
-        await east.promote("back")
-        async with east.client.producer("westward") as producer:
-            assert (await producer.send_and_wait(b"accepted")).offset == 0
-
-    two_sites(scenario, nodes=(1, 1))
+@two_sites(nodes=1)
+async def test_a_promotion_does_not_take_back_other_topics_that_were_handed_over(east, west):
+    for source, standby, name in (east, west, "westward"), (west, east, "eastward"):
+        await create_queue(source, name, "shared")
+        await standby.mirror(pattern=name)
+        await standby.promote()
+    for site, name in (east, "westward"), (west, "eastward"):
+        with pytest.raises(QuorumqError, match="read-only"):
+            await site.client.send(name, b"refused")
+    await east.mirror("back", pattern="^west")
+    await replace(east, "back")
+    await east.promote("back")
+    async with east.client.producer("westward") as producer:
+        assert (await producer.send_and_wait(b"accepted")).offset == 0
 
 
-def test_a_partial_failback_leaves_the_other_topics_with_the_successor():
-    async def scenario(east, west):
-        for name in "returns", "stays":
-            await create_queue(east, name, "dedicated")
-        await west.mirror()
-        await west.promote()
-        await east.mirror("back", pattern="^returns")
-        await east.until(lambda one: one.problems, "back")
-        await replace(east, "back")
-        await east.promote("back")
-        await send(east, "returns", [1])
-        await send(west, "stays", [1])
-        for site, name in (east, "stays"), (west, "returns"):
-            with pytest.raises(QuorumqError, match="READ_ONLY"):
-                await site.client.send(name, b"x")
-
-    two_sites(scenario, nodes=(1, 1))
+@two_sites(nodes=1)
+async def test_a_partial_failback_leaves_the_other_topics_with_the_successor(east, west):
+    for name in "returns", "stays":
+        await create_queue(east, name, "dedicated")
+    await west.mirror()
+    await west.promote()
+    await east.mirror("back", pattern="^returns")
+    await east.until(lambda one: one.problems, "back")
+    await replace(east, "back")
+    await east.promote("back")
+    await send(east, "returns", [1])
+    await send(west, "stays", [1])
+    for site, name in (east, "stays"), (west, "returns"):
+        with pytest.raises(QuorumqError, match="READ_ONLY"):
+            await site.client.send(name, b"x")

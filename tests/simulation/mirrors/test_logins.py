@@ -10,12 +10,10 @@ from tests.simulation.mirrors.test_standby import create_queue, refusal, send
 pytestmark = pytest.mark.longer
 
 
-def test_secrets_that_do_not_fit_the_login_are_refused():
-    async def scenario(_source, standby):
-        await standby.mirror()
-        assert await refusal(standby.alter(secrets=MirrorSecrets(password="p"))) == "BAD_REQUEST"
-
-    two_sites(scenario, nodes=(1, 1))
+@two_sites(nodes=1)
+async def test_secrets_that_do_not_fit_the_login_are_refused(_source, standby):
+    await standby.mirror()
+    assert await refusal(standby.alter(secrets=MirrorSecrets(password="p"))) == "BAD_REQUEST"
 
 
 @pytest.mark.parametrize(
@@ -48,4 +46,4 @@ def test_a_channel_that_cannot_be_created_is_a_problem_of_the_mirror(monkeypatch
         assert len(await standby.read("jobs")) == 2
 
     monkeypatch.setattr(Link, "connect", failing_connect)
-    two_sites(scenario, nodes=(1, 1))
+    two_sites.run(scenario, nodes=1)

@@ -18,18 +18,12 @@ from tests.simulation.redis.harness import ErrorReply
 SOURCE = "redis://node-1:6379"
 
 
-@pytest.fixture
-def mirroring(monkeypatch):
-    """Runs `await scenario(send, source, standby)`, where `send` takes commands as text."""
-
-    def run(scenario, nodes=1):
-        async def connected(source, standby):
-            SocketLink(source.cluster.nodes[1], monkeypatch)
-            await scenario(partial(send_to, source), source, standby)
-
-        two_sites(connected, nodes=(1, nodes))
-
-    return run
+@two_sites(nodes=1).extend
+async def mirroring(source, standby):
+    """First passes a function that sends commands, given as text, to the source."""
+    with pytest.MonkeyPatch.context() as patch:
+        SocketLink(source.cluster.nodes[1], patch)
+        yield partial(send_to, source), source, standby
 
 
 async def send_to(site, text):
@@ -53,110 +47,102 @@ def adding(key, first, last):
 
 
 @pytest.mark.longer
-def test_entries_groups_and_pending_lists_survive_failures_and_the_promotion(mirroring):
-    async def scenario(send, source, standby):
-        await send(f"{adding('s', 1, 60)}; XGROUP CREATE s g 0; XGROUP CREATE s gone 0")
-        await send("XREADGROUP GROUP g ann COUNT 30 STREAMS s >; XACK s g 1-1 8-1")
-        await send("XTRIM s MINID 4; XDEL s 10-1 28-1 60-1; XGROUP CREATE empty g $ MKSTREAM")
-        await standby.mirror(source=SOURCE)
-        assert not (await settled(standby)).notices
-        assert await send_to(standby, "XLEN s") == 54
-        await send("XREADGROUP GROUP g bob COUNT 5 STREAMS s >; XDEL s 32-1 20-1; XTRIM s MINID 7")
-        await send("XCLAIM s g cat 0 12-1 IDLE 90000 RETRYCOUNT 7; XNACK s g FAIL IDS 1 13-1")
-        await send(f"XGROUP DESTROY s gone; {adding('new:é', 1, 3)}; EXPIRE new:é 900")
-        nodes = standby.cluster.nodes.values()
-        leader = next(one for one in nodes if one.broker.cluster.machine.is_leader)
-        await leader.crash()
-        await source.cluster.nodes[1].crash()
-        await standby.until(lambda one: one.problems and one.lag_ms)
-        source.cluster.nodes[1].start()
-        leader.start()
-        await settled(standby)
-        await send("XGROUP DELCONSUMER s g bob; XSETID s 99-0; XGROUP CREATECONSUMER s g dan")
-        await standby.promote()
-        await assert_same(source, standby)
-        for command in (
-            "XAUTOCLAIM s g eve 0 0 COUNT 9",
-            "XREADGROUP GROUP g ann STREAMS s 0",
-            "XREADGROUP GROUP g ann STREAMS s >",
-            "XACK s g 20-1 21-1; XADD s 99-* a b",
-        ):
-            assert await send_to(standby, command) == await send(command)
-
-    mirroring(scenario, nodes=3)
-
-
-@pytest.mark.longer
-def test_what_the_source_has_lost_is_reported(mirroring):
-    async def scenario(send, source, standby):
-        await send(";".join(adding(key, 1, 3) for key in ("trimmed", "deleted", "anew", "same")))
-        await standby.mirror(source=SOURCE)
-        await settled(standby)
-        await standby.alter(paused=True)
-        await send(f"{adding('trimmed', 4, 9)}; XGROUP CREATE trimmed g 0")
-        await send("XREADGROUP GROUP g ann COUNT 5 STREAMS trimmed >; XTRIM trimmed MAXLEN 2")
-        await send(f"DEL deleted anew same; {adding('anew', 5, 50)}")
-        await send(adding("same", 1, 3).replace(" n ", " other "))
-        await standby.alter(paused=False)
-        status = await settled(standby)
-        assert (status.topics, status.set_aside_topics) == (3, 3)
-        notices = {one.subject: one.message for one in status.notices}
-        assert notices["trimmed"].startswith("4 entries were trimmed")
-        assert all("replaced the stream" in notices[key] for key in ("anew", "same"))
-        await standby.promote()
-        await assert_same(source, standby)
-
-    mirroring(scenario)
-
-
-def test_a_new_mirror_is_copying_until_it_finds_that_nothing_matches(mirroring):
-    async def scenario(send, _source, standby):
-        await send("XADD s 1 n 1")
-        created = (await standby.mirror(source=SOURCE, pattern="typo")).mirror
-        assert created.is_copying
-        assert not created.notices
-        (notice,) = (await settled(standby)).notices
-        assert "nothing at the source matches" in notice.message
-        assert list((await standby.promote()).promotion.notes) == [notice]
-
-    mirroring(scenario)
+@mirroring(nodes=(1, 3))
+async def test_entries_groups_and_pending_lists_survive_failures_and_the_promotion(
+    send, source, standby
+):
+    await send(f"{adding('s', 1, 60)}; XGROUP CREATE s g 0; XGROUP CREATE s gone 0")
+    await send("XREADGROUP GROUP g ann COUNT 30 STREAMS s >; XACK s g 1-1 8-1")
+    await send("XTRIM s MINID 4; XDEL s 10-1 28-1 60-1; XGROUP CREATE empty g $ MKSTREAM")
+    await standby.mirror(source=SOURCE)
+    assert not (await settled(standby)).notices
+    assert await send_to(standby, "XLEN s") == 54
+    await send("XREADGROUP GROUP g bob COUNT 5 STREAMS s >; XDEL s 32-1 20-1; XTRIM s MINID 7")
+    await send("XCLAIM s g cat 0 12-1 IDLE 90000 RETRYCOUNT 7; XNACK s g FAIL IDS 1 13-1")
+    await send(f"XGROUP DESTROY s gone; {adding('new:é', 1, 3)}; EXPIRE new:é 900")
+    nodes = standby.cluster.nodes.values()
+    leader = next(one for one in nodes if one.broker.cluster.machine.is_leader)
+    await leader.crash()
+    await source.cluster.nodes[1].crash()
+    await standby.until(lambda one: one.problems and one.lag_ms)
+    source.cluster.nodes[1].start()
+    leader.start()
+    await settled(standby)
+    await send("XGROUP DELCONSUMER s g bob; XSETID s 99-0; XGROUP CREATECONSUMER s g dan")
+    await standby.promote()
+    await assert_same(source, standby)
+    for command in (
+        "XAUTOCLAIM s g eve 0 0 COUNT 9",
+        "XREADGROUP GROUP g ann STREAMS s 0",
+        "XREADGROUP GROUP g ann STREAMS s >",
+        "XACK s g 20-1 21-1; XADD s 99-* a b",
+    ):
+        assert await send_to(standby, command) == await send(command)
 
 
 @pytest.mark.longer
-def test_a_promotion_waits_until_the_source_stops_changing(mirroring):
-    async def scenario(send, source, standby):
-        await send(f"{adding('s', 1, 20)}; XGROUP CREATE s g 0; XREADGROUP GROUP g a STREAMS s >")
-        await standby.mirror(source=SOURCE)
-        await standby.call(methods.PROMOTE_MIRROR, pb.PromoteMirrorRequest(name=NAME))
-        for ms in range(1, 5):
-            await asyncio.sleep(2)
-            await send(f"XACK s g {ms}-1")
-        status = await standby.status()
-        assert status.state == pb.MIRROR_STATE_DRAINING
-        assert "the source still changes" in status.problems[0].message
-        await standby.promote()
-        await assert_same(source, standby)
+@mirroring
+async def test_what_the_source_has_lost_is_reported(send, source, standby):
+    await send(";".join(adding(key, 1, 3) for key in ("trimmed", "deleted", "anew", "same")))
+    await standby.mirror(source=SOURCE)
+    await settled(standby)
+    await standby.alter(paused=True)
+    await send(f"{adding('trimmed', 4, 9)}; XGROUP CREATE trimmed g 0")
+    await send("XREADGROUP GROUP g ann COUNT 5 STREAMS trimmed >; XTRIM trimmed MAXLEN 2")
+    await send(f"DEL deleted anew same; {adding('anew', 5, 50)}")
+    await send(adding("same", 1, 3).replace(" n ", " other "))
+    await standby.alter(paused=False)
+    status = await settled(standby)
+    assert (status.topics, status.set_aside_topics) == (3, 3)
+    notices = {one.subject: one.message for one in status.notices}
+    assert notices["trimmed"].startswith("4 entries were trimmed")
+    assert all("replaced the stream" in notices[key] for key in ("anew", "same"))
+    await standby.promote()
+    await assert_same(source, standby)
 
-    mirroring(scenario)
+
+@mirroring
+async def test_a_new_mirror_is_copying_until_it_finds_that_nothing_matches(send, _source, standby):
+    await send("XADD s 1 n 1")
+    created = (await standby.mirror(source=SOURCE, pattern="typo")).mirror
+    assert created.is_copying
+    assert not created.notices
+    (notice,) = (await settled(standby)).notices
+    assert "nothing at the source matches" in notice.message
+    assert list((await standby.promote()).promotion.notes) == [notice]
 
 
 @pytest.mark.longer
-def test_a_topic_of_the_same_name_stops_only_its_stream(mirroring):
-    async def scenario(send, source, standby):
-        await send("XADD app:a 1 n 1; XADD app:b 1 n 1; XADD other 1 n 1")
-        await send_to(standby, "XADD app:a 7 mine 1")
-        plan = (await standby.mirror(source=SOURCE, pattern="^app:", dry_run=True)).plan
-        assert [(one.name, bool(one.obstacle)) for one in plan] == [
-            ("app:a", True),
-            ("app:b", False),
-        ]
-        await standby.mirror(source=SOURCE, pattern="^app:")
-        status = await standby.until(lambda one: one.problems and one.topics == 1)
-        assert "another topic of that name" in status.problems[0].message
-        await standby.alter(replace_conflicts=True)
-        await settled(standby)
-        await send("DEL other")
-        await standby.promote()
-        await assert_same(source, standby)
+@mirroring
+async def test_a_promotion_waits_until_the_source_stops_changing(send, source, standby):
+    await send(f"{adding('s', 1, 20)}; XGROUP CREATE s g 0; XREADGROUP GROUP g a STREAMS s >")
+    await standby.mirror(source=SOURCE)
+    await standby.call(methods.PROMOTE_MIRROR, pb.PromoteMirrorRequest(name=NAME))
+    for ms in range(1, 5):
+        await asyncio.sleep(2)
+        await send(f"XACK s g {ms}-1")
+    status = await standby.status()
+    assert status.state == pb.MIRROR_STATE_DRAINING
+    assert "the source still changes" in status.problems[0].message
+    await standby.promote()
+    await assert_same(source, standby)
 
-    mirroring(scenario)
+
+@pytest.mark.longer
+@mirroring
+async def test_a_topic_of_the_same_name_stops_only_its_stream(send, source, standby):
+    await send("XADD app:a 1 n 1; XADD app:b 1 n 1; XADD other 1 n 1")
+    await send_to(standby, "XADD app:a 7 mine 1")
+    plan = (await standby.mirror(source=SOURCE, pattern="^app:", dry_run=True)).plan
+    assert [(one.name, bool(one.obstacle)) for one in plan] == [
+        ("app:a", True),
+        ("app:b", False),
+    ]
+    await standby.mirror(source=SOURCE, pattern="^app:")
+    status = await standby.until(lambda one: one.problems and one.topics == 1)
+    assert "another topic of that name" in status.problems[0].message
+    await standby.alter(replace_conflicts=True)
+    await settled(standby)
+    await send("DEL other")
+    await standby.promote()
+    await assert_same(source, standby)

@@ -16,20 +16,17 @@ from tests.simulation.shared.test_salvage import checkpoint, keys_in, salvage
 pytestmark = pytest.mark.longer
 
 
-def play(scenario, placement):
+@two_sites(nodes=1, checkpoint_entries_max=1_000).extend
+async def with_mirrored_jobs(source, standby, *, placement):
     """Begins when the standby has four records, of which the first is acknowledged."""
-
-    async def prepared(source, standby):
-        await create_queue(source, "jobs", placement)
-        await send(source, "jobs", range(1))
-        await standby.mirror()
-        await standby.caught_up()
-        await finish(source, "jobs", 1)
-        await send(source, "jobs", range(1, 4))
-        await standby.caught_up()
-        await scenario(source, standby)
-
-    two_sites(prepared, nodes=(1, 1), checkpoint_entries_max=1_000)
+    await create_queue(source, "jobs", placement)
+    await send(source, "jobs", range(1))
+    await standby.mirror()
+    await standby.caught_up()
+    await finish(source, "jobs", 1)
+    await send(source, "jobs", range(1, 4))
+    await standby.caught_up()
+    yield source, standby
 
 
 def entry_keys(site, kind):
@@ -53,7 +50,7 @@ def test_an_intact_standby_continues(placement):
         await standby.promote()
         assert await standby.drain("jobs") == values(range(1, 6))
 
-    play(scenario, placement)
+    with_mirrored_jobs.run(scenario, placement=placement)
 
 
 @PLACEMENTS
@@ -70,19 +67,17 @@ def test_a_copy_that_has_lost_a_record_is_reported_and_can_be_promoted(placement
         await standby.promote(force=True)
         assert await standby.drain("jobs") == values([1, 3])
 
-    play(scenario, placement)
+    with_mirrored_jobs.run(scenario, placement=placement)
 
 
-def test_a_lost_promotion_is_repeated():
-    async def scenario(_source, standby):
-        await standby.promote()
-        await standby.client.send("jobs", b"4")
-        await salvage(standby.cluster, lost=entry_keys(standby, Promote))
-        await asyncio.sleep(10)
-        await standby.client.send("jobs", b"5")
-        assert await standby.drain("jobs") == values(range(1, 6))
-
-    play(scenario, "dedicated")
+@with_mirrored_jobs(placement="dedicated")
+async def test_a_lost_promotion_is_repeated(_source, standby):
+    await standby.promote()
+    await standby.client.send("jobs", b"4")
+    await salvage(standby.cluster, lost=entry_keys(standby, Promote))
+    await asyncio.sleep(10)
+    await standby.client.send("jobs", b"5")
+    assert await standby.drain("jobs") == values(range(1, 6))
 
 
 @PLACEMENTS
@@ -101,16 +96,14 @@ def test_a_copy_outlives_its_mirror_as_an_ordinary_topic(placement):
         if placement == "shared":
             assert await standby.drain("jobs") == values(range(1, 5))
 
-    play(scenario, placement)
+    with_mirrored_jobs.run(scenario, placement=placement)
 
 
-def test_a_lost_page_of_the_mirror_hides_no_topic_from_the_promotion():
-    async def scenario(_source, standby):
-        await checkpoint(standby.cluster)
-        prefix = keys.CHECKPOINT_PAGE + bytes(4) + b"m" + (1).to_bytes(8) + b"s"
-        (lost,) = keys_in(standby.cluster.nodes[1], CONTROLLER_GROUP_ID, prefix)
-        await salvage(standby.cluster, lost=[lost])
-        await standby.promote(force=True)
-        assert await standby.drain("jobs") == values(range(1, 4))
-
-    play(scenario, "shared")
+@with_mirrored_jobs(placement="shared")
+async def test_a_lost_page_of_the_mirror_hides_no_topic_from_the_promotion(_source, standby):
+    await checkpoint(standby.cluster)
+    prefix = keys.CHECKPOINT_PAGE + bytes(4) + b"m" + (1).to_bytes(8) + b"s"
+    (lost,) = keys_in(standby.cluster.nodes[1], CONTROLLER_GROUP_ID, prefix)
+    await salvage(standby.cluster, lost=[lost])
+    await standby.promote(force=True)
+    assert await standby.drain("jobs") == values(range(1, 4))

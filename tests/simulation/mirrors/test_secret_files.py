@@ -5,7 +5,6 @@ from dataclasses import replace
 
 import pytest
 
-from tests.simulation.backup.harness import inline
 from tests.simulation.cluster import SimCluster
 from tests.simulation.mirrors.harness import NAME, Link, two_sites
 
@@ -38,6 +37,5 @@ def test_a_renewed_token_is_used_and_an_empty_file_is_not(tmp_path, monkeypatch,
         await standby.caught_up()
         assert await standby.read("t") == await source.read("t")
 
-    monkeypatch.setattr(asyncio, "to_thread", inline)
     monkeypatch.setattr(Link, "connect", watched)
-    two_sites(scenario, nodes=(1, 1), cluster=cluster)
+    two_sites.run(scenario, nodes=1, kind=cluster)

@@ -1,17 +1,9 @@
 """Gives a simulated MQTT cluster a native client."""
 
-from tests.conformance.delivery_backends import ClusterBackend
-from tests.simulation.mqtt.harness import simulate
+from tests.conformance.delivery_backends import with_client
+from tests.simulation.mqtt.harness import MqttCluster
 
-
-def administer(scenario, **options):
-    """Runs `await scenario(cluster, client)`."""
-
-    async def run(cluster):
-        async with await ClusterBackend(cluster).connect() as client:
-            await scenario(cluster, client)
-
-    simulate(run, **options)
+administered = with_client(kind=MqttCluster, nodes=1)
 
 
 def leader_of(cluster, topic, partition=0):

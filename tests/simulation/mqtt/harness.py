@@ -1,8 +1,6 @@
 """Runs the MQTT server on simulated nodes."""
 
-from dataclasses import replace
-
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import simulated
 from tests.simulation.mqtt.client import MqttClient
 from tests.simulation.protocol_servers import ProtocolCluster
 
@@ -29,19 +27,4 @@ class MqttCluster(ProtocolCluster):
         return await self.connect(client_id, node_id, **persistent | options)
 
 
-def simulate(scenario, *, seed=1, security=None, limits=None, nodes=1, **options):
-    """Runs `await scenario(cluster)` on a started MqttCluster."""
-
-    async def run(random):
-        cluster = MqttCluster(random, nodes=nodes, **options)
-        if security is not None:
-            cluster.service_options = replace(cluster.service_options, security=security)
-        if limits is not None:
-            cluster.service_options = replace(cluster.service_options, mqtt=limits)
-        try:
-            await cluster.start()
-            return await scenario(cluster)
-        finally:
-            await cluster.close()
-
-    return run_simulation(run, seed=seed)
+with_mqtt = simulated(kind=MqttCluster, nodes=1)

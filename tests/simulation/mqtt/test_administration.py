@@ -10,8 +10,8 @@ from quorumq import errors, methods
 from quorumq.v1 import mqtt_pb2 as pb
 from tests.simulation.admin_harness import ask
 from tests.simulation.api.secured import refused, root, secured
-from tests.simulation.backup.harness import play
-from tests.simulation.mqtt.administered import administer
+from tests.simulation.backup.harness import with_backups
+from tests.simulation.mqtt.administered import administered
 
 TAKEN_OVER = 0x8E
 
@@ -60,33 +60,31 @@ def test_sessions_are_listed_in_pages_with_their_backlogs_and_deleted(caplog):
         assert [one.client_id for one in await client.mqtt.list_sessions()] == ["a-offline", "b"]
         assert not (await cluster.resume("a/online")).connack.session_present
 
-    administer(scenario)
+    administered.run(scenario)
 
 
 @pytest.mark.longer
-def test_sessions_move_between_workers_and_outlast_one_that_retires():
-    async def scenario(cluster, client):
-        first, second = cluster.nodes
-        clean = await cluster.connect("clean", second, will=message("t", b"will", 1))
-        former, publisher = await cluster.resume("kept", first), await cluster.connect("p", first)
-        for one in (clean, former):
-            await one.subscribe("t", 2)
-        kept = await cluster.resume("kept", second)
-        assert (await former.closing(), kept.connack.session_present) == (TAKEN_OVER, True)
-        assert (await client.mqtt.describe_session("kept")).node_id == 1
-        for qos in (0, 1, 2):
-            await publisher.publish("t", b"%d" % qos, qos)
-            assert await clean.payloads(1) == await kept.payloads(1) == [b"%d" % qos]
-        await kept.disconnect()
-        await publisher.publish("t", b"stored")
+@administered(workers=2)
+async def test_sessions_move_between_workers_and_outlast_one_that_retires(cluster, client):
+    first, second = cluster.nodes
+    clean = await cluster.connect("clean", second, will=message("t", b"will", 1))
+    former, publisher = await cluster.resume("kept", first), await cluster.connect("p", first)
+    for one in (clean, former):
+        await one.subscribe("t", 2)
+    kept = await cluster.resume("kept", second)
+    assert (await former.closing(), kept.connack.session_present) == (TAKEN_OVER, True)
+    assert (await client.mqtt.describe_session("kept")).node_id == 1
+    for qos in (0, 1, 2):
+        await publisher.publish("t", b"%d" % qos, qos)
+        assert await clean.payloads(1) == await kept.payloads(1) == [b"%d" % qos]
+    await kept.disconnect()
+    await publisher.publish("t", b"stored")
 
-        await cluster.machines[1].stop()
-        cluster.machines[1].start(1)
-        await cluster.until(cluster.are_workers_settled, "a single worker")
-        kept = await cluster.resume("kept", first)
-        assert await kept.payloads(2) == [b"stored", b"will"]
-
-    administer(scenario, workers=2)
+    await cluster.machines[1].stop()
+    cluster.machines[1].start(1)
+    await cluster.until(cluster.are_workers_settled, "a single worker")
+    kept = await cluster.resume("kept", first)
+    assert await kept.payloads(2) == [b"stored", b"will"]
 
 
 @secured
@@ -105,46 +103,42 @@ async def test_mappings_need_the_whole_namespace_and_show_only_visible_targets(s
 
 
 @pytest.mark.longer
-def test_a_backup_has_mappings_and_retained_messages():
-    async def scenario(scene):
-        await scene.client.admin.create_topic("mqtt.retained", compaction=True)
-        await scene.client.send("mqtt.retained", b"on", key=b"lamp")
-        await scene.client.admin.create_topic("data")
-        await scene.client.mqtt.set_mapping("a/#", topic="data")
-        await scene.client.mqtt.set_mapping("b/#", exchange="amq.topic")
-        mappings = await scene.client.mqtt.list_mappings()
-        await scene.create()
-        async with scene.restored() as client:
-            assert await client.mqtt.list_mappings() == mappings
-            assert [one.payload for one in await client.mqtt.list_retained()] == [b"on"]
-            assert await client.mqtt.delete_mapping("a/#", topic="data")
-        await scene.restore(scene.client, {"data": "copy"})
-        assert await scene.client.mqtt.list_mappings() == mappings
-
-    play(scenario)
+@with_backups
+async def test_a_backup_has_mappings_and_retained_messages(scene):
+    await scene.client.admin.create_topic("mqtt.retained", compaction=True)
+    await scene.client.send("mqtt.retained", b"on", key=b"lamp")
+    await scene.client.admin.create_topic("data")
+    await scene.client.mqtt.set_mapping("a/#", topic="data")
+    await scene.client.mqtt.set_mapping("b/#", exchange="amq.topic")
+    mappings = await scene.client.mqtt.list_mappings()
+    await scene.create()
+    async with scene.restored() as client:
+        assert await client.mqtt.list_mappings() == mappings
+        assert [one.payload for one in await client.mqtt.list_retained()] == [b"on"]
+        assert await client.mqtt.delete_mapping("a/#", topic="data")
+    await scene.restore(scene.client, {"data": "copy"})
+    assert await scene.client.mqtt.list_mappings() == mappings
 
 
-def test_all_views_show_a_connected_device_and_what_it_holds():
-    async def scenario(cluster, client):
-        lamp = await cluster.resume("lamp", auto_ack=False, receive_max=2)
-        await lamp.subscribe("t")
-        sender = await cluster.connect("sender")
-        for _ in range(3):
-            await sender.publish("t", b"on")
-        topic = "mqtt-session-lamp"
+@administered
+async def test_all_views_show_a_connected_device_and_what_it_holds(cluster, client):
+    lamp = await cluster.resume("lamp", auto_ack=False, receive_max=2)
+    await lamp.subscribe("t")
+    sender = await cluster.connect("sender")
+    for _ in range(3):
+        await sender.publish("t", b"on")
+    topic = "mqtt-session-lamp"
 
-        async def check(consumers, reason):
-            await asyncio.sleep(2)
-            queue = await client.routing.get_queue(topic)
-            (sums,) = (await client.admin.get_statistics(topic)).subscriptions
-            (lag,) = (await client.admin.describe_subscription(topic, sums.name)).partitions
-            assert queue.consumers == sums.consumers == consumers
-            assert queue.unacknowledged_messages == sums.leased_records == lag.leased_records == 2
-            assert "state: TRACE_STATE_LEASED" in str(await client.admin.trace(topic, 0, 0))
-            assert reason in str(await client.admin.trace(topic, 0, 2))
+    async def check(consumers, reason):
+        await asyncio.sleep(2)
+        queue = await client.routing.get_queue(topic)
+        (sums,) = (await client.admin.get_statistics(topic)).subscriptions
+        (lag,) = (await client.admin.describe_subscription(topic, sums.name)).partitions
+        assert queue.consumers == sums.consumers == consumers
+        assert queue.unacknowledged_messages == sums.leased_records == lag.leased_records == 2
+        assert "state: TRACE_STATE_LEASED" in str(await client.admin.trace(topic, 0, 0))
+        assert reason in str(await client.admin.trace(topic, 0, 2))
 
-        await check(1, "WAIT_REASON_IN_LINE")
-        await lamp.disconnect()
-        await check(0, "WAIT_REASON_NO_CONSUMER")
-
-    administer(scenario)
+    await check(1, "WAIT_REASON_IN_LINE")
+    await lamp.disconnect()
+    await check(0, "WAIT_REASON_NO_CONSUMER")

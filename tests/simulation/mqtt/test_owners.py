@@ -16,7 +16,7 @@ from node.messaging.mqtt.owners.lease import HANDOVER_S, IDLE_S, LEASE_S, Loss
 from node.messaging.mqtt.owners.service import SessionOwners
 from node.store.metadata.coordinator_placement import group_among
 from node.store.metadata.topics.model import MQTT_OWNERS_TOPIC
-from tests.simulation.api.adapters import simulate
+from tests.simulation.api.adapters import with_api
 from tests.simulation.broker_faults import Faults
 from tests.simulation.network import NetworkFaults
 from tests.tiers import tiered
@@ -74,7 +74,7 @@ class Owners:
             self.cluster = cluster
             await scenario(cluster)
 
-        simulate(play, **options)
+        with_api.run(play, **options)
 
     async def connect(self, node_id=1, name="a", *, namespace="default", releases=True, **options):
         one = Connection(releases)

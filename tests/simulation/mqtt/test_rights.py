@@ -6,11 +6,12 @@ import json
 import pytest
 
 from jepsen.clients import mqtt_packets
-from node.api.auth.options import AuthMode, SecurityOptions
+from node.api.auth.options import AuthMode
 from quorumq.v1 import mqtt_pb2
-from tests.simulation.api.secured import ROOT_TOKEN, Secured, root
+from tests.simulation.api.secured import Secured, root
+from tests.simulation.harness import ROOT_TOKEN
 from tests.simulation.mqtt.client import MqttFailure
-from tests.simulation.mqtt.harness import simulate
+from tests.simulation.mqtt.harness import with_mqtt
 
 NOT_AUTHORIZED, QUOTA_EXCEEDED = 0x87, 0x97
 OWN, ALL = "mqtt-topic:default/dev/${client_id}/#", "mqtt-topic:default/#"
@@ -28,15 +29,9 @@ class Site(Secured):
         return self.cluster.resume(client_id, **self.login(user))
 
 
-@pytest.fixture
-def run(tmp_path):
-    (tmp_path / "root.token").write_text(ROOT_TOKEN)
-    security = SecurityOptions(
-        mode=AuthMode.REQUIRED,
-        root_token_file=tmp_path / "root.token",
-        audit_file=tmp_path / "audit.log",
-    )
-    return lambda scenario: simulate(lambda one: scenario(Site(one, tmp_path)), security=security)
+@with_mqtt(auth=AuthMode.REQUIRED).extend
+async def with_mqtt_users(cluster):
+    yield Site(cluster)
 
 
 async def refusal(connecting):
@@ -49,164 +44,145 @@ async def topics(client):
     return [message.topic for message in await client.take_within(0.5)]
 
 
-def test_one_entry_confines_each_device(run, tmp_path):
-    async def scenario(site):
-        await site.user("fleet", f"produce {OWN}", f"consume {OWN}")
-        await site.user("other", "admin default/orders")
-        assert await refusal(site.connect("other", "o")) == NOT_AUTHORIZED
-        will = mqtt_packets.message("dev/b/state", b"gone", 1)
-        assert await refusal(site.connect("fleet", "a", will=will)) == NOT_AUTHORIZED
+@with_mqtt_users
+async def test_one_entry_confines_each_device(site):
+    await site.user("fleet", f"produce {OWN}", f"consume {OWN}")
+    await site.user("other", "admin default/orders")
+    assert await refusal(site.connect("other", "o")) == NOT_AUTHORIZED
+    will = mqtt_packets.message("dev/b/state", b"gone", 1)
+    assert await refusal(site.connect("fleet", "a", will=will)) == NOT_AUTHORIZED
 
-        watcher, device = await site.connect("root", "w"), await site.resume("fleet", "a")
-        await watcher.subscribe("#")
-        filters = ("dev/a/+", "$share/g/dev/a/x/y", "dev/+/x", "#", "$share/g/dev/b/x")
-        assert [await device.subscribe(one) for one in filters] == [1, 1, *[NOT_AUTHORIZED] * 3]
-        sent = [await device.publish("dev/b/x", qos=qos, retain=True) for qos in (1, 2)]
-        assert (sent, await device.publish("dev/a/x")) == ([NOT_AUTHORIZED] * 2, 0)
-        assert await topics(watcher) == await topics(device) == ["dev/a/x"]
+    watcher, device = await site.connect("root", "w"), await site.resume("fleet", "a")
+    await watcher.subscribe("#")
+    filters = ("dev/a/+", "$share/g/dev/a/x/y", "dev/+/x", "#", "$share/g/dev/b/x")
+    assert [await device.subscribe(one) for one in filters] == [1, 1, *[NOT_AUTHORIZED] * 3]
+    sent = [await device.publish("dev/b/x", qos=qos, retain=True) for qos in (1, 2)]
+    assert (sent, await device.publish("dev/a/x")) == ([NOT_AUTHORIZED] * 2, 0)
+    assert await topics(watcher) == await topics(device) == ["dev/a/x"]
 
-        old = await site.connect("fleet", "c", version=4)  # It can be refused only by closing.
-        assert await old.subscribe("#") == 0x80
-        assert await refusal(old.publish("dev/a/x")) is None
-        entries = map(json.loads, (tmp_path / "audit.log").read_text().splitlines())
-        denied = {one["operation"] for one in entries if one["outcome"] == "PERMISSION_DENIED"}
-        assert denied == {"MqttConnect", "MqttPublish", "MqttSubscribe"}
-
-    run(scenario)
+    old = await site.connect("fleet", "c", version=4)  # It can be refused only by closing.
+    assert await old.subscribe("#") == 0x80
+    assert await refusal(old.publish("dev/a/x")) is None
+    entries = map(json.loads, (site.folder / "audit").read_text().splitlines())
+    denied = {one["operation"] for one in entries if one["outcome"] == "PERMISSION_DENIED"}
+    assert denied == {"MqttConnect", "MqttPublish", "MqttSubscribe"}
 
 
-def test_deny_entries_and_revocations_apply_to_every_kind_of_delivery(run):
-    async def scenario(site):
-        await site.user("ann", f"consume {ALL}", "deny consume mqtt-topic:default/key/#")
-        owner, kept = await site.connect("root", "o"), await site.resume("ann", "kept")
-        await kept.subscribe("#")
-        await kept.disconnect()
-        for topic in ("key/1", "open/1"):
-            await owner.publish(topic, b"x", retain=True)
-        kept, clean = await site.resume("ann", "kept"), await site.connect("ann", "clean")
-        await clean.subscribe("+/1")
-        await owner.publish("key/1", b"x")
-        assert await topics(kept) == await topics(clean) == ["open/1"]
+@with_mqtt_users
+async def test_deny_entries_and_revocations_apply_to_every_kind_of_delivery(site):
+    await site.user("ann", f"consume {ALL}", "deny consume mqtt-topic:default/key/#")
+    owner, kept = await site.connect("root", "o"), await site.resume("ann", "kept")
+    await kept.subscribe("#")
+    await kept.disconnect()
+    for topic in ("key/1", "open/1"):
+        await owner.publish(topic, b"x", retain=True)
+    kept, clean = await site.resume("ann", "kept"), await site.connect("ann", "clean")
+    await clean.subscribe("+/1")
+    await owner.publish("key/1", b"x")
+    assert await topics(kept) == await topics(clean) == ["open/1"]
 
-        member = await site.connect("ann", "member")
-        assert await member.subscribe("$share/g/+/1") == NOT_AUTHORIZED
-        assert await member.subscribe("$share/g/open/+") == await owner.subscribe("$share/g/open/+")
-        await site.revoke("ann", f"consume {ALL}")
-        for _ in range(6):
-            await owner.publish("open/1", b"x")
-        assert await member.closing() == NOT_AUTHORIZED
-        assert await topics(kept) == await topics(clean) == member.messages == []
-        assert await topics(owner) == ["open/1"] * 6
-
-    run(scenario)
+    member = await site.connect("ann", "member")
+    assert await member.subscribe("$share/g/+/1") == NOT_AUTHORIZED
+    assert await member.subscribe("$share/g/open/+") == await owner.subscribe("$share/g/open/+")
+    await site.revoke("ann", f"consume {ALL}")
+    for _ in range(6):
+        await owner.publish("open/1", b"x")
+    assert await member.closing() == NOT_AUTHORIZED
+    assert await topics(kept) == await topics(clean) == member.messages == []
+    assert await topics(owner) == ["open/1"] * 6
 
 
-def test_a_user_cannot_take_the_connection_or_the_session_of_another(run):
-    async def scenario(site):
-        for user in ("ann", "bob"):
-            await site.user(user, f"admin {ALL}")
-        connected, offline = await site.connect("ann", "on"), await site.resume("ann", "off")
-        await offline.subscribe("a")
-        await offline.disconnect()
-        await connected.publish("a", b"kept")
-        for connecting in (
-            site.connect("bob", "on"),
-            site.connect("bob", "off"),
-            site.resume("bob", "off"),
-        ):
-            assert await refusal(connecting) == NOT_AUTHORIZED
-        assert await (await site.resume("ann", "off")).payloads(1) == [b"kept"]
-        await connected.ping()
-        await connected.disconnect()
-        await site.connect("bob", "on")
-        assert (await site.resume("root", "off")).connack.session_present
-
-    run(scenario)
+@with_mqtt_users
+async def test_a_user_cannot_take_the_connection_or_the_session_of_another(site):
+    for user in ("ann", "bob"):
+        await site.user(user, f"admin {ALL}")
+    connected, offline = await site.connect("ann", "on"), await site.resume("ann", "off")
+    await offline.subscribe("a")
+    await offline.disconnect()
+    await connected.publish("a", b"kept")
+    for connecting in (
+        site.connect("bob", "on"),
+        site.connect("bob", "off"),
+        site.resume("bob", "off"),
+    ):
+        assert await refusal(connecting) == NOT_AUTHORIZED
+    assert await (await site.resume("ann", "off")).payloads(1) == [b"kept"]
+    await connected.ping()
+    await connected.disconnect()
+    await site.connect("bob", "on")
+    assert (await site.resume("root", "off")).connack.session_present
 
 
-def test_a_user_cannot_take_the_connection_or_the_session_of_root(run):
-    async def scenario(site):
-        await site.user("ann", f"admin {ALL}")
-        await (await site.resume("ann", "own")).disconnect()
-        for client_id in ("own", "off"):
-            await (await site.resume("root", client_id)).disconnect()
-        await site.connect("root", "on")
-        for client_id in ("on", "off"):
-            assert await refusal(site.connect("ann", client_id)) == NOT_AUTHORIZED
-        assert (await site.resume("ann", "own")).connack.session_present
-
-    run(scenario)
+@with_mqtt_users
+async def test_a_user_cannot_take_the_connection_or_the_session_of_root(site):
+    await site.user("ann", f"admin {ALL}")
+    await (await site.resume("ann", "own")).disconnect()
+    for client_id in ("own", "off"):
+        await (await site.resume("root", client_id)).disconnect()
+    await site.connect("root", "on")
+    for client_id in ("on", "off"):
+        assert await refusal(site.connect("ann", client_id)) == NOT_AUTHORIZED
+    assert (await site.resume("ann", "own")).connack.session_present
 
 
-def test_the_repeat_of_a_stored_qos_2_message_is_not_refused(run):
+@with_mqtt_users
+async def test_the_repeat_of_a_stored_qos_2_message_is_not_refused(site):
     """The client would never release its packet id, and lose the next message that has it."""
-
-    async def scenario(site):
-        await site.user("ann", f"produce {ALL}")
-        device = await site.resume("ann", "a")
-        await device.answer(mqtt_packets.PUBREC, device.send_publish("x", b"1", 2))
-        await site.grant("ann", "deny produce mqtt-topic:default/x")
-        device = await site.resume("ann", "a")
-        assert await device.publish("x", b"1", 2, dup=True) == 0
-        assert await device.publish("x", b"2", 2) == NOT_AUTHORIZED
-
-    run(scenario)
+    await site.user("ann", f"produce {ALL}")
+    device = await site.resume("ann", "a")
+    await device.answer(mqtt_packets.PUBREC, device.send_publish("x", b"1", 2))
+    await site.grant("ann", "deny produce mqtt-topic:default/x")
+    device = await site.resume("ann", "a")
+    assert await device.publish("x", b"1", 2, dup=True) == 0
+    assert await device.publish("x", b"2", 2) == NOT_AUTHORIZED
 
 
-def test_a_mapped_request_cannot_direct_its_reply_to_a_foreign_queue(run):
-    async def scenario(site):
-        await site.user("ann", f"admin {ALL}")
-        await site.topic("requests")
-        await site.topic("payments", "queue")
-        mapping = mqtt_pb2.SetMqttMappingRequest(
-            mapping={"topic_filter": "ask/#", "topic": "requests"}
-        )
-        await site.manage.mqtt_admin.set_mqtt_mapping(mapping, root())
-        device = await site.connect("ann", "a")
-        assert await device.publish("ask/1", response_topic="payments") == NOT_AUTHORIZED
-        assert await device.publish("ask/1", response_topic="replies/a") == 0
-        assert await device.publish("unmapped", response_topic="payments") == 0
-
-    run(scenario)
+@with_mqtt_users
+async def test_a_mapped_request_cannot_direct_its_reply_to_a_foreign_queue(site):
+    await site.user("ann", f"admin {ALL}")
+    await site.topic("requests")
+    await site.topic("payments", "queue")
+    mapping = mqtt_pb2.SetMqttMappingRequest(mapping={"topic_filter": "ask/#", "topic": "requests"})
+    await site.manage.mqtt_admin.set_mqtt_mapping(mapping, root())
+    device = await site.connect("ann", "a")
+    assert await device.publish("ask/1", response_topic="payments") == NOT_AUTHORIZED
+    assert await device.publish("ask/1", response_topic="replies/a") == 0
+    assert await device.publish("unmapped", response_topic="payments") == 0
 
 
-def test_quotas_count_every_stored_copy_and_spare_what_is_not_stored(run):
-    async def scenario(site):
-        await site.user("ann", f"admin {ALL}")
-        await site.quota(principal="ann", produce_bytes_per_s=1_000, connections_max=1)
-        for number in range(4):
-            await (await site.resume("root", f"s{number}")).subscribe("a")
-        device, now = await site.connect("ann", "a"), asyncio.get_running_loop().time
-        assert await refusal(site.connect("ann", "b")) >= mqtt_packets.FAILURE
-        await device.publish("a", bytes(749), retain=True)
-        began = now()
-        await device.publish("a")
-        assert 2.5 < now() - began < 3.0
+@with_mqtt_users
+async def test_quotas_count_every_stored_copy_and_spare_what_is_not_stored(site):
+    await site.user("ann", f"admin {ALL}")
+    await site.quota(principal="ann", produce_bytes_per_s=1_000, connections_max=1)
+    for number in range(4):
+        await (await site.resume("root", f"s{number}")).subscribe("a")
+    device, now = await site.connect("ann", "a"), asyncio.get_running_loop().time
+    assert await refusal(site.connect("ann", "b")) >= mqtt_packets.FAILURE
+    await device.publish("a", bytes(749), retain=True)
+    began = now()
+    await device.publish("a")
+    assert 2.5 < now() - began < 3.0
 
-        await site.quota(namespace="default", stored_bytes_max=1)
-        await asyncio.sleep(4.5)
-        assert await device.publish("a", b"x") == QUOTA_EXCEEDED
-        assert await device.publish("a", b"", retain=True) == 0
-        await device.subscribe("live", 0)
-        await device.publish("live", b"x", qos=0)
-        assert await device.payloads(1) == [b"x"]
-
-    run(scenario)
+    await site.quota(namespace="default", stored_bytes_max=1)
+    await asyncio.sleep(4.5)
+    assert await device.publish("a", b"x") == QUOTA_EXCEEDED
+    assert await device.publish("a", b"", retain=True) == 0
+    await device.subscribe("live", 0)
+    await device.publish("live", b"x", qos=0)
+    assert await device.payloads(1) == [b"x"]
 
 
-def test_the_figures_and_the_state_of_a_bridge_stay_within_rights(run):
-    async def scenario(site):
-        await site.user("fleet", f"produce {ALL}", f"consume {ALL}")
-        await site.user("monitor", "consume mqtt-topic:default/$SYS/broker/uptime")
-        state = "$SYS/broker/connection/site/state"
-        watcher, monitor = await site.connect("root", "w"), await site.connect("monitor", "m")
-        await watcher.subscribe(state)
-        bridge = await site.connect("fleet", "site", will=mqtt_packets.message(state, b"0"))
-        assert await bridge.publish(state, b"1") == 0
-        assert await bridge.publish(state.replace("site", "other"), b"1") == NOT_AUTHORIZED
-        assert [await one.subscribe("$SYS/#") for one in (bridge, monitor)] == [NOT_AUTHORIZED] * 2
-        bridge.drop()
-        await monitor.subscribe("$SYS/broker/uptime")
-        assert (await topics(monitor), await topics(watcher)) == (["$SYS/broker/uptime"], [])
-
-    run(scenario)
+@with_mqtt_users
+async def test_the_figures_and_the_state_of_a_bridge_stay_within_rights(site):
+    await site.user("fleet", f"produce {ALL}", f"consume {ALL}")
+    await site.user("monitor", "consume mqtt-topic:default/$SYS/broker/uptime")
+    state = "$SYS/broker/connection/site/state"
+    watcher, monitor = await site.connect("root", "w"), await site.connect("monitor", "m")
+    await watcher.subscribe(state)
+    bridge = await site.connect("fleet", "site", will=mqtt_packets.message(state, b"0"))
+    assert await bridge.publish(state, b"1") == 0
+    assert await bridge.publish(state.replace("site", "other"), b"1") == NOT_AUTHORIZED
+    assert [await one.subscribe("$SYS/#") for one in (bridge, monitor)] == [NOT_AUTHORIZED] * 2
+    bridge.drop()
+    await monitor.subscribe("$SYS/broker/uptime")
+    assert (await topics(monitor), await topics(watcher)) == (["$SYS/broker/uptime"], [])

@@ -7,10 +7,8 @@ import pytest
 from node.api.auth import forwards, routed_denies
 from quorumq.v1 import admin_pb2, messaging_pb2, mqtt_pb2, policies_pb2, queues_pb2, routing_pb2
 from tests.simulation.api.secured import caller, refused, root
-from tests.simulation.mqtt.test_rights import NOT_AUTHORIZED, run, topics
+from tests.simulation.mqtt.test_rights import NOT_AUTHORIZED, topics, with_mqtt_users
 from tests.simulation.rights.test_resolved_names import declare
-
-__all__ = ["run"]
 
 
 async def bind(site, source, **binding):
@@ -25,71 +23,67 @@ async def pull(site, user, queue, wait_ms=0):
     return str(await site.manage.receive(request, caller(site.tokens[user].secret)()))
 
 
-def test_a_deny_on_an_exchange_ends_reading_behind_its_bindings(run):
-    async def scenario(site):
-        for user in "ann", "bob":
-            await site.user(user, "admin default/*")
-        await declare(site, "tap")
-        await bind(site, "amq.direct", exchange="amq.fanout")
-        await bind(site, "amq.fanout", queue="tap")
-        waiting = asyncio.create_task(pull(site, "ann", "tap", 5_000))
-        await asyncio.sleep(1)
-        await site.grant("ann", "deny consume amq.direct")
-        with refused("PERMISSION_DENIED"):
-            await waiting
+@with_mqtt_users
+async def test_a_deny_on_an_exchange_ends_reading_behind_its_bindings(site):
+    for user in "ann", "bob":
+        await site.user(user, "admin default/*")
+    await declare(site, "tap")
+    await bind(site, "amq.direct", exchange="amq.fanout")
+    await bind(site, "amq.fanout", queue="tap")
+    waiting = asyncio.create_task(pull(site, "ann", "tap", 5_000))
+    await asyncio.sleep(1)
+    await site.grant("ann", "deny consume amq.direct")
+    with refused("PERMISSION_DENIED"):
+        await waiting
+    with refused("PERMISSION_DENIED", "routed to it"):
+        await pull(site, "ann", "tap")
+    unbinding = routing_pb2.UnbindRequest(bindings=[{"source": "amq.fanout", "queue": "tap"}])
+    with refused("PERMISSION_DENIED", "routed to it"):
+        await site.manage.routing.unbind(unbinding, caller(site.tokens["ann"].secret)())
+    request = routing_pb2.PublishRequest(exchange="amq.direct", records=[{"value": b"SECRET"}])
+    await site.manage.routing.publish(request, root())
+    assert "SECRET" in await pull(site, "bob", "tap", 1_000)
+
+
+@with_mqtt_users
+async def test_a_new_binding_gives_a_waiting_reader_nothing_that_is_denied(site):
+    await site.user("ann", "consume default/*", "deny consume amq.fanout")
+    await declare(site, "tap")
+    waiting = asyncio.create_task(pull(site, "ann", "tap", 5_000))
+    await asyncio.sleep(1.3)
+    await bind(site, "amq.fanout", queue="tap")
+    request = routing_pb2.PublishRequest(exchange="amq.fanout", records=[{"value": b"SECRET"}])
+    await site.manage.routing.publish(request, root())
+    with refused("PERMISSION_DENIED"):
+        await waiting
+
+
+@with_mqtt_users
+async def test_a_deny_on_mqtt_topics_covers_what_they_are_mapped_to_unless_that_is_granted_by_name(
+    site,
+):
+    await site.user("ann", "consume default/*", "deny consume mqtt-topic:default/dev/+/keys")
+    for queue, key in ("bound", "dev.#"), ("bound-heat", "dev.*.heat"):
+        await declare(site, queue)
+        await bind(site, "amq.topic", queue=queue, routing_key=key)
+    for queue in "mapped", "mapped-heat":
+        await declare(site, queue)
+    for mapping in (
+        {"topic_filter": "dev/#", "topic": "mapped"},
+        {"topic_filter": "dev/+/heat", "topic": "mapped-heat"},
+        {"topic_filter": "#", "exchange": "amq.topic", "swap_dots": True},
+    ):
+        request = mqtt_pb2.SetMqttMappingRequest(mapping=mapping)
+        await site.manage.mqtt_admin.set_mqtt_mapping(request, root())
+    device = await site.connect("root", "device")
+    await device.publish("dev/7/keys", b"SECRET")
+    await device.publish("dev/7/heat", b"WARM")
+    for queue in "mapped", "bound":
+        assert "WARM" in await pull(site, "ann", f"{queue}-heat", 1_000)
         with refused("PERMISSION_DENIED", "routed to it"):
-            await pull(site, "ann", "tap")
-        unbinding = routing_pb2.UnbindRequest(bindings=[{"source": "amq.fanout", "queue": "tap"}])
-        with refused("PERMISSION_DENIED", "routed to it"):
-            await site.manage.routing.unbind(unbinding, caller(site.tokens["ann"].secret)())
-        request = routing_pb2.PublishRequest(exchange="amq.direct", records=[{"value": b"SECRET"}])
-        await site.manage.routing.publish(request, root())
-        assert "SECRET" in await pull(site, "bob", "tap", 1_000)
-
-    run(scenario)
-
-
-def test_a_new_binding_gives_a_waiting_reader_nothing_that_is_denied(run):
-    async def scenario(site):
-        await site.user("ann", "consume default/*", "deny consume amq.fanout")
-        await declare(site, "tap")
-        waiting = asyncio.create_task(pull(site, "ann", "tap", 5_000))
-        await asyncio.sleep(1.3)
-        await bind(site, "amq.fanout", queue="tap")
-        request = routing_pb2.PublishRequest(exchange="amq.fanout", records=[{"value": b"SECRET"}])
-        await site.manage.routing.publish(request, root())
-        with refused("PERMISSION_DENIED"):
-            await waiting
-
-    run(scenario)
-
-
-def test_a_deny_on_mqtt_topics_covers_what_they_are_mapped_to_unless_that_is_granted_by_name(run):
-    async def scenario(site):
-        await site.user("ann", "consume default/*", "deny consume mqtt-topic:default/dev/+/keys")
-        for queue, key in ("bound", "dev.#"), ("bound-heat", "dev.*.heat"):
-            await declare(site, queue)
-            await bind(site, "amq.topic", queue=queue, routing_key=key)
-        for queue in "mapped", "mapped-heat":
-            await declare(site, queue)
-        for mapping in (
-            {"topic_filter": "dev/#", "topic": "mapped"},
-            {"topic_filter": "dev/+/heat", "topic": "mapped-heat"},
-            {"topic_filter": "#", "exchange": "amq.topic", "swap_dots": True},
-        ):
-            request = mqtt_pb2.SetMqttMappingRequest(mapping=mapping)
-            await site.manage.mqtt_admin.set_mqtt_mapping(request, root())
-        device = await site.connect("root", "device")
-        await device.publish("dev/7/keys", b"SECRET")
-        await device.publish("dev/7/heat", b"WARM")
-        for queue in "mapped", "bound":
-            assert "WARM" in await pull(site, "ann", f"{queue}-heat", 1_000)
-            with refused("PERMISSION_DENIED", "routed to it"):
-                await pull(site, "ann", queue)
-            await site.grant("ann", f"consume {queue}")
-            assert "SECRET" in await pull(site, "ann", queue, 1_000)
-
-    run(scenario)
+            await pull(site, "ann", queue)
+        await site.grant("ann", f"consume {queue}")
+        assert "SECRET" in await pull(site, "ann", queue, 1_000)
 
 
 async def queue(site, name, shared=True, **config):
@@ -122,83 +116,77 @@ def to_queue(name):
 
 
 @pytest.mark.parametrize(("shared", "is_early"), [(True, True), (True, False), (False, False)])
-def test_a_deny_follows_dead_letters_by_their_keys_and_through_further_queues(
-    run, shared, is_early
+@with_mqtt_users
+async def test_a_deny_follows_dead_letters_by_their_keys_and_through_further_queues(
+    site, *, shared, is_early
 ):
-    async def scenario(site):
-        await site.user("ann", "consume default/*", *["deny consume pay.*"] * is_early)
-        route = {"dead_letter_exchange": "amq.topic", "dead_letter_routing_key": "pay.dead"}
-        await queue(site, "last", shared)
-        await queue(site, "retry", shared, message_ttl_ms=1, **to_queue("last"))
-        await queue(site, "other", shared)
-        await bind(site, "amq.topic", queue="retry", routing_key="*.dead")
-        await bind(site, "amq.topic", queue="other", routing_key="shop.#")
-        await queue(site, "pay.a@b", shared, message_ttl_ms=1, **route)
-        await site.grant("ann", "deny consume pay.*")
-        records = [{"value": b"SECRET", "subject": "pay.a@b"}]
-        await site.manage.routing.publish(routing_pb2.PublishRequest(records=records), root())
-        await check(site, closed=["retry", "last"], readable=["other"])
-        await site.grant("ann", "consume last")
-        assert "SECRET" in await pull(site, "ann", "last", 5_000)
-        await site.manage.queues.delete_queue(queues_pb2.DeleteQueueRequest(name="pay.a@b"), root())
-        await check(site, readable=["retry"])
-
-    run(scenario)
+    await site.user("ann", "consume default/*", *["deny consume pay.*"] * is_early)
+    route = {"dead_letter_exchange": "amq.topic", "dead_letter_routing_key": "pay.dead"}
+    await queue(site, "last", shared)
+    await queue(site, "retry", shared, message_ttl_ms=1, **to_queue("last"))
+    await queue(site, "other", shared)
+    await bind(site, "amq.topic", queue="retry", routing_key="*.dead")
+    await bind(site, "amq.topic", queue="other", routing_key="shop.#")
+    await queue(site, "pay.a@b", shared, message_ttl_ms=1, **route)
+    await site.grant("ann", "deny consume pay.*")
+    records = [{"value": b"SECRET", "subject": "pay.a@b"}]
+    await site.manage.routing.publish(routing_pb2.PublishRequest(records=records), root())
+    await check(site, closed=["retry", "last"], readable=["other"])
+    await site.grant("ann", "consume last")
+    assert "SECRET" in await pull(site, "ann", "last", 5_000)
+    await site.manage.queues.delete_queue(queues_pb2.DeleteQueueRequest(name="pay.a@b"), root())
+    await check(site, readable=["retry"])
 
 
-def test_creating_the_target_of_a_denied_queue_gives_no_access(run):
-    async def scenario(site):
-        ann = await site.user("ann", "admin default/*", "deny consume pay", "deny consume log a")
-        await queue(site, "pay", dead_letter_exchange="later")
-        await site.topic("log")
-        for name in "ab":
-            config = {"kind": admin_pb2.SUBSCRIPTION_KIND_QUEUE, "dead_letter_topic": name}
-            request = admin_pb2.CreateSubscriptionRequest(topic="log", name=name, config=config)
-            await site.manage.admin.create_subscription(request, root())
-        with refused("PERMISSION_DENIED", "dead-lettered there"):
-            await declare(site, "a", ann, **to_queue("b"))
-        for name in "ab":
-            await declare(site, name, ann)
-        await check(site, closed=["a"], readable=["b"])
-        with refused("PERMISSION_DENIED", "dead-lettered there"):
-            await exchange(site, "later", ann, alternate_exchange="amq.fanout")
-        await exchange(site, "later", ann)
-        binding = routing_pb2.BindRequest(bindings=[{"source": "later", "queue": "b"}])
-        with refused("PERMISSION_DENIED", "dead-lettered there"):
-            await site.manage.routing.bind(binding, ann())
-        await site.grant("ann", "deny consume keyless")
-        await queue(site, "keyless", dead_letter_exchange="")
-        await bind(site, "amq.direct", queue="keyless", routing_key="key")
-        await declare(site, "key", ann)
-        await check(site, closed=["key"], readable=["b"])
-
-    run(scenario)
+@with_mqtt_users
+async def test_creating_the_target_of_a_denied_queue_gives_no_access(site):
+    ann = await site.user("ann", "admin default/*", "deny consume pay", "deny consume log a")
+    await queue(site, "pay", dead_letter_exchange="later")
+    await site.topic("log")
+    for name in "ab":
+        config = {"kind": admin_pb2.SUBSCRIPTION_KIND_QUEUE, "dead_letter_topic": name}
+        request = admin_pb2.CreateSubscriptionRequest(topic="log", name=name, config=config)
+        await site.manage.admin.create_subscription(request, root())
+    with refused("PERMISSION_DENIED", "dead-lettered there"):
+        await declare(site, "a", ann, **to_queue("b"))
+    for name in "ab":
+        await declare(site, name, ann)
+    await check(site, closed=["a"], readable=["b"])
+    with refused("PERMISSION_DENIED", "dead-lettered there"):
+        await exchange(site, "later", ann, alternate_exchange="amq.fanout")
+    await exchange(site, "later", ann)
+    binding = routing_pb2.BindRequest(bindings=[{"source": "later", "queue": "b"}])
+    with refused("PERMISSION_DENIED", "dead-lettered there"):
+        await site.manage.routing.bind(binding, ann())
+    await site.grant("ann", "deny consume keyless")
+    await queue(site, "keyless", dead_letter_exchange="")
+    await bind(site, "amq.direct", queue="keyless", routing_key="key")
+    await declare(site, "key", ann)
+    await check(site, closed=["key"], readable=["b"])
 
 
-def test_a_deny_follows_policies_and_alternate_exchanges(run):
-    async def scenario(site):
-        await site.user("ann", "consume default/*", "deny consume pay*")
-        for name in "pay", "shop", "tap":
-            await queue(site, name)
-        await exchange(site, "payments")
-        await bind(site, "amq.fanout", queue="tap")
-        for setting in "dead_letter_exchange", "alternate_exchange":
-            await policy(site, "pay", **{setting: "amq.fanout"})
-            await check(site, closed=["tap"], readable=["shop"])
-            await policy(site, "shop", **{setting: "amq.fanout"})
-            await check(site, readable=["tap"])
-        await exchange(site, "between", alternate_exchange="amq.fanout")
-        waiting = asyncio.create_task(pull(site, "ann", "tap", 5_000))
-        await asyncio.sleep(1.3)
-        assert not waiting.done()
-        await queue(site, "pay2", dead_letter_exchange="between")
-        with refused("PERMISSION_DENIED"):
-            await waiting
-
-    run(scenario)
+@with_mqtt_users
+async def test_a_deny_follows_policies_and_alternate_exchanges(site):
+    await site.user("ann", "consume default/*", "deny consume pay*")
+    for name in "pay", "shop", "tap":
+        await queue(site, name)
+    await exchange(site, "payments")
+    await bind(site, "amq.fanout", queue="tap")
+    for setting in "dead_letter_exchange", "alternate_exchange":
+        await policy(site, "pay", **{setting: "amq.fanout"})
+        await check(site, closed=["tap"], readable=["shop"])
+        await policy(site, "shop", **{setting: "amq.fanout"})
+        await check(site, readable=["tap"])
+    await exchange(site, "between", alternate_exchange="amq.fanout")
+    waiting = asyncio.create_task(pull(site, "ann", "tap", 5_000))
+    await asyncio.sleep(1.3)
+    assert not waiting.done()
+    await queue(site, "pay2", dead_letter_exchange="between")
+    with refused("PERMISSION_DENIED"):
+        await waiting
 
 
-def test_many_denied_queues_neither_hide_a_target_nor_close_other_queues(run, monkeypatch):
+def test_many_denied_queues_neither_hide_a_target_nor_close_other_queues(monkeypatch):
     async def scenario(site):
         await site.user("ann", "consume default/*", "deny consume pay*")
         for number in range(12):
@@ -214,36 +202,34 @@ def test_many_denied_queues_neither_hide_a_target_nor_close_other_queues(run, mo
     monkeypatch.setattr(forwards, "_TURN_US", 1)
     monkeypatch.setattr(forwards, "_NAMES_PER_LISTING", 2)
     monkeypatch.setattr(routed_denies, "FORWARDING_BINDINGS_MAX", 5)
-    run(scenario)
+    with_mqtt_users.run(scenario)
 
 
 @pytest.mark.parametrize("target", [{"topic": "pay"}, {"exchange": "amq.fanout"}])
-def test_a_deny_follows_an_outbound_mapping(run, target):
-    async def scenario(site):
-        async def received():
-            records = [{"value": b"x", "subject": "pay/1"}]
-            request = routing_pb2.PublishRequest(exchange="amq.fanout", records=records)
-            await site.manage.routing.publish(request, root())
-            await device.publish("open", b"x")
-            await asyncio.sleep(2)
-            return sorted(await topics(ann))
+@with_mqtt_users
+async def test_a_deny_follows_an_outbound_mapping(site, *, target):
+    async def received():
+        records = [{"value": b"x", "subject": "pay/1"}]
+        request = routing_pb2.PublishRequest(exchange="amq.fanout", records=records)
+        await site.manage.routing.publish(request, root())
+        await device.publish("open", b"x")
+        await asyncio.sleep(2)
+        return sorted(await topics(ann))
 
-        await site.user("ann", "consume default/*", "deny consume mqtt-topic:default/pay/keys")
-        await queue(site, "pay")
-        await bind(site, "amq.fanout", queue="pay")
-        mapping = {"topic_filter": "pay/#", "direction": mqtt_pb2.MQTT_DIRECTION_BOTH, **target}
-        request = mqtt_pb2.SetMqttMappingRequest(mapping=mapping)
-        await site.manage.mqtt_admin.set_mqtt_mapping(request, root())
-        ann, device = await site.connect("ann", "a"), await site.resume("root", "d")
-        await ann.subscribe("#")
-        assert await received() == ["open", "pay/1"]
-        await site.revoke("ann", "deny consume mqtt-topic:default/pay/keys")
-        await site.grant("ann", f"deny consume {next(iter(target.values()))}")
-        assert await received() == ["open"]
-        await check(site, closed=["mqtt-session-d"])
-        for topic_filter in "pay/+", "$share/g/+/1":
-            assert await ann.subscribe(topic_filter) == NOT_AUTHORIZED
-        await site.grant("ann", "consume mqtt-topic:default/pay/#")
-        assert await received() == ["open", "pay/1"]
-
-    run(scenario)
+    await site.user("ann", "consume default/*", "deny consume mqtt-topic:default/pay/keys")
+    await queue(site, "pay")
+    await bind(site, "amq.fanout", queue="pay")
+    mapping = {"topic_filter": "pay/#", "direction": mqtt_pb2.MQTT_DIRECTION_BOTH, **target}
+    request = mqtt_pb2.SetMqttMappingRequest(mapping=mapping)
+    await site.manage.mqtt_admin.set_mqtt_mapping(request, root())
+    ann, device = await site.connect("ann", "a"), await site.resume("root", "d")
+    await ann.subscribe("#")
+    assert await received() == ["open", "pay/1"]
+    await site.revoke("ann", "deny consume mqtt-topic:default/pay/keys")
+    await site.grant("ann", f"deny consume {next(iter(target.values()))}")
+    assert await received() == ["open"]
+    await check(site, closed=["mqtt-session-d"])
+    for topic_filter in "pay/+", "$share/g/+/1":
+        assert await ann.subscribe(topic_filter) == NOT_AUTHORIZED
+    await site.grant("ann", "consume mqtt-topic:default/pay/#")
+    assert await received() == ["open", "pay/1"]

@@ -8,11 +8,11 @@ import pytest
 from jepsen.clients import mqtt_packets as p
 from node.cli.backup import small_topics
 from tests.conformance.delivery_backends import ClusterBackend
-from tests.simulation.backup.harness import BackupScene, drain, inline
+from tests.simulation.backup.harness import BackupScene, drain
 from tests.simulation.mirrors.harness import two_sites
 from tests.simulation.mqtt.administered import records_of
 from tests.simulation.mqtt.device import describe, queue_of
-from tests.simulation.mqtt.harness import MqttCluster, simulate
+from tests.simulation.mqtt.harness import MqttCluster, with_mqtt
 from tests.tiers import tiered
 
 pytestmark = pytest.mark.longer
@@ -97,7 +97,6 @@ async def collect_backlog(cluster, client):
 
 @pytest.mark.parametrize("listed_max", tiered([0, 64]), ids=["packed", "listed"])
 def test_a_backup_restores_sessions(monkeypatch, listed_max):
-    monkeypatch.setattr(asyncio, "to_thread", inline)
     monkeypatch.setattr(small_topics, "LISTED_MAX", listed_max)
 
     async def scenario(cluster):
@@ -115,25 +114,23 @@ def test_a_backup_restores_sessions(monkeypatch, listed_max):
         finally:
             await restored.close()
 
-    simulate(scenario)
+    with_mqtt.run(scenario)
 
 
 @pytest.mark.parametrize("is_copied", tiered([False, True]), ids=["followed", "copied"])
-def test_a_promoted_standby_has_the_sessions(is_copied):
-    async def scenario(source, standby):
-        if not is_copied:
-            await standby.mirror()
-        await leave_backlog(source.cluster, source.client)
-        packets = await interrupt_exchanges(source.cluster)
-        if is_copied:
-            await standby.mirror()
-        await standby.caught_up()
-        view = await describe(standby.cluster, "device")
-        assert (view.ready, view.in_flight) == (2, 2)
-        assert [one.payload for one in await standby.client.mqtt.list_retained()] == [b"old"]
-        assert len(await standby.client.mqtt.list_sessions(prefix="lamp")) == 1
-        await standby.promote(force=is_copied)
-        await finish_exchanges(standby.cluster, *packets)
-        await collect_backlog(standby.cluster, standby.client)
-
-    two_sites(scenario, nodes=(1, 1), cluster=MqttCluster)
+@two_sites(nodes=1, kind=MqttCluster)
+async def test_a_promoted_standby_has_the_sessions(source, standby, *, is_copied):
+    if not is_copied:
+        await standby.mirror()
+    await leave_backlog(source.cluster, source.client)
+    packets = await interrupt_exchanges(source.cluster)
+    if is_copied:
+        await standby.mirror()
+    await standby.caught_up()
+    view = await describe(standby.cluster, "device")
+    assert (view.ready, view.in_flight) == (2, 2)
+    assert [one.payload for one in await standby.client.mqtt.list_retained()] == [b"old"]
+    assert len(await standby.client.mqtt.list_sessions(prefix="lamp")) == 1
+    await standby.promote(force=is_copied)
+    await finish_exchanges(standby.cluster, *packets)
+    await collect_backlog(standby.cluster, standby.client)

@@ -20,7 +20,7 @@ from node.partition.commands import (
 from node.store.replica import codec
 from node.store.replica.instance_group import InstanceGroup
 from tests.simulation.mqtt.device import Device, group_of, state_of
-from tests.simulation.mqtt.harness import simulate
+from tests.simulation.mqtt.harness import with_mqtt
 from tests.tiers import tiered
 
 _STEPS = Append, ChangeMqttSession, StageInputs, EndTransaction
@@ -166,5 +166,5 @@ def test_no_kill_loses_repeats_or_reorders_a_message(monkeypatch, qos, victim, f
             tasks.cancel()
         return killer.killed_at
 
-    killed_at = simulate(scenario, seed=seed, nodes=3)
+    killed_at = with_mqtt.run(scenario, seed=seed, nodes=3)
     assert len(killed_at) >= ((8, 20)[qos - 1] - first) // stride, killed_at

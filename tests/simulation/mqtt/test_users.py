@@ -11,9 +11,7 @@ from node.base.rpc.errors import RequestRefused
 from quorumq.v1 import mqtt_pb2
 from quorumq.v1 import security_pb2 as pb
 from tests.simulation.api.secured import refused, root
-from tests.simulation.mqtt.test_rights import ALL, QUOTA_EXCEEDED, refusal, run, topics
-
-__all__ = ["run"]
+from tests.simulation.mqtt.test_rights import ALL, QUOTA_EXCEEDED, refusal, topics, with_mqtt_users
 
 
 async def delete(site, user):
@@ -34,7 +32,7 @@ async def restart(site):
 
 
 @pytest.mark.parametrize("is_old", [False, True])
-def test_a_will_needs_the_rights_that_its_user_has_when_it_is_due(run, monkeypatch, is_old):
+def test_a_will_needs_the_rights_that_its_user_has_when_it_is_due(monkeypatch, is_old):
     async def scenario(site):
         for user in ("kept", "rotated", "revoked", "denied", "disabled", "deleted", "replaced"):
             await site.user(user, f"produce {ALL}")
@@ -57,77 +55,69 @@ def test_a_will_needs_the_rights_that_its_user_has_when_it_is_due(run, monkeypat
 
     if is_old:  # Earlier releases stored no author.
         monkeypatch.setattr(client, "authorship_of", lambda _principal: b"")
-    run(scenario)
+    with_mqtt_users.run(scenario)
 
 
-def test_sessions_count_against_their_user_and_are_deleted_with_it(run):
-    async def scenario(site):
-        for user in ("ann", "bob"):
-            await site.user(user, f"produce {ALL}")
-        await site.quota(principal="*", mqtt_sessions_max=2)
-        attempts = (site.resume("ann", f"a{number}") for number in range(5))
-        outcomes = await asyncio.gather(*attempts, return_exceptions=True)
-        assert [one.reason for one in outcomes if isinstance(one, Exception)] == [
-            QUOTA_EXCEEDED
-        ] * 3
-        first, second = await sessions(site)
-        await restart(site)
-        assert await refusal(site.resume("ann", "more")) == QUOTA_EXCEEDED
-        await site.connect("ann", "unstored")
-        await site.connect("ann", first, session_expiry=60)  # This replaces a session.
-        await site.connect("ann", second)  # This ends one.
-        connected = await site.resume("ann", "more")
-        for user, client_id in (("bob", "b"), ("root", "r1"), ("root", "r2"), ("root", "r3")):
-            await site.resume(user, client_id)
-        assert await delete(site, "ann") == 2
-        await connected.closing()
-        assert await sessions(site) == ["b", "r1", "r2", "r3"]
-
-    run(scenario)
+@with_mqtt_users
+async def test_sessions_count_against_their_user_and_are_deleted_with_it(site):
+    for user in ("ann", "bob"):
+        await site.user(user, f"produce {ALL}")
+    await site.quota(principal="*", mqtt_sessions_max=2)
+    attempts = (site.resume("ann", f"a{number}") for number in range(5))
+    outcomes = await asyncio.gather(*attempts, return_exceptions=True)
+    assert [one.reason for one in outcomes if isinstance(one, Exception)] == [QUOTA_EXCEEDED] * 3
+    first, second = await sessions(site)
+    await restart(site)
+    assert await refusal(site.resume("ann", "more")) == QUOTA_EXCEEDED
+    await site.connect("ann", "unstored")
+    await site.connect("ann", first, session_expiry=60)  # This replaces a session.
+    await site.connect("ann", second)  # This ends one.
+    connected = await site.resume("ann", "more")
+    for user, client_id in (("bob", "b"), ("root", "r1"), ("root", "r2"), ("root", "r3")):
+        await site.resume(user, client_id)
+    assert await delete(site, "ann") == 2
+    await connected.closing()
+    assert await sessions(site) == ["b", "r1", "r2", "r3"]
 
 
-def test_a_repeat_completes_a_deletion_also_of_sessions_from_before_the_upgrade(run, monkeypatch):
+@with_mqtt_users
+async def test_a_repeat_completes_a_deletion_also_of_sessions_from_before_the_upgrade(
+    site, *, monkeypatch
+):
     async def fail(_queue):
         raise RequestRefused("NO_LEADER", "the partition has no leader")
 
-    async def scenario(site):
-        with monkeypatch.context() as patch:
-            patch.setattr(features, "SESSION_USERS", 1_000)
-            for user in ("ann", "bob"):
-                await site.user(user, f"produce {ALL}")
-                await (await site.resume(user, user)).disconnect()
-        with monkeypatch.context() as patch, refused("OUTCOME_UNKNOWN", "ann is disabled"):
-            patch.setattr(site.cluster.nodes[1].services.mqtt.sessions.users, "_ask_owner", fail)
-            await delete(site, "ann")
-        assert await refusal(site.resume("ann", "ann"))
-        assert (await delete(site, "ann"), await sessions(site)) == (1, ["bob"])
-        await site.quota(principal="bob", mqtt_sessions_max=1)
-        assert await refusal(site.resume("bob", "more")) == QUOTA_EXCEEDED
-
-    run(scenario)
+    with monkeypatch.context() as patch:
+        patch.setattr(features, "SESSION_USERS", 1_000)
+        for user in ("ann", "bob"):
+            await site.user(user, f"produce {ALL}")
+            await (await site.resume(user, user)).disconnect()
+    with monkeypatch.context() as patch, refused("OUTCOME_UNKNOWN", "ann is disabled"):
+        patch.setattr(site.cluster.nodes[1].services.mqtt.sessions.users, "_ask_owner", fail)
+        await delete(site, "ann")
+    assert await refusal(site.resume("ann", "ann"))
+    assert (await delete(site, "ann"), await sessions(site)) == (1, ["bob"])
+    await site.quota(principal="bob", mqtt_sessions_max=1)
+    assert await refusal(site.resume("bob", "more")) == QUOTA_EXCEEDED
 
 
 @pytest.mark.exhaustive
-def test_a_user_with_a_thousand_sessions_is_deleted_in_one_call(run):
-    async def scenario(site):
-        await site.user("fleet", f"produce {ALL}")
-        for number in range(1_000):
-            await (await site.resume("fleet", str(number))).disconnect()
-        assert (await delete(site, "fleet"), await sessions(site)) == (1_000, [])
-
-    run(scenario)
+@with_mqtt_users
+async def test_a_user_with_a_thousand_sessions_is_deleted_in_one_call(site):
+    await site.user("fleet", f"produce {ALL}")
+    for number in range(1_000):
+        await (await site.resume("fleet", str(number))).disconnect()
+    assert (await delete(site, "fleet"), await sessions(site)) == (1_000, [])
 
 
-def test_a_member_that_resumed_a_share_without_its_right_reconnects_after_a_grant(run):
-    async def scenario(site):
-        await site.user("ann", f"produce {ALL}", f"consume {ALL}")
-        await (await site.resume("ann", "a")).subscribe("$share/g/jobs/#")
-        await site.revoke("ann", f"consume {ALL}")
-        member = await site.resume("ann", "a")
-        await member.publish("jobs/1")
-        assert await topics(member) == []
-        await site.grant("ann", f"consume {ALL}")
-        await member.closing()
-        assert await topics(await site.resume("ann", "a")) == ["jobs/1"]
-
-    run(scenario)
+@with_mqtt_users
+async def test_a_member_that_resumed_a_share_without_its_right_reconnects_after_a_grant(site):
+    await site.user("ann", f"produce {ALL}", f"consume {ALL}")
+    await (await site.resume("ann", "a")).subscribe("$share/g/jobs/#")
+    await site.revoke("ann", f"consume {ALL}")
+    member = await site.resume("ann", "a")
+    await member.publish("jobs/1")
+    assert await topics(member) == []
+    await site.grant("ann", f"consume {ALL}")
+    await member.closing()
+    assert await topics(await site.resume("ann", "a")) == ["jobs/1"]

@@ -3,7 +3,7 @@
 import asyncio
 
 from quorumq.v1 import admin_pb2 as pb
-from tests.simulation.api.adapters import ANYONE, api_of, simulated
+from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import declared, numbers
 from tests.simulation.api.test_queue_limits import REJECT, into
 from tests.simulation.observability.test_replica_metrics import by_subscription
@@ -24,7 +24,7 @@ async def traced(cluster, topic):
     return response.traces[0].subscriptions[0].deliveries[0]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_delay_queue_reports_no_trouble(cluster):
     work = await declared(cluster, "work")
     wait = await declared(cluster, "wait", message_ttl_ms=5_000, **into("work"))
@@ -41,7 +41,7 @@ async def test_a_delay_queue_reports_no_trouble(cluster):
     assert counted(cluster) == [0, 0, 0]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_every_loss_is_counted(cluster):
     await declared(cluster, "full", length_max=0, **REJECT)
     lossy = {"a": {}, "b": {"dead_letter_exchange": "none"}, "c": into("none"), "d": into("full")}

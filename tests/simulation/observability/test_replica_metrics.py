@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from random import Random
 
 import pytest
 
 from node.delivery.subscriptions.readings import InstanceReader
 from node.server.observability.replica_metrics import PARTITIONS_SHOWN_MAX, replica_metrics
-from tests.conformance.delivery_backends import ClusterBackend, DeliveryBackend, in_cluster
+from tests.conformance.delivery_backends import ClusterBackend, DeliveryBackend, with_backend
 from tests.conformance.stream_readers import PARTITIONS, STREAM, TOPIC, set_up
 from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import simulated
 
 
 async def metrics_of(broker):
@@ -41,61 +40,50 @@ async def by_subscription(cluster: SimCluster, metric: str) -> dict[str, float]:
 
 
 @pytest.mark.longer
-def test_partitions_without_a_leader_are_counted_on_big_nodes_too() -> None:
-    async def scenario(random: Random) -> None:
-        cluster = SimCluster(random)
-        await cluster.start()
-        count = PARTITIONS_SHOWN_MAX + 1
-        await cluster.create_topic("default/many", partitions=count)
-        await cluster.create_topic("default/one", partitions=1)
-        await asyncio.sleep(10.0)
-        assert await leaderless(cluster, 1) == {"default/many": 0, "default/one": 0}
-        for node_id in (2, 3):
-            await cluster.nodes[node_id].crash()
-        await asyncio.sleep(10.0)
-        assert await leaderless(cluster, 1) == {"default/many": count, "default/one": 1}
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+@simulated
+async def test_partitions_without_a_leader_are_counted_on_big_nodes_too(cluster):
+    count = PARTITIONS_SHOWN_MAX + 1
+    await cluster.create_topic("default/many", partitions=count)
+    await cluster.create_topic("default/one", partitions=1)
+    await asyncio.sleep(10.0)
+    assert await leaderless(cluster, 1) == {"default/many": 0, "default/one": 0}
+    for node_id in (2, 3):
+        await cluster.nodes[node_id].crash()
+    await asyncio.sleep(10.0)
+    assert await leaderless(cluster, 1) == {"default/many": count, "default/one": 1}
 
 
 @pytest.mark.longer
-def test_a_record_that_nobody_settles_grows_old() -> None:
+@with_backend
+async def test_a_record_that_nobody_settles_grows_old(backend: DeliveryBackend) -> None:
     """Its consumer hangs: it is there, and has what it was given."""
-
-    async def scenario(backend: DeliveryBackend) -> None:
-        assert isinstance(backend, ClusterBackend)
-        async with await backend.connect() as client:
-            await set_up(client, each=1)
-            await client.admin.create_subscription(TOPIC, "jobs", kind="queue", start="earliest")
-            async with client.consumer(TOPIC, "jobs") as consumer:
-                records = [await anext(consumer) for _ in range(PARTITIONS)]
-                await asyncio.sleep(100)
-                told = await by_subscription(backend.cluster, "oldest_unsettled_seconds")
-                assert told["jobs"] == pytest.approx(100, abs=5)
-                for record in records:
-                    record.ack()
-                await consumer.flush()
-                told = await by_subscription(backend.cluster, "oldest_unsettled_seconds")
-                assert told["jobs"] == 0
-                assert told[STREAM] == pytest.approx(100, abs=5)
-
-    in_cluster(scenario)
+    assert isinstance(backend, ClusterBackend)
+    async with await backend.connect() as client:
+        await set_up(client, each=1)
+        await client.admin.create_subscription(TOPIC, "jobs", kind="queue", start="earliest")
+        async with client.consumer(TOPIC, "jobs") as consumer:
+            records = [await anext(consumer) for _ in range(PARTITIONS)]
+            await asyncio.sleep(100)
+            told = await by_subscription(backend.cluster, "oldest_unsettled_seconds")
+            assert told["jobs"] == pytest.approx(100, abs=5)
+            for record in records:
+                record.ack()
+            await consumer.flush()
+            told = await by_subscription(backend.cluster, "oldest_unsettled_seconds")
+            assert told["jobs"] == 0
+            assert told[STREAM] == pytest.approx(100, abs=5)
 
 
-def test_the_consumers_of_a_stream_are_seen_until_nobody_is_left() -> None:
+@with_backend
+async def test_the_consumers_of_a_stream_are_seen_until_nobody_is_left(backend: DeliveryBackend):
     """Of one whose readers keep their positions themselves nothing is told: nobody is missed."""
-
-    async def scenario(backend: DeliveryBackend) -> None:
-        assert isinstance(backend, ClusterBackend)
-        async with await backend.connect() as client:
-            await set_up(client, each=1)
-            await client.admin.create_subscription(TOPIC, "own", kind="stream")
-            await client.admin.commit(TOPIC, "own", {0: 1})
-            assert await by_subscription(backend.cluster, "consumers") == {}
-            async with client.consumer(TOPIC, STREAM) as consumer:
-                await anext(consumer)
-                assert await by_subscription(backend.cluster, "consumers") == {STREAM: 1}
-            assert await by_subscription(backend.cluster, "consumers") == {STREAM: 0}
-
-    in_cluster(scenario)
+    assert isinstance(backend, ClusterBackend)
+    async with await backend.connect() as client:
+        await set_up(client, each=1)
+        await client.admin.create_subscription(TOPIC, "own", kind="stream")
+        await client.admin.commit(TOPIC, "own", {0: 1})
+        assert await by_subscription(backend.cluster, "consumers") == {}
+        async with client.consumer(TOPIC, STREAM) as consumer:
+            await anext(consumer)
+            assert await by_subscription(backend.cluster, "consumers") == {STREAM: 1}
+        assert await by_subscription(backend.cluster, "consumers") == {STREAM: 0}

@@ -1,8 +1,6 @@
 """Runs the OpenWire server on simulated nodes."""
 
-from dataclasses import replace
-
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import simulated
 from tests.simulation.openwire.client import JmsClient
 from tests.simulation.protocol_servers import ProtocolCluster
 
@@ -35,17 +33,4 @@ class OpenWireCluster(ProtocolCluster):
                 await client.call(consumer.info)
 
 
-def simulate(scenario, *, seed=1, nodes=1, security=None, **options):
-    """Runs `await scenario(cluster)` on a started OpenWireCluster."""
-
-    async def run(random):
-        cluster = OpenWireCluster(random, nodes=nodes, **options)
-        if security is not None:
-            cluster.service_options = replace(cluster.service_options, security=security)
-        try:
-            await cluster.start()
-            return await scenario(cluster)
-        finally:
-            await cluster.close()
-
-    return run_simulation(run, seed=seed)
+with_openwire = simulated(kind=OpenWireCluster, nodes=1)

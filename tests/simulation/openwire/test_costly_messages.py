@@ -13,7 +13,7 @@ from node.protocols.activemq.openwire.java_text import encode_java
 from node.protocols.connection.inflations import USER_INFLATIONS_MAX
 from tests.simulation.api.declared import Declared
 from tests.simulation.openwire.client import Thrown, properties_of, text_of
-from tests.simulation.openwire.harness import simulate
+from tests.simulation.openwire.harness import with_openwire
 
 QUEUE = c.WireQueue("orders")
 
@@ -46,59 +46,48 @@ def test_only_a_few_bodies_are_inflated_at_a_time(monkeypatch):
         assert cluster.nodes[1].openwire.budget.receiving.total == 0
 
     monkeypatch.setattr(bodies, "_inflated", counted)
-    simulate(scenario)
+    with_openwire.run(scenario)
 
 
-def test_a_damaged_large_body_fails_only_its_send():
-    async def scenario(cluster):
-        client = await cluster.connect()
-        for _ in range(USER_INFLATIONS_MAX + 1):
-            message = compressed(client, QUEUE, bytes(1 << 20))
-            with pytest.raises(Thrown, match="incomplete"):
-                await client.call(replace(message, content=message.content[:-8]))
-        await client.send(QUEUE, "next")
-
-    simulate(scenario)
+@with_openwire
+async def test_a_damaged_large_body_fails_only_its_send(cluster):
+    client = await cluster.connect()
+    for _ in range(USER_INFLATIONS_MAX + 1):
+        message = compressed(client, QUEUE, bytes(1 << 20))
+        with pytest.raises(Thrown, match="incomplete"):
+            await client.call(replace(message, content=message.content[:-8]))
+    await client.send(QUEUE, "next")
 
 
-def test_costly_messages_keep_their_content_and_their_order():
-    async def scenario(cluster):
-        client, text = await cluster.connect(), "a😀\0é\ud83d한" * 6_000
-        properties = {"long": "😀é" * 10_000} | {f"p{n}": n for n in range(2_000)}
-        content = len(encode_java(text)).to_bytes(4) + encode_java(text)
-        costly = replace(client.message(QUEUE, properties=properties), content=content)
-        await asyncio.gather(client.call(costly), client.call(client.message(QUEUE, "small")))
-        for is_browser in (True, False):
-            first, second = await (await client.consume(QUEUE, is_browser=is_browser)).take(2)
-            assert (first.message.content, properties_of(first)) == (content, properties)
-            assert text_of(second) == "small"
-
-    simulate(scenario)
+@with_openwire
+async def test_costly_messages_keep_their_content_and_their_order(cluster):
+    client, text = await cluster.connect(), "a😀\0é\ud83d한" * 6_000
+    properties = {"long": "😀é" * 10_000} | {f"p{n}": n for n in range(2_000)}
+    content = len(encode_java(text)).to_bytes(4) + encode_java(text)
+    costly = replace(client.message(QUEUE, properties=properties), content=content)
+    await asyncio.gather(client.call(costly), client.call(client.message(QUEUE, "small")))
+    for is_browser in (True, False):
+        first, second = await (await client.consume(QUEUE, is_browser=is_browser)).take(2)
+        assert (first.message.content, properties_of(first)) == (content, properties)
+        assert text_of(second) == "small"
 
 
-def test_each_member_of_a_composite_gets_a_message_that_is_copied_in_turns():
-    async def scenario(cluster):
-        client, text = await cluster.connect(), "x" * (2 << 20)
-        await client.send(c.WireQueue("a,b,c"), text, "next")
-        for name in "abc":
-            got = await (await client.consume(c.WireQueue(name))).take(2)
-            assert list(map(text_of, got)) == [text, "next"]
-
-    simulate(scenario)
+@with_openwire
+async def test_each_member_of_a_composite_gets_a_message_that_is_copied_in_turns(cluster):
+    client, text = await cluster.connect(), "x" * (2 << 20)
+    await client.send(c.WireQueue("a,b,c"), text, "next")
+    for name in "abc":
+        got = await (await client.consume(c.WireQueue(name))).take(2)
+        assert list(map(text_of, got)) == [text, "next"]
 
 
 @pytest.mark.longer
-def test_a_transaction_of_fifty_thousand_messages_commits():
-    async def scenario(cluster):
-        client = await cluster.connect()
-        transaction, _ = client.begin()
-        client.write(
-            encode_frame(client.message(QUEUE, "x" * 300, transaction=transaction)) * 50_000
-        )
-        await client.commit(transaction)
-        assert (
-            cluster.leader(Declared(cluster, "orders").group_id).store.machine.stable_offset
-            == 50_000
-        )
-
-    simulate(scenario)
+@with_openwire
+async def test_a_transaction_of_fifty_thousand_messages_commits(cluster):
+    client = await cluster.connect()
+    transaction, _ = client.begin()
+    client.write(encode_frame(client.message(QUEUE, "x" * 300, transaction=transaction)) * 50_000)
+    await client.commit(transaction)
+    assert (
+        cluster.leader(Declared(cluster, "orders").group_id).store.machine.stable_offset == 50_000
+    )

@@ -8,7 +8,7 @@ from node.api.redis_streams import groups as stream_groups
 from node.delivery.redis_groups import operations, proposer, window
 from node.log.redis_streams import batch, pages
 from tests.simulation.api.secured import TOPIC, refused, root, secured
-from tests.simulation.backup.harness import play
+from tests.simulation.backup.harness import with_backups
 from tests.simulation.entries.harness import leading
 from tests.simulation.pending.harness import Member
 
@@ -63,19 +63,17 @@ SCRIPT = [
 ]
 
 
-def test_replies_are_those_of_redis():
-    async def scenario(scene):
-        redis = Member(scene.cluster)
-        await redis.fill(7)
-        assert [(line, await redis(line)) for line, _ in SCRIPT] == SCRIPT
-        creators = [redis("XGROUP CREATE new celery@host $ MKSTREAM") for _ in range(3)]
-        assert (await asyncio.gather(*creators)).count(b"OK") == 1
-        (group,) = (await redis("XINFO STREAM new FULL"))[b"groups"]
-        assert (group[b"name"], group[b"lag"], group[b"consumers"]) == (b"celery@host", 0, [])
-        assert await redis("XGROUP CREATE new", b"\xff", b"0") == b"OK"
-        assert (await redis("XINFO GROUPS new"))[1][b"name"] == b"\xff"
-
-    play(scenario)
+@with_backups
+async def test_replies_are_those_of_redis(scene):
+    redis = Member(scene.cluster)
+    await redis.fill(7)
+    assert [(line, await redis(line)) for line, _ in SCRIPT] == SCRIPT
+    creators = [redis("XGROUP CREATE new celery@host $ MKSTREAM") for _ in range(3)]
+    assert (await asyncio.gather(*creators)).count(b"OK") == 1
+    (group,) = (await redis("XINFO STREAM new FULL"))[b"groups"]
+    assert (group[b"name"], group[b"lag"], group[b"consumers"]) == (b"celery@host", 0, [])
+    assert await redis("XGROUP CREATE new", b"\xff", b"0") == b"OK"
+    assert (await redis("XINFO GROUPS new"))[1][b"name"] == b"\xff"
 
 
 async def group_of_one(scene):
@@ -84,47 +82,43 @@ async def group_of_one(scene):
     return redis
 
 
-def test_one_claimer_wins_and_a_blocked_one_waits_for_the_idle_time():
-    async def scenario(scene):
-        redis, now = await group_of_one(scene), asyncio.get_running_loop().time
-        await redis.fill(1)
-        await redis.read("a")
-        await asyncio.sleep(1)
-        claims = await asyncio.gather(*(redis(f"XCLAIM s g c{n} 900 1") for n in range(5)))
-        assert sorted(claims) == [[], [], [], [], [entry(1)]]
-        began = now()
-        reply = await redis("XREADGROUP GROUP g b BLOCK 0 CLAIM 4000 STREAMS s >")
-        (claimed,) = reply[b"s"]
-        assert (claimed[:2], int(claimed[2]) >= 4_000, int(claimed[3])) == (entry(1), True, 2)
-        assert now() - began < 4.2
-
-    play(scenario)
+@with_backups
+async def test_one_claimer_wins_and_a_blocked_one_waits_for_the_idle_time(scene):
+    redis, now = await group_of_one(scene), asyncio.get_running_loop().time
+    await redis.fill(1)
+    await redis.read("a")
+    await asyncio.sleep(1)
+    claims = await asyncio.gather(*(redis(f"XCLAIM s g c{n} 900 1") for n in range(5)))
+    assert sorted(claims) == [[], [], [], [], [entry(1)]]
+    began = now()
+    reply = await redis("XREADGROUP GROUP g b BLOCK 0 CLAIM 4000 STREAMS s >")
+    (claimed,) = reply[b"s"]
+    assert (claimed[:2], int(claimed[2]) >= 4_000, int(claimed[3])) == (entry(1), True, 2)
+    assert now() - began < 4.2
 
 
 @pytest.mark.longer
-def test_blocked_and_polling_readers_write_nothing_and_one_that_left_takes_nothing():
-    async def scenario(scene):
-        redis = await group_of_one(scene)
-        await redis("XGROUP CREATE t g $ MKSTREAM")
-        gone = asyncio.ensure_future(redis.read("gone", "BLOCK 0"))
-        both = asyncio.ensure_future(redis("XREADGROUP GROUP g a BLOCK 0 STREAMS t s > >"))
-        await redis.read("poller")
-        await asyncio.sleep(0.5)
-        group = leading(scene.cluster, "s")[1].group
-        last_index = group.last_index
-        for _ in range(10):
-            assert await redis.read("poller", "BLOCK 500") == []
-        assert group.last_index == last_index
-        assert (await redis("XINFO CONSUMERS s g"))[2][b"idle"] < 1_000
-        gone.cancel()
-        await redis.fill(1)
-        assert await both == {b"s": [entry(1)]}
-        waiting = asyncio.ensure_future(redis("XREADGROUP GROUP g a BLOCK 0 STREAMS s >"))
-        await asyncio.sleep(0.1)
-        await redis("XGROUP DESTROY s g")
-        assert (await waiting).startswith("NOGROUP")
-
-    play(scenario)
+@with_backups
+async def test_blocked_and_polling_readers_write_nothing_and_one_that_left_takes_nothing(scene):
+    redis = await group_of_one(scene)
+    await redis("XGROUP CREATE t g $ MKSTREAM")
+    gone = asyncio.ensure_future(redis.read("gone", "BLOCK 0"))
+    both = asyncio.ensure_future(redis("XREADGROUP GROUP g a BLOCK 0 STREAMS t s > >"))
+    await redis.read("poller")
+    await asyncio.sleep(0.5)
+    group = leading(scene.cluster, "s")[1].group
+    last_index = group.last_index
+    for _ in range(10):
+        assert await redis.read("poller", "BLOCK 500") == []
+    assert group.last_index == last_index
+    assert (await redis("XINFO CONSUMERS s g"))[2][b"idle"] < 1_000
+    gone.cancel()
+    await redis.fill(1)
+    assert await both == {b"s": [entry(1)]}
+    waiting = asyncio.ensure_future(redis("XREADGROUP GROUP g a BLOCK 0 STREAMS s >"))
+    await asyncio.sleep(0.1)
+    await redis("XGROUP DESTROY s g")
+    assert (await waiting).startswith("NOGROUP")
 
 
 @pytest.mark.longer
@@ -144,7 +138,7 @@ def test_large_entries_arrive_in_several_pages(monkeypatch):
         for key, number in ((b"s", 10), (b"t", 1)):
             assert await redis("XREADGROUP GROUP g a STREAMS s t > >") == {key: [entry(number)]}
 
-    play(scenario)
+    with_backups.run(scenario)
 
 
 def test_a_long_list_of_ids_takes_several_steps(monkeypatch):
@@ -160,7 +154,7 @@ def test_a_long_list_of_ids_takes_several_steps(monkeypatch):
         assert await redis("XACKDEL s g IDS 3 4 1 5") == [1, -1, 1]
         assert await redis.pending() == {6: ("a", 1)}
 
-    play(scenario)
+    with_backups.run(scenario)
 
 
 def test_a_large_count_takes_several_steps(monkeypatch):
@@ -182,65 +176,59 @@ def test_a_large_count_takes_several_steps(monkeypatch):
         assert await redis.read("c", "CLAIM 0") == list(range(8, 21))
         assert await redis.read("d", "CLAIM 0") == [8, 9, 10, 11]
 
-    play(scenario)
+    with_backups.run(scenario)
 
 
-def test_commands_that_race_with_the_groups_deletion_find_no_group():
-    async def scenario(scene):
-        redis = await group_of_one(scene)
+@with_backups
+async def test_commands_that_race_with_the_groups_deletion_find_no_group(scene):
+    redis = await group_of_one(scene)
 
-        async def claim_until_refused():
-            while (reply := await redis("XCLAIM s g a 0 1")) == []:
-                pass
-            return reply
+    async def claim_until_refused():
+        while (reply := await redis("XCLAIM s g a 0 1")) == []:
+            pass
+        return reply
 
-        *replies, _ = await asyncio.gather(
-            claim_until_refused(), claim_until_refused(), redis("XGROUP DESTROY s g")
-        )
-        assert replies == [NO_GROUP.replace("'x'", "'g'")] * 2
-
-    play(scenario)
-
-
-@pytest.mark.longer
-def test_reading_keeps_a_subscription_from_expiring():
-    async def scenario(scene):
-        admin, redis = scene.client.admin, Member(scene.cluster)
-        await admin.create_topic("s")
-        await admin.create_subscription("s", "g", kind="queue", idle_expiry_ms=5_000)
-        for _ in range(15):
-            await asyncio.sleep(2)
-            assert await redis.read("a") == []
-        await asyncio.sleep(30)
-        assert await redis("XINFO GROUPS s") == []
-
-    play(scenario)
+    *replies, _ = await asyncio.gather(
+        claim_until_refused(), claim_until_refused(), redis("XGROUP DESTROY s g")
+    )
+    assert replies == [NO_GROUP.replace("'x'", "'g'")] * 2
 
 
 @pytest.mark.longer
-def test_a_consumer_needs_its_right_and_loses_a_blocked_read_with_it():
-    async def scenario(world):
-        admin, worker = Member(world.cluster, 1), Member(world.cluster, 2)
-        admin.new_context = root
-        worker.new_context = await world.user("worker", f"consume {TOPIC} g")
-        for name in "gh":
-            assert await admin(f"XGROUP CREATE {TOPIC} {name} 0") == b"OK"
-        assert (await worker(f"XGROUP CREATE {TOPIC} g 0")).startswith("BUSYGROUP")
-        assert [one[b"name"] for one in await worker(f"XINFO GROUPS {TOPIC}")] == [b"g"]
-        for line in (
-            f"XREADGROUP GROUP h a STREAMS {TOPIC} >",
-            f"XPENDING {TOPIC} h",
-            f"XACK {TOPIC} h 1",
-            f"XACKDEL {TOPIC} g IDS 1 1",
-            f"XGROUP SETID {TOPIC} g 0",
-            f"XGROUP DESTROY {TOPIC} g",
-        ):
-            with refused("PERMISSION_DENIED"):
-                await worker(line)
-        blocked = asyncio.ensure_future(worker(f"XREADGROUP GROUP g a BLOCK 0 STREAMS {TOPIC} >"))
-        await asyncio.sleep(1)
-        await world.revoke("worker", f"consume {TOPIC} g")
+@with_backups
+async def test_reading_keeps_a_subscription_from_expiring(scene):
+    admin, redis = scene.client.admin, Member(scene.cluster)
+    await admin.create_topic("s")
+    await admin.create_subscription("s", "g", kind="queue", idle_expiry_ms=5_000)
+    for _ in range(15):
+        await asyncio.sleep(2)
+        assert await redis.read("a") == []
+    await asyncio.sleep(30)
+    assert await redis("XINFO GROUPS s") == []
+
+
+@pytest.mark.longer
+@secured
+async def test_a_consumer_needs_its_right_and_loses_a_blocked_read_with_it(world):
+    admin, worker = Member(world.cluster, 1), Member(world.cluster, 2)
+    admin.new_context = root
+    worker.new_context = await world.user("worker", f"consume {TOPIC} g")
+    for name in "gh":
+        assert await admin(f"XGROUP CREATE {TOPIC} {name} 0") == b"OK"
+    assert (await worker(f"XGROUP CREATE {TOPIC} g 0")).startswith("BUSYGROUP")
+    assert [one[b"name"] for one in await worker(f"XINFO GROUPS {TOPIC}")] == [b"g"]
+    for line in (
+        f"XREADGROUP GROUP h a STREAMS {TOPIC} >",
+        f"XPENDING {TOPIC} h",
+        f"XACK {TOPIC} h 1",
+        f"XACKDEL {TOPIC} g IDS 1 1",
+        f"XGROUP SETID {TOPIC} g 0",
+        f"XGROUP DESTROY {TOPIC} g",
+    ):
         with refused("PERMISSION_DENIED"):
-            await blocked
-
-    secured(scenario)
+            await worker(line)
+    blocked = asyncio.ensure_future(worker(f"XREADGROUP GROUP g a BLOCK 0 STREAMS {TOPIC} >"))
+    await asyncio.sleep(1)
+    await world.revoke("worker", f"consume {TOPIC} g")
+    with refused("PERMISSION_DENIED"):
+        await blocked

@@ -8,6 +8,7 @@ from cluster import features
 from node.base.rpc.errors import RequestRefused
 from tests.simulation.cluster import SimCluster
 from tests.simulation.entries.harness import group_of, leading
+from tests.simulation.harness import simulated
 from tests.simulation.loop import run_simulation
 from tests.simulation.pending.harness import Member
 
@@ -100,18 +101,12 @@ def test_a_group_that_was_created_anew_is_found_through_every_node():
 
 
 @pytest.mark.longer
-def test_groups_are_refused_while_a_node_is_older():
-    async def scenario(random):
-        cluster = SimCluster(random)
-        cluster.nodes[3].machine_version_max = features.REDIS_STREAMS - 1
-        await cluster.start()
-        await cluster.create_topic("default/s", partitions=1)
-        with pytest.raises(RequestRefused, match="FEATURE_NOT_ENABLED"):
-            await Member(cluster)("XGROUP CREATE s g 0")
-        assert not list(cluster.brokers()[0].controller.catalog.subscriptions())
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+@simulated(machine_version={3: features.REDIS_STREAMS - 1})
+async def test_groups_are_refused_while_a_node_is_older(cluster):
+    await cluster.create_topic("default/s", partitions=1)
+    with pytest.raises(RequestRefused, match="FEATURE_NOT_ENABLED"):
+        await Member(cluster)("XGROUP CREATE s g 0")
+    assert not list(cluster.brokers()[0].controller.catalog.subscriptions())
 
 
 def test_a_blocked_claimer_follows_a_transfer_of_the_leadership():

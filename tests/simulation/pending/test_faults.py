@@ -9,9 +9,8 @@ import pytest
 from node.base.rpc.errors import RequestRefused
 from quorumq import QuorumqError
 from tests.conformance.delivery_backends import ClusterBackend
-from tests.simulation.cluster import SimCluster
 from tests.simulation.entries.harness import leading
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import simulated
 from tests.simulation.pending.harness import Member, number
 
 ENTRIES = 200
@@ -61,42 +60,38 @@ class Workers:
         *(pytest.param(n, marks=pytest.mark.exhaustive) for n in range(1, 8)),
     ],
 )
-def test_every_entry_is_delivered_as_new_once_and_acknowledged_once(seed):
-    async def scenario(random):
-        cluster = SimCluster(random, checkpoint_entries_max=30)
-        await cluster.start()
-        writer, workers = Member(cluster), Workers(cluster, random)
-        await writer("XGROUP CREATE s g $ MKSTREAM")
-        await writer.fill(ENTRIES)
-        async with await ClusterBackend(cluster).connect() as client:
-            runs = (workers.redis(1), workers.redis(1), workers.redis(2), workers.native(client))
-            tasks = list(map(asyncio.ensure_future, runs))
-            for _ in range(6):
-                await asyncio.sleep(random.uniform(0.5, 2))
-                if restarts := random.random() < 0.3:
-                    await cluster.nodes[3].crash()
-                else:
-                    cluster.network.isolate(random.choice((1, 2, 3)), cluster.nodes)
-                await asyncio.sleep(random.uniform(1, 12))
-                cluster.network.heal()
-                if restarts:
-                    cluster.nodes[3].start()
+@simulated(checkpoint_entries_max=30)
+async def test_every_entry_is_delivered_as_new_once_and_acknowledged_once(cluster, *, seed):
+    random = cluster.random
+    writer, workers = Member(cluster), Workers(cluster, random)
+    await writer("XGROUP CREATE s g $ MKSTREAM")
+    await writer.fill(ENTRIES)
+    async with await ClusterBackend(cluster).connect() as client:
+        runs = (workers.redis(1), workers.redis(1), workers.redis(2), workers.native(client))
+        tasks = list(map(asyncio.ensure_future, runs))
+        for _ in range(6):
+            await asyncio.sleep(random.uniform(0.5, 2))
+            if restarts := random.random() < 0.3:
+                await cluster.nodes[3].crash()
+            else:
+                cluster.network.isolate(random.choice((1, 2, 3)), cluster.nodes)
+            await asyncio.sleep(random.uniform(1, 12))
+            cluster.network.heal()
+            if restarts:
+                cluster.nodes[3].start()
 
-            def is_drained():
-                machine = leading(cluster, "s")[1].store.machine
-                return all(queue.settled.floor == ENTRIES for queue in machine.queues)
+        def is_drained():
+            machine = leading(cluster, "s")[1].store.machine
+            return all(queue.settled.floor == ENTRIES for queue in machine.queues)
 
-            await asyncio.sleep(10)
-            await cluster.until(
-                lambda: is_drained() or any(t.done() for t in tasks), "end", within_s=300
-            )
-            for task in tasks:
-                task.cancel()
-                with suppress(asyncio.CancelledError):
-                    await task
-        assert workers.seen == set(range(1, ENTRIES + 1))
-        assert max(workers.as_new.values()) == max(workers.acknowledged.values()) == 1
-        assert await writer.pending() == {}
-        await cluster.close()
-
-    run_simulation(scenario, seed=seed)
+        await asyncio.sleep(10)
+        await cluster.until(
+            lambda: is_drained() or any(t.done() for t in tasks), "end", within_s=300
+        )
+        for task in tasks:
+            task.cancel()
+            with suppress(asyncio.CancelledError):
+                await task
+    assert workers.seen == set(range(1, ENTRIES + 1))
+    assert max(workers.as_new.values()) == max(workers.acknowledged.values()) == 1
+    assert await writer.pending() == {}

@@ -6,14 +6,14 @@ import pytest
 
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as messaging
-from tests.simulation.api.adapters import ANYONE, api_of, simulated
+from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import Declared, declared, numbers
 from tests.simulation.api.test_routed_letters import create, hold
 from tests.simulation.policies.harness import delete_policy, set_policy
 from tests.simulation.shared.harness import restart_all, until_parked
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_waiting_messages_follow_a_lower_a_higher_and_a_deleted_ttl(cluster):
     queue = await declared(cluster, message_ttl_ms=100_000)
     await queue.publish(b"returned", b"old")
@@ -35,7 +35,7 @@ async def test_waiting_messages_follow_a_lower_a_higher_and_a_deleted_ttl(cluste
     assert await queue.values() == [b"delayed", b"new", b"newer"]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_dead_letters_on_their_way_outlast_their_policy(cluster):
     queue, failed = await declared(cluster), await declared(cluster, "failed")
     await queue.publish(*numbers(3_000))
@@ -52,7 +52,7 @@ async def test_dead_letters_on_their_way_outlast_their_policy(cluster):
     assert (await failed.info()).ready_messages == 2_999
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_the_exchange_of_a_deleted_policy_is_retried_for_a_while(cluster):
     failed = await declared(cluster, "failed")
     target = {"dead_letter_exchange": "", "dead_letter_routing_key": "failed"}
@@ -69,7 +69,7 @@ async def test_the_exchange_of_a_deleted_policy_is_retried_for_a_while(cluster):
         assert await failed.values() == arrived
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_moved_queue_forgets_a_ttl_that_was_deleted_while_it_was_parked(cluster):
     await create(cluster, "q", placement=admin.PLACEMENT_SHARED)
     queue = Declared(cluster, "q")
@@ -83,7 +83,7 @@ async def test_a_moved_queue_forgets_a_ttl_that_was_deleted_while_it_was_parked(
     assert await queue.values() == [b"kept"]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_new_leader_reviews_the_ttl_of_an_inherited_lease(cluster):
     queue = await declared(cluster)
     await set_policy(cluster, message_ttl_ms=2_000)
@@ -96,7 +96,7 @@ async def test_a_new_leader_reviews_the_ttl_of_an_inherited_lease(cluster):
     assert await queue.values() == [b"kept"]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_dedicated_queue_forgets_a_ttl_that_was_deleted_just_before_a_crash(cluster):
     await create(cluster, "q", placement=admin.PLACEMENT_DEDICATED)
     queue = Declared(cluster, "q")
@@ -109,7 +109,7 @@ async def test_a_dedicated_queue_forgets_a_ttl_that_was_deleted_just_before_a_cr
     assert await queue.values() == [b"kept"]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_leased_message_outlives_a_ttl_that_was_deleted_meanwhile(cluster):
     queue = await declared(cluster)
     await set_policy(cluster, message_ttl_ms=2_000)
@@ -122,7 +122,7 @@ async def test_a_leased_message_outlives_a_ttl_that_was_deleted_meanwhile(cluste
     assert await queue.values() == [b"kept"]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_reviewed_message_keeps_its_attempts(cluster):
     queue = await declared(cluster)
     await queue.publish(b"job")
@@ -137,7 +137,7 @@ async def test_a_reviewed_message_keeps_its_attempts(cluster):
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_a_new_leader_applies_a_ttl_that_its_predecessor_never_saw(cluster):
     queue = await declared(cluster, message_ttl_ms=900_000)
     for _ in range(20):
@@ -151,7 +151,7 @@ async def test_a_new_leader_applies_a_ttl_that_its_predecessor_never_saw(cluster
     assert await queue.values() == [b"new"]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_subscription_keeps_its_priorities_and_its_dead_letter_topic(cluster):
     await create(cluster, "failed")
     await create(cluster, "jobs", queue={"dead_letter_topic": "failed"})
@@ -167,7 +167,7 @@ async def test_a_subscription_keeps_its_priorities_and_its_dead_letter_topic(clu
     assert await Declared(cluster, "failed").values() == [b"excess"]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_dead_letter_does_not_circulate_through_its_own_topic(cluster):
     await create(cluster, "jobs", "workers")
     queue = await declared(cluster, "jobs")
@@ -178,7 +178,7 @@ async def test_a_dead_letter_does_not_circulate_through_its_own_topic(cluster):
     assert cluster.leader(queue.group_id).store.machine.next_offset <= 3
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_an_extension_ends_at_the_acknowledgement_timeout(cluster):
     queue = await declared(cluster)
     await set_policy(cluster, ack_timeout_ms=40_000)

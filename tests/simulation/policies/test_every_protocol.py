@@ -11,7 +11,7 @@ from tests.simulation.amqp.client import closes
 from tests.simulation.api.adapters import ANYONE
 from tests.simulation.api.declared import Declared
 from tests.simulation.matrix import creators, senders
-from tests.simulation.matrix.clients import simulate
+from tests.simulation.matrix.clients import with_every_client
 from tests.simulation.matrix.creators import CREATORS, Queue
 from tests.simulation.matrix.receivers import Amqp, Native, OpenWire, Redis, Sqs, Stomp
 from tests.simulation.policies.harness import delete_policy, set_policy
@@ -48,126 +48,112 @@ def all_have(queues, *texts):
 
 
 @pytest.mark.longer
-def test_a_ttl_and_a_length_limit_reach_the_backlog_and_dead_letter_it():
-    async def scenario(clients):
-        queues, dead = await each_kind(clients), await creators.declared(clients, "dead")
-        await send(clients, queues, "old")
-        await asyncio.sleep(30)
-        await send(clients, queues, "excess", "a", "b")
-        await set_policy(clients.cluster, "^q-", message_ttl_ms=25_000, length_max=2, **TO_DEAD)
-        await asyncio.sleep(1)
-        assert await contents(clients, queues) == all_have(queues, "a", "b")
-        letters = (await contents(clients, [dead]))["dead"]
-        assert sorted(letters) == sorted(["excess", "old"] * len(queues))
-
-    simulate(scenario)
+@with_every_client
+async def test_a_ttl_and_a_length_limit_reach_the_backlog_and_dead_letter_it(clients):
+    queues, dead = await each_kind(clients), await creators.declared(clients, "dead")
+    await send(clients, queues, "old")
+    await asyncio.sleep(30)
+    await send(clients, queues, "excess", "a", "b")
+    await set_policy(clients.cluster, "^q-", message_ttl_ms=25_000, length_max=2, **TO_DEAD)
+    await asyncio.sleep(1)
+    assert await contents(clients, queues) == all_have(queues, "a", "b")
+    letters = (await contents(clients, [dead]))["dead"]
+    assert sorted(letters) == sorted(["excess", "old"] * len(queues))
 
 
 @pytest.mark.longer
-def test_new_queues_refuse_overflow_until_the_policy_is_deleted():
-    async def scenario(clients):
-        await set_policy(clients.cluster, length_max=1, overflow=QUEUE_OVERFLOW_REJECT_PUBLISH)
-        queues = await each_kind(clients)
-        for queue in queues:
-            assert await Declared(clients.cluster, queue.topic).publish(b"a") == [True]
-            assert await Declared(clients.cluster, queue.topic).publish(b"b") == ["QUOTA"]
-        await delete_policy(clients.cluster)
-        await send(clients, queues, "c")
-        assert await contents(clients, queues) == all_have(queues, "a", "c")
-
-    simulate(scenario)
+@with_every_client
+async def test_new_queues_refuse_overflow_until_the_policy_is_deleted(clients):
+    await set_policy(clients.cluster, length_max=1, overflow=QUEUE_OVERFLOW_REJECT_PUBLISH)
+    queues = await each_kind(clients)
+    for queue in queues:
+        assert await Declared(clients.cluster, queue.topic).publish(b"a") == [True]
+        assert await Declared(clients.cluster, queue.topic).publish(b"b") == ["QUOTA"]
+    await delete_policy(clients.cluster)
+    await send(clients, queues, "c")
+    assert await contents(clients, queues) == all_have(queues, "a", "c")
 
 
 @pytest.mark.longer
-def test_unused_queues_expire_and_those_with_consumers_stay():
-    async def scenario(clients):
-        queues, catalog = await each_kind(clients), clients.node.broker.catalog
-        used = [await creators.sqs_standard(clients, name) for name in ("q-push", "q-poll")]
-        group = await unnamed(clients, "q-read")
-        await clients.stomp.subscribe("/queue/Consumer.q-all.VirtualTopic.>", id="wide")
-        await set_policy(clients.cluster, "q-", idle_expiry_ms=5_000)
-        async with Amqp(clients, used[0]):
-            for _ in range(20):
-                await asyncio.sleep(1)
-                await Sqs(clients, used[1]).receive()
-                await Redis(clients, group).receive()
-        left = {rows.topic.name for rows in topic_rows(catalog) if rows.subscriptions}
-        expected = {"ActiveMQ.DLQ", "q-poll", "q-push", "q-read"}
-        assert {name.removeprefix("default/") for name in left if "q-all" not in name} == expected
-        assert any("q-all" in name for name in left)
-        # Only a topic that was created for its queue goes with it.
-        topics = {
-            queue.topic for queue in queues if catalog.topic_by_name(f"default/{queue.topic}")
-        }
-        assert topics == {"q-subscription", "q-redis", "q-kafka", "q-unnamed"}
-
-    simulate(scenario)
+@with_every_client
+async def test_unused_queues_expire_and_those_with_consumers_stay(clients):
+    queues, catalog = await each_kind(clients), clients.node.broker.catalog
+    used = [await creators.sqs_standard(clients, name) for name in ("q-push", "q-poll")]
+    group = await unnamed(clients, "q-read")
+    await clients.stomp.subscribe("/queue/Consumer.q-all.VirtualTopic.>", id="wide")
+    await set_policy(clients.cluster, "q-", idle_expiry_ms=5_000)
+    async with Amqp(clients, used[0]):
+        for _ in range(20):
+            await asyncio.sleep(1)
+            await Sqs(clients, used[1]).receive()
+            await Redis(clients, group).receive()
+    left = {rows.topic.name for rows in topic_rows(catalog) if rows.subscriptions}
+    expected = {"ActiveMQ.DLQ", "q-poll", "q-push", "q-read"}
+    assert {name.removeprefix("default/") for name in left if "q-all" not in name} == expected
+    assert any("q-all" in name for name in left)
+    # Only a topic that was created for its queue goes with it.
+    topics = {queue.topic for queue in queues if catalog.topic_by_name(f"default/{queue.topic}")}
+    assert topics == {"q-subscription", "q-redis", "q-kafka", "q-unnamed"}
 
 
 @pytest.mark.parametrize("kind", [Native, Sqs, Amqp, Stomp, OpenWire])
-def test_a_stuck_consumer_loses_its_message_until_the_delivery_limit(kind):
-    async def scenario(clients):
-        create = creators.sqs_standard if kind is Sqs else creators.stomp
-        queue, dead = await create(clients, "q"), await creators.declared(clients, "dead")
-        await send(clients, [queue], "job")
-        first = await kind(clients, queue).__aenter__()
-        assert await first.receive() == ["job"]
-        rules = {"ack_timeout_ms": 3_000, "delivery_limit": 1, "retry_delay_ms": 10_000}
-        await set_policy(clients.cluster, "^q$", **rules, **TO_DEAD)
-        # A lease keeps the deadline that it was given.
-        await asyncio.sleep(30 if kind in (Native, Sqs) else 5)
-        second = await kind(clients, queue).__aenter__()
-        assert await second.receive() == []
-        await asyncio.sleep(10)
-        assert await second.receive() == ["job"]
-        assert await contents(clients, [dead]) == {"dead": []}
-        await asyncio.sleep(5)
-        assert await contents(clients, [dead]) == {"dead": ["job"]}
-
-    simulate(scenario)
+@with_every_client
+async def test_a_stuck_consumer_loses_its_message_until_the_delivery_limit(clients, *, kind):
+    create = creators.sqs_standard if kind is Sqs else creators.stomp
+    queue, dead = await create(clients, "q"), await creators.declared(clients, "dead")
+    await send(clients, [queue], "job")
+    first = await kind(clients, queue).__aenter__()
+    assert await first.receive() == ["job"]
+    rules = {"ack_timeout_ms": 3_000, "delivery_limit": 1, "retry_delay_ms": 10_000}
+    await set_policy(clients.cluster, "^q$", **rules, **TO_DEAD)
+    # A lease keeps the deadline that it was given.
+    await asyncio.sleep(30 if kind in (Native, Sqs) else 5)
+    second = await kind(clients, queue).__aenter__()
+    assert await second.receive() == []
+    await asyncio.sleep(10)
+    assert await second.receive() == ["job"]
+    assert await contents(clients, [dead]) == {"dead": []}
+    await asyncio.sleep(5)
+    assert await contents(clients, [dead]) == {"dead": ["job"]}
 
 
 @pytest.mark.longer
-def test_the_consumer_timeout_of_a_queue_or_a_consumer_closes_its_channel():
-    async def scenario(clients):
-        await clients.amqp.declare("q", {"x-consumer-timeout": 2_000})
-        await clients.amqp.declare("q")  # The argument is not compared.
-        await send(clients, [Queue("q", "q")], "a", "b", "c")
-        patient, stuck, polling = [await clients.cluster.channel() for _ in range(3)]
-        await polling.get("q")
-        for channel, arguments in ((patient, {"x-consumer-timeout": 60_000}), (stuck, {})):
-            await channel.call(m.BasicQos(prefetch_count=1))
-            await channel.consume("q", arguments=arguments)
-        for channel in (stuck, polling):
-            with closes("channel", 406, "timed out. Timeout value used: 2000 ms"):
-                await channel.failure()
-        for _ in range(3):
-            await asyncio.sleep(30)
-            patient.ack((await patient.take())[0].delivery_tag)
-        assert await patient.count("q") == 0
-
-    simulate(scenario)
+@with_every_client
+async def test_the_consumer_timeout_of_a_queue_or_a_consumer_closes_its_channel(clients):
+    await clients.amqp.declare("q", {"x-consumer-timeout": 2_000})
+    await clients.amqp.declare("q")  # The argument is not compared.
+    await send(clients, [Queue("q", "q")], "a", "b", "c")
+    patient, stuck, polling = [await clients.cluster.channel() for _ in range(3)]
+    await polling.get("q")
+    for channel, arguments in ((patient, {"x-consumer-timeout": 60_000}), (stuck, {})):
+        await channel.call(m.BasicQos(prefetch_count=1))
+        await channel.consume("q", arguments=arguments)
+    for channel in (stuck, polling):
+        with closes("channel", 406, "timed out. Timeout value used: 2000 ms"):
+            await channel.failure()
+    for _ in range(3):
+        await asyncio.sleep(30)
+        patient.ack((await patient.take())[0].delivery_tag)
+    assert await patient.count("q") == 0
 
 
-def test_an_exclusive_queue_follows_its_policy():
-    async def scenario(clients):
-        channel, dead = await clients.cluster.channel(), await creators.declared(clients, "dead")
-        await channel.declare("q", exclusive=True)
-        for body in (b"excess", b"retried", b"expired"):
-            channel.publish("q", body)
-        assert await channel.count("q") == 3
-        rules = {"length_max": 2, "message_ttl_ms": 9_000, "retry_delay_ms": 2_000}
-        await set_policy(clients.cluster, "^q$", delivery_limit=1, **rules, **TO_DEAD)
-        await asyncio.sleep(0.1)
-        await channel.declare("q", exclusive=True)
-        info = (await clients.api.queues.get_queue(GetQueueRequest(name="q"), ANYONE)).queue
-        assert (info.policy_name, info.ready_messages) == ("rules", 2)
-        for left in (1, 1):
-            got = await channel.get("q")
-            channel.send(m.BasicNack(delivery_tag=got.delivery_tag, requeue=True))
-            assert (got.body, await channel.count("q")) == (b"retried", left)
-            await asyncio.sleep(3)
-        await asyncio.sleep(4)
-        assert await contents(clients, [dead]) == {"dead": ["excess", "retried", "expired"]}
-
-    simulate(scenario)
+@with_every_client
+async def test_an_exclusive_queue_follows_its_policy(clients):
+    channel, dead = await clients.cluster.channel(), await creators.declared(clients, "dead")
+    await channel.declare("q", exclusive=True)
+    for body in (b"excess", b"retried", b"expired"):
+        channel.publish("q", body)
+    assert await channel.count("q") == 3
+    rules = {"length_max": 2, "message_ttl_ms": 9_000, "retry_delay_ms": 2_000}
+    await set_policy(clients.cluster, "^q$", delivery_limit=1, **rules, **TO_DEAD)
+    await asyncio.sleep(0.1)
+    await channel.declare("q", exclusive=True)
+    info = (await clients.api.queues.get_queue(GetQueueRequest(name="q"), ANYONE)).queue
+    assert (info.policy_name, info.ready_messages) == ("rules", 2)
+    for left in (1, 1):
+        got = await channel.get("q")
+        channel.send(m.BasicNack(delivery_tag=got.delivery_tag, requeue=True))
+        assert (got.body, await channel.count("q")) == (b"retried", left)
+        await asyncio.sleep(3)
+    await asyncio.sleep(4)
+    assert await contents(clients, [dead]) == {"dead": ["excess", "retried", "expired"]}

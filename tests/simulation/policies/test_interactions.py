@@ -8,18 +8,18 @@ from node.protocols.amqp import methods as m
 from node.store.metadata.topics.names import escape
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.messaging_pb2 import PullRequest
-from tests.simulation.api.adapters import ANYONE, api_of, simulated
+from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import Declared, declared
 from tests.simulation.api.test_routed_letters import create
-from tests.simulation.destinations import harness as jms
+from tests.simulation.destinations.harness import with_destinations
 from tests.simulation.matrix import creators, senders
-from tests.simulation.matrix.clients import simulate
+from tests.simulation.matrix.clients import with_every_client
 from tests.simulation.policies.harness import effective, set_policy
 
 TO_DEAD = {"dead_letter_exchange": "", "dead_letter_routing_key": "dead"}
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_naming_a_subscription_does_not_change_its_policies(cluster):
     await create(cluster, "jobs", "workers")
     await set_policy(cluster, "^jobs$", is_operator=True, length_max=5)
@@ -49,24 +49,22 @@ def test_a_redrive_returns_a_letter_to_its_unnamed_subscription(name, other):
         request = PullRequest(topic="jobs", subscription=name, request_id="1", max_records=1)
         assert (await api.receive(request, ANYONE)).deliveries
 
-    simulate(lambda clients: scenario(clients.cluster))
+    with_every_client.run(lambda clients: scenario(clients.cluster))
 
 
-def test_the_dead_letter_queue_of_jms_clients_does_not_expire():
-    async def scenario(clients):
-        queue = await creators.stomp(clients, "q")
-        await set_policy(clients.cluster, "DLQ", idle_expiry_ms=5_000)
-        await asyncio.sleep(20)
-        await senders.native(clients, queue, "job")
-        await set_policy(clients.cluster, "^q$", name="none", length_max=0)
-        await asyncio.sleep(2)
-        assert await Declared(clients.cluster, "ActiveMQ.DLQ").values() == [b"job"]
-
-    simulate(scenario)
+@with_every_client
+async def test_the_dead_letter_queue_of_jms_clients_does_not_expire(clients):
+    queue = await creators.stomp(clients, "q")
+    await set_policy(clients.cluster, "DLQ", idle_expiry_ms=5_000)
+    await asyncio.sleep(20)
+    await senders.native(clients, queue, "job")
+    await set_policy(clients.cluster, "^q$", name="none", length_max=0)
+    await asyncio.sleep(2)
+    assert await Declared(clients.cluster, "ActiveMQ.DLQ").values() == [b"job"]
 
 
 @pytest.mark.longer
-@jms.simulated(nodes=3)
+@with_destinations(nodes=3)
 async def test_a_holding_queue_has_the_replicas_of_its_topic(cluster):
     def factors():
         catalog = cluster.nodes[1].broker.catalog
@@ -82,7 +80,7 @@ async def test_a_holding_queue_has_the_replicas_of_its_topic(cluster):
     assert factors() == [3, 3]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_the_own_expiry_of_a_subscription_keeps_its_topic(cluster):
     queue, api = await declared(cluster, "q"), api_of(cluster)
     config = {"idle_expiry_ms": 5_000}
@@ -93,22 +91,20 @@ async def test_the_own_expiry_of_a_subscription_keeps_its_topic(cluster):
     assert cluster.nodes[1].broker.catalog.topic_by_name("default/q")
 
 
-def test_a_deleted_exclusive_queue_leaves_no_retry_timer():
-    async def scenario(clients):
-        await set_policy(clients.cluster, retry_delay_ms=86_400_000)
-        channel, loop = await clients.cluster.channel(), asyncio.get_running_loop()
-        await channel.declare("q", exclusive=True)
-        channel.publish("q", b"job")
-        got, timers, call_later = await channel.get("q"), [], loop.call_later
+@with_every_client
+async def test_a_deleted_exclusive_queue_leaves_no_retry_timer(clients):
+    await set_policy(clients.cluster, retry_delay_ms=86_400_000)
+    channel, loop = await clients.cluster.channel(), asyncio.get_running_loop()
+    await channel.declare("q", exclusive=True)
+    channel.publish("q", b"job")
+    got, timers, call_later = await channel.get("q"), [], loop.call_later
 
-        def recording(delay_s, *args, **options):
-            timer = call_later(delay_s, *args, **options)
-            timers.extend([timer] * (delay_s == 86_400))
-            return timer
+    def recording(delay_s, *args, **options):
+        timer = call_later(delay_s, *args, **options)
+        timers.extend([timer] * (delay_s == 86_400))
+        return timer
 
-        loop.call_later = recording
-        channel.send(m.BasicNack(delivery_tag=got.delivery_tag, requeue=True))
-        await channel.call(m.QueueDelete(queue="q"))
-        assert [timer.cancelled() for timer in timers] == [True]
-
-    simulate(scenario)
+    loop.call_later = recording
+    channel.send(m.BasicNack(delivery_tag=got.delivery_tag, requeue=True))
+    await channel.call(m.QueueDelete(queue="q"))
+    assert [timer.cancelled() for timer in timers] == [True]

@@ -11,7 +11,7 @@ from quorumq.v1 import routing_pb2 as routing
 from quorumq.v1.queues_pb2 import QUEUE_OVERFLOW_DROP_HEAD as DROP_HEAD
 from quorumq.v1.queues_pb2 import QUEUE_OVERFLOW_REJECT_PUBLISH as REJECT
 from quorumq.v1.records_pb2 import Record
-from tests.simulation.api.adapters import ANYONE, api_of, simulated, stored
+from tests.simulation.api.adapters import ANYONE, api_of, stored, with_api
 from tests.simulation.api.declared import Declared, declared, numbers
 from tests.simulation.api.secured import refused
 from tests.simulation.api.test_routed_letters import bind, create, keyed
@@ -25,7 +25,7 @@ async def listed(cluster, **fields):
     return [(one.namespace, one.name, one.is_operator) for one in response.policies]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_policies_are_stored_by_namespace_name_and_kind(cluster):
     assert not (await set_policy(cluster, name="a b", length_max=1)).existed
     assert (await set_policy(cluster, name="a b", length_max=2)).existed
@@ -41,7 +41,7 @@ async def test_policies_are_stored_by_namespace_name_and_kind(cluster):
 
 
 @pytest.mark.longer
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_invalid_policies_are_refused_by_field(cluster):
     for field, given in (
         ("name", {"name": ""}),
@@ -60,7 +60,7 @@ async def test_invalid_policies_are_refused_by_field(cluster):
     await set_policy(cluster, name="0", length_max=1)
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_precedence_follows_rabbitmq(cluster):
     own = {"message_ttl_ms": 5_000, "length_max": 100, "overflow": REJECT}
     await declared(cluster, "classic", dead_letter_exchange="own", **own)
@@ -87,7 +87,7 @@ async def test_precedence_follows_rabbitmq(cluster):
     assert (await effective(cluster, queue="classic"))["length_max"] == (50, "POLICY")
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_subscription_has_its_topics_name_and_keeps_its_dead_letter_topic(cluster):
     await create(cluster, "jobs", "workers", queue={"dead_letter_topic": "failed"})
     await set_policy(cluster, "^jobs$", delivery_limit=50, dead_letter_exchange="dlx")
@@ -98,7 +98,7 @@ async def test_a_subscription_has_its_topics_name_and_keeps_its_dead_letter_topi
         await effective(cluster, topic="jobs", subscription="other")
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_retention_applies_to_topics_but_not_to_queues_or_tables(cluster):
     await create(cluster, "events", "", retention_ms=2_000)
     await create(cluster, "log", "")
@@ -120,7 +120,7 @@ async def test_retention_applies_to_topics_but_not_to_queues_or_tables(cluster):
         await delete_policy(cluster, "longer", allow_data_loss=False)
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_the_impact_counts_what_would_be_removed(cluster):
     queue = await declared(cluster, "orders")
     await declared(cluster, "other")
@@ -146,7 +146,7 @@ async def test_the_impact_counts_what_would_be_removed(cluster):
     assert await listed(cluster) == []
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_dead_letters_that_reach_no_other_queue_count_as_deleted(cluster):
     await (await declared(cluster, "plain")).publish(*numbers(5))
     await (await declared(cluster, "astray", dead_letter_exchange="missing")).publish(*numbers(5))
@@ -160,7 +160,7 @@ async def test_dead_letters_that_reach_no_other_queue_count_as_deleted(cluster):
             await set_policy(cluster, pattern, length_max=2, allow_data_loss=False, **route)
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_dead_letters_for_a_queue_with_limits_need_the_confirmation(cluster):
     await (await declared(cluster, "s.jobs")).publish(*numbers(5))
     await declared(cluster, "s.dlq")
@@ -173,7 +173,7 @@ async def test_dead_letters_for_a_queue_with_limits_need_the_confirmation(cluste
         assert ["may not keep" in one for one in impact.warnings] == [True] * is_risky
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_settings_without_effect_get_a_warning(cluster):
     for fields, text in (
         ({}, "has no settings"),
@@ -187,14 +187,14 @@ async def test_settings_without_effect_get_a_warning(cluster):
         assert ([text in one for one in impact.warnings], impact.may_delete_data) == ([True], False)
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_the_messages_of_an_expiring_queue_count_as_deleted(cluster):
     await (await declared(cluster)).publish(*numbers(5))
     impact = await impact_of(cluster, idle_expiry_ms=60_000, length_max=2)
     assert (impact.expiring_queues, impact.deleted_messages) == (1, 5)
 
 
-@simulated
+@with_api
 async def test_a_queue_without_a_leader_needs_the_confirmation(cluster):
     request = admin.CreateTopicRequest(name="events", config={"replication_factor": 1})
     await api_of(cluster).admin.create_topic(request, ANYONE)
@@ -205,7 +205,7 @@ async def test_a_queue_without_a_leader_needs_the_confirmation(cluster):
         await set_policy(cluster, via=events.via, retention_ms=1_000, allow_data_loss=False)
 
 
-@simulated
+@with_api
 async def test_the_replication_factor_of_new_and_existing_topics(cluster):
     def factor(name):
         return cluster.nodes[1].broker.catalog.topic_by_name(f"default/{name}").replication_factor
@@ -225,7 +225,7 @@ async def test_the_replication_factor_of_new_and_existing_topics(cluster):
         await api_of(cluster).admin.alter_topic(request, ANYONE)
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_an_alternate_exchange(cluster):
     async def publish(value):
         request = routing.PublishRequest(exchange="amq.direct", records=[Record(value=value)])

@@ -11,7 +11,7 @@ import quorumq
 from node.store.metadata.listing import topic_rows
 from quorumq.v1 import admin_pb2 as admin
 from tests.simulation.matrix import creators
-from tests.simulation.matrix.clients import simulate
+from tests.simulation.matrix.clients import with_every_client
 from tests.simulation.matrix.receivers import Native, OpenWire, Stomp
 from tests.simulation.openwire.client import Thrown
 from tests.simulation.policies.consumers import KINDS, Exclusive, Refused
@@ -241,17 +241,15 @@ async def retention_size(cell):
     assert arrived in (("bcdefg", "cdefg") if applies else ("abcdefg",))
 
 
-def play(scenario, kind, placement="PLACEMENT_SHARED"):
-    async def run(clients):
-        cluster = clients.cluster
-        await set_policy(cluster, name="placed", is_operator=True, placement=placement)
-        servers = [clients.node.client_endpoint]
-        async with quorumq.connect(servers, channels=cluster.clients.channel) as clients.native:
-            cell = Cell(clients, KINDS[kind])
-            await cell.open()
-            await scenario(cell)
-
-    simulate(run)
+@with_every_client.extend
+async def with_cell(clients, *, consumer, placement="PLACEMENT_SHARED"):
+    cluster = clients.cluster
+    await set_policy(cluster, name="placed", is_operator=True, placement=placement)
+    servers = [clients.node.client_endpoint]
+    async with quorumq.connect(servers, channels=cluster.clients.channel) as clients.native:
+        cell = Cell(clients, KINDS[consumer])
+        await cell.open()
+        yield cell
 
 
 SCENARIOS = (
@@ -268,4 +266,4 @@ CELLS = [
 
 @pytest.mark.parametrize(("scenario", "kind", "placement"), tiered(CELLS, quick=3, longer=57))
 def test_a_setting_works_or_is_skipped_with_a_warning(scenario, kind, placement):
-    play(scenario, kind, placement)
+    with_cell.run(scenario, consumer=kind, placement=placement)

@@ -16,7 +16,7 @@ from node.partition.commands import (
     SequenceRules,
 )
 from node.store.replica import codec, store
-from tests.simulation.api.adapters import api_of, simulate
+from tests.simulation.api.adapters import api_of, with_api
 from tests.simulation.api.test_publisher import create, reasons, send
 
 KAFKA = 1 + 256
@@ -62,7 +62,7 @@ def test_the_producers_that_were_idle_longest_make_room(version):
         else:
             assert outcomes == [True, *[Reason.PRODUCER_EXPIRED] * 2, True, True, False]
 
-    simulate(scenario, nodes=1, prepare=prepare)
+    with_api.run(scenario, nodes=1, prepare=prepare)
 
 
 @pytest.mark.longer
@@ -82,7 +82,7 @@ def test_kafka_producers_make_room_once_their_retries_have_ended(monkeypatch):
         replies = [await produce(local, producer_id, is_kafka=True) for producer_id in ids[2:]]
         assert [one.duplicate for one in replies] == [True, True, True, False]
 
-    simulate(scenario, nodes=1)
+    with_api.run(scenario, nodes=1)
 
 
 @pytest.mark.longer
@@ -98,21 +98,19 @@ def test_a_node_whose_block_of_ids_is_older_than_a_forgotten_id_can_publish(monk
         assert local.store.machine.producers.highest_expired_id > 1_000
         assert reasons([await send(api) for api in apis]) == ["OK"] * 3
 
-    simulate(scenario)
+    with_api.run(scenario)
 
 
 @pytest.mark.longer
-def test_a_producer_expires_in_a_partition_that_is_otherwise_quiet():
-    async def scenario(cluster):
-        (group_id,) = (await create(cluster)).group_ids
-        local = cluster.leader(group_id)
-        settings = replace(local.store.machine.settings, producer_expiry_ms=100_000, version=99)
-        command = Configure(local.store.stamp(), settings)
-        await local.group.propose(codec.encode(command), expected_term=local.group.term)
-        await produce(local, 1)
-        await asyncio.sleep(95)
-        assert local.store.machine.producers.count == 1
-        await asyncio.sleep(95)
-        assert local.store.machine.producers.count == 0
-
-    simulate(scenario, nodes=1)
+@with_api(nodes=1)
+async def test_a_producer_expires_in_a_partition_that_is_otherwise_quiet(cluster):
+    (group_id,) = (await create(cluster)).group_ids
+    local = cluster.leader(group_id)
+    settings = replace(local.store.machine.settings, producer_expiry_ms=100_000, version=99)
+    command = Configure(local.store.stamp(), settings)
+    await local.group.propose(codec.encode(command), expected_term=local.group.term)
+    await produce(local, 1)
+    await asyncio.sleep(95)
+    assert local.store.machine.producers.count == 1
+    await asyncio.sleep(95)
+    assert local.store.machine.producers.count == 0

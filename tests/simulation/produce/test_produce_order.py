@@ -18,8 +18,8 @@ from quorumq.errors import QuorumqError
 from quorumq.produce_link import ProduceLink
 from quorumq.v1 import messaging_pb2, records_pb2
 from tests.simulation.cluster import SimCluster, SimNode
-from tests.simulation.loop import run_simulation
-from tests.simulation.produce.test_producing import Scenario, batch, play, stored
+from tests.simulation.produce.test_producing import Scenario, batch, stored
+from tests.simulation.reading_harness import with_topic
 
 GROUP_ID = 2
 
@@ -97,24 +97,22 @@ async def successor(cluster: SimCluster, former: SimNode) -> SimNode:
 
 
 @pytest.mark.longer
-def test_nothing_is_sent_past_what_a_deposed_leader_has_not_resolved() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await cluster.until(lambda: cluster.leader(GROUP_ID), "a leader")
-        former = leading(cluster)
-        stream = Stream.through(former)
-        stream.send(batch(b"before"))
-        await cluster.until(lambda: stream.acked, "an acknowledgement")
-        cluster.network.isolate(former.node_id, cluster.nodes)
-        stream.send(batch(b"proposed by the old leader"))
-        await successor(cluster, former)
-        cluster.network.heal()
-        for _ in range(100):
-            stream.send(batch(b"sent after it"))
-            await asyncio.sleep(0.001)
-        await stream.end(cluster)
-        assert len(stream.acked) == 102
-
-    play(scenario)
+@with_topic
+async def test_nothing_is_sent_past_what_a_deposed_leader_has_not_resolved(cluster: SimCluster):
+    await cluster.until(lambda: cluster.leader(GROUP_ID), "a leader")
+    former = leading(cluster)
+    stream = Stream.through(former)
+    stream.send(batch(b"before"))
+    await cluster.until(lambda: stream.acked, "an acknowledgement")
+    cluster.network.isolate(former.node_id, cluster.nodes)
+    stream.send(batch(b"proposed by the old leader"))
+    await successor(cluster, former)
+    cluster.network.heal()
+    for _ in range(100):
+        stream.send(batch(b"sent after it"))
+        await asyncio.sleep(0.001)
+    await stream.end(cluster)
+    assert len(stream.acked) == 102
 
 
 @pytest.mark.longer
@@ -136,32 +134,23 @@ def test_what_comes_early_to_a_new_leader_is_not_overtaken_when_it_is_ready() ->
         await stream.end(cluster)
 
     for seed in range(5):
-        play(scenario, seed=seed)
+        with_topic.run(scenario, seed=seed)
 
 
-async def started(cluster: SimCluster, machine_version: int) -> None:
-    for node in cluster.nodes.values():
-        node.machine_version_max = machine_version
-    await cluster.start()
-    await cluster.create_topic("default/t", partitions=1)
+@with_topic.extend
+async def with_leader(cluster):
     await cluster.until(lambda: cluster.leader(GROUP_ID), "a leader")
-
-
-def play_at(scenario: Scenario, machine_version: int, raft: RaftOptions | None = None) -> None:
-    async def whole(random: object) -> None:
-        cluster = SimCluster(random)  # type: ignore[arg-type]
-        cluster.set_raft_options(raft or RaftOptions())
-        await started(cluster, machine_version)
-        await scenario(cluster)
-        await cluster.close()
-
-    run_simulation(whole, seed=1)
+    yield cluster
 
 
 def play_throttled(scenario: Scenario) -> None:
     """A partition takes three commands of 1,000 bytes that are not committed, and no fourth."""
     for machine_version in (features.SHARED_DEDUP - 1, features.SHARED_DEDUP):
-        play_at(scenario, machine_version, RaftOptions(uncommitted_bytes_max=2_500))
+        with_leader.run(
+            scenario,
+            machine_version=machine_version,
+            broker={"raft": RaftOptions(uncommitted_bytes_max=2_500)},
+        )
 
 
 def mixed(*names: str) -> records_pb2.RecordBatch:
@@ -256,4 +245,4 @@ def test_many_commands_go_to_the_log_in_slices() -> None:
         assert counts == [len(ids), 1]
         assert await stored(cluster, GROUP_ID) == [one.encode() for one in [*ids, "later"]]
 
-    play_at(scenario, features.SHARED_DEDUP - 1)
+    with_leader.run(scenario, machine_version=features.SHARED_DEDUP - 1)

@@ -32,7 +32,8 @@ from tests.simulation.produce.test_produce_order import (
     play_throttled,
     successor,
 )
-from tests.simulation.produce.test_producing import batch, play, produce, stored
+from tests.simulation.produce.test_producing import batch, produce, stored
+from tests.simulation.reading_harness import with_topic
 
 
 @pytest.mark.longer
@@ -82,32 +83,30 @@ async def lead(cluster: SimCluster, group_id: int, *, node_id: int) -> None:
 
 
 @pytest.mark.longer
-def test_a_node_that_stops_under_load_leaves_nobody_in_doubt() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await cluster.until(lambda: cluster.leader(GROUP_ID), "a leader")
-        stopping = next(n for n in cluster.nodes.values() if n is not leading(cluster))
-        told: Counter[str] = Counter()
-        enough = asyncio.Event()
+@with_topic
+async def test_a_node_that_stops_under_load_leaves_nobody_in_doubt(cluster: SimCluster) -> None:
+    await cluster.until(lambda: cluster.leader(GROUP_ID), "a leader")
+    stopping = next(n for n in cluster.nodes.values() if n is not leading(cluster))
+    told: Counter[str] = Counter()
+    enough = asyncio.Event()
 
-        async def call_again_and_again() -> None:
-            while not enough.is_set():
-                try:
-                    await produce(cluster, stopping.node_id, partition=0, batch=batch(b"x"))
-                    told["stored"] += 1
-                except QuorumqError as error:
-                    told[error.reason] += 1
-                    await asyncio.sleep(0.02)
+    async def call_again_and_again() -> None:
+        while not enough.is_set():
+            try:
+                await produce(cluster, stopping.node_id, partition=0, batch=batch(b"x"))
+                told["stored"] += 1
+            except QuorumqError as error:
+                told[error.reason] += 1
+                await asyncio.sleep(0.02)
 
-        callers = [asyncio.ensure_future(call_again_and_again()) for _ in range(30)]
-        await cluster.until(lambda: told["stored"] > 2 * len(callers), "a steady load")
-        await stopping.services.stop(grace_s=5.0)
-        # The calls may all share one batch, so that none arrives before the node has stopped.
-        await cluster.until(lambda: told["NODE_DRAINING"], "a refusal")
-        enough.set()
-        await asyncio.gather(*callers)
-        assert told.keys() == {"stored", "NODE_DRAINING"}, told
-
-    play(scenario)
+    callers = [asyncio.ensure_future(call_again_and_again()) for _ in range(30)]
+    await cluster.until(lambda: told["stored"] > 2 * len(callers), "a steady load")
+    await stopping.services.stop(grace_s=5.0)
+    # The calls may all share one batch, so that none arrives before the node has stopped.
+    await cluster.until(lambda: told["NODE_DRAINING"], "a refusal")
+    enough.set()
+    await asyncio.gather(*callers)
+    assert told.keys() == {"stored", "NODE_DRAINING"}, told
 
 
 def test_what_a_leader_stored_of_a_forwarded_request_is_finished_by_the_next_one() -> None:
@@ -155,26 +154,23 @@ def test_what_a_leader_stored_of_a_forwarded_request_is_finished_by_the_next_one
     play_throttled(scenario)
 
 
-def test_a_client_cannot_speak_as_a_node() -> None:
+@with_topic
+async def test_a_client_cannot_speak_as_a_node(cluster: SimCluster) -> None:
     """What nodes add to a request that they send on is not taken from others."""
-
-    async def scenario(cluster: SimCluster) -> None:
-        await cluster.until(lambda: cluster.leader(GROUP_ID), "a leader")
-        never_given = wire.ProducerIdentity(producer_id=1_000_000, epoch=1)
-        request = wire.ProduceRequest(
-            topic="t", partition=0, batch=batch(b"x").SerializeToString(), producer=never_given
-        )
-        term = cluster.leader(GROUP_ID).group.term
-        sent = forward.ForwardedProduce(produce=request, leader_term=term)
-        node = leading(cluster)
-        channel = cluster.clients.channel(node.client_endpoint)
-        stream = channel.bidi_stream(methods.PRODUCE_STREAM)
-        await stream.write(messaging_pb2.ProduceStreamRequest.FromString(sent.SerializeToString()))
-        answer = await anext(stream)
-        assert answer.produced.error.reason == errors_pb2.REASON_BAD_REQUEST
-        stream.cancel()
-
-    play(scenario)
+    await cluster.until(lambda: cluster.leader(GROUP_ID), "a leader")
+    never_given = wire.ProducerIdentity(producer_id=1_000_000, epoch=1)
+    request = wire.ProduceRequest(
+        topic="t", partition=0, batch=batch(b"x").SerializeToString(), producer=never_given
+    )
+    term = cluster.leader(GROUP_ID).group.term
+    sent = forward.ForwardedProduce(produce=request, leader_term=term)
+    node = leading(cluster)
+    channel = cluster.clients.channel(node.client_endpoint)
+    stream = channel.bidi_stream(methods.PRODUCE_STREAM)
+    await stream.write(messaging_pb2.ProduceStreamRequest.FromString(sent.SerializeToString()))
+    answer = await anext(stream)
+    assert answer.produced.error.reason == errors_pb2.REASON_BAD_REQUEST
+    stream.cancel()
 
 
 def without_reading_answers(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gc
 from collections.abc import Awaitable, Callable
-from random import Random
 
 import pytest
 
@@ -17,21 +16,10 @@ from quorumq.errors import from_status
 from quorumq.produce_link import ProduceLink
 from quorumq.v1 import errors_pb2, messaging_pb2, records_pb2
 from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import run_simulation
 from tests.simulation.network import NetworkFaults
+from tests.simulation.reading_harness import with_topic
 
 Scenario = Callable[[SimCluster], Awaitable[None]]
-
-
-def play(scenario: Scenario, *, seed: int = 1, partitions: int = 1, nodes: int = 3) -> None:
-    async def whole(random: Random) -> None:
-        cluster = SimCluster(random, nodes=nodes)
-        await cluster.start()
-        await cluster.create_topic("default/t", partitions=partitions)
-        await scenario(cluster)
-        await cluster.close()
-
-    run_simulation(whole, seed=seed)
 
 
 def batch(*values: bytes, key: bytes | None = None, dedup_id: str = "") -> records_pb2.RecordBatch:
@@ -67,14 +55,12 @@ async def stored(cluster: SimCluster, group_id: int) -> list[bytes]:
             values += [record.value for record in parsed.records.records]
 
 
-def test_any_node_takes_a_batch() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        for node_id in cluster.nodes:
-            answer = await produce(cluster, node_id, batch=batch(b"%d" % node_id), partition=0)
-            assert (answer.base_offset, answer.record_count) == (node_id - 1, 1)
-        assert await stored(cluster, 2) == [b"1", b"2", b"3"]
-
-    play(scenario)
+@with_topic
+async def test_any_node_takes_a_batch(cluster: SimCluster) -> None:
+    for node_id in cluster.nodes:
+        answer = await produce(cluster, node_id, batch=batch(b"%d" % node_id), partition=0)
+        assert (answer.base_offset, answer.record_count) == (node_id - 1, 1)
+    assert await stored(cluster, 2) == [b"1", b"2", b"3"]
 
 
 class StreamWriter:
@@ -173,59 +159,53 @@ async def check_all_once_in_order(
 
 @pytest.mark.longer
 @pytest.mark.parametrize("seed", range(6))
-def test_streams_through_any_node_keep_order_while_nodes_crash(seed: int) -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        writers = [StreamWriter(cluster, n, 100 + n) for n in cluster.nodes]
-        tasks = [asyncio.ensure_future(writer.write(300)) for writer in writers]
-        for _ in range(4):
-            await asyncio.sleep(cluster.random.uniform(0.1, 1.5))
-            node = cluster.nodes[cluster.random.randrange(1, 4)]
-            if cluster.random.random() < 0.5:
-                await node.crash()
-            else:
-                await node.stop()
-            await asyncio.sleep(cluster.random.uniform(0.0, 2.0))
-            node.start()
-        await asyncio.wait_for(asyncio.gather(*tasks), 300)
-        await check_all_once_in_order(cluster, writers, 300)
-
-    play(scenario, seed=seed)
+@with_topic
+async def test_streams_through_any_node_keep_order_while_nodes_crash(cluster, *, seed):
+    writers = [StreamWriter(cluster, n, 100 + n) for n in cluster.nodes]
+    tasks = [asyncio.ensure_future(writer.write(300)) for writer in writers]
+    for _ in range(4):
+        await asyncio.sleep(cluster.random.uniform(0.1, 1.5))
+        node = cluster.nodes[cluster.random.randrange(1, 4)]
+        if cluster.random.random() < 0.5:
+            await node.crash()
+        else:
+            await node.stop()
+        await asyncio.sleep(cluster.random.uniform(0.0, 2.0))
+        node.start()
+    await asyncio.wait_for(asyncio.gather(*tasks), 300)
+    await check_all_once_in_order(cluster, writers, 300)
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("seed", range(4))
-def test_streams_through_any_node_keep_order_over_a_bad_network(seed: int) -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        cluster.network.faults = NetworkFaults(
-            delay_ms_max=30, loss=0.05, duplicate=0.05, reorder=0.1, stream_break=0.01
-        )
-        writers = [StreamWriter(cluster, n, 100 + n) for n in cluster.nodes]
-        tasks = [asyncio.ensure_future(writer.write(200)) for writer in writers]
-        for _ in range(4):
-            await asyncio.sleep(cluster.random.uniform(0.3, 1.5))
-            cluster.network.isolate(cluster.random.randrange(1, 4), cluster.nodes)
-            await asyncio.sleep(cluster.random.uniform(0.5, 3.0))
-            cluster.network.heal()
-        await asyncio.wait_for(asyncio.gather(*tasks), 300)
-        cluster.network.faults = NetworkFaults()
-        await check_all_once_in_order(cluster, writers, 200)
-
-    play(scenario, seed=seed)
+@with_topic
+async def test_streams_through_any_node_keep_order_over_a_bad_network(cluster, *, seed):
+    cluster.network.faults = NetworkFaults(
+        delay_ms_max=30, loss=0.05, duplicate=0.05, reorder=0.1, stream_break=0.01
+    )
+    writers = [StreamWriter(cluster, n, 100 + n) for n in cluster.nodes]
+    tasks = [asyncio.ensure_future(writer.write(200)) for writer in writers]
+    for _ in range(4):
+        await asyncio.sleep(cluster.random.uniform(0.3, 1.5))
+        cluster.network.isolate(cluster.random.randrange(1, 4), cluster.nodes)
+        await asyncio.sleep(cluster.random.uniform(0.5, 3.0))
+        cluster.network.heal()
+    await asyncio.wait_for(asyncio.gather(*tasks), 300)
+    cluster.network.faults = NetworkFaults()
+    await check_all_once_in_order(cluster, writers, 200)
 
 
 @pytest.mark.longer
-def test_nothing_of_an_answered_request_waits_for_the_garbage_collector() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await produce(cluster, 1, batch=batch(b"first"), partition=0)
-        gc.collect()
-        gc.disable()
-        try:
-            for node_id in cluster.nodes:
-                await produce(cluster, node_id, batch=batch(b"x"), partition=0)
-            await StreamWriter(cluster, 1, 101).write(5)
-            await asyncio.sleep(1.0)
-            assert [one for one in gc.get_objects() if type(one) is ProducedBatch] == []
-        finally:
-            gc.enable()
-
-    play(scenario)
+@with_topic
+async def test_nothing_of_an_answered_request_waits_for_the_garbage_collector(cluster: SimCluster):
+    await produce(cluster, 1, batch=batch(b"first"), partition=0)
+    gc.collect()
+    gc.disable()
+    try:
+        for node_id in cluster.nodes:
+            await produce(cluster, node_id, batch=batch(b"x"), partition=0)
+        await StreamWriter(cluster, 1, 101).write(5)
+        await asyncio.sleep(1.0)
+        assert [one for one in gc.get_objects() if type(one) is ProducedBatch] == []
+    finally:
+        gc.enable()

@@ -12,13 +12,13 @@ from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.admin_harness import ask
-from tests.simulation.api.adapters import simulated
+from tests.simulation.api.adapters import with_api
 from tests.simulation.api.declared import declared
-from tests.simulation.backup import harness as backup
-from tests.simulation.compaction import harness as compaction
-from tests.simulation.produce.test_produce_order import GROUP_ID, leading, play_at
-from tests.simulation.produce.test_producing import play, produce, stored
-from tests.simulation.reading_harness import batch_of
+from tests.simulation.backup.harness import with_backups
+from tests.simulation.compaction.harness import with_compaction
+from tests.simulation.produce.test_produce_order import GROUP_ID, leading, with_leader
+from tests.simulation.produce.test_producing import produce, stored
+from tests.simulation.reading_harness import batch_of, with_topic
 
 VERSIONS = [features.SHARED_DEDUP - 1, features.SHARED_DEDUP]
 
@@ -53,7 +53,7 @@ def test_repeats_are_skipped_within_one_entry(version, compressed):
         assert await results(cluster, named("de")) == [(5, True), (6, False)]
         assert b"".join(await stored(cluster, GROUP_ID)) == b"abcXYde"
 
-    play_at(scenario, version)
+    with_leader.run(scenario, machine_version=version)
 
 
 @pytest.mark.longer
@@ -68,82 +68,74 @@ def test_a_batch_has_no_limit_on_ids(version, count):
             assert await results(cluster, named(names), 3) == [(n, True) for n in range(count)]
         assert await stored(cluster, GROUP_ID) == [name.encode() for name in names]
 
-    play_at(scenario, version)
+    with_leader.run(scenario, machine_version=version)
 
 
-def test_batches_that_race_through_a_failover_store_each_id_once():
-    async def scenario(cluster):
-        await results(cluster, named("z"))
-        former = leading(cluster)
-        others = [n for n, node in cluster.nodes.items() if node is not former]
-        batches = ["abcd", "dcef", "fgab", "hhga"]
-        calls = asyncio.gather(
-            *(results(cluster, named(one), others[n % 2]) for n, one in enumerate(batches))
-        )
-        while cluster.leader(GROUP_ID).store.machine.next_offset == 1:  # noqa: ASYNC110
-            await asyncio.sleep(0.0001)
-        await former.crash()
-        answers = await calls
-        values = await stored(cluster, GROUP_ID)
-        assert sorted(values) == [name.encode() for name in "abcdefghz"]
-        assert [b"".join(values[n] for n, _ in one).decode() for one in answers] == batches
-
-    play(scenario)
+@with_topic
+async def test_batches_that_race_through_a_failover_store_each_id_once(cluster):
+    await results(cluster, named("z"))
+    former = leading(cluster)
+    others = [n for n, node in cluster.nodes.items() if node is not former]
+    batches = ["abcd", "dcef", "fgab", "hhga"]
+    calls = asyncio.gather(
+        *(results(cluster, named(one), others[n % 2]) for n, one in enumerate(batches))
+    )
+    while cluster.leader(GROUP_ID).store.machine.next_offset == 1:  # noqa: ASYNC110
+        await asyncio.sleep(0.0001)
+    await former.crash()
+    answers = await calls
+    values = await stored(cluster, GROUP_ID)
+    assert sorted(values) == [name.encode() for name in "abcdefghz"]
+    assert [b"".join(values[n] for n, _ in one).decode() for one in answers] == batches
 
 
-def test_a_full_window_refuses_only_new_ids():
-    async def scenario(cluster):
-        config = {"dedup_window_count": 2, "dedup_window_ms": 60_000}
-        config["dedup_overflow"] = admin.DEDUP_OVERFLOW_REFUSE
-        await ask(cluster, 1, methods.ALTER_TOPIC, admin.AlterTopicRequest(name="t", config=config))
-        await cluster.until(lambda: cluster.leader(GROUP_ID), "a leader")
-        machine = cluster.leader(GROUP_ID).store.machine
-        await cluster.until(lambda: machine.settings.dedup_window_count == 2, "the settings")
-        expected = [(0, False), (1, False), None, (0, True), (2, False)]
-        assert await results(cluster, named("abcaX")) == expected
-        assert await stored(cluster, GROUP_ID) == [b"a", b"b", b"X"]
-
-    play(scenario)
+@with_topic
+async def test_a_full_window_refuses_only_new_ids(cluster):
+    config = {"dedup_window_count": 2, "dedup_window_ms": 60_000}
+    config["dedup_overflow"] = admin.DEDUP_OVERFLOW_REFUSE
+    await ask(cluster, 1, methods.ALTER_TOPIC, admin.AlterTopicRequest(name="t", config=config))
+    await cluster.until(lambda: cluster.leader(GROUP_ID), "a leader")
+    machine = cluster.leader(GROUP_ID).store.machine
+    await cluster.until(lambda: machine.settings.dedup_window_count == 2, "the settings")
+    expected = [(0, False), (1, False), None, (0, True), (2, False)]
+    assert await results(cluster, named("abcaX")) == expected
+    assert await stored(cluster, GROUP_ID) == [b"a", b"b", b"X"]
 
 
 @pytest.mark.longer
-def test_compaction_rewrites_an_entry_with_skipped_records():
-    async def scenario(topic):
-        records = [
-            Record(key=key.encode(), value=bytes(500) + name.encode(), dedup_id=name)
-            for key, name in zip("kxlkkm", "aabcde", strict=True)
-        ]
-        await results(topic.cluster, records)
-        topic.written += [records[0], *records[2:]]
-        leader = topic.cluster.leader(topic.group_id)
-        row = leader.store.find(1)
-        size = len(codec.batch_of(leader.log.entry(row.entry_index).data))
-        for _ in range(120):
-            topic.written.append(Record(key=b"z", value=b"filler"))
-            await results(topic.cluster, topic.written[-1:])
-        await topic.becomes([1, 3, 4, topic.end - 1])
-        await topic.cluster.until(lambda: len(leader.store.batch(row)) < size * 0.6, "a rewrite")
-        await topic.becomes([1, 3, 4, topic.end - 1])
-
-    compaction.play(scenario)
+@with_compaction
+async def test_compaction_rewrites_an_entry_with_skipped_records(topic):
+    records = [
+        Record(key=key.encode(), value=bytes(500) + name.encode(), dedup_id=name)
+        for key, name in zip("kxlkkm", "aabcde", strict=True)
+    ]
+    await results(topic.cluster, records)
+    topic.written += [records[0], *records[2:]]
+    leader = topic.cluster.leader(topic.group_id)
+    row = leader.store.find(1)
+    size = len(codec.batch_of(leader.log.entry(row.entry_index).data))
+    for _ in range(120):
+        topic.written.append(Record(key=b"z", value=b"filler"))
+        await results(topic.cluster, topic.written[-1:])
+    await topic.becomes([1, 3, 4, topic.end - 1])
+    await topic.cluster.until(lambda: len(leader.store.batch(row)) < size * 0.6, "a rewrite")
+    await topic.becomes([1, 3, 4, topic.end - 1])
 
 
-def test_a_backup_has_the_stored_records_and_their_ids():
-    async def scenario(scene):
-        await scene.client.admin.create_topic("t")
-        for names in ("ab", "cadb"):
-            await results(scene.cluster, named(names))
-        await scene.create()
-        async with scene.restored() as client:
-            read = [(r.offset, r.value) async for r in client.reader("t", follow=False)]
-            assert read == list(enumerate([b"a", b"b", b"c", b"d"]))
-            repeat = await client.send("t", b"again", dedup_id="d")
-            assert (repeat.offset, repeat.duplicate) == (3, True)
-
-    backup.play(scenario)
+@with_backups
+async def test_a_backup_has_the_stored_records_and_their_ids(scene):
+    await scene.client.admin.create_topic("t")
+    for names in ("ab", "cadb"):
+        await results(scene.cluster, named(names))
+    await scene.create()
+    async with scene.restored() as client:
+        read = [(r.offset, r.value) async for r in client.reader("t", follow=False)]
+        assert read == list(enumerate([b"a", b"b", b"c", b"d"]))
+        repeat = await client.send("t", b"again", dedup_id="d")
+        assert (repeat.offset, repeat.duplicate) == (3, True)
 
 
-@simulated
+@with_api
 async def test_a_queue_sees_the_priorities_of_the_stored_records(cluster):
     queue = await declared(cluster, priority_max=9)
     await queue.publish(*named("a"))
@@ -151,7 +143,7 @@ async def test_a_queue_sees_the_priorities_of_the_stored_records(cluster):
     assert await queue.values() == [b"c", b"a", b"b"]
 
 
-@simulated
+@with_api
 async def test_a_waiting_consumer_gets_the_stored_records(cluster):
     queue = await declared(cluster)
     async with queue.consumer() as values:
@@ -163,7 +155,7 @@ async def test_a_waiting_consumer_gets_the_stored_records(cluster):
         assert b"".join(values) == b"abcdef"
 
 
-@simulated
+@with_api
 async def test_a_full_queue_accepts_repeats_and_what_fits(cluster):
     overflow = queues_pb2.QUEUE_OVERFLOW_REJECT_PUBLISH
     queue = await declared(cluster, length_max=4, overflow=overflow)

@@ -31,8 +31,8 @@ from tests.simulation.reading_harness import (
     batch_of,
     group_of,
     leading_node,
-    play,
     transfer_leadership,
+    with_topic,
 )
 
 _ROUNDS = 8
@@ -41,7 +41,7 @@ _ROUNDS = 8
 def run_mix(mix: Mix, seed: int) -> None:
     with pytest.MonkeyPatch.context() as patch:
         reached = scale_down(patch, mix.limits)
-        play(
+        with_topic.run(
             lambda cluster: _Run(cluster, mix, Random(seed), reached).run(),
             seed=seed,
             partitions=mix.partitions,

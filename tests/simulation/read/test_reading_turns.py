@@ -10,13 +10,7 @@ from node.log.read.local import TURN_BYTES, Cursor, LocalSource
 from node.log.read.request import MESSAGE_BYTES, ReceiveLimits
 from node.v1 import wire_pb2 as wire
 from tests.simulation.cluster import SimCluster
-from tests.simulation.reading_harness import (
-    batch_of,
-    group_of,
-    play,
-    record,
-    store,
-)
+from tests.simulation.reading_harness import batch_of, group_of, record, store, with_topic
 
 
 def turns(cluster: SimCluster, *, accepts_zstd: bool) -> Iterator[list[wire.ReadResponse]]:
@@ -35,21 +29,18 @@ def turns(cluster: SimCluster, *, accepts_zstd: bool) -> Iterator[list[wire.Read
 
 @pytest.mark.longer
 @pytest.mark.parametrize("value_bytes", [0, 1_000, 100_000])
-def test_a_turn_is_limited_by_what_batches_are_when_decompressed(value_bytes: int) -> None:
+@with_topic
+async def test_a_turn_is_limited_by_what_batches_are_when_decompressed(cluster, *, value_bytes):
     """A megabyte of zeros is stored as 70 bytes: 256 KiB of such batches would be 4 GB."""
-
-    async def scenario(cluster: SimCluster) -> None:
-        count = max(1, 100_000 // (value_bytes + 4))
-        batch = batch_of([record(bytes(value_bytes))] * count, compressed=True)
-        for _ in range(12):
-            await store(cluster, batch)
-        records = 0
-        for responses in turns(cluster, accepts_zstd=False):
-            sizes = [len(response.delivery.batch) for response in responses]
-            assert sum(sizes[:-1]) <= TURN_BYTES, "one batch may go beyond it"
-            records += sum(r.delivery.next_offset - r.delivery.base_offset for r in responses)
-        assert records == 12 * count
-        (responses,) = turns(cluster, accepts_zstd=True)
-        assert len(responses) == 12, "as they are stored they fit into one turn"
-
-    play(scenario)
+    count = max(1, 100_000 // (value_bytes + 4))
+    batch = batch_of([record(bytes(value_bytes))] * count, compressed=True)
+    for _ in range(12):
+        await store(cluster, batch)
+    records = 0
+    for responses in turns(cluster, accepts_zstd=False):
+        sizes = [len(response.delivery.batch) for response in responses]
+        assert sum(sizes[:-1]) <= TURN_BYTES, "one batch may go beyond it"
+        records += sum(r.delivery.next_offset - r.delivery.base_offset for r in responses)
+    assert records == 12 * count
+    (responses,) = turns(cluster, accepts_zstd=True)
+    assert len(responses) == 12, "as they are stored they fit into one turn"

@@ -2,9 +2,8 @@
 
 import asyncio
 from collections import deque
-from dataclasses import replace
 
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import simulated
 from tests.simulation.protocol_servers import ProtocolCluster
 from tests.simulation.sockets import ClientEnd
 
@@ -115,19 +114,4 @@ class RedisCluster(ProtocolCluster):
         return WireClient(self.nodes[node_id].redis, self.new_peer(host))
 
 
-def simulate(scenario, *, seed=1, security=None, before_start=None, **options):
-    """Runs `await scenario(cluster)` on a started RedisCluster."""
-
-    async def run(random):
-        cluster = RedisCluster(random, **options)
-        if security is not None:
-            cluster.service_options = replace(cluster.service_options, security=security)
-        if before_start is not None:
-            before_start(cluster)
-        try:
-            await cluster.start()
-            return await scenario(cluster)
-        finally:
-            await cluster.close()
-
-    return run_simulation(run, seed=seed)
+with_redis = simulated(kind=RedisCluster)

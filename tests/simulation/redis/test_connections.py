@@ -11,28 +11,26 @@ from node.protocols.redis import connection
 from node.protocols.redis.table import COMMANDS
 from node.store.metadata.listing import topic_names
 from tests.fuzz.redis import SCRIPTS
-from tests.simulation.redis.harness import ErrorReply, encode_command, simulate
+from tests.simulation.redis.harness import ErrorReply, encode_command, with_redis
 
 
-def test_pipelined_writes_overlap_and_a_read_waits_for_them():
-    async def scenario(cluster):
-        client, now = cluster.connect(2), asyncio.get_running_loop().time
-        await client.call("XGROUP", "CREATE", "s", "g", "$", "MKSTREAM")
-        began = now()
-        await client.call("XADD", "s", "1", "f", "v")
-        one_s, began = now() - began, now()
-        adds = [["XADD", "s", n, "f", "v"] for n in range(2, 202)]
-        bad = ["XADD", "s", "x", "f", "v"]
-        replies = await client.pipeline(*adds[:100], bad, *adds[100:], ["XLEN", "s"])
-        assert isinstance(replies.pop(100), ErrorReply)
-        assert replies == [*(b"%d-0" % n for n in range(2, 202)), 201]
-        await client.call("XREADGROUP", "GROUP", "g", "c", "STREAMS", "s", ">")
-        acks = [["XACK", "s", "g", n] for n in (*range(1, 101), "100-0")]
-        *counts, pending = await client.pipeline(*acks, ["XPENDING", "s", "g"])
-        assert (counts, pending[0]) == ([1] * 100 + [0], 101)
-        assert now() - began < 30 * one_s
-
-    simulate(scenario)
+@with_redis
+async def test_pipelined_writes_overlap_and_a_read_waits_for_them(cluster):
+    client, now = cluster.connect(2), asyncio.get_running_loop().time
+    await client.call("XGROUP", "CREATE", "s", "g", "$", "MKSTREAM")
+    began = now()
+    await client.call("XADD", "s", "1", "f", "v")
+    one_s, began = now() - began, now()
+    adds = [["XADD", "s", n, "f", "v"] for n in range(2, 202)]
+    bad = ["XADD", "s", "x", "f", "v"]
+    replies = await client.pipeline(*adds[:100], bad, *adds[100:], ["XLEN", "s"])
+    assert isinstance(replies.pop(100), ErrorReply)
+    assert replies == [*(b"%d-0" % n for n in range(2, 202)), 201]
+    await client.call("XREADGROUP", "GROUP", "g", "c", "STREAMS", "s", ">")
+    acks = [["XACK", "s", "g", n] for n in (*range(1, 101), "100-0")]
+    *counts, pending = await client.pipeline(*acks, ["XPENDING", "s", "g"])
+    assert (counts, pending[0]) == ([1] * 100 + [0], 101)
+    assert now() - began < 30 * one_s
 
 
 def test_each_xadd_of_a_run_has_its_own_reply_and_entry(monkeypatch):
@@ -61,61 +59,55 @@ def test_each_xadd_of_a_run_has_its_own_reply_and_entry(monkeypatch):
         assert last == b"%d-%d" % (highest, highest)
         assert ["exhausted" in str(one) for one in refused] == [True, True]
 
-    simulate(scenario, nodes=1)
+    with_redis.run(scenario, nodes=1)
 
 
-def test_the_versions_of_the_protocol_differ_in_nulls_and_maps():
-    async def scenario(cluster):
-        client = cluster.connect()
-        script = b"XREAD STREAMS s 0\nCLIENT GETNAME\nCONFIG GET save\n"
-        client.write(script)
-        await cluster.until(lambda: client.received.endswith(b"$0\r\n\r\n"), "the replies")
-        assert (await client.call("HELLO", 3))[b"proto"] == 3
-        client.write(script)
-        client.close()  # The replies still arrive.
-        await cluster.until(lambda: client.is_closed, "the end")
-        save = b"$4\r\nsave\r\n$0\r\n\r\n"
-        assert client.received == b"*-1\r\n$-1\r\n*2\r\n" + save + b"_\r\n_\r\n%1\r\n" + save
-        other = cluster.connect()
-        assert await other.pipeline(
-            ["SET", "a", 1], ["no", b"\xff\n"], ["XINFO", "x"], ["XLEN"]
-        ) == [
-            ErrorReply("ERR unsupported command 'SET': quorumq stores only streams, not strings"),
-            ErrorReply("ERR unknown command 'no', with args beginning with: '\udcff ' "),
-            ErrorReply("ERR unknown subcommand 'x'. Try XINFO HELP."),
-            ErrorReply("ERR wrong number of arguments for 'xlen' command"),
-        ]
-
-    simulate(scenario, nodes=1)
+@with_redis(nodes=1)
+async def test_the_versions_of_the_protocol_differ_in_nulls_and_maps(cluster):
+    client = cluster.connect()
+    script = b"XREAD STREAMS s 0\nCLIENT GETNAME\nCONFIG GET save\n"
+    client.write(script)
+    await cluster.until(lambda: client.received.endswith(b"$0\r\n\r\n"), "the replies")
+    assert (await client.call("HELLO", 3))[b"proto"] == 3
+    client.write(script)
+    client.close()  # The replies still arrive.
+    await cluster.until(lambda: client.is_closed, "the end")
+    save = b"$4\r\nsave\r\n$0\r\n\r\n"
+    assert client.received == b"*-1\r\n$-1\r\n*2\r\n" + save + b"_\r\n_\r\n%1\r\n" + save
+    other = cluster.connect()
+    assert await other.pipeline(["SET", "a", 1], ["no", b"\xff\n"], ["XINFO", "x"], ["XLEN"]) == [
+        ErrorReply("ERR unsupported command 'SET': quorumq stores only streams, not strings"),
+        ErrorReply("ERR unknown command 'no', with args beginning with: '\udcff ' "),
+        ErrorReply("ERR unknown subcommand 'x'. Try XINFO HELP."),
+        ErrorReply("ERR wrong number of arguments for 'xlen' command"),
+    ]
 
 
-def test_connections_end_without_harm_to_others():
-    async def scenario(cluster):
-        other, server = cluster.connect(), cluster.nodes[1].redis
-        add = encode_command("XADD", "s", "*", "f", "v")
-        await other.call("XGROUP", "CREATE", "s", "g", "$", "MKSTREAM")
-        blocked, malformed, web, hasty = clients = [cluster.connect() for _ in range(4)]
-        blocked.send("XREADGROUP", "GROUP", "g", "c", "BLOCK", 0, "STREAMS", "s", ">")
-        await asyncio.sleep(1)
-        assert b"blocked_clients:1" in await other.call("INFO", "clients")
-        blocked.close()
-        await cluster.until(lambda: blocked.is_closed, "the end of the blocked read")
-        malformed.write(add + b"*1\r\n:1\r\n" + add)
-        web.write(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n" + add)
-        hasty.socket.deliver(add * 3)
-        hasty.socket.abort()
-        await cluster.until(lambda: len(server.connections) == 1, "the ends")
-        assert all(client.is_closed for client in clients)
-        assert malformed.received.endswith(b"\r\n-ERR Protocol error: expected '$', got ':'\r\n")
-        assert await other.call("XLEN", "s") == 4
-        assert (await other.call("XPENDING", "s", "g"))[0] == server.budget.receiving.total == 0
-        waiting = other.send("XREAD", "BLOCK", 0, "STREAMS", "s", "$")
-        await asyncio.sleep(1)
-        server.shut_down(1.0)
-        with pytest.raises(ConnectionError):
-            await waiting
-
-    simulate(scenario, nodes=1)
+@with_redis(nodes=1)
+async def test_connections_end_without_harm_to_others(cluster):
+    other, server = cluster.connect(), cluster.nodes[1].redis
+    add = encode_command("XADD", "s", "*", "f", "v")
+    await other.call("XGROUP", "CREATE", "s", "g", "$", "MKSTREAM")
+    blocked, malformed, web, hasty = clients = [cluster.connect() for _ in range(4)]
+    blocked.send("XREADGROUP", "GROUP", "g", "c", "BLOCK", 0, "STREAMS", "s", ">")
+    await asyncio.sleep(1)
+    assert b"blocked_clients:1" in await other.call("INFO", "clients")
+    blocked.close()
+    await cluster.until(lambda: blocked.is_closed, "the end of the blocked read")
+    malformed.write(add + b"*1\r\n:1\r\n" + add)
+    web.write(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n" + add)
+    hasty.socket.deliver(add * 3)
+    hasty.socket.abort()
+    await cluster.until(lambda: len(server.connections) == 1, "the ends")
+    assert all(client.is_closed for client in clients)
+    assert malformed.received.endswith(b"\r\n-ERR Protocol error: expected '$', got ':'\r\n")
+    assert await other.call("XLEN", "s") == 4
+    assert (await other.call("XPENDING", "s", "g"))[0] == server.budget.receiving.total == 0
+    waiting = other.send("XREAD", "BLOCK", 0, "STREAMS", "s", "$")
+    await asyncio.sleep(1)
+    server.shut_down(1.0)
+    with pytest.raises(ConnectionError):
+        await waiting
 
 
 def test_a_client_that_does_not_read_is_no_longer_served(monkeypatch):
@@ -134,24 +126,22 @@ def test_a_client_that_does_not_read_is_no_longer_served(monkeypatch):
         client.resume_reading()
         assert await asyncio.gather(*replies) == [[[b"1-0", [b"value", value]]], value] * 40
 
-    simulate(scenario, nodes=1)
+    with_redis.run(scenario, nodes=1)
 
 
 @pytest.mark.longer
-def test_large_reads_of_many_clients_take_turns():
-    async def scenario(cluster):
-        client, budget = cluster.connect(), cluster.nodes[1].redis.budget
-        await client.pipeline(*[["XADD", "s", "*", "value", bytes(1_000_000)]] * 16)
-        readers = [cluster.connect() for _ in range(10)]
-        for reader in readers:
-            reader.stop_reading()
-            reader.send("XRANGE", "s", "-", "+")
-        await asyncio.sleep(2)
-        assert 48 << 20 <= budget.sending.total <= 80 << 20
-        assert not any(reader.is_closed for reader in readers)
-        assert await client.call("XLEN", "s") == 16
-
-    simulate(scenario, nodes=1)
+@with_redis(nodes=1)
+async def test_large_reads_of_many_clients_take_turns(cluster):
+    client, budget = cluster.connect(), cluster.nodes[1].redis.budget
+    await client.pipeline(*[["XADD", "s", "*", "value", bytes(1_000_000)]] * 16)
+    readers = [cluster.connect() for _ in range(10)]
+    for reader in readers:
+        reader.stop_reading()
+        reader.send("XRANGE", "s", "-", "+")
+    await asyncio.sleep(2)
+    assert 48 << 20 <= budget.sending.total <= 80 << 20
+    assert not any(reader.is_closed for reader in readers)
+    assert await client.call("XLEN", "s") == 16
 
 
 def test_streams_are_refused_while_the_cluster_has_older_nodes():
@@ -166,7 +156,7 @@ def test_streams_are_refused_while_the_cluster_has_older_nodes():
                 await client.call(*command.split())
         assert not list(topic_names(cluster.brokers()[0].catalog))
 
-    simulate(scenario, before_start=hold_back)
+    with_redis.run(scenario, prepare=hold_back)
 
 
 @pytest.mark.longer
@@ -194,5 +184,5 @@ def test_mangled_commands_meet_no_bug(caplog):
             for count in range(8):
                 await client.pipeline(["RESET"], [name, *["a"] * count])
 
-    simulate(scenario, nodes=1)
+    with_redis.run(scenario, nodes=1)
     assert [one.exc_text for one in caplog.records if one.levelno >= logging.ERROR] == []

@@ -21,23 +21,21 @@ from node.store.metadata.partition_router import propose
 from node.v1.entries_pb2 import EntryPage
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.integration.backups import values
-from tests.simulation.redis.harness import decode_reply, encode_command, simulate
+from tests.simulation.redis.harness import decode_reply, encode_command, with_redis
 
 
-def test_an_entry_that_would_be_too_large_as_json_is_stored_as_headers():
-    async def scenario(cluster):
-        client, silence = cluster.connect(), bytes(900)
-        async with await ClusterBackend(cluster).connect() as native:
-            await native.admin.create_topic("s", record_bytes_max=1_000)
-            add = ["XADD", "s", "*", "data", silence]
-            await client.pipeline(["XADD", "s", "*", "data", b"\0"], add, add, add)
-            await client.multi(add, ["XADD", "s", "IDMPAUTO", "p", *add[2:]])
-            assert "the entry has" in str(await client.send(*add, "more", silence))
-            stored = [fields for _, fields in await client.call("XRANGE", "s", "-", "+")]
-            assert stored == [[b"data", b"\0"], *[[b"data", silence]] * 5]
-            assert await values(native, "s") == [b'{"data":"\\u0000"}', *[b""] * 5]
-
-    simulate(scenario, nodes=1)
+@with_redis(nodes=1)
+async def test_an_entry_that_would_be_too_large_as_json_is_stored_as_headers(cluster):
+    client, silence = cluster.connect(), bytes(900)
+    async with await ClusterBackend(cluster).connect() as native:
+        await native.admin.create_topic("s", record_bytes_max=1_000)
+        add = ["XADD", "s", "*", "data", silence]
+        await client.pipeline(["XADD", "s", "*", "data", b"\0"], add, add, add)
+        await client.multi(add, ["XADD", "s", "IDMPAUTO", "p", *add[2:]])
+        assert "the entry has" in str(await client.send(*add, "more", silence))
+        stored = [fields for _, fields in await client.call("XRANGE", "s", "-", "+")]
+        assert stored == [[b"data", b"\0"], *[[b"data", silence]] * 5]
+        assert await values(native, "s") == [b'{"data":"\\u0000"}', *[b""] * 5]
 
 
 @pytest.mark.parametrize(
@@ -80,75 +78,69 @@ def test_idmpauto_identifies_many_fields_by_their_sorted_pairs():
     assert operand[16:] == blake2b(content, digest_size=16).digest()
 
 
-def test_options_are_limited_and_ids_are_not():
-    async def scenario(cluster):
-        client, many = cluster.connect(), OPTIONS_MAX + 1
-        await client.call("XGROUP", "CREATE", "s", "g", 0, "MKSTREAM")
-        for command in (
-            ["XADD", "s", *["NOMKSTREAM"] * many, "*", "f", "v"],
-            ["XCLAIM", "s", "g", "c", 0, 1, *["FORCE"] * many],
-            ["XNACK", "s", "g", "FAIL", *["FORCE"] * many, "IDS", 1, 1],
-            ["XRANGE", "s", "-", "+", *["COUNT", 1] * many],
-        ):
-            assert "arguments besides" in str(await client.send(*command))
-        assert await client.call("XDELEX", "s", "IDS", many, *range(many)) == [-1] * many
-
-    simulate(scenario, nodes=1)
+@with_redis(nodes=1)
+async def test_options_are_limited_and_ids_are_not(cluster):
+    client, many = cluster.connect(), OPTIONS_MAX + 1
+    await client.call("XGROUP", "CREATE", "s", "g", 0, "MKSTREAM")
+    for command in (
+        ["XADD", "s", *["NOMKSTREAM"] * many, "*", "f", "v"],
+        ["XCLAIM", "s", "g", "c", 0, 1, *["FORCE"] * many],
+        ["XNACK", "s", "g", "FAIL", *["FORCE"] * many, "IDS", 1, 1],
+        ["XRANGE", "s", "-", "+", *["COUNT", 1] * many],
+    ):
+        assert "arguments besides" in str(await client.send(*command))
+    assert await client.call("XDELEX", "s", "IDS", many, *range(many)) == [-1] * many
 
 
 @pytest.mark.longer
-def test_a_transaction_acknowledges_thousands_of_scattered_entries():
-    async def scenario(cluster):
-        client, count = cluster.connect(), 4_200
-        await client.call("XGROUP", "CREATE", "s", "g", 0, "MKSTREAM")
-        await client.pipeline(*[["XADD", "s", "*", "f", "v"]] * count)
-        ((_, entries),) = await client.call("XREADGROUP", "GROUP", "g", "a", "STREAMS", "s", ">")
-        ids = [entry_id for entry_id, _ in entries]
-        await client.call("XCLAIM", "s", "g", "b", 0, *ids[1::4], "JUSTID")
-        assert await client.multi(["XACK", "s", "g", *ids[::2], ids[0]]) == [count // 2]
-        assert await client.call("XGROUP", "DELCONSUMER", "s", "g", "a") == count // 4
-        pending = await client.call("XPENDING", "s", "g", "-", "+", count)
-        assert [row[:2] for row in pending] == [[one, b"b"] for one in ids[1::4]]
-        assert await client.call("XTRIM", "s", "MAXLEN", 0, "ACKED") == count * 3 // 4
-        await client.call("XDEL", "s", ids[5])
-        await client.call("XTRIM", "s", "MINID", ids[2_000], "DELREF")
-        pending = await client.call("XPENDING", "s", "g", "-", "+", count)
-        assert [row[0] for row in pending] == [ids[5], *ids[2_001::4]]
-
-    simulate(scenario, nodes=1)
+@with_redis(nodes=1)
+async def test_a_transaction_acknowledges_thousands_of_scattered_entries(cluster):
+    client, count = cluster.connect(), 4_200
+    await client.call("XGROUP", "CREATE", "s", "g", 0, "MKSTREAM")
+    await client.pipeline(*[["XADD", "s", "*", "f", "v"]] * count)
+    ((_, entries),) = await client.call("XREADGROUP", "GROUP", "g", "a", "STREAMS", "s", ">")
+    ids = [entry_id for entry_id, _ in entries]
+    await client.call("XCLAIM", "s", "g", "b", 0, *ids[1::4], "JUSTID")
+    assert await client.multi(["XACK", "s", "g", *ids[::2], ids[0]]) == [count // 2]
+    assert await client.call("XGROUP", "DELCONSUMER", "s", "g", "a") == count // 4
+    pending = await client.call("XPENDING", "s", "g", "-", "+", count)
+    assert [row[:2] for row in pending] == [[one, b"b"] for one in ids[1::4]]
+    assert await client.call("XTRIM", "s", "MAXLEN", 0, "ACKED") == count * 3 // 4
+    await client.call("XDEL", "s", ids[5])
+    await client.call("XTRIM", "s", "MINID", ids[2_000], "DELREF")
+    pending = await client.call("XPENDING", "s", "g", "-", "+", count)
+    assert [row[0] for row in pending] == [ids[5], *ids[2_001::4]]
 
 
-def test_large_entries_and_replies_wait_for_a_reservation():
-    async def scenario(cluster):
-        client, server = cluster.connect(), cluster.nodes[1].redis
-        async with await ClusterBackend(cluster).connect() as native:
-            await native.admin.create_topic("s", record_bytes_max=4 << 20, batch_bytes_max=4 << 20)
-        large, medium = [b"1-0", [b"value", bytes(3 << 20)]], [b"2-0", [b"value", bytes(300_000)]]
-        await client.pipeline(*(["XADD", "s", one[0], *one[1]] for one in (large, medium)))
-        await client.pipeline(*(["XGROUP", "CREATE", "s", name, 0] for name in "gh"))
-        expected = {
-            "XRANGE s 1 1": [large],
-            "XRANGE s 2 2": [medium],
-            "XREAD COUNT 2 BLOCK 0 STREAMS s 0": [[b"s", [large, medium]]],
-            "XREADGROUP GROUP g a COUNT 2 STREAMS s >": [[b"s", [large, medium]]],
-            "XCLAIM s h a 0 2 FORCE": [medium],
-        }
-        info = await client.call("XINFO", "STREAM", "s")
-        assert info[-4:] == [b"first-entry", large, b"last-entry", medium]
-        reserved, user = server.budget.inflations.reserved, next(iter(server.connections)).account
-        async with reserved(user), reserved(user):
-            replies = [cluster.connect().send(*line.split()) for line in expected]
-            replies.append(cluster.connect().send("XADD", "s", 3, *large[1]))
-            (gone := cluster.connect()).send("XREAD", "BLOCK", 0, "STREAMS", "s", 0)
-            await asyncio.sleep(20)
-            gone.close()
-            assert await client.call("XLEN", "s") == 2
-            assert not any(reply.done() for reply in replies)
-        assert await asyncio.gather(*replies) == [*expected.values(), b"3-0"]
-        async with asyncio.timeout(1), reserved(user), reserved(user):
-            pass
-
-    simulate(scenario, nodes=1)
+@with_redis(nodes=1)
+async def test_large_entries_and_replies_wait_for_a_reservation(cluster):
+    client, server = cluster.connect(), cluster.nodes[1].redis
+    async with await ClusterBackend(cluster).connect() as native:
+        await native.admin.create_topic("s", record_bytes_max=4 << 20, batch_bytes_max=4 << 20)
+    large, medium = [b"1-0", [b"value", bytes(3 << 20)]], [b"2-0", [b"value", bytes(300_000)]]
+    await client.pipeline(*(["XADD", "s", one[0], *one[1]] for one in (large, medium)))
+    await client.pipeline(*(["XGROUP", "CREATE", "s", name, 0] for name in "gh"))
+    expected = {
+        "XRANGE s 1 1": [large],
+        "XRANGE s 2 2": [medium],
+        "XREAD COUNT 2 BLOCK 0 STREAMS s 0": [[b"s", [large, medium]]],
+        "XREADGROUP GROUP g a COUNT 2 STREAMS s >": [[b"s", [large, medium]]],
+        "XCLAIM s h a 0 2 FORCE": [medium],
+    }
+    info = await client.call("XINFO", "STREAM", "s")
+    assert info[-4:] == [b"first-entry", large, b"last-entry", medium]
+    reserved, user = server.budget.inflations.reserved, next(iter(server.connections)).account
+    async with reserved(user), reserved(user):
+        replies = [cluster.connect().send(*line.split()) for line in expected]
+        replies.append(cluster.connect().send("XADD", "s", 3, *large[1]))
+        (gone := cluster.connect()).send("XREAD", "BLOCK", 0, "STREAMS", "s", 0)
+        await asyncio.sleep(20)
+        gone.close()
+        assert await client.call("XLEN", "s") == 2
+        assert not any(reply.done() for reply in replies)
+    assert await asyncio.gather(*replies) == [*expected.values(), b"3-0"]
+    async with asyncio.timeout(1), reserved(user), reserved(user):
+        pass
 
 
 def test_a_command_in_many_steps_may_outlast_the_deadline_of_one(monkeypatch):
@@ -164,7 +156,7 @@ def test_a_command_in_many_steps_may_outlast_the_deadline_of_one(monkeypatch):
         await client.call("XGROUP", "CREATE", "s", "g", 0, "MKSTREAM")
         assert await client.call("XACK", "s", "g", *range(int(HOLD_S))) == 0
 
-    simulate(scenario, nodes=1)
+    with_redis.run(scenario, nodes=1)
 
 
 def test_ids_that_a_batch_lacks_cost_no_search_of_their_own(monkeypatch):
@@ -177,4 +169,4 @@ def test_ids_that_a_batch_lacks_cost_no_search_of_their_own(monkeypatch):
         assert await client.call("XDEL", "s", *range(1, 101)) == 25
         assert search.call_count == 2
 
-    simulate(scenario, nodes=1)
+    with_redis.run(scenario, nodes=1)

@@ -7,7 +7,7 @@ import pytest
 from cluster import features
 from node.protocols.redis import transactions
 from tests.conformance.delivery_backends import ClusterBackend
-from tests.simulation.redis.harness import ErrorReply, simulate
+from tests.simulation.redis.harness import ErrorReply, with_redis
 
 ADD = ("XADD", "out", "*", "f", "v")
 
@@ -40,38 +40,34 @@ def test_exec_replies_as_if_its_commands_ran_in_order(monkeypatch):
         assert str(watch).startswith("ERR unsupported command 'WATCH'")
         assert cluster.nodes[1].redis.budget.receiving.total == 0
 
-    simulate(scenario, nodes=1)
+    with_redis.run(scenario, nodes=1)
 
 
-def test_a_failed_transaction_acknowledges_and_deletes_nothing():
-    async def scenario(cluster):
-        client = cluster.connect()
-        await deliver(client, 1)
-        too_large = ["XADD", "out", "*", "value", bytes(1 << 20)]
-        reply = await client.multi(["XACK", "in", "g", 1], ["XDEL", "in", 1], ADD, too_large)
-        assert str(reply).startswith("EXECABORT Transaction discarded because of: the entry has")
-        *lengths, pending = await client.pipeline(
-            ["XLEN", "in"], ["XLEN", "out"], ["XPENDING", "in", "g"]
-        )
-        assert (lengths, pending[0]) == ([1, 0], 1)
-
-    simulate(scenario, nodes=1)
+@with_redis(nodes=1)
+async def test_a_failed_transaction_acknowledges_and_deletes_nothing(cluster):
+    client = cluster.connect()
+    await deliver(client, 1)
+    too_large = ["XADD", "out", "*", "value", bytes(1 << 20)]
+    reply = await client.multi(["XACK", "in", "g", 1], ["XDEL", "in", 1], ADD, too_large)
+    assert str(reply).startswith("EXECABORT Transaction discarded because of: the entry has")
+    *lengths, pending = await client.pipeline(
+        ["XLEN", "in"], ["XLEN", "out"], ["XPENDING", "in", "g"]
+    )
+    assert (lengths, pending[0]) == ([1, 0], 1)
 
 
 @pytest.mark.longer
-def test_one_of_several_transactions_acknowledges_an_entry():
-    async def scenario(cluster):
-        clients = [cluster.connect(n) for n in (1, 2, 3)]
-        await deliver(clients[0], 3)
-        await clients[0].call(*ADD)
-        for entry in (1, 2, 3):
-            replies = await asyncio.gather(
-                *(client.multi(ADD, ["XACK", "in", "g", entry]) for client in clients)
-            )
-            assert sorted(reply[1] for reply in replies) == [0, 0, 1]
-        assert await clients[0].call("XLEN", "out") == 10
-
-    simulate(scenario)
+@with_redis
+async def test_one_of_several_transactions_acknowledges_an_entry(cluster):
+    clients = [cluster.connect(n) for n in (1, 2, 3)]
+    await deliver(clients[0], 3)
+    await clients[0].call(*ADD)
+    for entry in (1, 2, 3):
+        replies = await asyncio.gather(
+            *(client.multi(ADD, ["XACK", "in", "g", entry]) for client in clients)
+        )
+        assert sorted(reply[1] for reply in replies) == [0, 0, 1]
+    assert await clients[0].call("XLEN", "out") == 10
 
 
 @pytest.mark.parametrize("version", [15, features.MACHINE_VERSION])
@@ -90,60 +86,54 @@ def test_an_exec_that_loses_an_input_to_another_client_still_stores_its_output(v
             assert (added, count + taken) == (b"%d-0" % job, 2)
         assert await worker.call("XLEN", "out") == 11
 
-    simulate(scenario, nodes=1, before_start=limit_version)
+    with_redis.run(scenario, nodes=1, prepare=limit_version)
 
 
 @pytest.mark.parametrize("how", [["7"], ["7-*"], ["IDMP", "p", "job", "*"]])
-def test_a_rolled_back_entry_can_be_added_again(how):
-    async def scenario(cluster):
-        client, add = cluster.connect(), ["XADD", "out", *how, "f", "v"]
-        await deliver(client, 1)
-        await client.call("XGROUP", "CREATE", "out", "g", 0, "MKSTREAM")
-        async with await ClusterBackend(cluster).connect() as native:
-            await native.routing.declare_queue("full", length_max=1, overflow="reject-publish")
-        await client.call("XADD", "full", "*", "f", "v")
-        failed = await client.multi(add, ["XADD", "full", "*", "f", "v"], ["XACK", "in", "g", 1])
-        assert str(failed).startswith("EXECABORT")
-        added, acknowledged = await client.multi(add, ["XACK", "in", "g", 1])
-        found = await client.call("XREADGROUP", "GROUP", "g", "c", "STREAMS", "out", ">")
-        assert (found, acknowledged) == ([[b"out", [[added, [b"f", b"v"]]]]], 1)
-        (group,) = await client.call("XINFO", "GROUPS", "out")
-        assert group[-2:] == [b"lag", 0]
-
-    simulate(scenario, nodes=1)
+@with_redis(nodes=1)
+async def test_a_rolled_back_entry_can_be_added_again(cluster, *, how):
+    client, add = cluster.connect(), ["XADD", "out", *how, "f", "v"]
+    await deliver(client, 1)
+    await client.call("XGROUP", "CREATE", "out", "g", 0, "MKSTREAM")
+    async with await ClusterBackend(cluster).connect() as native:
+        await native.routing.declare_queue("full", length_max=1, overflow="reject-publish")
+    await client.call("XADD", "full", "*", "f", "v")
+    failed = await client.multi(add, ["XADD", "full", "*", "f", "v"], ["XACK", "in", "g", 1])
+    assert str(failed).startswith("EXECABORT")
+    added, acknowledged = await client.multi(add, ["XACK", "in", "g", 1])
+    found = await client.call("XREADGROUP", "GROUP", "g", "c", "STREAMS", "out", ">")
+    assert (found, acknowledged) == ([[b"out", [[added, [b"f", b"v"]]]]], 1)
+    (group,) = await client.call("XINFO", "GROUPS", "out")
+    assert group[-2:] == [b"lag", 0]
 
 
-def test_an_id_that_an_open_transaction_holds_is_refused_only_if_that_commits():
-    async def scenario(cluster):
-        client, reader = cluster.connect(), cluster.connect()
-        await deliver(client, 1)
-        await client.call("XADD", "out", 1, "f", "v")
-        async with await ClusterBackend(cluster).connect() as native:
-            transaction = await native.transaction().start()
-            transaction.send("out", b"its id is the time")
-            await transaction.flush()
-            reading = reader.send("XREAD", "BLOCK", 0, "STREAMS", "out", "$")
-            assert str(await client.send("XADD", "out", 2, "f", "v")).startswith("TRYAGAIN")
-            work = ["XADD", "out", 2, "f", "v"], ["XACK", "in", "g", 1]
-            assert str(await client.multi(*work)).startswith("EXECABORT")
-            waiting = asyncio.ensure_future(client.multi(*work))
-            assert not (await asyncio.wait([waiting], timeout=0.5))[0]
-            await transaction.abort()
-        assert await waiting == [b"2-0", 1]
-        assert await reading == [[b"out", [[b"2-0", [b"f", b"v"]]]]]
-
-    simulate(scenario, nodes=1)
+@with_redis(nodes=1)
+async def test_an_id_that_an_open_transaction_holds_is_refused_only_if_that_commits(cluster):
+    client, reader = cluster.connect(), cluster.connect()
+    await deliver(client, 1)
+    await client.call("XADD", "out", 1, "f", "v")
+    async with await ClusterBackend(cluster).connect() as native:
+        transaction = await native.transaction().start()
+        transaction.send("out", b"its id is the time")
+        await transaction.flush()
+        reading = reader.send("XREAD", "BLOCK", 0, "STREAMS", "out", "$")
+        assert str(await client.send("XADD", "out", 2, "f", "v")).startswith("TRYAGAIN")
+        work = ["XADD", "out", 2, "f", "v"], ["XACK", "in", "g", 1]
+        assert str(await client.multi(*work)).startswith("EXECABORT")
+        waiting = asyncio.ensure_future(client.multi(*work))
+        assert not (await asyncio.wait([waiting], timeout=0.5))[0]
+        await transaction.abort()
+    assert await waiting == [b"2-0", 1]
+    assert await reading == [[b"out", [[b"2-0", [b"f", b"v"]]]]]
 
 
 @pytest.mark.longer
-def test_transactions_that_add_the_same_ids_store_each_once():
-    async def scenario(cluster):
-        clients, keys = [cluster.connect(n) for n in (1, 2, 3)], ["a", "b", "c"]
-        for key in keys:
-            await clients[0].call("XADD", key, "0-1", "f", "v")
-        for job in range(1, 5):
-            adds = [["XADD", key, job, "f", "v"] for key in keys]
-            replies = await asyncio.gather(*(client.multi(*adds) for client in clients))
-            assert sorted(reply.count(b"%d-0" % job) for reply in replies) == [0, 0, 3]
-
-    simulate(scenario)
+@with_redis
+async def test_transactions_that_add_the_same_ids_store_each_once(cluster):
+    clients, keys = [cluster.connect(n) for n in (1, 2, 3)], ["a", "b", "c"]
+    for key in keys:
+        await clients[0].call("XADD", key, "0-1", "f", "v")
+    for job in range(1, 5):
+        adds = [["XADD", key, job, "f", "v"] for key in keys]
+        replies = await asyncio.gather(*(client.multi(*adds) for client in clients))
+        assert sorted(reply.count(b"%d-0" % job) for reply in replies) == [0, 0, 3]

@@ -13,7 +13,7 @@ from quorumq.v1 import connections_pb2 as pb
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.entries.harness import leading
 from tests.simulation.groups.harness import SimulatedMember, filled_topic
-from tests.simulation.redis.harness import simulate
+from tests.simulation.redis.harness import with_redis
 
 
 def read(name, *options):
@@ -33,23 +33,21 @@ async def seen(cluster, native):
 
 
 @pytest.mark.longer
-def test_a_consumer_counts_while_its_connection_is_open():
-    async def scenario(cluster):
-        gone, working, blocked = (cluster.connect(n) for n in (1, 2, 3))
-        await gone.call("XGROUP", "CREATE", "s", "g", 0, "MKSTREAM")
-        await gone.call("XADD", "s", "*", "f", "v")
-        await gone.call(*read("gone"))
-        await working.call(*read("working"))
-        blocked.send(*read("blocked", "BLOCK", 0))
-        async with await ClusterBackend(cluster).connect() as native:
-            await asyncio.sleep(0.1)
-            assert await seen(cluster, native) == {"gone": 1, "working": 2, "blocked": 3}
-            gone.close()
-            await cluster.nodes[3].crash()
-            await asyncio.sleep(20)
-            assert await seen(cluster, native) == {"gone": 0, "working": 2, "blocked": 0}
-
-    simulate(scenario)
+@with_redis
+async def test_a_consumer_counts_while_its_connection_is_open(cluster):
+    gone, working, blocked = (cluster.connect(n) for n in (1, 2, 3))
+    await gone.call("XGROUP", "CREATE", "s", "g", 0, "MKSTREAM")
+    await gone.call("XADD", "s", "*", "f", "v")
+    await gone.call(*read("gone"))
+    await working.call(*read("working"))
+    blocked.send(*read("blocked", "BLOCK", 0))
+    async with await ClusterBackend(cluster).connect() as native:
+        await asyncio.sleep(0.1)
+        assert await seen(cluster, native) == {"gone": 1, "working": 2, "blocked": 3}
+        gone.close()
+        await cluster.nodes[3].crash()
+        await asyncio.sleep(20)
+        assert await seen(cluster, native) == {"gone": 0, "working": 2, "blocked": 0}
 
 
 def test_a_silent_consumer_stops_counting_unless_it_is_blocked(monkeypatch):
@@ -66,18 +64,16 @@ def test_a_silent_consumer_stops_counting_unless_it_is_blocked(monkeypatch):
             assert await seen(cluster, native) == {"silent": 0, "blocked": 1}
             assert (await native.admin.list_consumers(topic="s", subscription="g")).total == 1
 
-    simulate(scenario, nodes=1)
+    with_redis.run(scenario, nodes=1)
 
 
-def test_a_kafka_member_is_no_consumer_of_a_redis_group_with_the_same_name():
-    async def scenario(cluster):
-        await cluster.connect().call("XGROUP", "CREATE", "s", "g", 0, "MKSTREAM")
-        await filled_topic(cluster, "default/orders")
-        await SimulatedMember(cluster, "g", "default/orders").enter()
-        member = ConsumerState(pb.CONSUMER_KIND_GROUP_MEMBER, subscription="g", group="g")
-        catalog = cluster.nodes[1].broker.controller.catalog
-        for topic in ("orders", "s"):
-            selection = Selection(pb.ConnectionFilter(topic=topic, subscription="g"), catalog)
-            assert selection.matches_consumer(member, True) == (topic == "orders")
-
-    simulate(scenario, nodes=1)
+@with_redis(nodes=1)
+async def test_a_kafka_member_is_no_consumer_of_a_redis_group_with_the_same_name(cluster):
+    await cluster.connect().call("XGROUP", "CREATE", "s", "g", 0, "MKSTREAM")
+    await filled_topic(cluster, "default/orders")
+    await SimulatedMember(cluster, "g", "default/orders").enter()
+    member = ConsumerState(pb.CONSUMER_KIND_GROUP_MEMBER, subscription="g", group="g")
+    catalog = cluster.nodes[1].broker.controller.catalog
+    for topic in ("orders", "s"):
+        selection = Selection(pb.ConnectionFilter(topic=topic, subscription="g"), catalog)
+        assert selection.matches_consumer(member, True) == (topic == "orders")

@@ -10,7 +10,7 @@ from node.messaging.live.forwarding import SILENCE_S_MAX
 from node.protocols.redis import subscriber
 from quorumq.v1.connections_pb2 import ListConnectionsRequest
 from tests.simulation.api.secured import root
-from tests.simulation.redis.harness import ErrorReply, encode_command, simulate
+from tests.simulation.redis.harness import ErrorReply, encode_command, with_redis
 
 
 def now():
@@ -27,77 +27,71 @@ def counters(cluster, node_id):
     return cluster.nodes[node_id].services._counters
 
 
-def test_messages_cross_nodes_in_order_and_only_to_those_with_subscribers():
-    async def scenario(cluster):
-        publisher = cluster.connect(1)
-        assert await publisher.call("PUBLISH", "a", "unheard") == 0
-        forwarded = counters(cluster, 1).live_forwarded_messages
-        assert await publisher.call("PUBLISH", "a", "unheard") == 0
-        assert counters(cluster, 1).live_forwarded_messages == forwarded == 2
+@with_redis
+async def test_messages_cross_nodes_in_order_and_only_to_those_with_subscribers(cluster):
+    publisher = cluster.connect(1)
+    assert await publisher.call("PUBLISH", "a", "unheard") == 0
+    forwarded = counters(cluster, 1).live_forwarded_messages
+    assert await publisher.call("PUBLISH", "a", "unheard") == 0
+    assert counters(cluster, 1).live_forwarded_messages == forwarded == 2
 
-        exact = await subscribed(cluster, 2, "SUBSCRIBE", "a")
-        assert await publisher.call("PUBLISH", "a", "first") == 1
-        pattern = await subscribed(cluster, 3, "PSUBSCRIBE", "[ab]")
-        shard = await subscribed(cluster, 1, "SSUBSCRIBE", "a")
-        values = [b"%d" % number for number in range(300)]
-        assert await publisher.pipeline(*(["PUBLISH", "a", one] for one in values)) == [2] * 300
-        assert await cluster.connect(3).call("SPUBLISH", "a", b"\xff") == 1
-        assert exact.pushes() == [[b"message", b"a", one] for one in (b"first", *values)]
-        assert pattern.pushes() == [[b"pmessage", b"[ab]", b"a", one] for one in values]
-        assert shard.pushes() == [[b"smessage", b"a", b"\xff"]]
+    exact = await subscribed(cluster, 2, "SUBSCRIBE", "a")
+    assert await publisher.call("PUBLISH", "a", "first") == 1
+    pattern = await subscribed(cluster, 3, "PSUBSCRIBE", "[ab]")
+    shard = await subscribed(cluster, 1, "SSUBSCRIBE", "a")
+    values = [b"%d" % number for number in range(300)]
+    assert await publisher.pipeline(*(["PUBLISH", "a", one] for one in values)) == [2] * 300
+    assert await cluster.connect(3).call("SPUBLISH", "a", b"\xff") == 1
+    assert exact.pushes() == [[b"message", b"a", one] for one in (b"first", *values)]
+    assert pattern.pushes() == [[b"pmessage", b"[ab]", b"a", one] for one in values]
+    assert shard.pushes() == [[b"smessage", b"a", b"\xff"]]
 
-        await subscribed(cluster, 3, "SUBSCRIBE", "a")
-        listings = ("CHANNELS", "NUMSUB a b", "NUMPAT", "SHARDCHANNELS b*", "SHARDNUMSUB a")
-        replies = await publisher.pipeline(*(["PUBSUB", *one.split()] for one in listings))
-        assert replies == [[b"a"], [b"a", 2, b"b", 0], 1, [], [b"a", 1]]
-        request = ListConnectionsRequest(filter={"protocol": "redis"})
-        listed = await cluster.nodes[1].services.api.admin.list_connections(request, root())
-        found = [(*one.sources, one.totals.delivered_messages) for one in listed.connections]
-        assert {("a", 301), ("[ab]", 300)} < set(found)
-
-    simulate(scenario)
+    await subscribed(cluster, 3, "SUBSCRIBE", "a")
+    listings = ("CHANNELS", "NUMSUB a b", "NUMPAT", "SHARDCHANNELS b*", "SHARDNUMSUB a")
+    replies = await publisher.pipeline(*(["PUBSUB", *one.split()] for one in listings))
+    assert replies == [[b"a"], [b"a", 2, b"b", 0], 1, [], [b"a", 1]]
+    request = ListConnectionsRequest(filter={"protocol": "redis"})
+    listed = await cluster.nodes[1].services.api.admin.list_connections(request, root())
+    found = [(*one.sources, one.totals.delivered_messages) for one in listed.connections]
+    assert {("a", 301), ("[ab]", 300)} < set(found)
 
 
-def test_a_silent_node_delays_one_publish_and_gets_the_others_once():
-    async def scenario(cluster):
-        near, far = [await subscribed(cluster, n, "SUBSCRIBE", "a") for n in (2, 3)]
-        publisher, began = cluster.connect(1), now()
-        assert await publisher.call("PUBLISH", "a", 0) == 2
-        cluster.network.block(3, 1)  # Requests still arrive, and are repeated.
-        assert [await publisher.call("PUBLISH", "a", n) for n in range(1, 20)] == [1] * 19
-        assert now() - began < 1.5
-        cluster.network.heal()
-        await asyncio.sleep(2.5)
-        assert near.pushes() == far.pushes() == [[b"message", b"a", b"%d" % n] for n in range(20)]
+@with_redis
+async def test_a_silent_node_delays_one_publish_and_gets_the_others_once(cluster):
+    near, far = [await subscribed(cluster, n, "SUBSCRIBE", "a") for n in (2, 3)]
+    publisher, began = cluster.connect(1), now()
+    assert await publisher.call("PUBLISH", "a", 0) == 2
+    cluster.network.block(3, 1)  # Requests still arrive, and are repeated.
+    assert [await publisher.call("PUBLISH", "a", n) for n in range(1, 20)] == [1] * 19
+    assert now() - began < 1.5
+    cluster.network.heal()
+    await asyncio.sleep(2.5)
+    assert near.pushes() == far.pushes() == [[b"message", b"a", b"%d" % n] for n in range(20)]
 
-        await cluster.nodes[3].crash()
-        assert await publisher.call("PUBLISH", "a", "lost") == 1
-        await asyncio.sleep(SILENCE_S_MAX + 1.5)
-        assert counters(cluster, 1).live_dropped_messages == 1
-        began = now()
-        assert await publisher.pipeline(["PUBLISH", "a", 1], ["PUBSUB", "NUMSUB", "a"]) == [
-            1,
-            [b"a", 1],
-        ]
-        assert now() - began < 0.1
+    await cluster.nodes[3].crash()
+    assert await publisher.call("PUBLISH", "a", "lost") == 1
+    await asyncio.sleep(SILENCE_S_MAX + 1.5)
+    assert counters(cluster, 1).live_dropped_messages == 1
+    began = now()
+    assert await publisher.pipeline(["PUBLISH", "a", 1], ["PUBSUB", "NUMSUB", "a"]) == [
+        1,
+        [b"a", 1],
+    ]
+    assert now() - began < 0.1
 
-        cluster.nodes[3].start()
-        await cluster.until(lambda: cluster.nodes[1].broker.cluster.is_alive(3), "a heartbeat")
-        await subscribed(cluster, 3, "SUBSCRIBE", "a")
-        assert await publisher.pipeline(*[["PUBLISH", "a", "counted"]] * 2) == [2, 2]
-
-    simulate(scenario)
+    cluster.nodes[3].start()
+    await cluster.until(lambda: cluster.nodes[1].broker.cluster.is_alive(3), "a heartbeat")
+    await subscribed(cluster, 3, "SUBSCRIBE", "a")
+    assert await publisher.pipeline(*[["PUBLISH", "a", "counted"]] * 2) == [2, 2]
 
 
-def test_messages_cross_the_workers_of_a_node():
-    async def scenario(cluster):
-        listeners = [await subscribed(cluster, n, "SUBSCRIBE", "a") for n in cluster.nodes]
-        for member_id in cluster.nodes:
-            commands = ["PUBLISH", "a", "x"], ["PUBSUB", "NUMSUB", "a"]
-            assert await cluster.connect(member_id).pipeline(*commands) == [2, [b"a", 2]]
-        assert [one.pushes() for one in listeners] == [[[b"message", b"a", b"x"]] * 2] * 2
-
-    simulate(scenario, nodes=1, workers=2)
+@with_redis(nodes=1, workers=2)
+async def test_messages_cross_the_workers_of_a_node(cluster):
+    listeners = [await subscribed(cluster, n, "SUBSCRIBE", "a") for n in cluster.nodes]
+    for member_id in cluster.nodes:
+        commands = ["PUBLISH", "a", "x"], ["PUBSUB", "NUMSUB", "a"]
+        assert await cluster.connect(member_id).pipeline(*commands) == [2, [b"a", 2]]
+    assert [one.pushes() for one in listeners] == [[[b"message", b"a", b"x"]] * 2] * 2
 
 
 def test_a_slow_subscriber_catches_up_or_is_closed_and_delays_nobody(monkeypatch):
@@ -129,23 +123,21 @@ def test_a_slow_subscriber_catches_up_or_is_closed_and_delays_nobody(monkeypatch
         assert cluster.nodes[1].redis._shared.backlogs.used_bytes == 0
         assert counters(cluster, 1).live_subscriptions_now == 1
 
-    simulate(scenario, nodes=1)
+    with_redis.run(scenario, nodes=1)
 
 
-def test_exec_publishes_after_its_writes_and_not_after_a_failure():
-    async def scenario(cluster):
-        listener, client = await subscribed(cluster, 1, "SUBSCRIBE", "a"), cluster.connect()
-        publish, reader = ["PUBLISH", "a", "added"], cluster.connect()
-        done = asyncio.ensure_future(client.multi(publish, ["XADD", "s", "1", "f", "v"], publish))
-        await listener.expect()
-        assert await reader.call("XLEN", "s") == 1
-        assert await done == [1, b"1-0", 1]
-        listener.pushes()
-        failed = await client.multi(publish, ["XADD", "s", "*", "f", bytes(2 << 20)])
-        assert str(failed).startswith("EXECABORT")
-        assert listener.pushes() == []
-
-    simulate(scenario, nodes=1)
+@with_redis(nodes=1)
+async def test_exec_publishes_after_its_writes_and_not_after_a_failure(cluster):
+    listener, client = await subscribed(cluster, 1, "SUBSCRIBE", "a"), cluster.connect()
+    publish, reader = ["PUBLISH", "a", "added"], cluster.connect()
+    done = asyncio.ensure_future(client.multi(publish, ["XADD", "s", "1", "f", "v"], publish))
+    await listener.expect()
+    assert await reader.call("XLEN", "s") == 1
+    assert await done == [1, b"1-0", 1]
+    listener.pushes()
+    failed = await client.multi(publish, ["XADD", "s", "*", "f", bytes(2 << 20)])
+    assert str(failed).startswith("EXECABORT")
+    assert listener.pushes() == []
 
 
 @pytest.mark.longer
@@ -168,4 +160,4 @@ def test_a_command_beyond_a_limit_fails_whole_and_many_subscriptions_end_with_re
             assert client.pushes()[-2:] == [[b"subscribe", b"4999", 5_000], "RESET"]
             assert counters(cluster, 1).live_subscriptions_now == 0
 
-    simulate(scenario, nodes=1)
+    with_redis.run(scenario, nodes=1)

@@ -18,6 +18,7 @@ from node.store.replica import codec
 from node.store.storage import keys
 from tests.simulation.cluster import SimCluster, SimNode
 from tests.simulation.damage import replica_of
+from tests.simulation.harness import simulated
 from tests.simulation.loop import run_simulation
 from tests.simulation.memory_engine import MemoryBatch, MemoryEngine
 from tests.simulation.replication.test_cluster import Writer, agreed, first_group
@@ -45,46 +46,41 @@ class MeasuringCluster(SimCluster):
 
 
 @pytest.mark.longer
-def test_no_batch_grows_with_the_state_of_a_partition() -> None:
-    async def scenario(random: Random) -> None:
-        cluster = MeasuringCluster(random, checkpoint_entries_max=POSITIONS // 100)
-        await cluster.start()
-        await cluster.create_topic("default/t", partitions=1)
-        group_id = first_group(cluster, "default/t")
-        await cluster.until(lambda: cluster.leader(group_id), "a leader")
-        leader = cluster.leader(group_id)
-        assert leader is not None
-        for first in range(0, POSITIONS, 100):
-            commits = tuple(
-                PositionCommit(f"s{number}", 0, metadata="m" * METADATA_BYTES)
-                for number in range(first, first + 100)
-            )
-            command = CommitPositions(leader.store.stamp(), commits)
-            await leader.group.propose(codec.encode(command))
-        state_bytes = POSITIONS * METADATA_BYTES * 9 // 10
-        await cluster.until(
-            lambda: all(local.group.checkpoint_index >= 30 for local in cluster.replicas(group_id)),
-            "a checkpoint of it everywhere",
+@simulated(kind=MeasuringCluster, checkpoint_entries_max=POSITIONS // 100)
+async def test_no_batch_grows_with_the_state_of_a_partition(cluster):
+    await cluster.create_topic("default/t", partitions=1)
+    group_id = first_group(cluster, "default/t")
+    await cluster.until(lambda: cluster.leader(group_id), "a leader")
+    leader = cluster.leader(group_id)
+    assert leader is not None
+    for first in range(0, POSITIONS, 100):
+        commits = tuple(
+            PositionCommit(f"s{number}", 0, metadata="m" * METADATA_BYTES)
+            for number in range(first, first + 100)
         )
-        segments = leader.group.snapshots.segments()
-        assert sum(len(data) for _, data in segments) > state_bytes
+        command = CommitPositions(leader.store.stamp(), commits)
+        await leader.group.propose(codec.encode(command))
+    state_bytes = POSITIONS * METADATA_BYTES * 9 // 10
+    await cluster.until(
+        lambda: all(local.group.checkpoint_index >= 30 for local in cluster.replicas(group_id)),
+        "a checkpoint of it everywhere",
+    )
+    segments = leader.group.snapshots.segments()
+    assert sum(len(data) for _, data in segments) > state_bytes
 
-        wiped = cluster.nodes[3]
-        await wiped.crash(wipe=True)
-        wiped.start()
-        await cluster.until(
-            lambda: wiped.broker is not None and wiped.broker.replicas.get(group_id),
-            "a new replica",
-        )
-        fetched = replica_of(wiped, group_id).group
-        await cluster.until(lambda: fetched.checkpoint_index >= 30, "a catch-up")
-        await agreed(cluster, group_id)
-        for node in cluster.nodes.values():
-            assert isinstance(node.engine, MeasuringEngine)
-            assert 0 < node.engine.slice_bytes_max < 2 * SLICE_BYTES < state_bytes // 5
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+    wiped = cluster.nodes[3]
+    await wiped.crash(wipe=True)
+    wiped.start()
+    await cluster.until(
+        lambda: wiped.broker is not None and wiped.broker.replicas.get(group_id),
+        "a new replica",
+    )
+    fetched = replica_of(wiped, group_id).group
+    await cluster.until(lambda: fetched.checkpoint_index >= 30, "a catch-up")
+    await agreed(cluster, group_id)
+    for node in cluster.nodes.values():
+        assert isinstance(node.engine, MeasuringEngine)
+        assert 0 < node.engine.slice_bytes_max < 2 * SLICE_BYTES < state_bytes // 5
 
 
 @pytest.mark.longer

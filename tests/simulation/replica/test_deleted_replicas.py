@@ -12,6 +12,7 @@ from node.server.broker import Broker
 from node.store.metadata.topics import commands as t
 from node.store.storage import keys
 from tests.simulation.cluster import SimCluster, SimNode
+from tests.simulation.harness import simulated
 from tests.simulation.loop import run_simulation
 from tests.simulation.replication.test_cluster import Writer
 
@@ -85,28 +86,22 @@ def test_a_crash_brings_nothing_back_of_what_was_deleted(seed: int) -> None:
 
 
 @pytest.mark.longer
-def test_a_node_that_was_down_deletes_what_was_deleted_meanwhile() -> None:
+@simulated(checkpoint_entries_max=20)
+async def test_a_node_that_was_down_deletes_what_was_deleted_meanwhile(cluster):
     """Its catalog catches up by a checkpoint, which tells nothing of a topic that is gone."""
-
-    async def scenario(random: Random) -> None:
-        cluster = SimCluster(random, checkpoint_entries_max=20)
-        await cluster.start()
-        await cluster.create_topic("default/a", partitions=3)
-        broker = cluster.brokers()[0]
-        topic = broker.controller.catalog.topic_by_name("default/a")
-        assert topic is not None
-        for number, group_id in enumerate(topic.group_ids, start=1):
-            await Writer(cluster, group_id, number).write(5)
-        await cluster.nodes[3].crash()
-        await broker.controller.propose(t.DeleteTopic(topic_id=topic.topic_id))
-        for _ in range(100):
-            await broker.controller.propose(t.AllocateProducerIds(count=1))
-        cluster.nodes[3].start()
-        await all_deleted(cluster)
-        assert stored_groups(cluster.nodes[3]) == {CONTROLLER_GROUP_ID}
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+    await cluster.create_topic("default/a", partitions=3)
+    broker = cluster.brokers()[0]
+    topic = broker.controller.catalog.topic_by_name("default/a")
+    assert topic is not None
+    for number, group_id in enumerate(topic.group_ids, start=1):
+        await Writer(cluster, group_id, number).write(5)
+    await cluster.nodes[3].crash()
+    await broker.controller.propose(t.DeleteTopic(topic_id=topic.topic_id))
+    for _ in range(100):
+        await broker.controller.propose(t.AllocateProducerIds(count=1))
+    cluster.nodes[3].start()
+    await all_deleted(cluster)
+    assert stored_groups(cluster.nodes[3]) == {CONTROLLER_GROUP_ID}
 
 
 def kept(broker: Broker) -> dict[str, int]:
@@ -130,46 +125,35 @@ def kept(broker: Broker) -> dict[str, int]:
 
 
 @pytest.mark.longer
-def test_nodes_forget_topics_that_were_deleted() -> None:
+@simulated
+async def test_nodes_forget_topics_that_were_deleted(cluster):
     """However many there were in the life of a process."""
-
-    async def scenario(random: Random) -> None:
-        cluster = SimCluster(random)
-        await cluster.start()
-        sizes = []
-        for round_ in range(3):
-            await cluster.create_topic("default/t", partitions=4, replication_factor=2)
-            topic = cluster.brokers()[0].controller.catalog.topic_by_name("default/t")
-            assert topic is not None
-            await cluster.until(lambda groups=topic.group_ids: all(map(cluster.leader, groups)), "")  # type: ignore[misc]
-            await asyncio.sleep(random.uniform(0.0, 3.0))
-            await cluster.brokers()[0].controller.propose(t.DeleteTopic(topic_id=topic.topic_id))
-            await all_deleted(cluster)
-            # Maintenance forgets a partition at its next pass.
-            await asyncio.sleep(3.0 + cluster.options.retention_interval_ms / 1000)
-            sizes.append([kept(broker) for broker in cluster.brokers()])
-            assert sizes[0] == sizes[-1], f"after round {round_}"
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+    random = cluster.random
+    sizes = []
+    for round_ in range(3):
+        await cluster.create_topic("default/t", partitions=4, replication_factor=2)
+        topic = cluster.brokers()[0].controller.catalog.topic_by_name("default/t")
+        assert topic is not None
+        await cluster.until(lambda groups=topic.group_ids: all(map(cluster.leader, groups)), "")  # type: ignore[misc]
+        await asyncio.sleep(random.uniform(0.0, 3.0))
+        await cluster.brokers()[0].controller.propose(t.DeleteTopic(topic_id=topic.topic_id))
+        await all_deleted(cluster)
+        # Maintenance forgets a partition at its next pass.
+        await asyncio.sleep(3.0 + cluster.options.retention_interval_ms / 1000)
+        sizes.append([kept(broker) for broker in cluster.brokers()])
+        assert sizes[0] == sizes[-1], f"after round {round_}"
 
 
 @pytest.mark.longer
-def test_topics_come_and_go_without_deleting_ranges() -> None:
+@simulated
+async def test_topics_come_and_go_without_deleting_ranges(cluster):
     """The real engine looks at each range that was deleted with every read after it: after some
     thousand new partitions one more took several times as long."""
-
-    async def scenario(random: Random) -> None:
-        cluster = SimCluster(random)
-        await cluster.start()
-        for _ in range(2):
-            await cluster.create_topic("default/t", partitions=5)
-            topic = cluster.brokers()[0].catalog.topic_by_name("default/t")
-            assert topic is not None
-            await Writer(cluster, topic.group_ids[0], 1).write(5)
-            await cluster.brokers()[0].controller.propose(t.DeleteTopic(topic_id=topic.topic_id))
-            await all_deleted(cluster)
-        assert [node.engine.ranges_deleted for node in cluster.nodes.values()] == [0, 0, 0]
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+    for _ in range(2):
+        await cluster.create_topic("default/t", partitions=5)
+        topic = cluster.brokers()[0].catalog.topic_by_name("default/t")
+        assert topic is not None
+        await Writer(cluster, topic.group_ids[0], 1).write(5)
+        await cluster.brokers()[0].controller.propose(t.DeleteTopic(topic_id=topic.topic_id))
+        await all_deleted(cluster)
+    assert [node.engine.ranges_deleted for node in cluster.nodes.values()] == [0, 0, 0]

@@ -18,6 +18,7 @@ from node.store.replica.local import LocalReplica
 from node.store.storage import keys
 from tests.simulation.cluster import SimCluster
 from tests.simulation.damage import change_checkpoint_version, replica_of
+from tests.simulation.harness import simulated
 from tests.simulation.loop import run_simulation
 from tests.simulation.replication.test_cluster import Writer
 
@@ -201,27 +202,21 @@ def rows(local: LocalReplica) -> int:
     return len(list(local.group.engine.scan(prefix, keys.prefix_end(prefix))))
 
 
-def test_a_node_whose_controller_replica_stopped_is_not_ready() -> None:
+@simulated(seed=5)
+async def test_a_node_whose_controller_replica_stopped_is_not_ready(cluster):
     """It sees who leads, and none of what is decided."""
-
-    async def scenario(random: Random) -> None:
-        cluster = SimCluster(random)
-        await cluster.start()
-        await cluster.until(lambda: cluster.brokers()[0].controller.leader_node, "a leader")
-        broker = cluster.nodes[cluster.brokers()[0].controller.leader_node].broker
-        assert broker is not None
-        health = Health()
-        following = asyncio.ensure_future(health.follow(broker.cluster))
-        await cluster.until(lambda: health.is_ready, "a node that is ready")
-        forget_leading(broker.cluster.host.groups[CONTROLLER_GROUP_ID])
-        await cluster.until(
-            lambda: broker.controller.leader_node not in (0, broker.me.node_id), "another leader"
-        )
-        await cluster.until(lambda: not health.is_ready, "a node that says so", within_s=2.0)
-        await asyncio.sleep(5.0)
-        assert not health.is_ready
-        following.cancel()
-        await asyncio.wait([following])
-        await cluster.close()
-
-    run_simulation(scenario, seed=5)
+    await cluster.until(lambda: cluster.brokers()[0].controller.leader_node, "a leader")
+    broker = cluster.nodes[cluster.brokers()[0].controller.leader_node].broker
+    assert broker is not None
+    health = Health()
+    following = asyncio.ensure_future(health.follow(broker.cluster))
+    await cluster.until(lambda: health.is_ready, "a node that is ready")
+    forget_leading(broker.cluster.host.groups[CONTROLLER_GROUP_ID])
+    await cluster.until(
+        lambda: broker.controller.leader_node not in (0, broker.me.node_id), "another leader"
+    )
+    await cluster.until(lambda: not health.is_ready, "a node that says so", within_s=2.0)
+    await asyncio.sleep(5.0)
+    assert not health.is_ready
+    following.cancel()
+    await asyncio.wait([following])

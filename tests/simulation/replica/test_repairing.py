@@ -22,9 +22,9 @@ from tests.simulation.reading_harness import (
     errors_told,
     group_of,
     leading_node,
-    play,
     read,
     values,
+    with_topic,
 )
 
 Harm = Callable[[SimNode, int, int], Awaitable[None]]
@@ -44,56 +44,49 @@ async def harmed(cluster: SimCluster, node: SimNode, harm: Harm) -> Writer:
 
 @pytest.mark.longer
 @HARMS
-def test_a_reader_sees_nothing_of_a_damaged_entry(harm: Harm) -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        node = cluster.nodes[2]
-        writer = await harmed(cluster, node, harm)
-        responses = await read(cluster, 2, partitions=[at(0, until_offset=100)])
-        assert values(responses) == writer.stored[:100]
-        assert errors_told(responses, "end_of_partition") == []
-        assert is_whole(node, writer)
-
-    play(scenario)
+@with_topic
+async def test_a_reader_sees_nothing_of_a_damaged_entry(cluster: SimCluster, *, harm: Harm) -> None:
+    node = cluster.nodes[2]
+    writer = await harmed(cluster, node, harm)
+    responses = await read(cluster, 2, partitions=[at(0, until_offset=100)])
+    assert values(responses) == writer.stored[:100]
+    assert errors_told(responses, "end_of_partition") == []
+    assert is_whole(node, writer)
 
 
 @pytest.mark.longer
 @HARMS
-def test_a_record_asked_for_alone_is_repaired(harm: Harm) -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        node = cluster.nodes[3]
-        writer = await harmed(cluster, node, harm)
-        await lead(cluster, node, group_of(cluster))
-        request = admin_pb2.GetRecordRequest(topic="t", offset=20)
-        answer = await ask(cluster, 1, methods.GET_RECORD, request)
-        assert answer.record.value == writer.stored[20]
-        assert is_whole(node, writer)
-
-    play(scenario)
+@with_topic
+async def test_a_record_asked_for_alone_is_repaired(cluster: SimCluster, *, harm: Harm) -> None:
+    node = cluster.nodes[3]
+    writer = await harmed(cluster, node, harm)
+    await lead(cluster, node, group_of(cluster))
+    request = admin_pb2.GetRecordRequest(topic="t", offset=20)
+    answer = await ask(cluster, 1, methods.GET_RECORD, request)
+    assert answer.record.value == writer.stored[20]
+    assert is_whole(node, writer)
 
 
 @pytest.mark.longer
 @HARMS
-def test_a_replica_catches_up_from_one_that_is_damaged(harm: Harm) -> None:
+@with_topic
+async def test_a_replica_catches_up_from_one_that_is_damaged(cluster: SimCluster, *, harm: Harm):
     """Else the others could never be filled again as long as the damaged one leads."""
+    node, wiped = cluster.nodes[1], cluster.nodes[2]
+    writer = await harmed(cluster, node, harm)
+    await lead(cluster, node, group_of(cluster))
+    await wiped.crash(wipe=True)
+    wiped.start()
 
-    async def scenario(cluster: SimCluster) -> None:
-        node, wiped = cluster.nodes[1], cluster.nodes[2]
-        writer = await harmed(cluster, node, harm)
-        await lead(cluster, node, group_of(cluster))
-        await wiped.crash(wipe=True)
-        wiped.start()
+    def is_filled() -> bool:
+        if wiped.broker is None:
+            return False
+        local = wiped.broker.replicas.get(group_of(cluster))
+        return local is not None and local.store.machine.next_offset == 200
 
-        def is_filled() -> bool:
-            if wiped.broker is None:
-                return False
-            local = wiped.broker.replicas.get(group_of(cluster))
-            return local is not None and local.store.machine.next_offset == 200
-
-        await cluster.until(is_filled, "a new replica with all records")
-        assert is_whole(wiped, writer)
-        assert is_whole(node, writer)
-
-    play(scenario)
+    await cluster.until(is_filled, "a new replica with all records")
+    assert is_whole(wiped, writer)
+    assert is_whole(node, writer)
 
 
 async def lead(cluster: SimCluster, node: SimNode, group_id: int) -> None:
@@ -117,32 +110,31 @@ def is_whole(node: SimNode, writer: Writer) -> bool:
 
 @pytest.mark.longer
 @pytest.mark.parametrize("by_key", [False, True])
-def test_what_is_damaged_everywhere_is_told_to_consumers_and_can_be_cancelled(by_key: bool) -> None:
+@with_topic(copies=1)
+async def test_what_is_damaged_everywhere_is_told_to_consumers_and_can_be_cancelled(
+    cluster, *, by_key
+):
     """By its offset, which the error names."""
+    await create_queue(cluster, ordered_by_key=by_key)
+    await Writer(cluster, 0).write(200)
+    node, offsets = leading_node(cluster), list[int]()
+    await damage_entry(node, group_of(cluster), entry_of(node, group_of(cluster), 20))
+    async with (
+        await ClusterBackend(cluster).connect() as client,
+        client.consumer("t", "q") as consumer,
+    ):
 
-    async def scenario(cluster: SimCluster) -> None:
-        await create_queue(cluster, ordered_by_key=by_key)
-        await Writer(cluster, 0).write(200)
-        node, offsets = leading_node(cluster), list[int]()
-        await damage_entry(node, group_of(cluster), entry_of(node, group_of(cluster), 20))
-        async with (
-            await ClusterBackend(cluster).connect() as client,
-            client.consumer("t", "q") as consumer,
-        ):
+        async def take_all() -> None:
+            while len(offsets) < 199:
+                record = await anext(consumer)
+                offsets.append(record.offset)
+                record.ack()
 
-            async def take_all() -> None:
-                while len(offsets) < 199:
-                    record = await anext(consumer)
-                    offsets.append(record.offset)
-                    record.ack()
-
-            with pytest.raises(Corrupt, match="offsets 20 to 20 is damaged"):
-                await take_all()
-            await asyncio.sleep(5.0)
-            counted = [broker.counters.errors.get("CORRUPT", 0) for broker in cluster.brokers()]
-            assert sum(counted) > 0, "there is an alert"
-            await client.admin.cancel_records("t", "q", [(0, 20)])
-            await take_all()  # it is told once
-        assert offsets == [offset for offset in range(200) if offset != 20]
-
-    play(scenario, copies=1)
+        with pytest.raises(Corrupt, match="offsets 20 to 20 is damaged"):
+            await take_all()
+        await asyncio.sleep(5.0)
+        counted = [broker.counters.errors.get("CORRUPT", 0) for broker in cluster.brokers()]
+        assert sum(counted) > 0, "there is an alert"
+        await client.admin.cancel_records("t", "q", [(0, 20)])
+        await take_all()  # it is told once
+    assert offsets == [offset for offset in range(200) if offset != 20]

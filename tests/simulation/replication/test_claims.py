@@ -14,8 +14,9 @@ from node.cli.nodes.cluster import problems_of, warnings_of
 from quorumq import methods
 from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.admin.test_operations import ended
-from tests.simulation.admin_harness import ask, create, play
+from tests.simulation.admin_harness import ask, create
 from tests.simulation.cluster import SimCluster, SimNode
+from tests.simulation.harness import simulated
 
 
 async def grow(cluster: SimCluster, *node_ids: int) -> None:
@@ -85,99 +86,87 @@ def test_it_rejoins_and_logs_the_id_that_clients_see(caplog: pytest.LogCaptureFi
         assert f"belongs to cluster {seen.cluster_id}" in caplog.text
         assert first.cluster_id not in caplog.text
 
-    play(scenario, nodes=1)
+    simulated.run(scenario, nodes=1)
 
 
 @pytest.mark.longer
-def test_a_claimed_node_founds_nothing_when_the_members_go_down() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        first = await lose_first_disk(cluster)
-        first.start()
-        await asyncio.sleep(0.5)
-        for node_id in (2, 3):
-            await cluster.nodes[node_id].crash()
-        await asyncio.sleep(20.0)
-        assert not first.cluster_id
-        for node_id in (2, 3):
-            cluster.nodes[node_id].start()
-        await cluster.until(lambda: first.cluster_id, "its return")
-        assert first.cluster_id == cluster.nodes[2].cluster_id
-
-    play(scenario, nodes=1)
+@simulated(nodes=1)
+async def test_a_claimed_node_founds_nothing_when_the_members_go_down(cluster: SimCluster) -> None:
+    first = await lose_first_disk(cluster)
+    first.start()
+    await asyncio.sleep(0.5)
+    for node_id in (2, 3):
+        await cluster.nodes[node_id].crash()
+    await asyncio.sleep(20.0)
+    assert not first.cluster_id
+    for node_id in (2, 3):
+        cluster.nodes[node_id].start()
+    await cluster.until(lambda: first.cluster_id, "its return")
+    assert first.cluster_id == cluster.nodes[2].cluster_id
 
 
 @pytest.mark.longer
-def test_a_second_cluster_that_is_unused_is_abandoned() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await found_unseen(cluster)
-        cluster.network.heal()
-        assert (await mistake(cluster)).is_unused
-
-    play(scenario, nodes=1)
+@simulated(nodes=1)
+async def test_a_second_cluster_that_is_unused_is_abandoned(cluster: SimCluster) -> None:
+    await found_unseen(cluster)
+    cluster.network.heal()
+    assert (await mistake(cluster)).is_unused
 
 
-def test_a_second_cluster_with_data_serves_only_at_another_address() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        first = await found_unseen(cluster)
-        await create(cluster, 1, "stray")
-        cluster.network.heal()
-        assert not (await mistake(cluster)).is_unused
-        cluster.network.isolate(1, cluster.nodes)
-        first.start()
-        assert not (await mistake(cluster)).is_unused, "it remembers the claim"
-        cluster.network.heal()
-        first.endpoint = "elsewhere:9500"
-        first.initial_peers = {1: first.endpoint}
-        first.start()
-        listed = await ask(cluster, 1, methods.LIST_TOPICS, pb.ListTopicsRequest())
-        assert [topic.name for topic in listed.topics] == ["default/stray"]
-
-    play(scenario, nodes=1)
+@simulated(nodes=1)
+async def test_a_second_cluster_with_data_serves_only_at_another_address(cluster: SimCluster):
+    first = await found_unseen(cluster)
+    await create(cluster, 1, "stray")
+    cluster.network.heal()
+    assert not (await mistake(cluster)).is_unused
+    cluster.network.isolate(1, cluster.nodes)
+    first.start()
+    assert not (await mistake(cluster)).is_unused, "it remembers the claim"
+    cluster.network.heal()
+    first.endpoint = "elsewhere:9500"
+    first.initial_peers = {1: first.endpoint}
+    first.start()
+    listed = await ask(cluster, 1, methods.LIST_TOPICS, pb.ListTopicsRequest())
+    assert [topic.name for topic in listed.topics] == ["default/stray"]
 
 
-def test_an_unrelated_cluster_at_the_address_keeps_running_and_is_named() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        first = await lose_first_disk(cluster)
-        address, first.endpoint = first.endpoint, "elsewhere:9500"
-        first.initial_peers = {1: first.endpoint}
-        first.start()
-        await cluster.until(lambda: first.broker.catalog.cluster_id, "another cluster")
-        await first.stop()
-        first.endpoint, first.initial_peers = address, {}
-        first.start()
-        await asyncio.sleep(3.0)
-        named = f"a node of another cluster ({shown(first.cluster_id)}) answers at {address}"
-        assert any(line.startswith(named) for line in problems_of(await view(cluster, 2)))
-        await first.stop()
-        await asyncio.sleep(2.0)
-        assert not (await view(cluster, 2)).nodes[0].HasField("foreign_cluster_id")
-
-    play(scenario, nodes=1)
+@simulated(nodes=1)
+async def test_an_unrelated_cluster_at_the_address_keeps_running_and_is_named(cluster: SimCluster):
+    first = await lose_first_disk(cluster)
+    address, first.endpoint = first.endpoint, "elsewhere:9500"
+    first.initial_peers = {1: first.endpoint}
+    first.start()
+    await cluster.until(lambda: first.broker.catalog.cluster_id, "another cluster")
+    await first.stop()
+    first.endpoint, first.initial_peers = address, {}
+    first.start()
+    await asyncio.sleep(3.0)
+    named = f"a node of another cluster ({shown(first.cluster_id)}) answers at {address}"
+    assert any(line.startswith(named) for line in problems_of(await view(cluster, 2)))
+    await first.stop()
+    await asyncio.sleep(2.0)
+    assert not (await view(cluster, 2)).nodes[0].HasField("foreign_cluster_id")
 
 
-def test_a_first_start_takes_less_than_a_second() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await cluster.nodes[1].crash(wipe=True)
-        cluster.nodes[1].start()
-        await cluster.until(lambda: cluster.nodes[1].cluster_id, "a cluster", within_s=0.7)
-
-    play(scenario, nodes=1)
+@simulated(nodes=1)
+async def test_a_first_start_takes_less_than_a_second(cluster: SimCluster) -> None:
+    await cluster.nodes[1].crash(wipe=True)
+    cluster.nodes[1].start()
+    await cluster.until(lambda: cluster.nodes[1].cluster_id, "a cluster", within_s=0.7)
 
 
 @pytest.mark.longer
-def test_a_partition_that_quiesced_before_the_node_was_heard_is_rebuilt() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await create(cluster, 1, "t")
-        first = await lose_first_disk(cluster)
-        first.start()
-        catalog = cluster.nodes[2].broker.catalog
-        await cluster.until(lambda: catalog.member(1).incarnation == first.incarnation, "its join")
-        cluster.network.isolate(1, cluster.nodes)
-        await first.crash()
-        await asyncio.sleep(2.5)
-        cluster.network.heal()
-        first.start()
-        await asyncio.sleep(10)
-        assert problems_of(await view(cluster, 2)) == []
-
-    play(scenario, nodes=1)
+@simulated(nodes=1)
+async def test_a_partition_that_quiesced_before_the_node_was_heard_is_rebuilt(cluster: SimCluster):
+    await create(cluster, 1, "t")
+    first = await lose_first_disk(cluster)
+    first.start()
+    catalog = cluster.nodes[2].broker.catalog
+    await cluster.until(lambda: catalog.member(1).incarnation == first.incarnation, "its join")
+    cluster.network.isolate(1, cluster.nodes)
+    await first.crash()
+    await asyncio.sleep(2.5)
+    cluster.network.heal()
+    first.start()
+    await asyncio.sleep(10)
+    assert problems_of(await view(cluster, 2)) == []

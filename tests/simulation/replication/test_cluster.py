@@ -28,6 +28,7 @@ from node.partition.commands import (
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica
 from tests.simulation.cluster import SimCluster
+from tests.simulation.harness import simulated
 from tests.simulation.loop import run_simulation
 from tests.simulation.network import NetworkFaults
 
@@ -125,20 +126,15 @@ def check_exactly_once(cluster: SimCluster, group_id: int, writers: list[Writer]
 
 
 @pytest.mark.longer
-def test_three_empty_nodes_found_one_cluster_and_replicate() -> None:
-    async def scenario(random: Random) -> None:
-        cluster = SimCluster(random)
-        await cluster.start()
-        await cluster.create_topic("default/orders", partitions=3)
-        group_id = first_group(cluster, "default/orders")
-        writer = Writer(cluster, group_id, 1)
-        await writer.write(120)
-        await agreed(cluster, group_id)
-        check_exactly_once(cluster, group_id, [writer])
-        assert len({node.cluster_id for node in cluster.nodes.values()}) == 1
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+@simulated
+async def test_three_empty_nodes_found_one_cluster_and_replicate(cluster):
+    await cluster.create_topic("default/orders", partitions=3)
+    group_id = first_group(cluster, "default/orders")
+    writer = Writer(cluster, group_id, 1)
+    await writer.write(120)
+    await agreed(cluster, group_id)
+    check_exactly_once(cluster, group_id, [writer])
+    assert len({node.cluster_id for node in cluster.nodes.values()}) == 1
 
 
 def test_r15_a_leader_that_applies_what_it_proposed_agrees_with_those_that_read_it() -> None:
@@ -180,112 +176,92 @@ def test_r15_a_leader_that_applies_what_it_proposed_agrees_with_those_that_read_
 
 @pytest.mark.longer
 @pytest.mark.parametrize("seed", range(6))
-def test_crashes_of_any_node_lose_and_repeat_nothing(seed: int) -> None:
-    async def scenario(random: Random) -> None:
-        cluster = SimCluster(random)
-        await cluster.start()
-        await cluster.create_topic("default/orders", partitions=1)
-        group_id = first_group(cluster, "default/orders")
-        writers = [Writer(cluster, group_id, number) for number in (1, 2, 3)]
-        writing = [asyncio.ensure_future(writer.write(80)) for writer in writers]
-        for _ in range(5):
-            await asyncio.sleep(random.uniform(0.1, 1.5))
-            node = random.choice(list(cluster.nodes.values()))
-            await node.crash()
-            await asyncio.sleep(random.uniform(0.0, 2.0))
-            node.start()
-        await asyncio.gather(*writing)
-        await agreed(cluster, group_id)
-        check_exactly_once(cluster, group_id, writers)
-        await cluster.close()
-
-    run_simulation(scenario, seed=seed)
+@simulated
+async def test_crashes_of_any_node_lose_and_repeat_nothing(cluster, *, seed: int):
+    random = cluster.random
+    await cluster.create_topic("default/orders", partitions=1)
+    group_id = first_group(cluster, "default/orders")
+    writers = [Writer(cluster, group_id, number) for number in (1, 2, 3)]
+    writing = [asyncio.ensure_future(writer.write(80)) for writer in writers]
+    for _ in range(5):
+        await asyncio.sleep(random.uniform(0.1, 1.5))
+        node = random.choice(list(cluster.nodes.values()))
+        await node.crash()
+        await asyncio.sleep(random.uniform(0.0, 2.0))
+        node.start()
+    await asyncio.gather(*writing)
+    await agreed(cluster, group_id)
+    check_exactly_once(cluster, group_id, writers)
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("seed", range(4))
-def test_a_bad_network_loses_and_repeats_nothing(seed: int) -> None:
-    async def scenario(random: Random) -> None:
-        cluster = SimCluster(random)
-        await cluster.start()
-        await cluster.create_topic("default/orders", partitions=1)
-        group_id = first_group(cluster, "default/orders")
-        cluster.network.faults = NetworkFaults(
-            delay_ms_max=30, loss=0.05, duplicate=0.05, reorder=0.1, stream_break=0.01
-        )
-        writers = [Writer(cluster, group_id, number) for number in (1, 2)]
-        writing = [asyncio.ensure_future(writer.write(60)) for writer in writers]
-        for _ in range(4):
-            await asyncio.sleep(random.uniform(0.5, 2.0))
-            cluster.network.isolate(random.choice(list(cluster.nodes)), list(cluster.nodes))
-            await asyncio.sleep(random.uniform(0.5, 3.0))
-            cluster.network.heal()
-        await asyncio.gather(*writing)
-        cluster.network.faults = NetworkFaults()
-        await agreed(cluster, group_id)
-        check_exactly_once(cluster, group_id, writers)
-        await cluster.close()
-
-    run_simulation(scenario, seed=seed)
+@simulated
+async def test_a_bad_network_loses_and_repeats_nothing(cluster, *, seed: int):
+    random = cluster.random
+    await cluster.create_topic("default/orders", partitions=1)
+    group_id = first_group(cluster, "default/orders")
+    cluster.network.faults = NetworkFaults(
+        delay_ms_max=30, loss=0.05, duplicate=0.05, reorder=0.1, stream_break=0.01
+    )
+    writers = [Writer(cluster, group_id, number) for number in (1, 2)]
+    writing = [asyncio.ensure_future(writer.write(60)) for writer in writers]
+    for _ in range(4):
+        await asyncio.sleep(random.uniform(0.5, 2.0))
+        cluster.network.isolate(random.choice(list(cluster.nodes)), list(cluster.nodes))
+        await asyncio.sleep(random.uniform(0.5, 3.0))
+        cluster.network.heal()
+    await asyncio.gather(*writing)
+    cluster.network.faults = NetworkFaults()
+    await agreed(cluster, group_id)
+    check_exactly_once(cluster, group_id, writers)
 
 
-def test_a_group_between_two_leaders_gets_one_again() -> None:
+@simulated(seed=217)
+async def test_a_group_between_two_leaders_gets_one_again(cluster):
     """All replicas hold the same, nobody writes, and the leader has just stepped down: the next one
     comes without being needed. (Found at the end of a scenario of a bad network, seed 217.)"""
-
-    async def scenario(random: Random) -> None:
-        cluster = SimCluster(random)
-        await cluster.start()
-        await cluster.create_topic("default/orders", partitions=1)
-        group_id = first_group(cluster, "default/orders")
-        writer = Writer(cluster, group_id, 1)
-        await writer.write(10)
-        await agreed(cluster, group_id)
-        for node_id in cluster.nodes:
-            cluster.network.isolate(node_id, cluster.nodes)
-        await cluster.until(lambda: cluster.leader(group_id) is None, "a leader that steps down")
-        cluster.network.heal()
-        await agreed(cluster, group_id)
-        check_exactly_once(cluster, group_id, [writer])
-        await cluster.close()
-
-    run_simulation(scenario, seed=217)
+    await cluster.create_topic("default/orders", partitions=1)
+    group_id = first_group(cluster, "default/orders")
+    writer = Writer(cluster, group_id, 1)
+    await writer.write(10)
+    await agreed(cluster, group_id)
+    for node_id in cluster.nodes:
+        cluster.network.isolate(node_id, cluster.nodes)
+    await cluster.until(lambda: cluster.leader(group_id) is None, "a leader that steps down")
+    cluster.network.heal()
+    await agreed(cluster, group_id)
+    check_exactly_once(cluster, group_id, [writer])
 
 
 @pytest.mark.longer
-def test_a_wiped_node_comes_back_as_new_and_is_given_all_again() -> None:
+@simulated(seed=3)
+async def test_a_wiped_node_comes_back_as_new_and_is_given_all_again(cluster):
     """Rules R9, R10, R12 and bug class 16."""
-
-    async def scenario(random: Random) -> None:
-        cluster = SimCluster(random)
-        await cluster.start()
-        await cluster.create_topic("default/orders", partitions=2)
-        group_id = first_group(cluster, "default/orders")
-        writer = Writer(cluster, group_id, 1)
-        await writer.write(200)
-        before = {local.group.replica_id for local in cluster.replicas(group_id)}
-        node = cluster.nodes[2]
-        await node.crash(wipe=True)
-        node.start()
-        await writer.write(0)
-        await cluster.until(lambda: len(cluster.replicas(group_id)) == 3, "a third replica")
-        await cluster.until(
-            lambda: all(
-                len(local.group.configuration.voters) == 3
-                and not local.group.configuration.learners
-                and {local.group.replica_id for local in cluster.replicas(group_id)}
-                == set(local.group.configuration.voters)
-                for local in cluster.replicas(group_id)
-            ),
-            "three voters again",
-        )
-        await agreed(cluster, group_id)
-        after = {local.group.replica_id for local in cluster.replicas(group_id)}
-        assert len(before & after) == 2
-        check_exactly_once(cluster, group_id, [writer])
-        await cluster.close()
-
-    run_simulation(scenario, seed=3)
+    await cluster.create_topic("default/orders", partitions=2)
+    group_id = first_group(cluster, "default/orders")
+    writer = Writer(cluster, group_id, 1)
+    await writer.write(200)
+    before = {local.group.replica_id for local in cluster.replicas(group_id)}
+    node = cluster.nodes[2]
+    await node.crash(wipe=True)
+    node.start()
+    await writer.write(0)
+    await cluster.until(lambda: len(cluster.replicas(group_id)) == 3, "a third replica")
+    await cluster.until(
+        lambda: all(
+            len(local.group.configuration.voters) == 3
+            and not local.group.configuration.learners
+            and {local.group.replica_id for local in cluster.replicas(group_id)}
+            == set(local.group.configuration.voters)
+            for local in cluster.replicas(group_id)
+        ),
+        "three voters again",
+    )
+    await agreed(cluster, group_id)
+    after = {local.group.replica_id for local in cluster.replicas(group_id)}
+    assert len(before & after) == 2
+    check_exactly_once(cluster, group_id, [writer])
 
 
 @pytest.mark.longer

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
-from random import Random
 
 import pytest
 
@@ -12,7 +11,7 @@ from cluster.group import Group
 from cluster.raft.messages import AppendEntriesReply
 from cluster.tasks import TaskGroup
 from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import simulated
 from tests.simulation.replication.test_cluster import Writer
 from tests.tiers import tiered
 
@@ -72,106 +71,83 @@ async def time_without_leader(cluster: SimCluster, *, vanish: bool, busy: bool) 
 @pytest.mark.longer
 @pytest.mark.parametrize("busy", tiered([False, True], longer=1))
 @pytest.mark.parametrize("seed", range(3))
-def test_a_killed_node_is_replaced_at_once(seed: int, *, busy: bool) -> None:
-    async def scenario(random: Random) -> None:
-        cluster = SimCluster(random)
-        await cluster.start()
-        took = await time_without_leader(cluster, vanish=False, busy=busy)
-        assert took < 0.7, f"a group was without a leader for {took:.3f} s"
-        await cluster.close()
-
-    run_simulation(scenario, seed=seed)
+@simulated
+async def test_a_killed_node_is_replaced_at_once(cluster, *, seed: int, busy: bool):
+    took = await time_without_leader(cluster, vanish=False, busy=busy)
+    assert took < 0.7, f"a group was without a leader for {took:.3f} s"
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("busy", [False, True])
 @pytest.mark.parametrize("seed", range(3))
-def test_a_node_that_falls_silent_is_replaced_after_an_election_timeout(
-    seed: int, *, busy: bool
-) -> None:
-    async def scenario(random: Random) -> None:
-        cluster = SimCluster(random)
-        await cluster.start()
-        took = await time_without_leader(cluster, vanish=True, busy=busy)
-        assert took < 1.2, f"a group was without a leader for {took:.3f} s"
-        cluster.network.heal()
-        await cluster.close()
-
-    run_simulation(scenario, seed=seed)
+@simulated
+async def test_a_node_that_falls_silent_is_replaced_after_an_election_timeout(
+    cluster, *, seed, busy
+):
+    took = await time_without_leader(cluster, vanish=True, busy=busy)
+    assert took < 1.2, f"a group was without a leader for {took:.3f} s"
+    cluster.network.heal()
 
 
 @pytest.mark.longer
-def test_a_node_that_avoids_leadership_is_given_no_leadership() -> None:
-    async def scenario(random: Random) -> None:
-        cluster = SimCluster(random)
-        await cluster.start()
-        leaders = await with_leaders(cluster, 30)
-        victim, unwilling, willing = random.sample(sorted(cluster.nodes), 3)
-        lost = [group_id for group_id, node_id in leaders.items() if node_id == victim]
-        broker = cluster.nodes[unwilling].broker
-        assert broker is not None
-        broker.cluster.host.set_avoids_leadership(True)
-        await asyncio.sleep(0.05)  # the others hear of it
-        await cluster.nodes[victim].stop()
-        leaders = await led_by(cluster, leaders)
-        assert {leaders[group_id] for group_id in lost} == {willing}
-        cluster.nodes[victim].start()
-        await asyncio.sleep(60.0)  # many rounds of balancing
-        before = [group_id for group_id, node_id in leaders.items() if node_id == unwilling]
-        now = await led_by(cluster, leaders)
-        assert {g for g, node_id in now.items() if node_id == unwilling} <= set(before)
-        await cluster.close()
-
-    run_simulation(scenario, seed=5)
+@simulated(seed=5)
+async def test_a_node_that_avoids_leadership_is_given_no_leadership(cluster):
+    random = cluster.random
+    leaders = await with_leaders(cluster, 30)
+    victim, unwilling, willing = random.sample(sorted(cluster.nodes), 3)
+    lost = [group_id for group_id, node_id in leaders.items() if node_id == victim]
+    broker = cluster.nodes[unwilling].broker
+    assert broker is not None
+    broker.cluster.host.set_avoids_leadership(True)
+    await asyncio.sleep(0.05)  # the others hear of it
+    await cluster.nodes[victim].stop()
+    leaders = await led_by(cluster, leaders)
+    assert {leaders[group_id] for group_id in lost} == {willing}
+    cluster.nodes[victim].start()
+    await asyncio.sleep(60.0)  # many rounds of balancing
+    before = [group_id for group_id, node_id in leaders.items() if node_id == unwilling]
+    now = await led_by(cluster, leaders)
+    assert {g for g, node_id in now.items() if node_id == unwilling} <= set(before)
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_nodes_that_avoid_leadership_lead_when_nobody_else_can(seed: int) -> None:
-    async def scenario(random: Random) -> None:
-        cluster = SimCluster(random)
-        await cluster.start()
-        leaders = await with_leaders(cluster, 30)
-        victim, *others = random.sample(sorted(cluster.nodes), 3)
-        for node_id in others:
-            broker = cluster.nodes[node_id].broker
-            assert broker is not None
-            broker.cluster.host.set_avoids_leadership(True)
-        await asyncio.sleep(0.2)
-        await cluster.nodes[victim].crash()
-        begun = asyncio.get_running_loop().time()
-        leaders = await led_by(cluster, leaders)
-        took = asyncio.get_running_loop().time() - begun
-        assert set(leaders.values()) <= set(others)
-        assert took < 0.7, f"a group was without a leader for {took:.3f} s"
-        await cluster.close()
-
-    run_simulation(scenario, seed=seed)
-
-
-def test_a_replica_that_avoids_leadership_leaves_the_first_word_to_the_others() -> None:
-    """Also where no node is lost and only this group's leader is not heard any more."""
-
-    async def scenario(random: Random) -> None:
-        cluster = SimCluster(random)
-        await cluster.start()
-        leaders = await with_leaders(cluster, 20)
-        unwilling = random.choice(sorted(cluster.nodes))
-        broker = cluster.nodes[unwilling].broker
+@simulated
+async def test_nodes_that_avoid_leadership_lead_when_nobody_else_can(cluster, *, seed: int):
+    random = cluster.random
+    leaders = await with_leaders(cluster, 30)
+    victim, *others = random.sample(sorted(cluster.nodes), 3)
+    for node_id in others:
+        broker = cluster.nodes[node_id].broker
         assert broker is not None
         broker.cluster.host.set_avoids_leadership(True)
-        moved = [group_id for group_id, node_id in leaders.items() if node_id != unwilling]
-        for group_id in moved:
-            local = cluster.leader(group_id)
-            assert local is not None
-            local.group.step(_of_a_newer_term(local.group))
-        await cluster.until(
-            lambda: all(cluster.leader(g) is not None for g in leaders), "leaders again"
-        )
-        leaders = await led_by(cluster, leaders)
-        assert unwilling not in {leaders[group_id] for group_id in moved}
-        await cluster.close()
+    await asyncio.sleep(0.2)
+    await cluster.nodes[victim].crash()
+    begun = asyncio.get_running_loop().time()
+    leaders = await led_by(cluster, leaders)
+    took = asyncio.get_running_loop().time() - begun
+    assert set(leaders.values()) <= set(others)
+    assert took < 0.7, f"a group was without a leader for {took:.3f} s"
 
-    run_simulation(scenario, seed=5)
+
+@simulated(seed=5)
+async def test_a_replica_that_avoids_leadership_leaves_the_first_word_to_the_others(cluster):
+    """Also where no node is lost and only this group's leader is not heard any more."""
+    random = cluster.random
+    leaders = await with_leaders(cluster, 20)
+    unwilling = random.choice(sorted(cluster.nodes))
+    broker = cluster.nodes[unwilling].broker
+    assert broker is not None
+    broker.cluster.host.set_avoids_leadership(True)
+    moved = [group_id for group_id, node_id in leaders.items() if node_id != unwilling]
+    for group_id in moved:
+        local = cluster.leader(group_id)
+        assert local is not None
+        local.group.step(_of_a_newer_term(local.group))
+    await cluster.until(
+        lambda: all(cluster.leader(g) is not None for g in leaders), "leaders again"
+    )
+    leaders = await led_by(cluster, leaders)
+    assert unwilling not in {leaders[group_id] for group_id in moved}
 
 
 def _of_a_newer_term(group: Group) -> AppendEntriesReply:

@@ -13,6 +13,7 @@ from cluster.controller.leader_balance import BalanceOptions, LeaderBalance
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.tasks import TaskGroup
 from tests.simulation.cluster import SimCluster
+from tests.simulation.harness import simulated
 from tests.simulation.loop import VirtualTimeLoop, run_simulation
 
 PARTITIONS = 120
@@ -75,30 +76,24 @@ def test_a_node_that_comes_back_soon_leads_what_it_led() -> None:
 
 
 @pytest.mark.longer
-def test_leaderships_are_looked_at_in_slices() -> None:
+@simulated
+async def test_leaderships_are_looked_at_in_slices(cluster):
     """Of 20,000 partitions the whole plan takes a fifth of a second."""
+    await cluster.create_topic("default/t", partitions=5 * PARTITIONS)
+    broker = next(b for b in cluster.brokers() if b.cluster.machine.is_leader)
+    loop, peers = asyncio.get_running_loop(), broker.cluster.host.peers
+    assert isinstance(loop, VirtualTimeLoop)
+    looked_at = Counter[int]()  # by the turn of the loop
+    leader_node = peers.leader_node
 
-    async def scenario(random: Random) -> None:
-        cluster = SimCluster(random)
-        await cluster.start()
-        await cluster.create_topic("default/t", partitions=5 * PARTITIONS)
-        broker = next(b for b in cluster.brokers() if b.cluster.machine.is_leader)
-        loop, peers = asyncio.get_running_loop(), broker.cluster.host.peers
-        assert isinstance(loop, VirtualTimeLoop)
-        looked_at = Counter[int]()  # by the turn of the loop
-        leader_node = peers.leader_node
+    def counted(group_id: int) -> int:
+        looked_at[loop.hops] += 1
+        return leader_node(group_id)
 
-        def counted(group_id: int) -> int:
-            looked_at[loop.hops] += 1
-            return leader_node(group_id)
-
-        peers.leader_node = counted  # type: ignore[method-assign]
-        await asyncio.sleep(15.0)
-        assert looked_at.total() >= 5 * PARTITIONS
-        assert max(looked_at.values()) < 3 * PARTITIONS
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+    peers.leader_node = counted  # type: ignore[method-assign]
+    await asyncio.sleep(15.0)
+    assert looked_at.total() >= 5 * PARTITIONS
+    assert max(looked_at.values()) < 3 * PARTITIONS
 
 
 @pytest.mark.longer

@@ -5,9 +5,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Coroutine
 from random import Random
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import pytest
 
@@ -18,6 +17,7 @@ from cluster.tasks import TaskGroup
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.topics import commands as t
 from tests.simulation.cluster import SimCluster, SimNode
+from tests.simulation.harness import simulated
 from tests.simulation.loop import SimClock, run_simulation
 from tests.simulation.replication.test_cluster import Writer, agreed, check_exactly_once
 
@@ -110,33 +110,20 @@ class Members(SimCluster):
             check_exactly_once(self, group_id, mine)
 
 
-def play(
-    scenario: Callable[[Members], Coroutine[Any, Any, None]],
-    *,
-    seed: int,
-    nodes: int = 3,
-    partitions: int = 4,
-    records: int = 150,
-) -> None:
-    """The scenario while a writer fills each partition; then all is checked."""
-
-    async def main(random: Random) -> None:
-        cluster = Members(random, nodes=nodes)
-        await cluster.start()
-        await cluster.topic(partitions)
-        writers = [
-            Writer(cluster, group_id, number)
-            for number, group_id in enumerate(cluster.group_ids, start=1)
-        ]
-        async with TaskGroup("scenario") as tasks:
-            for writer in writers:
-                tasks.start(writer.write(records), name=f"writer-{writer.producer_id}")
-            await asyncio.sleep(0.2)
-            await scenario(cluster)
-        await cluster.check(writers)
-        await cluster.close()
-
-    run_simulation(main, seed)
+@simulated(kind=Members).extend
+async def under_load(cluster, *, partitions=4, records=150):
+    """A writer fills each partition during the scenario, and its records are checked afterwards."""
+    await cluster.topic(partitions)
+    writers = [
+        Writer(cluster, group_id, number)
+        for number, group_id in enumerate(cluster.group_ids, start=1)
+    ]
+    async with TaskGroup("scenario") as tasks:
+        for writer in writers:
+            tasks.start(writer.write(records), name=f"writer-{writer.producer_id}")
+        await asyncio.sleep(0.2)
+        yield cluster
+    await cluster.check(writers)
 
 
 SEEDS = pytest.mark.parametrize("seed", range(4))
@@ -144,182 +131,153 @@ SEEDS = pytest.mark.parametrize("seed", range(4))
 
 @pytest.mark.longer
 @SEEDS
-def test_an_added_node_gets_its_share_under_load(seed: int) -> None:
-    async def scenario(cluster: Members) -> None:
-        cluster.add(4)
-        await cluster.until(lambda: cluster.catalog.member(4), "node 4 to join")
-        await cluster.succeeded(await cluster.operate(m.OperationKind.ADD_NODE, 4))
-        counts = Counter(n for g in cluster.group_ids for n in cluster.holders(g))
-        assert max(counts.values()) - min(counts.values()) <= 1
-        assert counts[4] == 3
-
-    play(scenario, seed=seed)
+@under_load
+async def test_an_added_node_gets_its_share_under_load(cluster: Members, *, seed: int) -> None:
+    cluster.add(4)
+    await cluster.until(lambda: cluster.catalog.member(4), "node 4 to join")
+    await cluster.succeeded(await cluster.operate(m.OperationKind.ADD_NODE, 4))
+    counts = Counter(n for g in cluster.group_ids for n in cluster.holders(g))
+    assert max(counts.values()) - min(counts.values()) <= 1
+    assert counts[4] == 3
 
 
 @pytest.mark.longer
 @SEEDS
-def test_a_drained_node_holds_nothing_and_may_be_removed(seed: int) -> None:
-    async def scenario(cluster: Members) -> None:
-        await cluster.succeeded(await cluster.operate(m.OperationKind.DRAIN_NODE, 1))
-        assert all(1 not in cluster.holders(g) for g in cluster.group_ids)
-        await cluster.succeeded(await cluster.operate(m.OperationKind.REMOVE_NODE, 1))
-        assert cluster.catalog.member(1) is None
-        await cluster.nodes.pop(1).stop()
-
-    play(scenario, seed=seed, nodes=4)
+@under_load(nodes=4)
+async def test_a_drained_node_holds_nothing_and_may_be_removed(cluster: Members, *, seed: int):
+    await cluster.succeeded(await cluster.operate(m.OperationKind.DRAIN_NODE, 1))
+    assert all(1 not in cluster.holders(g) for g in cluster.group_ids)
+    await cluster.succeeded(await cluster.operate(m.OperationKind.REMOVE_NODE, 1))
+    assert cluster.catalog.member(1) is None
+    await cluster.nodes.pop(1).stop()
 
 
 @pytest.mark.longer
 @SEEDS
-def test_a_node_hears_that_it_was_removed(seed: int) -> None:
+@under_load(nodes=4)
+async def test_a_node_hears_that_it_was_removed(cluster: Members, *, seed: int) -> None:
     """It may be the one that was asked for it, and owes the answer. (Found by seed 109 of the
     scenario above.)"""
-
-    async def scenario(cluster: Members) -> None:
-        await cluster.succeeded(await cluster.operate(m.OperationKind.DRAIN_NODE, 1))
-        broker = cluster.nodes[1].broker
-        assert broker is not None
-        command = c.StartOperation(kind=m.OperationKind.REMOVE_NODE, node_id=1)
-        reply = await broker.controller.propose(command, timeout_ms=5_000)
-        assert isinstance(reply, c.OperationStarted), reply
-        await cluster.until(
-            lambda: broker.controller.catalog.member(1) is None, "the removed node to know"
-        )
-        await cluster.nodes.pop(1).stop()
-
-    play(scenario, seed=seed, nodes=4)
+    await cluster.succeeded(await cluster.operate(m.OperationKind.DRAIN_NODE, 1))
+    broker = cluster.nodes[1].broker
+    assert broker is not None
+    command = c.StartOperation(kind=m.OperationKind.REMOVE_NODE, node_id=1)
+    reply = await broker.controller.propose(command, timeout_ms=5_000)
+    assert isinstance(reply, c.OperationStarted), reply
+    await cluster.until(
+        lambda: broker.controller.catalog.member(1) is None, "the removed node to know"
+    )
+    await cluster.nodes.pop(1).stop()
 
 
 @pytest.mark.longer
 @SEEDS
-def test_a_drain_goes_on_through_crashes_of_the_nodes_that_lead(seed: int) -> None:
-    async def scenario(cluster: Members) -> None:
-        operation_id = await cluster.operate(m.OperationKind.DRAIN_NODE, 2)
-        for _ in range(3):
-            await asyncio.sleep(cluster.random.uniform(0.1, 1.0))
-            node_id = cluster.brokers()[0].controller.leader_node or 1
-            await cluster.nodes[node_id].crash()
-            await asyncio.sleep(cluster.random.uniform(0.1, 2.0))
-            cluster.nodes[node_id].start()
-        await cluster.succeeded(operation_id)
-        assert all(2 not in cluster.holders(g) for g in cluster.group_ids)
-
-    play(scenario, seed=seed, nodes=4)
+@under_load(nodes=4)
+async def test_a_drain_goes_on_through_crashes_of_the_nodes_that_lead(cluster, *, seed):
+    operation_id = await cluster.operate(m.OperationKind.DRAIN_NODE, 2)
+    for _ in range(3):
+        await asyncio.sleep(cluster.random.uniform(0.1, 1.0))
+        node_id = cluster.brokers()[0].controller.leader_node or 1
+        await cluster.nodes[node_id].crash()
+        await asyncio.sleep(cluster.random.uniform(0.1, 2.0))
+        cluster.nodes[node_id].start()
+    await cluster.succeeded(operation_id)
+    assert all(2 not in cluster.holders(g) for g in cluster.group_ids)
 
 
 @pytest.mark.longer
 @SEEDS
-def test_a_wiped_node_comes_back_as_somebody_new_and_is_filled_again(seed: int) -> None:
+@under_load
+async def test_a_wiped_node_comes_back_as_somebody_new_and_is_filled_again(cluster, *, seed):
     """Rule R12."""
-
-    async def scenario(cluster: Members) -> None:
-        await cluster.nodes[2].crash(wipe=True)
-        await asyncio.sleep(cluster.random.uniform(0.0, 3.0))
-        cluster.nodes[2].start()
-        await cluster.until(lambda: cluster.catalog.is_gone(2, "i2.1"), "the old node 2 to be gone")
-
-    play(scenario, seed=seed)
+    await cluster.nodes[2].crash(wipe=True)
+    await asyncio.sleep(cluster.random.uniform(0.0, 3.0))
+    cluster.nodes[2].start()
+    await cluster.until(lambda: cluster.catalog.is_gone(2, "i2.1"), "the old node 2 to be gone")
 
 
 @pytest.mark.longer
 @SEEDS
-def test_a_dead_node_is_replaced_by_another(seed: int) -> None:
-    async def scenario(cluster: Members) -> None:
-        await cluster.nodes[3].crash()
-        cluster.add(5)
-        await cluster.until(lambda: cluster.catalog.member(5), "node 5 to join")
-        operation_id = await cluster.operate(m.OperationKind.REMOVE_NODE, 3, force=True)
-        await cluster.succeeded(operation_id)
-        assert [cluster.holders(g) for g in cluster.group_ids] == [[1, 2, 5]] * 4
-        del cluster.nodes[3]
-
-    play(scenario, seed=seed)
+@under_load
+async def test_a_dead_node_is_replaced_by_another(cluster: Members, *, seed: int) -> None:
+    await cluster.nodes[3].crash()
+    cluster.add(5)
+    await cluster.until(lambda: cluster.catalog.member(5), "node 5 to join")
+    operation_id = await cluster.operate(m.OperationKind.REMOVE_NODE, 3, force=True)
+    await cluster.succeeded(operation_id)
+    assert [cluster.holders(g) for g in cluster.group_ids] == [[1, 2, 5]] * 4
+    del cluster.nodes[3]
 
 
 @pytest.mark.longer
 @SEEDS
-def test_a_node_joins_though_it_was_not_told_of_the_one_that_leads(seed: int) -> None:
+@under_load
+async def test_a_node_joins_though_it_was_not_told_of_the_one_that_leads(cluster, *, seed):
     """Founders go, and those who join are still told of them only."""
-
-    async def scenario(cluster: Members) -> None:
-        cluster.add(4)
-        await cluster.until(lambda: cluster.catalog.member(4), "node 4 to join")
-        await cluster.succeeded(await cluster.operate(m.OperationKind.DRAIN_NODE, 1))
-        await cluster.succeeded(await cluster.operate(m.OperationKind.REMOVE_NODE, 1))
-        await cluster.nodes.pop(1).stop()
-        await lead_controller(cluster, 4)
-        cluster.initial_peers = {3: "node-3:9500"}
-        cluster.add(5)
-        await cluster.until(lambda: knows_itself(cluster, 5), "node 5 to hear of the cluster")
-
-    play(scenario, seed=seed)
+    cluster.add(4)
+    await cluster.until(lambda: cluster.catalog.member(4), "node 4 to join")
+    await cluster.succeeded(await cluster.operate(m.OperationKind.DRAIN_NODE, 1))
+    await cluster.succeeded(await cluster.operate(m.OperationKind.REMOVE_NODE, 1))
+    await cluster.nodes.pop(1).stop()
+    await lead_controller(cluster, 4)
+    cluster.initial_peers = {3: "node-3:9500"}
+    cluster.add(5)
+    await cluster.until(lambda: knows_itself(cluster, 5), "node 5 to hear of the cluster")
 
 
 @pytest.mark.longer
-def test_a_node_that_moved_is_found_by_others_that_start_with_its_old_address() -> None:
+@simulated(kind=Members)
+async def test_a_node_that_moved_is_found_by_others_that_start_with_its_old_address(cluster):
     """Their settings have it. Their catalogs know better, but may as well be older."""
-
-    async def scenario(random: Random) -> None:
-        cluster = Members(random)
-        await cluster.start()
-        await cluster.topic(1)
-        writer = Writer(cluster, cluster.group_ids[0], 1)
-        moved = cluster.nodes[3]
-        await moved.stop()
-        moved.endpoint = "elsewhere:9500"
-        moved.initial_peers = {**cluster.initial_peers, 3: moved.endpoint}
-        moved.start()
-        await asyncio.sleep(5.0)
-        for _ in range(120):  # more than a checkpoint
-            await cluster.ask(t.AllocateProducerIds(count=1), t.ProducerIdsAllocated)
-        for node_id in (1, 2):
-            await cluster.nodes[node_id].stop()
-            cluster.nodes[node_id].start()
-            await asyncio.sleep(20.0)
-        one = cluster.nodes[1].broker
-        assert one is not None
-        late = Peer(3, moved.incarnation, "an older process", "node-3:9500")
-        one.cluster.receive(late, Envelope(None, []))
-        await cluster.nodes[2].crash()
-        await asyncio.wait_for(writer.write(5), 60.0)
-        cluster.nodes[2].start()
-        await cluster.check([writer])
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+    await cluster.topic(1)
+    writer = Writer(cluster, cluster.group_ids[0], 1)
+    moved = cluster.nodes[3]
+    await moved.stop()
+    moved.endpoint = "elsewhere:9500"
+    moved.initial_peers = {**cluster.initial_peers, 3: moved.endpoint}
+    moved.start()
+    await asyncio.sleep(5.0)
+    for _ in range(120):  # more than a checkpoint
+        await cluster.ask(t.AllocateProducerIds(count=1), t.ProducerIdsAllocated)
+    for node_id in (1, 2):
+        await cluster.nodes[node_id].stop()
+        cluster.nodes[node_id].start()
+        await asyncio.sleep(20.0)
+    one = cluster.nodes[1].broker
+    assert one is not None
+    late = Peer(3, moved.incarnation, "an older process", "node-3:9500")
+    one.cluster.receive(late, Envelope(None, []))
+    await cluster.nodes[2].crash()
+    await asyncio.wait_for(writer.write(5), 60.0)
+    cluster.nodes[2].start()
+    await cluster.check([writer])
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("third", ["is lost later", "was lost before"])
-def test_two_nodes_that_moved_find_each_other_when_both_start_again(third: str) -> None:
+@simulated(kind=Members)
+async def test_two_nodes_that_moved_find_each_other_when_both_start_again(cluster, *, third: str):
     """Each has the old address of the other in its settings, and the new one in its catalog."""
-
-    async def scenario(random: Random) -> None:
-        cluster = Members(random)
-        await cluster.start()
-        await cluster.topic(1)
-        moved = [cluster.nodes[1], cluster.nodes[2]]
-        for node in moved:
-            await node.stop()
-            node.endpoint = f"elsewhere-{node.node_id}:9500"
-            node.initial_peers = {**cluster.initial_peers, node.node_id: node.endpoint}
-            node.start()
-            await asyncio.sleep(5.0)
-        for _ in range(120):  # more than a checkpoint
-            await cluster.ask(t.AllocateProducerIds(count=1), t.ProducerIdsAllocated)
-        for node in cluster.nodes.values():
-            await node.crash()
-        for node in moved:
-            node.start()
-        if third == "is lost later":
-            cluster.nodes[3].start()
-            await asyncio.sleep(10.0)
-            await cluster.nodes[3].crash()
-        writer = Writer(cluster, cluster.group_ids[0], 1)
-        await asyncio.wait_for(writer.write(5), 60.0)
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+    await cluster.topic(1)
+    moved = [cluster.nodes[1], cluster.nodes[2]]
+    for node in moved:
+        await node.stop()
+        node.endpoint = f"elsewhere-{node.node_id}:9500"
+        node.initial_peers = {**cluster.initial_peers, node.node_id: node.endpoint}
+        node.start()
+        await asyncio.sleep(5.0)
+    for _ in range(120):  # more than a checkpoint
+        await cluster.ask(t.AllocateProducerIds(count=1), t.ProducerIdsAllocated)
+    for node in cluster.nodes.values():
+        await node.crash()
+    for node in moved:
+        node.start()
+    if third == "is lost later":
+        cluster.nodes[3].start()
+        await asyncio.sleep(10.0)
+        await cluster.nodes[3].crash()
+    writer = Writer(cluster, cluster.group_ids[0], 1)
+    await asyncio.wait_for(writer.write(5), 60.0)
 
 
 async def lead_controller(cluster: Members, node_id: int) -> None:
@@ -363,27 +321,25 @@ def knows_itself(cluster: Members, node_id: int) -> bool:
 
 @pytest.mark.longer
 @SEEDS
-def test_leaders_come_home_after_a_rolling_restart(seed: int) -> None:
-    async def scenario(cluster: Members) -> None:
-        for node in list(cluster.nodes.values()):
-            await node.stop()
-            node.start()
-            await cluster.until(
-                lambda: all(cluster.leader(g) is not None for g in cluster.group_ids), "leaders"
-            )
+@under_load(partitions=6)
+async def test_leaders_come_home_after_a_rolling_restart(cluster: Members, *, seed: int) -> None:
+    for node in list(cluster.nodes.values()):
+        await node.stop()
+        node.start()
+        await cluster.until(
+            lambda: all(cluster.leader(g) is not None for g in cluster.group_ids), "leaders"
+        )
 
-        def balanced() -> bool:
-            leads = Counter(
-                broker.me.node_id
-                for broker in cluster.brokers()
-                for group_id in cluster.group_ids
-                if (local := broker.replicas.get(group_id)) and local.group.is_leader
-            )
-            return sorted(leads.values()) == [2, 2, 2]
+    def balanced() -> bool:
+        leads = Counter(
+            broker.me.node_id
+            for broker in cluster.brokers()
+            for group_id in cluster.group_ids
+            if (local := broker.replicas.get(group_id)) and local.group.is_leader
+        )
+        return sorted(leads.values()) == [2, 2, 2]
 
-        await cluster.until(balanced, "an even share of leaders", within_s=60.0)
-
-    play(scenario, seed=seed, partitions=6)
+    await cluster.until(balanced, "an even share of leaders", within_s=60.0)
 
 
 @pytest.mark.longer
@@ -397,26 +353,23 @@ def test_the_controller_keeps_an_odd_number_of_voters(nodes: int) -> None:
         await cluster.until(lambda: voters() in (3, 5), "an odd number of voters")
         assert voters() == (3 if nodes == 4 else 5)
 
-    play(scenario, seed=nodes, nodes=nodes, records=20)
+    under_load.run(scenario, seed=nodes, nodes=nodes, records=20)
 
 
 @pytest.mark.longer
-def test_after_a_power_cut_nothing_that_was_moved_away_comes_back() -> None:
+@under_load(seed=11, nodes=4)
+async def test_after_a_power_cut_nothing_that_was_moved_away_comes_back(cluster: Members) -> None:
     """The catalog replays the past on every node at once; replicas of the past must not wake up and
     elect a leader of their own (node/store/replica/local.py)."""
-
-    async def scenario(cluster: Members) -> None:
-        await cluster.succeeded(await cluster.operate(m.OperationKind.DRAIN_NODE, 1))
-        await cluster.at_rest()
-        voters = {g: cluster.catalog.group(g).desired for g in cluster.group_ids}  # type: ignore[union-attr]
-        for node in cluster.nodes.values():
-            await node.crash()
-        for node in cluster.nodes.values():
-            node.start()
-        for _ in range(300):
-            await asyncio.sleep(0.01)
-            for broker in cluster.brokers():
-                for local in broker.replicas.all():
-                    assert local.group.replica_id in voters[local.group_id]
-
-    play(scenario, seed=11, nodes=4)
+    await cluster.succeeded(await cluster.operate(m.OperationKind.DRAIN_NODE, 1))
+    await cluster.at_rest()
+    voters = {g: cluster.catalog.group(g).desired for g in cluster.group_ids}  # type: ignore[union-attr]
+    for node in cluster.nodes.values():
+        await node.crash()
+    for node in cluster.nodes.values():
+        node.start()
+    for _ in range(300):
+        await asyncio.sleep(0.01)
+        for broker in cluster.brokers():
+            for local in broker.replicas.all():
+                assert local.group.replica_id in voters[local.group_id]

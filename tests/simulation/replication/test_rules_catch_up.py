@@ -22,6 +22,7 @@ from node.store.replica import codec
 from node.store.storage import keys
 from tests.simulation.cluster import SimCluster
 from tests.simulation.damage import change_checkpoint_version, replica_of
+from tests.simulation.harness import simulated
 from tests.simulation.loop import run_simulation
 from tests.simulation.memory_engine import MemoryEngine
 from tests.simulation.replica.test_repairing import lead
@@ -92,51 +93,45 @@ def test_r10_a_crash_during_a_catch_up_leaves_the_old_replica_or_the_new_one(see
 
 
 @pytest.mark.longer
-def test_r10_senders_that_are_gone_hold_nobody_up() -> None:
+@simulated(checkpoint_entries_max=5)
+async def test_r10_senders_that_are_gone_hold_nobody_up(cluster):
     """Bug class 32, of others: as many fetches as run at a time wait for a node that is silent."""
-
-    async def scenario(random: Random) -> None:
-        cluster = SimCluster(random, checkpoint_entries_max=5)
-        await cluster.start()
-        await cluster.create_topic("default/t", partitions=3)
-        topic = cluster.brokers()[0].controller.catalog.topic_by_name("default/t")
-        assert topic is not None
-        await cluster.until(lambda: all(map(cluster.leader, topic.group_ids)), "leaders")
-        await cluster.nodes[3].crash()
-        for producer_id in range(1, 5):  # a log is cut only by its second checkpoint
-            for group_id in topic.group_ids:
-                await Writer(cluster, group_id, producer_id).write(10)
-            await asyncio.sleep(0.2)
+    await cluster.create_topic("default/t", partitions=3)
+    topic = cluster.brokers()[0].controller.catalog.topic_by_name("default/t")
+    assert topic is not None
+    await cluster.until(lambda: all(map(cluster.leader, topic.group_ids)), "leaders")
+    await cluster.nodes[3].crash()
+    for producer_id in range(1, 5):  # a log is cut only by its second checkpoint
         for group_id in topic.group_ids:
-            assert all(local.group.log.first_index > 5 for local in cluster.replicas(group_id))
-        *of_one, of_two = topic.group_ids
-        for group_id in of_one:
-            await lead(cluster, cluster.nodes[1], group_id)
-        await lead(cluster, cluster.nodes[2], of_two)
+            await Writer(cluster, group_id, producer_id).write(10)
+        await asyncio.sleep(0.2)
+    for group_id in topic.group_ids:
+        assert all(local.group.log.first_index > 5 for local in cluster.replicas(group_id))
+    *of_one, of_two = topic.group_ids
+    for group_id in of_one:
+        await lead(cluster, cluster.nodes[1], group_id)
+    await lead(cluster, cluster.nodes[2], of_two)
 
-        # Node 3 opens its replicas only once it hears from the controller's leader.
-        first, second = (b.cluster.host.groups[CONTROLLER_GROUP_ID] for b in cluster.brokers())
-        if second.is_leader:
-            second.transfer_leadership(first.replica_id)
-        await cluster.until(lambda: first.is_leader, "node 1 to lead the controller")
+    # Node 3 opens its replicas only once it hears from the controller's leader.
+    first, second = (b.cluster.host.groups[CONTROLLER_GROUP_ID] for b in cluster.brokers())
+    if second.is_leader:
+        second.transfer_leadership(first.replica_id)
+    await cluster.until(lambda: first.is_leader, "node 1 to lead the controller")
 
-        cluster.network.partition([2], [3])
-        cluster.network.faults.catch_up_break = 1.0
-        cluster.nodes[3].start()
-        await cluster.until(lambda: ordered(cluster, of_one), "orders to fetch from node 1")
-        cluster.network.partition([1], [3])
-        for way in ((2, 3), (3, 2)):
-            cluster.network.unblock(*way)
-        cluster.network.faults.catch_up_break = 0.0
-        late = replica_of(cluster.nodes[3], of_two)
-        await cluster.until(lambda: late.store.machine.next_offset == 40, "what node 2 has")
-        assert ordered(cluster, of_one)
-        cluster.network.heal()
-        for group_id in topic.group_ids:
-            await agreed(cluster, group_id)
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+    cluster.network.partition([2], [3])
+    cluster.network.faults.catch_up_break = 1.0
+    cluster.nodes[3].start()
+    await cluster.until(lambda: ordered(cluster, of_one), "orders to fetch from node 1")
+    cluster.network.partition([1], [3])
+    for way in ((2, 3), (3, 2)):
+        cluster.network.unblock(*way)
+    cluster.network.faults.catch_up_break = 0.0
+    late = replica_of(cluster.nodes[3], of_two)
+    await cluster.until(lambda: late.store.machine.next_offset == 40, "what node 2 has")
+    assert ordered(cluster, of_one)
+    cluster.network.heal()
+    for group_id in topic.group_ids:
+        await agreed(cluster, group_id)
 
 
 def ordered(cluster: SimCluster, group_ids: list[int]) -> bool:
@@ -345,62 +340,51 @@ def knows_its_size(cluster: SimCluster, group_id: int) -> bool:
 
 
 @pytest.mark.longer
-def test_a_replica_that_caught_up_knows_how_much_it_stores() -> None:
+@simulated
+async def test_a_replica_that_caught_up_knows_how_much_it_stores(cluster):
     """It never had the entries without records that the others have deleted. The size of its log
     decides whether what is trimmed is worth a checkpoint, and what is garbage on the disk."""
-
-    async def scenario(random: Random) -> None:
-        cluster = SimCluster(random)
-        await cluster.start()
-        await cluster.create_topic("default/t", partitions=1)
-        group_id = first_group(cluster, "default/t")
-        await Writer(cluster, group_id, 1).write(5)
-        await cluster.nodes[3].crash()
-        local = cluster.leader(group_id)
-        assert local is not None
-        for number in range(60):
-            append = Append(local.store.stamp(), b"x" * 1_000, 1)
-            await local.group.propose(codec.encode_append(append), append)
-            for _ in range(10):
-                done = CommitPositions(local.store.stamp(), (PositionCommit("s", number, 1),))
-                await local.group.propose(codec.encode(done), done)
-        cluster.nodes[3].start()
-        await cluster.until(lambda: caught_up(cluster, group_id), "a catch-up")
-        await Writer(cluster, group_id, 2).write(100)  # until its next checkpoint
-        await agreed(cluster, group_id)
-        assert knows_its_size(cluster, group_id)
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+    await cluster.create_topic("default/t", partitions=1)
+    group_id = first_group(cluster, "default/t")
+    await Writer(cluster, group_id, 1).write(5)
+    await cluster.nodes[3].crash()
+    local = cluster.leader(group_id)
+    assert local is not None
+    for number in range(60):
+        append = Append(local.store.stamp(), b"x" * 1_000, 1)
+        await local.group.propose(codec.encode_append(append), append)
+        for _ in range(10):
+            done = CommitPositions(local.store.stamp(), (PositionCommit("s", number, 1),))
+            await local.group.propose(codec.encode(done), done)
+    cluster.nodes[3].start()
+    await cluster.until(lambda: caught_up(cluster, group_id), "a catch-up")
+    await Writer(cluster, group_id, 2).write(100)  # until its next checkpoint
+    await agreed(cluster, group_id)
+    assert knows_its_size(cluster, group_id)
 
 
 @pytest.mark.longer
-def test_a_hole_takes_no_size_off_a_log_that_was_fetched_without_it() -> None:
-    async def scenario(random: Random) -> None:
-        cluster = SimCluster(random)
-        await cluster.start()
-        await cluster.create_topic("default/t", partitions=1)
-        group_id = first_group(cluster, "default/t")
-        await Writer(cluster, group_id, 1).write(5)
-        await cluster.nodes[3].crash()
-        await Writer(cluster, group_id, 2).write(BEHIND)
-        local = cluster.leader(group_id)
-        assert local is not None
-        first, last = (local.store.find(offset) for offset in (20, BEHIND - 20))
-        assert first is not None
-        assert last is not None
-        hole = Hole(20, last.next_offset, 1_000, first.entry_index, last.entry_index)
-        trim = Trim(local.store.stamp(), 0, (hole,))
-        await local.group.propose(codec.encode(trim), trim)
-        await Writer(cluster, group_id, 3).write(100)
-        cluster.nodes[3].start()
-        await cluster.until(lambda: caught_up(cluster, group_id), "a catch-up")
-        await Writer(cluster, group_id, 4).write(100)  # until its next checkpoint
-        await agreed(cluster, group_id)
-        assert knows_its_size(cluster, group_id)
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+@simulated
+async def test_a_hole_takes_no_size_off_a_log_that_was_fetched_without_it(cluster):
+    await cluster.create_topic("default/t", partitions=1)
+    group_id = first_group(cluster, "default/t")
+    await Writer(cluster, group_id, 1).write(5)
+    await cluster.nodes[3].crash()
+    await Writer(cluster, group_id, 2).write(BEHIND)
+    local = cluster.leader(group_id)
+    assert local is not None
+    first, last = (local.store.find(offset) for offset in (20, BEHIND - 20))
+    assert first is not None
+    assert last is not None
+    hole = Hole(20, last.next_offset, 1_000, first.entry_index, last.entry_index)
+    trim = Trim(local.store.stamp(), 0, (hole,))
+    await local.group.propose(codec.encode(trim), trim)
+    await Writer(cluster, group_id, 3).write(100)
+    cluster.nodes[3].start()
+    await cluster.until(lambda: caught_up(cluster, group_id), "a catch-up")
+    await Writer(cluster, group_id, 4).write(100)  # until its next checkpoint
+    await agreed(cluster, group_id)
+    assert knows_its_size(cluster, group_id)
 
 
 class Dying(Sender):

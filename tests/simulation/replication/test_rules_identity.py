@@ -17,6 +17,7 @@ from cluster.raft.messages import AppendEntriesReply, RequestVote
 from cluster.v1 import calls_pb2 as pb
 from node.store.storage import keys
 from tests.simulation.cluster import SimCluster, SimNode
+from tests.simulation.harness import simulated
 from tests.simulation.loop import run_simulation
 from tests.simulation.replication.test_cluster import Writer, agreed, check_exactly_once, with_topic
 
@@ -72,25 +73,19 @@ def test_r12_a_wiped_node_never_founds_a_second_cluster(wiped: int) -> None:
     run_simulation(scenario, seed=wiped)
 
 
-def test_r12_an_unknown_peer_learns_that_there_is_a_cluster_and_not_which() -> None:
+@simulated(seed=3)
+async def test_r12_an_unknown_peer_learns_that_there_is_a_cluster_and_not_which(cluster):
     """With its id anybody could speak as a member. Who joins is told when he is registered."""
+    asked, founder = cluster.brokers()[0], cluster.nodes[2]
 
-    async def scenario(random: Random) -> None:
-        cluster = SimCluster(random)
-        await cluster.start()
-        asked, founder = cluster.brokers()[0], cluster.nodes[2]
+    async def greeted(**asker: str) -> pb.GreetResponse:
+        request = pb.GreetRequest(**asker).SerializeToString()
+        return pb.GreetResponse.FromString(await asked.cluster.call(9, GREET.name, request))
 
-        async def greeted(**asker: str) -> pb.GreetResponse:
-            request = pb.GreetRequest(**asker).SerializeToString()
-            return pb.GreetResponse.FromString(await asked.cluster.call(9, GREET.name, request))
-
-        for unknown in ({}, {"incarnation": "i9.1"}, {"cluster_id": "", "incarnation": ""}):
-            assert await greeted(**unknown) == pb.GreetResponse(has_cluster=True)
-        for known in ({"incarnation": founder.incarnation}, {"cluster_id": founder.cluster_id}):
-            assert (await greeted(**known)).membership.cluster_id == founder.cluster_id
-        await cluster.close()
-
-    run_simulation(scenario, seed=3)
+    for unknown in ({}, {"incarnation": "i9.1"}, {"cluster_id": "", "incarnation": ""}):
+        assert await greeted(**unknown) == pb.GreetResponse(has_cluster=True)
+    for known in ({"incarnation": founder.incarnation}, {"cluster_id": founder.cluster_id}):
+        assert (await greeted(**known)).membership.cluster_id == founder.cluster_id
 
 
 def test_r12_a_node_is_not_heard_as_a_replica_that_is_not_on_it() -> None:
@@ -180,26 +175,18 @@ def test_an_empty_node_does_not_take_the_place_of_one_that_lives(
 
 
 @pytest.mark.longer
-def test_an_empty_node_waits_where_the_last_copy_would_be_lost(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+@simulated(seed=4)
+async def test_an_empty_node_waits_where_the_last_copy_would_be_lost(cluster, *, caplog):
     """The disk may only lack its mount. Who knows better removes the member."""
-
-    async def scenario(random: Random) -> None:
-        cluster = SimCluster(random)
-        await cluster.start()
-        await cluster.create_topic("default/one", partitions=3, replication_factor=1)
-        await cluster.nodes[2].crash(wipe=True)
-        cluster.nodes[2].start()
-        await asyncio.sleep(60.0)
-        assert not cluster.nodes[2].cluster_id
-        assert "no majority would be left of default/one 1." in caplog.text
-        removal = c.StartOperation(kind=OperationKind.REMOVE_NODE, node_id=2, force=True)
-        await cluster.brokers()[0].controller.propose(removal)
-        await cluster.until(lambda: cluster.nodes[2].cluster_id, "the emptied node to join")
-        await cluster.close()
-
-    run_simulation(scenario, seed=4)
+    await cluster.create_topic("default/one", partitions=3, replication_factor=1)
+    await cluster.nodes[2].crash(wipe=True)
+    cluster.nodes[2].start()
+    await asyncio.sleep(60.0)
+    assert not cluster.nodes[2].cluster_id
+    assert "no majority would be left of default/one 1." in caplog.text
+    removal = c.StartOperation(kind=OperationKind.REMOVE_NODE, node_id=2, force=True)
+    await cluster.brokers()[0].controller.propose(removal)
+    await cluster.until(lambda: cluster.nodes[2].cluster_id, "the emptied node to join")
 
 
 def test_a_node_whose_peers_are_all_of_another_cluster_stops() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from dataclasses import replace
 
 import pytest
 
@@ -19,8 +18,7 @@ from quorumq import methods
 from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.admin.test_operations import come_up, ended
 from tests.simulation.admin_harness import ask, produce, refused
-from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import Simulation, running_cluster
 from tests.simulation.replication.test_cluster import Writer, agreed
 from tests.simulation.shared.harness import lead_on, shared_replicas
 
@@ -30,24 +28,16 @@ BATCH = 16 << 10
 WAYS = {"checkpoint": 10, "replay": 10_000}
 
 
-def play(scenario, *, way="checkpoint", setting=0, old_node=0, seed=1, **options):
-    async def whole(random):
-        cluster = SimCluster(random, **options)
-        host = replace(
-            cluster.options.host,
-            checkpoint_entries_max=WAYS[way],
-            catch_up_chunk_bytes=2 * BATCH,
-            dead_after_ms=1_000,
-            transfer_bytes_per_s=setting,
-        )
-        cluster.options = replace(cluster.options, host=host)
-        if old_node:
-            cluster.nodes[old_node].machine_version_max = features.TIERING - 1
-        await cluster.start()
-        await scenario(cluster)
-        await cluster.close()
-
-    run_simulation(whole, seed=seed)
+@Simulation
+def with_transfers(random, *, way="checkpoint", setting=0, old_node=0, **options):
+    host = {
+        "checkpoint_entries_max": WAYS[way],
+        "catch_up_chunk_bytes": 2 * BATCH,
+        "dead_after_ms": 1_000,
+        "transfer_bytes_per_s": setting,
+    }
+    versions = {old_node: features.TIERING - 1} if old_node else None
+    return running_cluster(random, host=host, machine_version=versions, **options)
 
 
 def now():
@@ -144,7 +134,7 @@ def test_a_wiped_node_keeps_to_the_limit_and_predicts_its_end(way):
         assert not seen.counts.under_replicated_partitions
         assert not any(local.group.pinned for one in group_ids for local in cluster.replicas(one))
 
-    play(scenario, way=way)
+    with_transfers.run(scenario, way=way)
 
 
 @pytest.mark.longer
@@ -163,7 +153,7 @@ def test_a_catch_up_finishes_although_producers_write_faster_than_the_limit(way)
         assert (cluster.leader(group_id).group.last_index - began) * BATCH > 4 * LIMIT * took_s
         await agreed(cluster, group_id)
 
-    play(scenario, way=way, setting=LIMIT)
+    with_transfers.run(scenario, way=way, setting=LIMIT)
 
 
 @pytest.mark.longer
@@ -183,40 +173,38 @@ def test_a_new_limit_ends_a_long_pause(way, raised):
         await set_limit(cluster, raised)
         assert await time_until_whole(cluster, [group_id]) < 2.0
 
-    play(scenario, way=way, setting=LIMIT)
+    with_transfers.run(scenario, way=way, setting=LIMIT)
 
 
 @pytest.mark.longer
-def test_a_replica_that_its_group_needs_passes_the_limit_and_the_queue():
-    async def scenario(cluster):
-        group_ids = await create(cluster, partitions=5)
-        await cluster.nodes[3].crash()
-        await cluster.until(lambda: all(map(cluster.leader, group_ids)), "leaders")
-        await fill(cluster, group_ids, 50)
-        cluster.nodes[3].start()
-        await cluster.until(lambda: copied(cluster) > 2 * LIMIT, "a catch-up")
-        progress = (await status(cluster)).nodes[2].transfers.catch_ups
-        assert (progress.running_partitions, progress.waiting_partitions) == (2, 3)
-        # Only one group loses its other follower, so that the slots stay taken on both sides.
-        running = {one.group_id for one in cluster.nodes[3].broker.cluster.host.transfers.running()}
-        group_id = max(set(group_ids) - running)
-        (other,) = (
-            local
-            for node_id in (1, 2)
-            if not (local := cluster.nodes[node_id].broker.replicas.get(group_id)).group.is_leader
-        )
-        other.group.step = lambda _message: None
-        began = now()
-        await Writer(cluster, group_id, 1).write(1)
-        assert now() - began < 4.0
-        assert copied(cluster) < 20 * LIMIT
-        del other.group.step
-        await cluster.nodes[2].crash()
-        began = now()
-        await asyncio.gather(*(Writer(cluster, one, 2).write(1) for one in group_ids))
-        assert now() - began < 5.0
-
-    play(scenario, setting=LIMIT)
+@with_transfers(setting=LIMIT)
+async def test_a_replica_that_its_group_needs_passes_the_limit_and_the_queue(cluster):
+    group_ids = await create(cluster, partitions=5)
+    await cluster.nodes[3].crash()
+    await cluster.until(lambda: all(map(cluster.leader, group_ids)), "leaders")
+    await fill(cluster, group_ids, 50)
+    cluster.nodes[3].start()
+    await cluster.until(lambda: copied(cluster) > 2 * LIMIT, "a catch-up")
+    progress = (await status(cluster)).nodes[2].transfers.catch_ups
+    assert (progress.running_partitions, progress.waiting_partitions) == (2, 3)
+    # Only one group loses its other follower, so that the slots stay taken on both sides.
+    running = {one.group_id for one in cluster.nodes[3].broker.cluster.host.transfers.running()}
+    group_id = max(set(group_ids) - running)
+    (other,) = (
+        local
+        for node_id in (1, 2)
+        if not (local := cluster.nodes[node_id].broker.replicas.get(group_id)).group.is_leader
+    )
+    other.group.step = lambda _message: None
+    began = now()
+    await Writer(cluster, group_id, 1).write(1)
+    assert now() - began < 4.0
+    assert copied(cluster) < 20 * LIMIT
+    del other.group.step
+    await cluster.nodes[2].crash()
+    began = now()
+    await asyncio.gather(*(Writer(cluster, one, 2).write(1) for one in group_ids))
+    assert now() - began < 5.0
 
 
 @pytest.mark.longer
@@ -242,45 +230,41 @@ def test_the_controller_and_a_restarted_voter_are_not_limited():
             lambda: host.groups[CONTROLLER_GROUP_ID].checkpoint_index > 30, "its end", within_s=1.0
         )
 
-    play(scenario, way="replay", setting=LIMIT)
-    play(of_controller)
+    with_transfers.run(scenario, way="replay", setting=LIMIT)
+    with_transfers.run(of_controller)
 
 
 @pytest.mark.longer
-def test_the_pages_of_a_shared_group_are_limited():
-    async def scenario(cluster):
-        config = pb.TopicConfig(placement=pb.PLACEMENT_SHARED)
-        await ask(cluster, 1, methods.CREATE_TOPIC, pb.CreateTopicRequest(name="s", config=config))
-        for _ in range(8 * LIMIT // BATCH):
-            await produce(cluster, "s", 0, cluster.random.randbytes(BATCH))
-            await asyncio.sleep(0.06)
-        group_ids = {local.group_id for local in shared_replicas(cluster)}
-        await wipe(cluster)
-        await asyncio.sleep(2.0)
-        assert 7 * LIMIT < (await status(cluster)).catch_ups.total_bytes < 14 * LIMIT
-        assert 4 < await time_until_whole(cluster, group_ids) < 10
-
-    play(scenario, setting=LIMIT)
+@with_transfers(setting=LIMIT)
+async def test_the_pages_of_a_shared_group_are_limited(cluster):
+    config = pb.TopicConfig(placement=pb.PLACEMENT_SHARED)
+    await ask(cluster, 1, methods.CREATE_TOPIC, pb.CreateTopicRequest(name="s", config=config))
+    for _ in range(8 * LIMIT // BATCH):
+        await produce(cluster, "s", 0, cluster.random.randbytes(BATCH))
+        await asyncio.sleep(0.06)
+    group_ids = {local.group_id for local in shared_replicas(cluster)}
+    await wipe(cluster)
+    await asyncio.sleep(2.0)
+    assert 7 * LIMIT < (await status(cluster)).catch_ups.total_bytes < 14 * LIMIT
+    assert 4 < await time_until_whole(cluster, group_ids) < 10
 
 
 @pytest.mark.longer
-def test_a_drain_counts_the_moves_that_have_not_begun():
-    async def scenario(cluster):
-        group_ids = await create(cluster, partitions=8)
-        await fill(cluster, group_ids, 16)
-        come_up(cluster, 4)
-        await cluster.until(lambda: cluster.brokers()[0].catalog.member(4), "a fourth node")
-        began = now()
-        drain = await ask(cluster, 1, methods.DRAIN_NODE, pb.DrainNodeRequest(node_id=3))
-        await asyncio.sleep(3.0)
-        progress = (await status(cluster)).catch_ups
-        assert progress.total_bytes == pytest.approx(16 * LIMIT, rel=0.15)
-        assert progress.waiting_partitions >= 4
-        assert progress.remaining_ms == pytest.approx(13_000, rel=0.3)
-        assert (await ended(cluster, 1, drain.operation)).state == pb.OPERATION_STATE_SUCCEEDED
-        assert 14 < now() - began < 20  # No move ends before its new replica has the data.
-
-    play(scenario, way="replay", setting=LIMIT)
+@with_transfers(way="replay", setting=LIMIT)
+async def test_a_drain_counts_the_moves_that_have_not_begun(cluster):
+    group_ids = await create(cluster, partitions=8)
+    await fill(cluster, group_ids, 16)
+    come_up(cluster, 4)
+    await cluster.until(lambda: cluster.brokers()[0].catalog.member(4), "a fourth node")
+    began = now()
+    drain = await ask(cluster, 1, methods.DRAIN_NODE, pb.DrainNodeRequest(node_id=3))
+    await asyncio.sleep(3.0)
+    progress = (await status(cluster)).catch_ups
+    assert progress.total_bytes == pytest.approx(16 * LIMIT, rel=0.15)
+    assert progress.waiting_partitions >= 4
+    assert progress.remaining_ms == pytest.approx(13_000, rel=0.3)
+    assert (await ended(cluster, 1, drain.operation)).state == pb.OPERATION_STATE_SUCCEEDED
+    assert 14 < now() - began < 20  # No move ends before its new replica has the data.
 
 
 @pytest.mark.exhaustive
@@ -298,26 +282,24 @@ def test_a_limited_catch_up_survives_changes_of_the_leader(way):
         await asyncio.sleep(1.0)
         assert not any(local.group.pinned for local in cluster.replicas(group_id))
 
-    play(scenario, way=way, setting=LIMIT)
+    with_transfers.run(scenario, way=way, setting=LIMIT)
 
 
 @pytest.mark.longer
-def test_the_limit_is_checked_stored_and_shared_by_workers():
+@with_transfers(setting=2 * LIMIT, workers=2)
+async def test_the_limit_is_checked_stored_and_shared_by_workers(cluster):
     async def limits(cluster):
         await asyncio.sleep(1.5)  # The objects of removed nodes are deleted meanwhile.
         return {node.transfers.limit_bytes_per_s for node in (await status(cluster)).nodes}
 
-    async def scenario(cluster):
-        assert await limits(cluster) == {2 * LIMIT}
-        request = pb.SetTransferLimitRequest(bytes_per_s=LIMIT - 1)
-        error = await refused(cluster, 1, methods.SET_TRANSFER_LIMIT, request)
-        assert error.reason == "BAD_REQUEST"
-        for given, expected in ((4 * LIMIT, 4 * LIMIT), (0, 0), (None, 2 * LIMIT)):
-            await set_limit(cluster, given)
-            assert await limits(cluster) == {expected}
-        assert cluster.nodes[1].broker.cluster.host.transfers.limit_bytes_per_s == LIMIT
-
-    play(scenario, setting=2 * LIMIT, workers=2)
+    assert await limits(cluster) == {2 * LIMIT}
+    request = pb.SetTransferLimitRequest(bytes_per_s=LIMIT - 1)
+    error = await refused(cluster, 1, methods.SET_TRANSFER_LIMIT, request)
+    assert error.reason == "BAD_REQUEST"
+    for given, expected in ((4 * LIMIT, 4 * LIMIT), (0, 0), (None, 2 * LIMIT)):
+        await set_limit(cluster, given)
+        assert await limits(cluster) == {expected}
+    assert cluster.nodes[1].broker.cluster.host.transfers.limit_bytes_per_s == LIMIT
 
 
 @pytest.mark.longer
@@ -336,4 +318,4 @@ def test_nothing_is_limited_while_a_node_runs_an_earlier_release(way):
             del cluster.nodes[3].broker.cluster.calls._served[method.name]
         assert await time_until_whole(cluster, [group_id]) < 8.0
 
-    play(scenario, way=way, setting=LIMIT, old_node=3)
+    with_transfers.run(scenario, way=way, setting=LIMIT, old_node=3)

@@ -1,10 +1,10 @@
 """Tests a request for a machine version that races with the controller's own activation."""
 
 from cluster import features
-from tests.simulation.api.adapters import simulated
+from tests.simulation.api.adapters import with_api
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_request_for_a_version_succeeds_if_a_higher_one_came_first(cluster):
     (broker,) = cluster.brokers()
     await cluster.until(

@@ -23,44 +23,39 @@ from tests.simulation.cluster import SimCluster, SimNode
 from tests.simulation.consume.test_consuming_order import store_each
 from tests.simulation.consume.test_dead_letters import dead_letters
 from tests.simulation.consuming_harness import create_queue
+from tests.simulation.harness import simulated
 from tests.simulation.loop import run_simulation
 
 
-def test_the_version_rises_when_the_last_node_is_upgraded() -> None:
-    async def scenario(random: Random) -> None:
-        cluster = SimCluster(random)
-        old = cluster.nodes[3]
-        old.machine_version_max = features.MACHINE_VERSION_MIN
-        await cluster.start()
-        await cluster.create_topic("default/t", partitions=4)
-        groups = await led_groups(cluster)
-        for group_id in groups:
-            router, local = leading(cluster, group_id)
-            with pytest.raises(RequestRefused, match="node 3 cannot run") as refused:
-                await router.ensure_machine_version(local, features.MACHINE_VERSION)
-            assert refused.value.reason == "FEATURE_NOT_ENABLED"
-        assert versions(cluster, groups) == {features.MACHINE_VERSION_MIN}
+@simulated(machine_version={3: features.MACHINE_VERSION_MIN})
+async def test_the_version_rises_when_the_last_node_is_upgraded(cluster):
+    old = cluster.nodes[3]
+    await cluster.create_topic("default/t", partitions=4)
+    groups = await led_groups(cluster)
+    for group_id in groups:
+        router, local = leading(cluster, group_id)
+        with pytest.raises(RequestRefused, match="node 3 cannot run") as refused:
+            await router.ensure_machine_version(local, features.MACHINE_VERSION)
+        assert refused.value.reason == "FEATURE_NOT_ENABLED"
+    assert versions(cluster, groups) == {features.MACHINE_VERSION_MIN}
 
-        await old.stop()
-        old.machine_version_max = features.MACHINE_VERSION
-        old.start()
-        catalog = cluster.brokers()[0].controller.catalog
-        await cluster.until(
-            lambda: (
-                (node := catalog.member(3)) and node.machine_version_max == features.MACHINE_VERSION
-            ),
-            "a node that announced its new software",
-        )
-        router, local = leading(cluster, groups[0])
-        await router.ensure_machine_version(local, features.MACHINE_VERSION)
-        assert local.store.machine.machine_version == features.MACHINE_VERSION
-        await cluster.until(
-            lambda: versions(cluster, groups) == {features.MACHINE_VERSION},
-            "partitions that were raised",
-        )
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+    await old.stop()
+    old.machine_version_max = features.MACHINE_VERSION
+    old.start()
+    catalog = cluster.brokers()[0].controller.catalog
+    await cluster.until(
+        lambda: (
+            (node := catalog.member(3)) and node.machine_version_max == features.MACHINE_VERSION
+        ),
+        "a node that announced its new software",
+    )
+    router, local = leading(cluster, groups[0])
+    await router.ensure_machine_version(local, features.MACHINE_VERSION)
+    assert local.store.machine.machine_version == features.MACHINE_VERSION
+    await cluster.until(
+        lambda: versions(cluster, groups) == {features.MACHINE_VERSION},
+        "partitions that were raised",
+    )
 
 
 def test_a_new_partition_begins_at_the_version_of_the_cluster() -> None:
@@ -83,85 +78,68 @@ def test_a_new_partition_begins_at_the_version_of_the_cluster() -> None:
     run_simulation(scenario, seed=1)
 
 
-def test_a_node_of_older_software_is_told_to_stop() -> None:
-    async def scenario(random: Random) -> None:
-        cluster = SimCluster(random)
-        await cluster.start()
-        old = cluster.nodes[3]
-        await old.stop()
-        old.machine_version_max = features.MACHINE_VERSION_MIN
-        old.start()
-        await asyncio.sleep(10.0)
-        assert {type(error) for _, error in cluster.failures} == {UnknownMachineVersion}
-        cluster.failures.clear()
+@simulated
+async def test_a_node_of_older_software_is_told_to_stop(cluster):
+    old = cluster.nodes[3]
+    await old.stop()
+    old.machine_version_max = features.MACHINE_VERSION_MIN
+    old.start()
+    await asyncio.sleep(10.0)
+    assert {type(error) for _, error in cluster.failures} == {UnknownMachineVersion}
+    cluster.failures.clear()
 
-        newcomer = cluster.nodes[4] = SimNode(cluster, 4)
-        cluster.initial_peers = {**cluster.initial_peers, 4: newcomer.endpoint}
-        newcomer.machine_version_max = features.MACHINE_VERSION_MIN
-        newcomer.start()
-        assert newcomer.starting is not None
-        with pytest.raises(UnknownMachineVersion, match="node 4 knows 1 to 1"):
-            await newcomer.starting
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+    newcomer = cluster.nodes[4] = SimNode(cluster, 4)
+    cluster.initial_peers = {**cluster.initial_peers, 4: newcomer.endpoint}
+    newcomer.machine_version_max = features.MACHINE_VERSION_MIN
+    newcomer.start()
+    assert newcomer.starting is not None
+    with pytest.raises(UnknownMachineVersion, match="node 4 knows 1 to 1"):
+        await newcomer.starting
 
 
 @pytest.mark.logs_exception("NewerMachineVersion")
-def test_a_node_stops_when_a_partition_goes_over_to_a_version_that_it_does_not_know() -> None:
+@simulated
+async def test_a_node_stops_when_a_partition_goes_over_to_a_version_that_it_does_not_know(cluster):
     """Its log may say so before the catalog does. The replica alone must not stop: the node would
     go on with the others, and nobody would look for the cause."""
-
-    async def scenario(random: Random) -> None:
-        cluster = SimCluster(random)
-        await cluster.start()
-        await cluster.create_topic("default/t", partitions=1)
-        (group_id,) = await led_groups(cluster)
-        _, local = leading(cluster, group_id)
-        newer = SetMachineVersion(local.store.stamp(), features.MACHINE_VERSION + 1)
-        with pytest.raises(ProposalOutcomeUnknown):
-            await local.group.propose(codec.encode(newer))
-        await asyncio.sleep(1.0)
-        assert {type(error) for _, error in cluster.failures} == {NewerMachineVersion}
-        cluster.failures.clear()
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+    await cluster.create_topic("default/t", partitions=1)
+    (group_id,) = await led_groups(cluster)
+    _, local = leading(cluster, group_id)
+    newer = SetMachineVersion(local.store.stamp(), features.MACHINE_VERSION + 1)
+    with pytest.raises(ProposalOutcomeUnknown):
+        await local.group.propose(codec.encode(newer))
+    await asyncio.sleep(1.0)
+    assert {type(error) for _, error in cluster.failures} == {NewerMachineVersion}
+    cluster.failures.clear()
 
 
 @pytest.mark.longer
-def test_expired_records_wait_until_their_partition_can_make_dead_letters_of_them() -> None:
-    async def scenario(random: Random) -> None:
-        cluster = SimCluster(random)
-        old = cluster.nodes[3]
-        old.machine_version_max = 2
-        await cluster.start()
-        await create(cluster, 1, "dead")
-        await create(cluster, 1, "t")
-        await create_queue(cluster, dead_letter_topic="dead")
-        config = pb.SubscriptionConfig(dead_letter_expired=True)
-        wanted = pb.AlterSubscriptionRequest(topic="t", name="q", config=config)
-        error = await refused(cluster, 1, methods.ALTER_SUBSCRIPTION, wanted)
-        assert error.reason == "FEATURE_NOT_ENABLED"
+@simulated(machine_version={3: 2})
+async def test_expired_records_wait_until_their_partition_can_make_dead_letters_of_them(cluster):
+    old = cluster.nodes[3]
+    await create(cluster, 1, "dead")
+    await create(cluster, 1, "t")
+    await create_queue(cluster, dead_letter_topic="dead")
+    config = pb.SubscriptionConfig(dead_letter_expired=True)
+    wanted = pb.AlterSubscriptionRequest(topic="t", name="q", config=config)
+    error = await refused(cluster, 1, methods.ALTER_SUBSCRIPTION, wanted)
+    assert error.reason == "FEATURE_NOT_ENABLED"
 
-        await old.stop()
-        old.machine_version_max = features.MACHINE_VERSION
-        old.start()
-        catalog = cluster.brokers()[0].controller.catalog
-        await cluster.until(lambda: catalog.counters.machine_version > 2, "a newer version")
-        await ask(cluster, 1, methods.ALTER_SUBSCRIPTION, wanted)
-        await store_each(cluster, {"ttl_ms": 1})
-        (group_id,) = await led_groups(cluster)
-        _, local = leading(cluster, group_id)
-        (queue,) = local.store.machine.queues
-        await asyncio.sleep(1.0)
-        assert local.store.machine.machine_version == 2
-        assert (queue.waiting_records, queue.settled.floor) == (1, 0)
-        await cluster.until(lambda: queue.settled.floor == 1, "a record that is settled")
-        assert [letter.value for letter in await dead_letters(cluster)] == [b"0"]
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+    await old.stop()
+    old.machine_version_max = features.MACHINE_VERSION
+    old.start()
+    catalog = cluster.brokers()[0].controller.catalog
+    await cluster.until(lambda: catalog.counters.machine_version > 2, "a newer version")
+    await ask(cluster, 1, methods.ALTER_SUBSCRIPTION, wanted)
+    await store_each(cluster, {"ttl_ms": 1})
+    (group_id,) = await led_groups(cluster)
+    _, local = leading(cluster, group_id)
+    (queue,) = local.store.machine.queues
+    await asyncio.sleep(1.0)
+    assert local.store.machine.machine_version == 2
+    assert (queue.waiting_records, queue.settled.floor) == (1, 0)
+    await cluster.until(lambda: queue.settled.floor == 1, "a record that is settled")
+    assert [letter.value for letter in await dead_letters(cluster)] == [b"0"]
 
 
 def test_a_topic_has_the_features_that_all_nodes_know() -> None:

@@ -10,8 +10,9 @@ from node.cli.nodes.cluster import problems_of
 from quorumq import methods
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import connections_pb2
-from tests.simulation.admin_harness import ask, create, play, produce
+from tests.simulation.admin_harness import ask, create, produce
 from tests.simulation.cluster import SimCluster
+from tests.simulation.harness import simulated
 from tests.simulation.machines import WORKER_ID_STEP as STEP
 
 PARTITIONS = 6
@@ -50,31 +51,29 @@ async def check_healthy_views(cluster: SimCluster) -> None:
 
 
 @pytest.mark.longer
-def test_a_dead_worker_is_named_and_a_dead_node_is_one_problem():
-    async def scenario(cluster: SimCluster) -> None:
-        await create(cluster, 1, "t", partitions=PARTITIONS)
-        for partition in range(PARTITIONS):
-            await produce(cluster, "t", partition, b"a")
-        await asyncio.sleep(1)
-        await check_healthy_views(cluster)
+@simulated(workers=2)
+async def test_a_dead_worker_is_named_and_a_dead_node_is_one_problem(cluster: SimCluster):
+    await create(cluster, 1, "t", partitions=PARTITIONS)
+    for partition in range(PARTITIONS):
+        await produce(cluster, "t", partition, b"a")
+    await asyncio.sleep(1)
+    await check_healthy_views(cluster)
 
-        await cluster.nodes[3].crash()  # Worker 0 has the node's id, but is not the node.
-        await asyncio.sleep(5)
-        seen, counted, unlisted = await look(cluster)
-        down, lacking = problems_of(seen)
-        assert down.startswith("worker 0 of node 3 is down: silent for ")
-        assert lacking == "3 partitions lack a replica that is in sync, on node 3"
-        assert (seen.nodes[2].state, seen.nodes[2].connection_trouble) == (pb.NODE_STATE_ACTIVE, "")
-        assert (counted.nodes[2].workers, counted.unreachable_nodes) == ([1], [])
-        assert [(node_id, why[:16]) for node_id, why in unlisted] == [(3, "worker 0: silent")]
+    await cluster.nodes[3].crash()  # Worker 0 has the node's id, but is not the node.
+    await asyncio.sleep(5)
+    seen, counted, unlisted = await look(cluster)
+    down, lacking = problems_of(seen)
+    assert down.startswith("worker 0 of node 3 is down: silent for ")
+    assert lacking == "3 partitions lack a replica that is in sync, on node 3"
+    assert (seen.nodes[2].state, seen.nodes[2].connection_trouble) == (pb.NODE_STATE_ACTIVE, "")
+    assert (counted.nodes[2].workers, counted.unreachable_nodes) == ([1], [])
+    assert [(node_id, why[:16]) for node_id, why in unlisted] == [(3, "worker 0: silent")]
 
-        await cluster.machines[3].crash()
-        await asyncio.sleep(5)
-        seen, counted, unlisted = await look(cluster)
-        down, lacking = problems_of(seen)
-        assert down.startswith("node 3 is dead: silent for ")
-        assert lacking == "6 partitions lack a replica that is in sync, on node 3"
-        assert [one.node_id for one in counted.unreachable_nodes] == [3]
-        assert [(node_id, why[:6]) for node_id, why in unlisted] == [(3, "silent")]
-
-    play(scenario, workers=2)
+    await cluster.machines[3].crash()
+    await asyncio.sleep(5)
+    seen, counted, unlisted = await look(cluster)
+    down, lacking = problems_of(seen)
+    assert down.startswith("node 3 is dead: silent for ")
+    assert lacking == "6 partitions lack a replica that is in sync, on node 3"
+    assert [one.node_id for one in counted.unreachable_nodes] == [3]
+    assert [(node_id, why[:6]) for node_id, why in unlisted] == [(3, "silent")]

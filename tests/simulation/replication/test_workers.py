@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable
-from dataclasses import replace
-from random import Random
 
 import pytest
 
@@ -16,36 +13,21 @@ from cluster.controller.model import MemberState
 from cluster.worker_address import WORKER_ID_STEP as STEP
 from quorumq import methods
 from quorumq.v1 import admin_pb2 as pb
-from tests.simulation.admin_harness import Scenario, ask, create, produce, refused
+from tests.simulation.admin_harness import ask, create, produce, refused
 from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import simulated
 
 PARTITIONS = 6
 DEAD_AFTER_S = 2
 
 
-def play(
-    scenario: Scenario,
-    *,
-    nodes: int,
-    workers: int,
-    prepare: Callable[[SimCluster], None] = lambda _: None,
-) -> None:
-    """Runs the scenario with a topic that has one record in each partition."""
-
-    async def whole(random: Random) -> None:
-        cluster = SimCluster(random, nodes=nodes, workers=workers)
-        host = replace(cluster.options.host, dead_after_ms=DEAD_AFTER_S * 1000)
-        cluster.options = replace(cluster.options, host=host)
-        prepare(cluster)
-        await cluster.start()
-        await create(cluster, 1, "t", partitions=PARTITIONS)
-        for partition in range(PARTITIONS):
-            await produce(cluster, "t", partition, b"a")
-        await scenario(cluster)
-        await cluster.close()
-
-    run_simulation(whole, seed=1)
+@simulated(host={"dead_after_ms": DEAD_AFTER_S * 1000}).extend
+async def with_records(cluster):
+    """Creates a topic that has one record in each partition."""
+    await create(cluster, 1, "t", partitions=PARTITIONS)
+    for partition in range(PARTITIONS):
+        await produce(cluster, "t", partition, b"a")
+    yield cluster
 
 
 def catalog_of(cluster: SimCluster) -> Catalog:
@@ -82,19 +64,17 @@ async def remove(cluster: SimCluster, node_id: int, *, force: bool = False) -> N
 
 
 @pytest.mark.longer
-def test_a_single_node_keeps_its_records_while_the_number_of_workers_changes() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        for count in (3, 1, 2):
-            await cluster.machines[1].stop()
-            cluster.machines[1].start(count)
-            await settled(cluster, {1: [PARTITIONS // count] * count})
-            await cluster.until(cluster.are_workers_settled, "the configured workers")
-        assert (await create(cluster, 1, "u")).config.replication_factor == 1
-        request = pb.CreateTopicRequest(name="v", config=pb.TopicConfig(replication_factor=2))
-        error = await refused(cluster, 1, methods.CREATE_TOPIC, request)
-        assert error.reason == "NOT_ENOUGH_NODES"
-
-    play(scenario, nodes=1, workers=1)
+@with_records(nodes=1, workers=1)
+async def test_a_single_node_keeps_its_records_while_the_number_of_workers_changes(cluster):
+    for count in (3, 1, 2):
+        await cluster.machines[1].stop()
+        cluster.machines[1].start(count)
+        await settled(cluster, {1: [PARTITIONS // count] * count})
+        await cluster.until(cluster.are_workers_settled, "the configured workers")
+    assert (await create(cluster, 1, "u")).config.replication_factor == 1
+    request = pb.CreateTopicRequest(name="v", config=pb.TopicConfig(replication_factor=2))
+    error = await refused(cluster, 1, methods.CREATE_TOPIC, request)
+    assert error.reason == "NOT_ENOUGH_NODES"
 
 
 @pytest.mark.longer
@@ -124,108 +104,96 @@ def test_workers_wait_for_the_upgrade_and_then_share_the_leaderships() -> None:
         assert leaders(cluster).total() == PARTITIONS
         assert {node_id % STEP for node_id in leaders(cluster)} == {1, 3}
 
-    play(scenario, nodes=3, workers=1, prepare=prepare)
+    with_records.run(scenario, nodes=3, workers=1, prepare=prepare)
 
 
 @pytest.mark.exhaustive
-def test_a_lost_directory_or_disk_is_refilled_even_with_fewer_workers() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        machine = cluster.machines[2]
-        await machine.lose_directory(1)
-        await cluster.until(cluster.are_workers_settled, "a new worker 1")
-        await settled(cluster, {1: [2] * 3, 2: [2] * 3, 3: [2] * 3})
+@with_records(nodes=3, workers=3)
+async def test_a_lost_directory_or_disk_is_refilled_even_with_fewer_workers(cluster: SimCluster):
+    machine = cluster.machines[2]
+    await machine.lose_directory(1)
+    await cluster.until(cluster.are_workers_settled, "a new worker 1")
+    await settled(cluster, {1: [2] * 3, 2: [2] * 3, 3: [2] * 3})
 
-        survivors = [worker.incarnation for worker in machine.workers[1:]]
-        await machine.first.crash(wipe=True)
-        machine.start()
-        await cluster.until(cluster.are_workers_settled, "a new worker 0")
-        await settled(cluster, {1: [2] * 3, 2: [2] * 3, 3: [2] * 3})
-        assert [worker.incarnation for worker in machine.workers[1:]] == survivors
+    survivors = [worker.incarnation for worker in machine.workers[1:]]
+    await machine.first.crash(wipe=True)
+    machine.start()
+    await cluster.until(cluster.are_workers_settled, "a new worker 0")
+    await settled(cluster, {1: [2] * 3, 2: [2] * 3, 3: [2] * 3})
+    assert [worker.incarnation for worker in machine.workers[1:]] == survivors
 
-        await machine.crash(wipe=True)
-        machine.start(2)
-        await settled(cluster, {1: [2] * 3, 2: [3, 3], 3: [2] * 3})
-
-    play(scenario, nodes=3, workers=3)
+    await machine.crash(wipe=True)
+    machine.start(2)
+    await settled(cluster, {1: [2] * 3, 2: [3, 3], 3: [2] * 3})
 
 
-def test_the_only_copy_on_a_lost_worker_is_given_up_only_by_force() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        await cluster.machines[1].lose_directory(1)
-        await asyncio.sleep(DEAD_AFTER_S + 1)
-        assert not cluster.are_workers_settled()
-        error = await refused(
-            cluster, 1, methods.REMOVE_NODE, pb.RemoveNodeRequest(node_id=1 + STEP)
-        )
-        assert "is a worker of node 1" in error.message
-        await remove(cluster, 1 + STEP, force=True)
-        await cluster.until(cluster.are_workers_settled, "a new worker 1")
-        assert leaders(cluster) == {1: PARTITIONS // 2}
-
-    play(scenario, nodes=1, workers=2)
+@with_records(nodes=1, workers=2)
+async def test_the_only_copy_on_a_lost_worker_is_given_up_only_by_force(cluster: SimCluster):
+    await cluster.machines[1].lose_directory(1)
+    await asyncio.sleep(DEAD_AFTER_S + 1)
+    assert not cluster.are_workers_settled()
+    error = await refused(cluster, 1, methods.REMOVE_NODE, pb.RemoveNodeRequest(node_id=1 + STEP))
+    assert "is a worker of node 1" in error.message
+    await remove(cluster, 1 + STEP, force=True)
+    await cluster.until(cluster.are_workers_settled, "a new worker 1")
+    assert leaders(cluster) == {1: PARTITIONS // 2}
 
 
 @pytest.mark.exhaustive
-def test_a_node_is_drained_as_a_whole_and_is_dead_only_when_all_its_workers_are() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        catalog = catalog_of(cluster)
-        await ask(cluster, 1, methods.DRAIN_NODE, pb.DrainNodeRequest(node_id=4))
-        await settled(cluster, {1: [3, 3], 2: [3, 3], 3: [3, 3], 4: [0, 0]})
-        await cluster.until(lambda: catalog.member(4 + STEP).state == MemberState.DRAINED, "drain")
-        await ask(cluster, 1, methods.DRAIN_NODE, pb.DrainNodeRequest(node_id=4, cancel=True))
+@with_records(nodes=4, workers=2)
+async def test_a_node_is_drained_as_a_whole_and_is_dead_only_when_all_its_workers_are(cluster):
+    catalog = catalog_of(cluster)
+    await ask(cluster, 1, methods.DRAIN_NODE, pb.DrainNodeRequest(node_id=4))
+    await settled(cluster, {1: [3, 3], 2: [3, 3], 3: [3, 3], 4: [0, 0]})
+    await cluster.until(lambda: catalog.member(4 + STEP).state == MemberState.DRAINED, "drain")
+    await ask(cluster, 1, methods.DRAIN_NODE, pb.DrainNodeRequest(node_id=4, cancel=True))
 
-        await cluster.nodes[3].crash()
-        await asyncio.sleep(DEAD_AFTER_S + 1)
-        error = await refused(cluster, 1, methods.REMOVE_NODE, pb.RemoveNodeRequest(node_id=3))
-        assert "node 3 is alive" in error.message
-        await cluster.machines[3].crash()
-        await asyncio.sleep(DEAD_AFTER_S + 1)
-        await remove(cluster, 3)
-        await settled(cluster, {1: [3, 3], 2: [3, 3], 4: [3, 3]})
-
-    play(scenario, nodes=4, workers=2)
+    await cluster.nodes[3].crash()
+    await asyncio.sleep(DEAD_AFTER_S + 1)
+    error = await refused(cluster, 1, methods.REMOVE_NODE, pb.RemoveNodeRequest(node_id=3))
+    assert "node 3 is alive" in error.message
+    await cluster.machines[3].crash()
+    await asyncio.sleep(DEAD_AFTER_S + 1)
+    await remove(cluster, 3)
+    await settled(cluster, {1: [3, 3], 2: [3, 3], 4: [3, 3]})
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("is_worker_ahead", [False, True])
-def test_one_machine_recovers_from_the_loss_of_the_others(is_worker_ahead: bool) -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        if is_worker_ahead:
-            await cluster.nodes[1].crash()
-            await create(cluster, 2, "late")
-            await ask(cluster, 1 + STEP, methods.DELETE_TOPIC, pb.DeleteTopicRequest(name="late"))
-        for node_id in (2, 3):
-            await cluster.machines[node_id].crash()
-        cluster.machines[1].start()
-        await asyncio.sleep(DEAD_AFTER_S + 1)
-        await ask(
-            cluster, 1, methods.RECOVER_PARTITION, pb.RecoverPartitionRequest(lost_node_ids=[2, 3])
-        )
-        assert cluster.nodes[1].broker.controller.leader_node == 1 + STEP * is_worker_ahead
-        for node_id in (2, 3):
-            await remove(cluster, node_id, force=True)
-        for partition in range(PARTITIONS):
-            request = pb.RecoverPartitionRequest(topic="t", partition=partition)
-            await ask(cluster, 1, methods.RECOVER_PARTITION, request)
-            assert (await produce(cluster, "t", partition, b"b")).base_offset == 1
-        controller = cluster.nodes[1].broker.controller
-        await cluster.until(lambda: catalog_of(cluster).groups()[0].is_settled(), "one voter")
-        assert controller.leader_node == 1
-
-    play(scenario, nodes=3, workers=2)
+@with_records(nodes=3, workers=2)
+async def test_one_machine_recovers_from_the_loss_of_the_others(cluster, *, is_worker_ahead):
+    if is_worker_ahead:
+        await cluster.nodes[1].crash()
+        await create(cluster, 2, "late")
+        await ask(cluster, 1 + STEP, methods.DELETE_TOPIC, pb.DeleteTopicRequest(name="late"))
+    for node_id in (2, 3):
+        await cluster.machines[node_id].crash()
+    cluster.machines[1].start()
+    await asyncio.sleep(DEAD_AFTER_S + 1)
+    await ask(
+        cluster, 1, methods.RECOVER_PARTITION, pb.RecoverPartitionRequest(lost_node_ids=[2, 3])
+    )
+    assert cluster.nodes[1].broker.controller.leader_node == 1 + STEP * is_worker_ahead
+    for node_id in (2, 3):
+        await remove(cluster, node_id, force=True)
+    for partition in range(PARTITIONS):
+        request = pb.RecoverPartitionRequest(topic="t", partition=partition)
+        await ask(cluster, 1, methods.RECOVER_PARTITION, request)
+        assert (await produce(cluster, "t", partition, b"b")).base_offset == 1
+    controller = cluster.nodes[1].broker.controller
+    await cluster.until(lambda: catalog_of(cluster).groups()[0].is_settled(), "one voter")
+    assert controller.leader_node == 1
 
 
 @pytest.mark.longer
-def test_a_wrong_clock_loses_although_its_machine_has_most_workers() -> None:
-    async def scenario(cluster: SimCluster) -> None:
-        machine = cluster.machines[2]
-        await machine.stop()
-        machine.first.clock.wall_offset_ms -= 3_600_000
-        machine.start(3)
-        await cluster.until(cluster.are_workers_settled, "three workers")
-        await asyncio.sleep(1.0)
-        for broker in cluster.brokers():
-            assert abs(broker.cluster.time.now_ms() - cluster.clock.wall_ms()) < 1_000
-            assert abs(broker.cluster.clock_skew_ms(1)) < 1_000
-
-    play(scenario, nodes=3, workers=1)
+@with_records(nodes=3, workers=1)
+async def test_a_wrong_clock_loses_although_its_machine_has_most_workers(cluster: SimCluster):
+    machine = cluster.machines[2]
+    await machine.stop()
+    machine.first.clock.wall_offset_ms -= 3_600_000
+    machine.start(3)
+    await cluster.until(cluster.are_workers_settled, "three workers")
+    await asyncio.sleep(1.0)
+    for broker in cluster.brokers():
+        assert abs(broker.cluster.time.now_ms() - cluster.clock.wall_ms()) < 1_000
+        assert abs(broker.cluster.clock_skew_ms(1)) < 1_000

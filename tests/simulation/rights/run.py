@@ -9,7 +9,7 @@ from pathlib import Path
 
 from node.api.auth.options import AuthMode, SecurityOptions
 from tests.node_exceptions import logged_exceptions
-from tests.simulation.api.secured import ROOT_TOKEN
+from tests.simulation.harness import ROOT_TOKEN
 from tests.simulation.loop import run_simulation
 from tests.simulation.rights.channels import LENT
 from tests.simulation.rights.names import EXISTING, MISSING, Draw
@@ -39,7 +39,7 @@ def run_seed(seed, *, rounds=4, commands=60, protocols=tuple(PROTOCOLS), hides_n
         )
         cluster.service_options = replace(cluster.service_options, security=security)
         await cluster.start()
-        await (world := World(cluster, folder)).build()
+        await (world := World(cluster)).build()
         try:
             await _Run(world, random, report, protocols).play(rounds, commands)
         finally:

@@ -19,10 +19,8 @@ from tests.simulation.kafka.records import fetch, values_in
 from tests.simulation.kafka.share_admin import GROUP, ShareAdmin
 from tests.simulation.kafka.shares import REJECT, ShareMember
 from tests.simulation.kafka.test_logins import step
-from tests.simulation.rights.test_resolved_names import declare, redis, run
+from tests.simulation.rights.test_resolved_names import declare, redis, with_world
 from tests.simulation.stomp.client import StompFailure
-
-__all__ = ["run"]
 
 QUEUE = admin.SUBSCRIPTION_KIND_QUEUE
 
@@ -95,7 +93,7 @@ async def waiting_readers(world, user):
         ("rename", AuthMode.DISABLED, False),
     ],
 )
-def test_a_waiting_reader_gets_nothing_after_a_change(run, monkeypatch, change, mode, is_busy):
+def test_a_waiting_reader_gets_nothing_after_a_change(monkeypatch, change, mode, is_busy):
     async def scenario(world):
         await world.user("boss", "admin default/*")
         await world.user("ann", "consume a", "consume other")
@@ -121,167 +119,155 @@ def test_a_waiting_reader_gets_nothing_after_a_change(run, monkeypatch, change, 
 
     if is_busy:  # A node with many connections reviews its calls less promptly.
         monkeypatch.setattr(Admission, "catalog_changed", lambda _self: None)
-    run(scenario, mode=mode)
+    with_world.run(scenario, auth=mode)
 
 
-def test_a_renaming_lifts_no_deny_entry(run):
-    async def scenario(world):
-        await world.user("boss", "admin default/*")
-        await world.user("ann", "admin default/*")
-        await world.user("bob", "deny consume pay")  # Nothing allows it the other names.
-        boss = await redis(world, "boss")
-        await boss.call("XADD", "pay", "*", "f", "v")
-        for principal, right in (
-            ("ann", "deny consume pay*"),
-            ("ann", "deny read pay*"),
-            ("ann", "deny produce pay*"),
-            ("group:interns", "deny admin pay*"),
-            ("*", "deny alter pay*"),
-        ):
-            await world.grant(principal, right)
-            assert "would not cover" in await reply(boss, "RENAME pay open"), right
-            assert await boss.call("RENAME", "pay", "pay2") == "OK"
-            assert await boss.call("RENAME", "pay2", "pay") == "OK"
-            await world.revoke(principal, right)
-        await world.grant("ann", "deny consume pay g")
-        assert "NOPERM" in await reply(boss, "RENAMENX pay open")
-        await world.grant("ann", "deny consume open g")
-        assert await boss.call("RENAMENX", "pay", "open") == 1
-
-    run(scenario)
+@with_world
+async def test_a_renaming_lifts_no_deny_entry(world):
+    await world.user("boss", "admin default/*")
+    await world.user("ann", "admin default/*")
+    await world.user("bob", "deny consume pay")  # Nothing allows it the other names.
+    boss = await redis(world, "boss")
+    await boss.call("XADD", "pay", "*", "f", "v")
+    for principal, right in (
+        ("ann", "deny consume pay*"),
+        ("ann", "deny read pay*"),
+        ("ann", "deny produce pay*"),
+        ("group:interns", "deny admin pay*"),
+        ("*", "deny alter pay*"),
+    ):
+        await world.grant(principal, right)
+        assert "would not cover" in await reply(boss, "RENAME pay open"), right
+        assert await boss.call("RENAME", "pay", "pay2") == "OK"
+        assert await boss.call("RENAME", "pay2", "pay") == "OK"
+        await world.revoke(principal, right)
+    await world.grant("ann", "deny consume pay g")
+    assert "NOPERM" in await reply(boss, "RENAMENX pay open")
+    await world.grant("ann", "deny consume open g")
+    assert await boss.call("RENAMENX", "pay", "open") == 1
 
 
-def test_a_renaming_neither_takes_over_nor_plants_a_subscription(run):
-    async def scenario(world):
-        await world.user("boss", "admin default/*")
-        await world.user("ann", "admin own*", "consume a", "delete a", "create b", "produce b")
-        boss, ann = await redis(world, "boss"), await redis(world, "ann")
-        for key in ("a", "own"):
-            await boss.call("XGROUP", "CREATE", key, "g", 0, "MKSTREAM")
-        assert "'admin' on subscription g of topic default/a" in await reply(ann, "RENAME a own2")
-        assert "'admin' on subscription g of topic default/b" in await reply(ann, "RENAME own b")
-        await world.subscribe("a", "tap", kind=QUEUE, dead_letter_topic="own")
-        assert "'consume' on subscription tap" in await reply(ann, "RENAME a b")
-        await world.grant("ann", "consume b")
-        assert await ann.call("RENAME", "a", "b") == "OK"
-
-    run(scenario)
+@with_world
+async def test_a_renaming_neither_takes_over_nor_plants_a_subscription(world):
+    await world.user("boss", "admin default/*")
+    await world.user("ann", "admin own*", "consume a", "delete a", "create b", "produce b")
+    boss, ann = await redis(world, "boss"), await redis(world, "ann")
+    for key in ("a", "own"):
+        await boss.call("XGROUP", "CREATE", key, "g", 0, "MKSTREAM")
+    assert "'admin' on subscription g of topic default/a" in await reply(ann, "RENAME a own2")
+    assert "'admin' on subscription g of topic default/b" in await reply(ann, "RENAME own b")
+    await world.subscribe("a", "tap", kind=QUEUE, dead_letter_topic="own")
+    assert "'consume' on subscription tap" in await reply(ann, "RENAME a b")
+    await world.grant("ann", "consume b")
+    assert await ann.call("RENAME", "a", "b") == "OK"
 
 
-def test_the_dead_letter_topic_of_a_share_group_gets_only_what_its_author_may_read(run):
-    async def scenario(world):
-        async def reject(topic):
-            await world.store(topic, b"x")
-            member = ShareMember(world.cluster, await kafka(world, "app"), topics=[topic])
-            (record,) = await member.fetch()
-            assert await member.acknowledge((record.offset, record.offset, REJECT)) == "NONE"
-            await asyncio.sleep(1)
-            return stored(world, "failed")
+@with_world
+async def test_the_dead_letter_topic_of_a_share_group_gets_only_what_its_author_may_read(world):
+    async def reject(topic):
+        await world.store(topic, b"x")
+        member = ShareMember(world.cluster, await kafka(world, "app"), topics=[topic])
+        (record,) = await member.fetch()
+        assert await member.acknowledge((record.offset, record.offset, REJECT)) == "NONE"
+        await asyncio.sleep(1)
+        return stored(world, "failed")
 
-        for topic in ("own", "foreign", "failed"):
-            await world.topic(topic)
-        await world.user("ann", "consume own", "admin failed", f"admin consumer-group:{GROUP}")
-        await world.user("app", "consume own", "consume foreign")
-        ann = ShareAdmin(world.cluster, client=await kafka(world, "ann"))
-        app = ShareAdmin(world.cluster, client=await kafka(world, "app"))
-        target = {"errors_deadletterqueue_topic_name": "failed"}
-        assert await ann.configure(**target) == "NONE"
-        assert await app.beat("a", "own", "foreign") == [0, 0]
-        assert [await reject("foreign"), await reject("own")] == [0, 1]
-        assert await ann.configure(**target) == "GROUP_AUTHORIZATION_FAILED"
-        await world.revoke("ann", "consume own")
-        assert await reject("own") == 1
-        await world.revoke("ann", "admin failed")
-        await world.cluster.until(lambda: stored(world, "failed") == 2, "the letter that waited")
-
-    run(scenario)
+    for topic in ("own", "foreign", "failed"):
+        await world.topic(topic)
+    await world.user("ann", "consume own", "admin failed", f"admin consumer-group:{GROUP}")
+    await world.user("app", "consume own", "consume foreign")
+    ann = ShareAdmin(world.cluster, client=await kafka(world, "ann"))
+    app = ShareAdmin(world.cluster, client=await kafka(world, "app"))
+    target = {"errors_deadletterqueue_topic_name": "failed"}
+    assert await ann.configure(**target) == "NONE"
+    assert await app.beat("a", "own", "foreign") == [0, 0]
+    assert [await reject("foreign"), await reject("own")] == [0, 1]
+    assert await ann.configure(**target) == "GROUP_AUTHORIZATION_FAILED"
+    await world.revoke("ann", "consume own")
+    assert await reject("own") == 1
+    await world.revoke("ann", "admin failed")
+    await world.cluster.until(lambda: stored(world, "failed") == 2, "the letter that waited")
 
 
 @pytest.mark.parametrize("lost", ["admin failed", "produce own"])
-def test_a_redrive_ends_when_its_author_loses_a_right(run, lost):
-    async def scenario(world):
-        for topic in ("failed", "own"):
-            await world.topic(topic, "queue")
-        for _ in range(10):
-            await world.store("failed", b"x")
-        ann = await world.user("ann", "admin failed", "produce own")
-        request = admin.RedriveRequest(
-            dead_letter_topic="failed",
-            subscription="queue",
-            destination_topic="own",
-            destination_subscription="queue",
-            records_per_s_max=1,
-        )
-        started = (await world.manage.admin.redrive(request, ann())).operation
-        await world.cluster.until(lambda: stored(world, "own") == 2, "two moves")
-        await world.revoke("ann", lost)
-        await asyncio.sleep(3)
-        request = admin.GetOperationRequest(operation_id=started.operation_id)
-        ended = (await world.manage.admin.get_operation(request, root())).operation
-        assert (reason_of(ended.error), ended.steps_done) == ("PERMISSION_DENIED", 2)
-        assert stored(world, "own") == 2
-
-    run(scenario)
+@with_world
+async def test_a_redrive_ends_when_its_author_loses_a_right(world, *, lost):
+    for topic in ("failed", "own"):
+        await world.topic(topic, "queue")
+    for _ in range(10):
+        await world.store("failed", b"x")
+    ann = await world.user("ann", "admin failed", "produce own")
+    request = admin.RedriveRequest(
+        dead_letter_topic="failed",
+        subscription="queue",
+        destination_topic="own",
+        destination_subscription="queue",
+        records_per_s_max=1,
+    )
+    started = (await world.manage.admin.redrive(request, ann())).operation
+    await world.cluster.until(lambda: stored(world, "own") == 2, "two moves")
+    await world.revoke("ann", lost)
+    await asyncio.sleep(3)
+    request = admin.GetOperationRequest(operation_id=started.operation_id)
+    ended = (await world.manage.admin.get_operation(request, root())).operation
+    assert (reason_of(ended.error), ended.steps_done) == ("PERMISSION_DENIED", 2)
+    assert stored(world, "own") == 2
 
 
 @pytest.mark.parametrize("count", [1, 2])
-def test_a_commit_needs_the_rights_for_the_messages_that_waited_for_it(run, count):
-    async def scenario(world):
-        await declare(world, "jobs", durable=True)
-        await world.user("ann", "produce jobs")
-        stomp = await world.stomp("ann")
-        channel = await world.cluster.channel(password=world.tokens["ann"].secret)
-        await stomp.call("BEGIN", transaction="t")
-        await channel.call(m.TxSelect())
-        for _ in range(count):
-            channel.publish("jobs")
-            await stomp.publish("/queue/jobs", b"x", transaction="t")
-        await asyncio.sleep(0.2)
-        await world.revoke("ann", "produce jobs")
-        with pytest.raises(StompFailure, match="produce"):
-            await stomp.call("COMMIT", transaction="t")
-        with closes("channel", 406, "lacks the right"):
-            await channel.call(m.TxCommit())
-        assert stored(world, "jobs") == 0
-
-    run(scenario)
+@with_world
+async def test_a_commit_needs_the_rights_for_the_messages_that_waited_for_it(world, *, count):
+    await declare(world, "jobs", durable=True)
+    await world.user("ann", "produce jobs")
+    stomp = await world.stomp("ann")
+    channel = await world.cluster.channel(password=world.tokens["ann"].secret)
+    await stomp.call("BEGIN", transaction="t")
+    await channel.call(m.TxSelect())
+    for _ in range(count):
+        channel.publish("jobs")
+        await stomp.publish("/queue/jobs", b"x", transaction="t")
+    await asyncio.sleep(0.2)
+    await world.revoke("ann", "produce jobs")
+    with pytest.raises(StompFailure, match="produce"):
+        await stomp.call("COMMIT", transaction="t")
+    with closes("channel", 406, "lacks the right"):
+        await channel.call(m.TxCommit())
+    assert stored(world, "jobs") == 0
 
 
 @pytest.mark.parametrize(("kind", "kept"), [("queue", [b"during"]), ("topic", [])])
-def test_a_wildcard_consumer_continues_after_a_grant_and_repeats_nothing(run, kind, kept):
-    async def scenario(world):
-        await world.user("boss", "admin default/*")
-        await world.user("ann", "consume shop.*")
-        boss, ann = await world.stomp("boss"), await world.stomp("ann")
-        await ann.subscribe(f"/{kind}/shop.>")
-        await boss.publish(f"/{kind}/shop.a", b"before")
-        assert await ann.bodies(1) == [b"before"]
-        await world.revoke("ann", "consume shop.*")
-        await boss.publish(f"/{kind}/shop.a", b"during")
-        assert await ann.take_within(2) == []
-        await world.grant("ann", "consume shop.*")
-        await asyncio.sleep(0.1)
-        await boss.publish(f"/{kind}/shop.a", b"after")
-        assert [one.body for one in await ann.take_within(2)] == [*kept, b"after"]
+@with_world
+async def test_a_wildcard_consumer_continues_after_a_grant_and_repeats_nothing(
+    world, *, kind, kept
+):
+    await world.user("boss", "admin default/*")
+    await world.user("ann", "consume shop.*")
+    boss, ann = await world.stomp("boss"), await world.stomp("ann")
+    await ann.subscribe(f"/{kind}/shop.>")
+    await boss.publish(f"/{kind}/shop.a", b"before")
+    assert await ann.bodies(1) == [b"before"]
+    await world.revoke("ann", "consume shop.*")
+    await boss.publish(f"/{kind}/shop.a", b"during")
+    assert await ann.take_within(2) == []
+    await world.grant("ann", "consume shop.*")
+    await asyncio.sleep(0.1)
+    await boss.publish(f"/{kind}/shop.a", b"after")
+    assert [one.body for one in await ann.take_within(2)] == [*kept, b"after"]
 
-    run(scenario)
 
-
-def test_a_deny_follows_the_dead_letters_of_share_groups_and_exclusive_queues(run):
-    async def scenario(world):
-        await world.user("boss", "admin default/*", f"admin consumer-group:{GROUP}")
-        ann = await world.user("ann", "consume default/*", "deny consume pay*")
-        for name in "pay", "failed", "dropped":
-            await declare(world, name)
-        boss = ShareAdmin(world.cluster, client=await kafka(world, "boss"))
-        assert await boss.configure(errors_deadletterqueue_topic_name="failed") == "NONE"
-        await boss.beat("a", "pay")
-        channel = await world.cluster.channel(password=world.tokens["boss"].secret)
-        route = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dropped"}
-        await channel.declare("pay2", exclusive=True, arguments=route)
-        for name in "failed", "dropped":
-            request = pb.PullRequest(topic=name, subscription="queue", request_id="1")
-            with refused("PERMISSION_DENIED", "dead-lettered there"):
-                await world.manage.receive(request, ann())
-
-    run(scenario)
+@with_world
+async def test_a_deny_follows_the_dead_letters_of_share_groups_and_exclusive_queues(world):
+    await world.user("boss", "admin default/*", f"admin consumer-group:{GROUP}")
+    ann = await world.user("ann", "consume default/*", "deny consume pay*")
+    for name in "pay", "failed", "dropped":
+        await declare(world, name)
+    boss = ShareAdmin(world.cluster, client=await kafka(world, "boss"))
+    assert await boss.configure(errors_deadletterqueue_topic_name="failed") == "NONE"
+    await boss.beat("a", "pay")
+    channel = await world.cluster.channel(password=world.tokens["boss"].secret)
+    route = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dropped"}
+    await channel.declare("pay2", exclusive=True, arguments=route)
+    for name in "failed", "dropped":
+        request = pb.PullRequest(topic=name, subscription="queue", request_id="1")
+        with refused("PERMISSION_DENIED", "dead-lettered there"):
+            await world.manage.receive(request, ann())

@@ -1,12 +1,11 @@
 """Checks that rights apply to what a name resolves to, and to no more."""
 
 import asyncio
-from dataclasses import replace
 
 import pytest
 
 from node.api.auth import server_named
-from node.api.auth.options import AuthMode, SecurityOptions
+from node.api.auth.options import AuthMode
 from node.api.auth.permissions import AuthMethod, Principal
 from node.api.names import escape
 from node.api.records import encode_batch
@@ -21,8 +20,8 @@ from quorumq.v1 import schedules_pb2 as schedules
 from quorumq.v1 import transactions_pb2 as transactions
 from quorumq.v1.records_pb2 import Header, Record
 from tests.simulation.amqp.client import closes
-from tests.simulation.api.secured import ROOT_TOKEN, batch, refused, root
-from tests.simulation.loop import run_simulation
+from tests.simulation.api.secured import batch, refused, root
+from tests.simulation.harness import simulated
 from tests.simulation.openwire.client import TEMPORARY_ADVISORIES, JmsClient
 from tests.simulation.openwire.test_connections import changes
 from tests.simulation.redis.harness import WireClient
@@ -33,24 +32,9 @@ from tests.simulation.whole.environment import WholeCluster
 DENIED = "PERMISSION_DENIED"
 
 
-@pytest.fixture
-def run(tmp_path):
-    (tmp_path / "token").write_text(ROOT_TOKEN)
-    security = SecurityOptions(mode=AuthMode.REQUIRED, root_token_file=tmp_path / "token")
-
-    def run(scenario, **options):
-        async def main(random):
-            cluster = WholeCluster(random, nodes=1)
-            cluster.service_options = replace(
-                cluster.service_options, security=replace(security, **options)
-            )
-            await cluster.start()
-            await scenario(World(cluster, tmp_path))
-            await cluster.close()
-
-        run_simulation(main, seed=1)
-
-    return run
+@simulated(kind=WholeCluster, nodes=1, auth=AuthMode.REQUIRED).extend
+async def with_world(cluster):
+    yield World(cluster)
 
 
 async def declare(world, name, who=root, **config):
@@ -71,237 +55,217 @@ def replying_to(address):
 @pytest.mark.parametrize(
     "config", [{"filter": 'headers.region == "eu"'}, {"selector": "region = 'eu'"}]
 )
-def test_forcing_and_browsing_stay_within_a_subscription(run, config):
-    async def scenario(world):
-        await world.topic("log")
-        await world.store("log", b"old", "eu")
-        await asyncio.sleep(0.01)
-        await world.subscribe("log", "eu", kind=admin.SUBSCRIPTION_KIND_QUEUE, **config)
-        for region in ("eu", "us", "eu"):
-            await world.store("log", region.encode(), region)
-        user = await world.user("eu", "consume default/log eu")
-        await world.user("all", "consume default/log")
-        request = admin.BrowseRecordsRequest(topic="log", subscription="eu")
-        browsed = await world.manage.admin.browse_records(request, user())
-        assert [one.offset for one in browsed.records] == [1, 3]
+@with_world
+async def test_forcing_and_browsing_stay_within_a_subscription(world, *, config):
+    await world.topic("log")
+    await world.store("log", b"old", "eu")
+    await asyncio.sleep(0.01)
+    await world.subscribe("log", "eu", kind=admin.SUBSCRIPTION_KIND_QUEUE, **config)
+    for region in ("eu", "us", "eu"):
+        await world.store("log", region.encode(), region)
+    user = await world.user("eu", "consume default/log eu")
+    await world.user("all", "consume default/log")
+    request = admin.BrowseRecordsRequest(topic="log", subscription="eu")
+    browsed = await world.manage.admin.browse_records(request, user())
+    assert [one.offset for one in browsed.records] == [1, 3]
 
-        confined, free = await redis(world, "eu"), await redis(world, "all")
-        ids = [entry_id for entry_id, _ in await free.call("XRANGE", "log", "-", "+")]
-        await confined.call("XREADGROUP", "GROUP", "eu", "c", "NOACK", "STREAMS", "log", ">")
-        assert await confined.call("XNACK", "log", "eu", "FAIL", "IDS", 4, *ids, "FORCE") == 2
-        claim = ("XCLAIM", "log", "eu", "c", 0, *ids, "FORCE", "JUSTID")
-        assert await confined.call(*claim) == [ids[1], ids[3]]
-        assert await free.call(*claim) == [ids[0], ids[1], ids[3]]
-
-    run(scenario)
+    confined, free = await redis(world, "eu"), await redis(world, "all")
+    ids = [entry_id for entry_id, _ in await free.call("XRANGE", "log", "-", "+")]
+    await confined.call("XREADGROUP", "GROUP", "eu", "c", "NOACK", "STREAMS", "log", ">")
+    assert await confined.call("XNACK", "log", "eu", "FAIL", "IDS", 4, *ids, "FORCE") == 2
+    claim = ("XCLAIM", "log", "eu", "c", 0, *ids, "FORCE", "JUSTID")
+    assert await confined.call(*claim) == [ids[1], ids[3]]
+    assert await free.call(*claim) == [ids[0], ids[1], ids[3]]
 
 
-def test_a_subscription_shows_only_the_scheduled_records_that_it_will_deliver(run):
-    async def scenario(world):
-        await declare(world, "jobs", selector="region = 'eu'")
-        for region in ("eu", "us"):
-            record = Record(headers=[Header(name="region", value=region.encode())])
-            request = schedules.CreateScheduleRequest(
-                schedule_id=region, queue="jobs", record=record, timing={"delay_ms": 60_000}
-            )
-            await world.manage.schedules.create_schedule(request, root())
-        for name, right, shown in (("a", "jobs queue", ["eu"]), ("b", "jobs", ["eu", "us"])):
-            user = await world.user(name, f"consume default/{right}")
-            request = schedules.ListSchedulesRequest(with_records=True)
-            found = (await world.manage.schedules.list_schedules(request, user())).schedules
-            assert [one.schedule_id for one in found if one.HasField("record")] == shown
-
-    run(scenario)
+@with_world
+async def test_a_subscription_shows_only_the_scheduled_records_that_it_will_deliver(world):
+    await declare(world, "jobs", selector="region = 'eu'")
+    for region in ("eu", "us"):
+        record = Record(headers=[Header(name="region", value=region.encode())])
+        request = schedules.CreateScheduleRequest(
+            schedule_id=region, queue="jobs", record=record, timing={"delay_ms": 60_000}
+        )
+        await world.manage.schedules.create_schedule(request, root())
+    for name, right, shown in (("a", "jobs queue", ["eu"]), ("b", "jobs", ["eu", "us"])):
+        user = await world.user(name, f"consume default/{right}")
+        request = schedules.ListSchedulesRequest(with_records=True)
+        found = (await world.manage.schedules.list_schedules(request, user())).schedules
+        assert [one.schedule_id for one in found if one.HasField("record")] == shown
 
 
 @pytest.mark.longer
-def test_no_spelling_of_a_reply_address_reaches_or_reveals_a_foreign_queue(run):
-    async def scenario(world):
-        for name in ("shop.requests", "billing.payouts", "payroll"):
-            await declare(world, name)
-        user = await world.user("shop", "produce default/shop.*")
-
-        async def send(address):
-            await world.manage.publish(batch("shop.requests", headers=replying_to(address)), user())
-
-        forms = ("{}", "/queue/{}", "queue://queue://{}", "{}?a=b", "\x01{} ", "/queue/topic://{}")
-        names = (
-            "billing.payouts",
-            "billing.missing",
-            "payroll",
-            "billing.*",
-            "payroll.>",
-            ">",
-            "*.a",
-        )
-        for form in (*forms, "shop.a," * 150 + "{}"):
-            for name in names:
-                with refused(DENIED, "named in reply-to"):
-                    await send(form.format(name))
-            for name in ("shop.replies", "shop.*", "shop.a.>", "3f2a91bc-77aa"):
-                await send(form.format(name))
-        for address in ("billing.team@example.org", "https://billing.example.org/a"):
-            await send(address)
-        with refused("BATCH_TOO_LARGE", "destinations"):
-            await send("shop.a," * 600)
-        headers = [one for number in range(2_000) for one in replying_to(f"inbox-{number}")]
-        records = [Record(headers=[one]) for one in (*headers, *replying_to("payroll"))]
-        request = wire.ProduceRequest(topic="shop.requests")
-        await world.manage.publish(ReceivedProduce(request, encode_batch(records[:-1])), user())
-        with refused(DENIED, "payroll, named in reply-to"):
-            await world.manage.publish(ReceivedProduce(request, encode_batch(records)), user())
-
-    run(scenario)
-
-
-def test_a_dead_letter_cannot_gain_a_foreign_reply_address(run):
-    async def scenario(world):
-        await declare(world, "payouts")
-        await world.topic("jobs", "queue")
-        user, api = await world.user("shop", "consume default/jobs"), world.manage
-        queue = {"topic": "jobs", "subscription": "queue"}
-        letter = {"lease_id": 1, "dead_letter": {"headers": replying_to("payouts")}}
-        acks = messaging.AckRequest(**queue, settlements=[letter])
-        step = transactions.TransactRequest(session="s", number=1, acks=[acks])
-
-        async def requests():
-            yield messaging.ConsumeRequest(open={**queue, "window_records": 1})
-            yield messaging.ConsumeRequest(settle={"settlements": [letter]})
-            await asyncio.Event().wait()
-
-        for call in (
-            api.settle(acks, user()),
-            api.transactions.transact(step, user()),
-            api.consume(requests(), asyncio.Queue().put, user()),
-        ):
-            with refused(DENIED, "named in reply-to"):
-                await call
-
-    run(scenario)
-
-
-def test_a_wildcard_does_not_reach_what_its_entry_does_not_cover(run):
-    async def scenario(world):
-        for name in ("shop", "shop.a", "billing.a"):
-            await world.topic(name)
-        await world.user("shop", "admin default/shop.*")
-        for delivered in ([], [b"x"]):  # The second connection must find the same subscriber.
-            client = await world.stomp("shop", client_id="app")
-            await client.subscribe("/topic/shop.>", activemq={"subscriptionName": "d"})
-            assert [one.body for one in await client.take_within(1)] == delivered
-            await client.call("DISCONNECT")
-            await (await world.stomp("shop")).publish("/topic/>", b"x")
-        for name in ("default/shop", "default/billing.a"):
-            assert world.machine_of(name).next_offset == 0
-            assert not world.catalog.subscriptions_of(world.catalog.topic_by_name(name).number)
-        await world.grant("shop", "describe default/billing.a")
-        with pytest.raises(StompFailure, match=r"'produce' on topic default/billing\.a"):
-            await (await world.stomp("shop")).publish("/topic/>", b"x")
-
-    run(scenario)
-
-
-def test_a_denied_redrive_does_not_name_a_hidden_source(run):
-    async def scenario(world):
-        await world.topic("dead", "queue")
-        await world.topic("secret")
-        kind = admin.SUBSCRIPTION_KIND_QUEUE
-        await world.subscribe("secret", "queue", kind=kind, dead_letter_topic="dead")
-        user = await world.user("shop", "admin default/dead")
-        request = admin.RedriveRequest(dead_letter_topic="dead", subscription="queue")
-        with refused(DENIED, "on a source of dead$"):
-            await world.manage.admin.redrive(request, user())
-
-    run(scenario)
-
-
-def test_a_chosen_name_with_a_valid_hash_is_an_ordinary_queue(run):
-    async def scenario(world):
-        owner = await world.user("owner", "consume default/a")
-        wide = await world.user("wide", "consume default/amq.gen-*")
-        name = server_named.owned_name("amq.gen-" + "a" * 22, Principal("owner", AuthMethod.TOKEN))
-        with refused(DENIED):
-            await declare(world, name, owner)
-        await world.user("operator", "admin default/*")
-        for create in (declare(world, name), (await world.stomp("operator")).subscribe(name)):
-            await create
-            for call in (
-                world.manage.publish(batch(name), wide()),
-                world.manage.queues.get_queue(queues.GetQueueRequest(name=name), owner()),
-            ):
-                with refused(DENIED):
-                    await call
-            await world.manage.queues.get_queue(queues.GetQueueRequest(name=name), wide())
-            await world.manage.queues.delete(name, root())
-
-    run(scenario)
-
-
-def test_a_generated_name_is_stored_without_a_mark_as_in_earlier_releases(run):
-    async def scenario(world):
-        owner = await world.user("owner", "consume default/a")
-        channel = await world.cluster.channel(password=world.tokens["owner"].secret)
-        name = (await channel.declare()).queue
-        for who in (root, owner):  # Declaring it again changes nothing.
-            await declare(world, name, who)
-        assert not (await world.manage.queues.find(name, owner())).attributes
-        await channel.consume(name)
-
-    run(scenario)
-
-
-def test_a_declared_queue_is_no_reply_address_or_temporary_destination(run):
-    async def scenario(world):
-        name = "amq.rabbitmq.reply-to.1." + "a" * 32
+@with_world
+async def test_no_spelling_of_a_reply_address_reaches_or_reveals_a_foreign_queue(world):
+    for name in ("shop.requests", "billing.payouts", "payroll"):
         await declare(world, name)
-        await world.user("shop", "produce default/shop")
-        await world.user("operator", "admin default/*")
-        denied, allowed = [
-            await world.cluster.channel(password=world.tokens[user].secret)
-            for user in ("shop", "operator")
-        ]
-        denied.publish(name)
-        with closes("channel", 403):
-            await denied.failure()
-        await allowed.call(m.ConfirmSelect())
-        allowed.publish(name)
-        await allowed.take(1, m.BasicAck)
-        assert world.machine_of(f"default/{escape(name)}").next_offset == 1
+    user = await world.user("shop", "produce default/shop.*")
 
-        await allowed.declare("temp-queue://ID:a:1", exclusive=True)
-        jms = JmsClient("ID:b")
-        jms.attach(world.cluster.nodes[1].openwire, ("10.0.0.1", 1))
-        await jms.open(user="shop", password=world.tokens["shop"].secret)
-        advisories = await jms.consume(TEMPORARY_ADVISORIES)
-        await jms.temporary()
-        assert len(await advisories.rest()) == 1
+    async def send(address):
+        await world.manage.publish(batch("shop.requests", headers=replying_to(address)), user())
 
-    run(scenario)
+    forms = ("{}", "/queue/{}", "queue://queue://{}", "{}?a=b", "\x01{} ", "/queue/topic://{}")
+    names = (
+        "billing.payouts",
+        "billing.missing",
+        "payroll",
+        "billing.*",
+        "payroll.>",
+        ">",
+        "*.a",
+    )
+    for form in (*forms, "shop.a," * 150 + "{}"):
+        for name in names:
+            with refused(DENIED, "named in reply-to"):
+                await send(form.format(name))
+        for name in ("shop.replies", "shop.*", "shop.a.>", "3f2a91bc-77aa"):
+            await send(form.format(name))
+    for address in ("billing.team@example.org", "https://billing.example.org/a"):
+        await send(address)
+    with refused("BATCH_TOO_LARGE", "destinations"):
+        await send("shop.a," * 600)
+    headers = [one for number in range(2_000) for one in replying_to(f"inbox-{number}")]
+    records = [Record(headers=[one]) for one in (*headers, *replying_to("payroll"))]
+    request = wire.ProduceRequest(topic="shop.requests")
+    await world.manage.publish(ReceivedProduce(request, encode_batch(records[:-1])), user())
+    with refused(DENIED, "payroll, named in reply-to"):
+        await world.manage.publish(ReceivedProduce(request, encode_batch(records)), user())
 
 
-def test_with_hidden_names_only_rights_decide_about_a_reply_address(run):
-    async def scenario(world):
-        for name in ("shop.requests", "billing.payouts", "payroll"):
-            await declare(world, name)
-        user = await world.user("shop", "produce default/shop.*")
+@with_world
+async def test_a_dead_letter_cannot_gain_a_foreign_reply_address(world):
+    await declare(world, "payouts")
+    await world.topic("jobs", "queue")
+    user, api = await world.user("shop", "consume default/jobs"), world.manage
+    queue = {"topic": "jobs", "subscription": "queue"}
+    letter = {"lease_id": 1, "dead_letter": {"headers": replying_to("payouts")}}
+    acks = messaging.AckRequest(**queue, settlements=[letter])
+    step = transactions.TransactRequest(session="s", number=1, acks=[acks])
 
-        async def send(address):
-            await world.manage.publish(batch("shop.requests", headers=replying_to(address)), user())
+    async def requests():
+        yield messaging.ConsumeRequest(open={**queue, "window_records": 1})
+        yield messaging.ConsumeRequest(settle={"settlements": [letter]})
+        await asyncio.Event().wait()
 
-        foreign_forms = ("temp-queue://{}", "shop.a?b://{}", "shop.a://{}/key", "{}@host")
-        forms = ("{}", "/queue/{}?a=b", "default/{}", "/{}", "direct://{}/key", "shop.a, {}")
-        for form in (*forms, *foreign_forms):
-            for name in ("billing.a", "unused.a", "payroll", "unused"):
-                with refused(DENIED, "named in reply-to"):
-                    await send(form.format(name))
-        for address in (*forms, "shop.*", "amq.rabbitmq.reply-to", "temp-queue://ID:a:1"):
-            await send(address.format("shop.replies"))
+    for call in (
+        api.settle(acks, user()),
+        api.transactions.transact(step, user()),
+        api.consume(requests(), asyncio.Queue().put, user()),
+    ):
+        with refused(DENIED, "named in reply-to"):
+            await call
 
-    run(scenario, hides_names=True)
+
+@with_world
+async def test_a_wildcard_does_not_reach_what_its_entry_does_not_cover(world):
+    for name in ("shop", "shop.a", "billing.a"):
+        await world.topic(name)
+    await world.user("shop", "admin default/shop.*")
+    for delivered in ([], [b"x"]):  # The second connection must find the same subscriber.
+        client = await world.stomp("shop", client_id="app")
+        await client.subscribe("/topic/shop.>", activemq={"subscriptionName": "d"})
+        assert [one.body for one in await client.take_within(1)] == delivered
+        await client.call("DISCONNECT")
+        await (await world.stomp("shop")).publish("/topic/>", b"x")
+    for name in ("default/shop", "default/billing.a"):
+        assert world.machine_of(name).next_offset == 0
+        assert not world.catalog.subscriptions_of(world.catalog.topic_by_name(name).number)
+    await world.grant("shop", "describe default/billing.a")
+    with pytest.raises(StompFailure, match=r"'produce' on topic default/billing\.a"):
+        await (await world.stomp("shop")).publish("/topic/>", b"x")
+
+
+@with_world
+async def test_a_denied_redrive_does_not_name_a_hidden_source(world):
+    await world.topic("dead", "queue")
+    await world.topic("secret")
+    kind = admin.SUBSCRIPTION_KIND_QUEUE
+    await world.subscribe("secret", "queue", kind=kind, dead_letter_topic="dead")
+    user = await world.user("shop", "admin default/dead")
+    request = admin.RedriveRequest(dead_letter_topic="dead", subscription="queue")
+    with refused(DENIED, "on a source of dead$"):
+        await world.manage.admin.redrive(request, user())
+
+
+@with_world
+async def test_a_chosen_name_with_a_valid_hash_is_an_ordinary_queue(world):
+    owner = await world.user("owner", "consume default/a")
+    wide = await world.user("wide", "consume default/amq.gen-*")
+    name = server_named.owned_name("amq.gen-" + "a" * 22, Principal("owner", AuthMethod.TOKEN))
+    with refused(DENIED):
+        await declare(world, name, owner)
+    await world.user("operator", "admin default/*")
+    for create in (declare(world, name), (await world.stomp("operator")).subscribe(name)):
+        await create
+        for call in (
+            world.manage.publish(batch(name), wide()),
+            world.manage.queues.get_queue(queues.GetQueueRequest(name=name), owner()),
+        ):
+            with refused(DENIED):
+                await call
+        await world.manage.queues.get_queue(queues.GetQueueRequest(name=name), wide())
+        await world.manage.queues.delete(name, root())
+
+
+@with_world
+async def test_a_generated_name_is_stored_without_a_mark_as_in_earlier_releases(world):
+    owner = await world.user("owner", "consume default/a")
+    channel = await world.cluster.channel(password=world.tokens["owner"].secret)
+    name = (await channel.declare()).queue
+    for who in (root, owner):  # Declaring it again changes nothing.
+        await declare(world, name, who)
+    assert not (await world.manage.queues.find(name, owner())).attributes
+    await channel.consume(name)
+
+
+@with_world
+async def test_a_declared_queue_is_no_reply_address_or_temporary_destination(world):
+    name = "amq.rabbitmq.reply-to.1." + "a" * 32
+    await declare(world, name)
+    await world.user("shop", "produce default/shop")
+    await world.user("operator", "admin default/*")
+    denied, allowed = [
+        await world.cluster.channel(password=world.tokens[user].secret)
+        for user in ("shop", "operator")
+    ]
+    denied.publish(name)
+    with closes("channel", 403):
+        await denied.failure()
+    await allowed.call(m.ConfirmSelect())
+    allowed.publish(name)
+    await allowed.take(1, m.BasicAck)
+    assert world.machine_of(f"default/{escape(name)}").next_offset == 1
+
+    await allowed.declare("temp-queue://ID:a:1", exclusive=True)
+    jms = JmsClient("ID:b")
+    jms.attach(world.cluster.nodes[1].openwire, ("10.0.0.1", 1))
+    await jms.open(user="shop", password=world.tokens["shop"].secret)
+    advisories = await jms.consume(TEMPORARY_ADVISORIES)
+    await jms.temporary()
+    assert len(await advisories.rest()) == 1
+
+
+@with_world(security={"hides_names": True})
+async def test_with_hidden_names_only_rights_decide_about_a_reply_address(world):
+    for name in ("shop.requests", "billing.payouts", "payroll"):
+        await declare(world, name)
+    user = await world.user("shop", "produce default/shop.*")
+
+    async def send(address):
+        await world.manage.publish(batch("shop.requests", headers=replying_to(address)), user())
+
+    foreign_forms = ("temp-queue://{}", "shop.a?b://{}", "shop.a://{}/key", "{}@host")
+    forms = ("{}", "/queue/{}?a=b", "default/{}", "/{}", "direct://{}/key", "shop.a, {}")
+    for form in (*forms, *foreign_forms):
+        for name in ("billing.a", "unused.a", "payroll", "unused"):
+            with refused(DENIED, "named in reply-to"):
+                await send(form.format(name))
+    for address in (*forms, "shop.*", "amq.rabbitmq.reply-to", "temp-queue://ID:a:1"):
+        await send(address.format("shop.replies"))
 
 
 @pytest.mark.parametrize("hides_names", [False, True])
-def test_with_hidden_names_a_temporary_queue_is_announced_only_to_its_users(run, hides_names):
+def test_with_hidden_names_a_temporary_queue_is_announced_only_to_its_users(hides_names):
     async def scenario(world):
         await declare(world, "requests")
         rights = {
@@ -327,4 +291,4 @@ def test_with_hidden_names_a_temporary_queue_is_announced_only_to_its_users(run,
             expected = set() if hides_names and user == "stranger" else {(queue, 0), (queue, 1)}
             assert set(changes(await watcher.rest())) == expected
 
-    run(scenario, hides_names=hides_names)
+    with_world.run(scenario, security={"hides_names": hides_names})

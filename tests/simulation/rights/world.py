@@ -107,8 +107,8 @@ class World(Secured):
     """`rights` are those that the user is allowed and not denied now, and `ids` those of the other
     team's objects."""
 
-    def __init__(self, cluster, folder):
-        super().__init__(cluster, folder)
+    def __init__(self, cluster):
+        super().__init__(cluster)
         self.rights = set()
         self.entries = set()  # These pairs of a principal and a right amount to `rights`.
         self.hides_names = cluster.service_options.security.hides_names

@@ -4,9 +4,10 @@ import asyncio
 
 from quorumq import methods
 from quorumq.v1 import messaging_pb2 as pb
-from tests.simulation.admin_harness import ask, create, play, produce
+from tests.simulation.admin_harness import ask, create, produce
 from tests.simulation.consuming_harness import create_queue
 from tests.simulation.entries.harness import leading
+from tests.simulation.harness import simulated
 from tests.simulation.network import NetworkFaults
 
 
@@ -29,26 +30,22 @@ async def pull(cluster, node_id, request_id, after_s=0):
     return [n for one in deliveries for run in one.ranges for n in range(run.first, run.last + 1)]
 
 
-def test_each_pull_of_a_backlog_needs_one_entry_and_gets_its_own_records():
-    async def scenario(cluster):
-        node_id, group = await backlog(cluster)
-        before = group.last_index
-        assert await pull(cluster, node_id, "a") == [0, 1]
-        assert group.last_index == before + 1
-        others = await asyncio.gather(pull(cluster, node_id, "b"), pull(cluster, node_id, "c"))
-        assert [len(one) for one in others] == [2, 2]
-        assert sorted(others[0] + others[1]) == [2, 3, 4, 5]
-        assert [await pull(cluster, node_id, name) for name in "bc"] == others
-
-    play(scenario)
+@simulated
+async def test_each_pull_of_a_backlog_needs_one_entry_and_gets_its_own_records(cluster):
+    node_id, group = await backlog(cluster)
+    before = group.last_index
+    assert await pull(cluster, node_id, "a") == [0, 1]
+    assert group.last_index == before + 1
+    others = await asyncio.gather(pull(cluster, node_id, "b"), pull(cluster, node_id, "c"))
+    assert [len(one) for one in others] == [2, 2]
+    assert sorted(others[0] + others[1]) == [2, 3, 4, 5]
+    assert [await pull(cluster, node_id, name) for name in "bc"] == others
 
 
-def test_a_repeat_that_overtakes_the_entry_gets_no_further_records():
-    async def scenario(cluster):
-        node_id, _ = await backlog(cluster)
-        first = asyncio.ensure_future(pull(cluster, node_id, "a"))
-        assert await pull(cluster, node_id, "a", after_s=0.02) == [0, 1]
-        await asyncio.gather(first, return_exceptions=True)
-        assert await pull(cluster, node_id, "b") == [2, 3]
-
-    play(scenario)
+@simulated
+async def test_a_repeat_that_overtakes_the_entry_gets_no_further_records(cluster):
+    node_id, _ = await backlog(cluster)
+    first = asyncio.ensure_future(pull(cluster, node_id, "a"))
+    assert await pull(cluster, node_id, "a", after_s=0.02) == [0, 1]
+    await asyncio.gather(first, return_exceptions=True)
+    assert await pull(cluster, node_id, "b") == [2, 3]

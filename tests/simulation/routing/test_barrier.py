@@ -7,7 +7,7 @@ import pytest
 
 from node.base.rpc.errors import RequestRefused
 from node.messaging.routing.barrier import LEASE_S
-from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated
+from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.routing.exchanges import RoutingCaller
 
 
@@ -26,7 +26,7 @@ async def routing_nodes(cluster):
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_a_cut_off_node_delays_one_bind_and_catches_up_before_it_routes(cluster):
     _, near, far, publishers = await routing_nodes(cluster)
     caller = RoutingCaller(cluster, near)
@@ -44,7 +44,7 @@ async def test_a_cut_off_node_delays_one_bind_and_catches_up_before_it_routes(cl
     assert [queue.name for queue in (await waiting).destinations] == ["q"]
 
 
-@simulated
+@with_api
 async def test_routing_continues_through_an_election(cluster):
     leader, one, other, publishers = await routing_nodes(cluster)
     await RoutingCaller(cluster, one).bind("amq.direct", "q", "key")
@@ -56,28 +56,24 @@ async def test_routing_continues_through_an_election(cluster):
 
 @pytest.mark.longer
 @pytest.mark.parametrize("seed", range(1, 4))
-def test_an_acknowledged_change_applies_on_every_node_under_faults(seed):
-    async def scenario(cluster):
-        *_, publishers = await routing_nodes(cluster)
-        random, checked = cluster.random, 0
-        for step in range(12):
-            if step % 2 == 0:
-                cluster.network.heal()
-                for link in random.sample(
-                    list(permutations(cluster.nodes, 2)), random.randrange(4)
-                ):
-                    cluster.network.block(*link)
-            caller = RoutingCaller(cluster, random.randrange(1, 4))
-            change = caller.unbind if step % 2 else caller.bind
-            try:
-                await change("amq.direct", "q", str(step // 2))
-            except RequestRefused:
-                continue
-            for publisher in publishers.values():
-                if (route := publisher.route("amq.direct", (str(step // 2),), list)) is not None:
-                    assert route.is_routed == (step % 2 == 0)
-                    checked += 1
-        cluster.network.heal()
-        assert checked > 5
-
-    simulate(scenario, seed=seed)
+@with_api
+async def test_an_acknowledged_change_applies_on_every_node_under_faults(cluster, *, seed):
+    *_, publishers = await routing_nodes(cluster)
+    random, checked = cluster.random, 0
+    for step in range(12):
+        if step % 2 == 0:
+            cluster.network.heal()
+            for link in random.sample(list(permutations(cluster.nodes, 2)), random.randrange(4)):
+                cluster.network.block(*link)
+        caller = RoutingCaller(cluster, random.randrange(1, 4))
+        change = caller.unbind if step % 2 else caller.bind
+        try:
+            await change("amq.direct", "q", str(step // 2))
+        except RequestRefused:
+            continue
+        for publisher in publishers.values():
+            if (route := publisher.route("amq.direct", (str(step // 2),), list)) is not None:
+                assert route.is_routed == (step % 2 == 0)
+                checked += 1
+    cluster.network.heal()
+    assert checked > 5

@@ -9,14 +9,14 @@ from node.base.records.headers import exchange_of
 from quorumq.v1 import queues_pb2
 from quorumq.v1 import routing_pb2 as pb
 from quorumq.v1.records_pb2 import Header, Record
-from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated
+from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import Declared, numbers
 from tests.simulation.api.secured import refused
 from tests.simulation.routing.exchanges import RoutingCaller
 from tests.simulation.transient.harness import OwningConnection
 
 
-@simulated
+@with_api
 async def test_each_queue_gets_one_copy_over_all_paths(cluster):
     one, other = RoutingCaller(cluster, 1), RoutingCaller(cluster, 2)
     longest, color = "ü" * 127 + "/", [Header(name="color", value=b"red")]
@@ -47,7 +47,7 @@ async def test_each_queue_gets_one_copy_over_all_paths(cluster):
     assert await RoutingCaller(cluster, 2, namespace="elsewhere").reached("", "a") == []
 
 
-@simulated
+@with_api
 async def test_repeats_write_nothing_and_mistakes_are_named(cluster):
     caller, catalog = RoutingCaller(cluster), cluster.nodes[1].broker.catalog
     await caller.queues("q")
@@ -94,7 +94,7 @@ async def test_repeats_write_nothing_and_mistakes_are_named(cluster):
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_copies_keep_their_order_and_only_a_refused_one_fails_its_message(cluster):
     caller = RoutingCaller(cluster)
     await caller.queues("all", "doomed")
@@ -123,7 +123,7 @@ async def test_copies_keep_their_order_and_only_a_refused_one_fails_its_message(
         assert await Declared(cluster, name).values() == [b"once"]
 
 
-@simulated
+@with_api
 async def test_an_exclusive_queue_is_bound_by_its_owner_and_its_bindings_die_with_its_node(cluster):
     caller = RoutingCaller(cluster)
     queue = await OwningConnection(cluster, 3).declare("mine")
@@ -140,7 +140,7 @@ async def test_an_exclusive_queue_is_bound_by_its_owner_and_its_bindings_die_wit
     assert not catalog.bindings
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_listings_come_in_pages(cluster):
     caller = RoutingCaller(cluster)
     await RoutingCaller(cluster, namespace="b").exchange("x")
@@ -172,10 +172,10 @@ def test_nothing_is_routed_while_an_older_node_is_a_member():
             with refused("FEATURE_NOT_ENABLED"):
                 await call
 
-    simulate(scenario, prepare=prepare)
+    with_api.run(scenario, prepare=prepare)
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_costly_keys_get_their_own_turn_and_too_many_are_refused(cluster):
     caller, stem = RoutingCaller(cluster), "a." * 120
     await caller.queues("a")

@@ -11,7 +11,7 @@ from node.protocols.amqp import methods as m
 from quorumq.v1.queues_pb2 import DeclareQueueRequest
 from tests.simulation.amqp.client import ClosedByServer
 from tests.simulation.amqp.test_publishing import bodies, confirmed, confirming
-from tests.simulation.destinations.harness import fails, simulated
+from tests.simulation.destinations.harness import fails, with_destinations
 
 
 def controller(cluster, node_id):
@@ -31,7 +31,7 @@ async def cut_off(cluster, node_id):
     await asyncio.sleep(LEASE_S + 1)
 
 
-@simulated(nodes=3)
+@with_destinations(nodes=3)
 async def test_sends_to_a_named_queue_continue_and_all_others_wait(cluster):
     alone = await lone_queue(cluster, "jobs")
     named, bound, unknown = [await confirming(cluster, alone) for _ in range(3)]
@@ -64,7 +64,7 @@ async def test_sends_to_a_named_queue_continue_and_all_others_wait(cluster):
 
 
 @pytest.mark.longer
-@simulated(nodes=3)
+@with_destinations(nodes=3)
 async def test_no_send_is_confirmed_for_a_queue_that_was_replaced_meanwhile(cluster):
     far = controller(cluster, 1) % 3 + 1
     near = await cluster.channel(far % 3 + 1)
@@ -92,7 +92,7 @@ async def test_no_send_is_confirmed_for_a_queue_that_was_replaced_meanwhile(clus
     assert await bodies(cluster, "jobs") == [b"repeated"]
 
 
-@simulated(nodes=3)
+@with_destinations(nodes=3)
 async def test_the_controller_moves_to_the_node_that_reaches_both_ends_of_a_cut(cluster):
     former = controller(cluster, 1)
     far, middle = (n for n in cluster.nodes if n != former)

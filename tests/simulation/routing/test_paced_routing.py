@@ -12,7 +12,7 @@ from node.protocols.amqp import methods as m
 from quorumq.v1 import queues_pb2
 from quorumq.v1 import routing_pb2 as pb
 from quorumq.v1.records_pb2 import Header
-from tests.simulation.amqp.harness import simulate
+from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.amqp.test_publishing import bodies, confirmed, confirming
 from tests.simulation.routing.exchanges import RoutingCaller
 
@@ -85,7 +85,7 @@ def test_an_index_is_built_in_steps(monkeypatch, exchange, mode, matcher):
         assert (queues, len(added)) == (["q"], BINDINGS)
         assert most < BINDINGS // 5
 
-    simulate(scenario, nodes=1)
+    with_amqp.run(scenario, nodes=1)
 
 
 def test_a_chain_of_exchanges_is_followed_in_steps(monkeypatch):
@@ -104,7 +104,7 @@ def test_a_chain_of_exchanges_is_followed_in_steps(monkeypatch):
         assert queues == ["q"]
         assert most < 100
 
-    simulate(scenario, nodes=1)
+    with_amqp.run(scenario, nodes=1)
 
 
 @pytest.mark.parametrize("end", ["exchange", "auto-delete exchange", "queue"])
@@ -125,7 +125,7 @@ def test_many_bindings_are_deleted_in_parts(monkeypatch, end):
         assert (bool(existed), most, len(catalog.bindings)) == (True, 50, 0)
         assert (catalog.exchange("default", "x") is None) == (end != "queue")
 
-    simulate(scenario, nodes=1)
+    with_amqp.run(scenario, nodes=1)
 
 
 @pytest.mark.longer
@@ -160,7 +160,7 @@ def test_a_wide_fan_out_keeps_its_window_and_the_order_of_each_queue(monkeypatch
         mixed = [body for copy in copies for body in (copy, b"direct")]
         assert await bodies(cluster, names[-1]) == [b"first", *mixed]
 
-    simulate(scenario)
+    with_amqp.run(scenario)
 
 
 def test_dead_letters_pass_the_same_window(monkeypatch):
@@ -180,4 +180,4 @@ def test_dead_letters_pass_the_same_window(monkeypatch):
         assert [await bodies(cluster, name) for name in "abc"] == [[b"late"]] * 3
         assert len(entered) == 3
 
-    simulate(scenario, nodes=1)
+    with_amqp.run(scenario, nodes=1)

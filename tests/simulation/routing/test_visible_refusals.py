@@ -10,10 +10,10 @@ from quorumq.v1 import errors_pb2 as errors
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1 import routing_pb2 as routing
 from quorumq.v1.records_pb2 import Record
-from tests.conformance.delivery_backends import in_cluster
-from tests.simulation.amqp.harness import simulate
+from tests.conformance.delivery_backends import with_backend
+from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.amqp.test_refusing_subscribers import with_picky_queue
-from tests.simulation.api.adapters import simulated
+from tests.simulation.api.adapters import with_api
 from tests.simulation.api.secured import root, secured
 from tests.simulation.routing.exchanges import RoutingCaller
 from tests.simulation.transient.harness import OwningConnection
@@ -26,7 +26,7 @@ async def described(caller, name):
     return (await caller.call("get_queue", pb.GetQueueRequest, name=name)).queue
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_each_result_separates_the_queues_that_stored_from_those_that_refused(cluster):
     caller = await with_picky_queue(cluster, SMALL)
     records = [Record(), Record(value=LARGE), Record()]
@@ -55,31 +55,31 @@ async def test_a_refusal_does_not_reveal_a_foreign_queue(setup):
 
 
 @pytest.mark.longer
-def test_refusals_are_summed_over_the_nodes_that_answer_and_are_logged_rarely(caplog):
-    async def scenario(cluster):
-        caller = await with_picky_queue(cluster, SMALL | {"dedup_window_count": 0})
-        for node_id in (1, 1, 3):
-            await RoutingCaller(cluster, node_id).reached("amq.fanout", value=LARGE)
-        await asyncio.sleep(2)
-        await RoutingCaller(cluster, 2).reached("amq.fanout", dedup_id="id")
-        assert caplog.text.count("queue default/picky refused") == 3
-        picky = await described(caller, "picky")
-        assert picky.refused_messages == 4
-        assert picky.last_refusal.startswith("FEATURE_NOT_ENABLED: ")
-        listed = (await caller.call("list_queues", pb.ListQueuesRequest)).queues
-        assert [one.refused_messages for one in listed] == [0, 4]
+@with_amqp(nodes=3)
+async def test_refusals_are_summed_over_the_nodes_that_answer_and_are_logged_rarely(
+    cluster, *, caplog
+):
+    caller = await with_picky_queue(cluster, SMALL | {"dedup_window_count": 0})
+    for node_id in (1, 1, 3):
+        await RoutingCaller(cluster, node_id).reached("amq.fanout", value=LARGE)
+    await asyncio.sleep(2)
+    await RoutingCaller(cluster, 2).reached("amq.fanout", dedup_id="id")
+    assert caplog.text.count("queue default/picky refused") == 3
+    picky = await described(caller, "picky")
+    assert picky.refused_messages == 4
+    assert picky.last_refusal.startswith("FEATURE_NOT_ENABLED: ")
+    listed = (await caller.call("list_queues", pb.ListQueuesRequest)).queues
+    assert [one.refused_messages for one in listed] == [0, 4]
 
-        await asyncio.sleep(60)
-        await caller.reached("amq.fanout", value=LARGE)
-        assert "(3 so far on this node): RECORD_TOO_LARGE" in caplog.text
-        # This is how a node of an earlier release answers.
-        del cluster.nodes[3].broker.cluster.calls._served["queue.refused"]
-        assert (await described(caller, "picky")).refused_messages == 4
-        await caller.call("delete_queue", pb.DeleteQueueRequest, name="picky")
-        await caller.queues("picky")
-        assert not (await described(caller, "picky")).HasField("refused_messages")
-
-    simulate(scenario, nodes=3)
+    await asyncio.sleep(60)
+    await caller.reached("amq.fanout", value=LARGE)
+    assert "(3 so far on this node): RECORD_TOO_LARGE" in caplog.text
+    # This is how a node of an earlier release answers.
+    del cluster.nodes[3].broker.cluster.calls._served["queue.refused"]
+    assert (await described(caller, "picky")).refused_messages == 4
+    await caller.call("delete_queue", pb.DeleteQueueRequest, name="picky")
+    await caller.queues("picky")
+    assert not (await described(caller, "picky")).HasField("refused_messages")
 
 
 def test_declarations_ask_no_node_for_refusals(monkeypatch):
@@ -90,10 +90,10 @@ def test_declarations_ask_no_node_for_refusals(monkeypatch):
         for passive in (False, False, True):
             assert (await channel.declare("jobs", passive=passive)).queue == "jobs"
 
-    simulate(scenario)
+    with_amqp.run(scenario)
 
 
-@simulated
+@with_api
 async def test_an_exclusive_queue_shows_its_refusals(cluster):
     caller = RoutingCaller(cluster)
     full = {"length_max": 0, "overflow": "QUEUE_OVERFLOW_REJECT_PUBLISH"}
@@ -105,7 +105,7 @@ async def test_an_exclusive_queue_shows_its_refusals(cluster):
 
 
 @pytest.mark.longer
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_delayed_messages_are_counted_until_they_are_due(cluster):
     caller = RoutingCaller(cluster)
     await caller.queues("later", length_max=1, overflow="QUEUE_OVERFLOW_REJECT_PUBLISH")
@@ -118,21 +118,19 @@ async def test_delayed_messages_are_counted_until_they_are_due(cluster):
         await asyncio.sleep(40)
 
 
-def test_the_command_counts_stored_and_refused_copies_apart():
+@with_backend(nodes=1)
+async def test_the_command_counts_stored_and_refused_copies_apart(backend):
     async def lines():
         yield b"short"
         yield LARGE
 
-    async def scenario(backend):
-        async with await backend.connect() as client:
-            for name in ("ok", "small"):
-                await client.routing.declare_queue(name)
-                await client.routing.bind("amq.fanout", queue=name)
-            await client.admin.alter_topic("small", **SMALL)
-            publisher = LinePublisher(client, "default", "amq.fanout", Record())
-            await publisher.run(lines())
-            assert publisher.by_queue == {"ok": 2, "small": 1}
-            assert publisher.refused_by_queue == {"small": 1}
-            assert publisher.reasons == {"RECORD_TOO_LARGE"}
-
-    in_cluster(scenario, nodes=1)
+    async with await backend.connect() as client:
+        for name in ("ok", "small"):
+            await client.routing.declare_queue(name)
+            await client.routing.bind("amq.fanout", queue=name)
+        await client.admin.alter_topic("small", **SMALL)
+        publisher = LinePublisher(client, "default", "amq.fanout", Record())
+        await publisher.run(lines())
+        assert publisher.by_queue == {"ok": 2, "small": 1}
+        assert publisher.refused_by_queue == {"small": 1}
+        assert publisher.reasons == {"RECORD_TOO_LARGE"}

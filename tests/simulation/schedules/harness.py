@@ -3,28 +3,9 @@
 import asyncio
 
 from cluster.controller.model import CONTROLLER_GROUP_ID
-from tests.conformance.delivery_backends import ClusterBackend
-from tests.simulation.api.adapters import simulate
+from tests.conformance.delivery_backends import with_client
 
-
-def play(scenario, **options):
-    """Runs `scenario(cluster, client)`."""
-
-    async def connected(cluster):
-        async with await ClusterBackend(cluster).connect() as client:
-            await scenario(cluster, client)
-
-    simulate(connected, **options)
-
-
-def played(scenario=None, *, nodes=1):
-    if scenario is None:
-        return lambda scenario: played(scenario, nodes=nodes)
-
-    def test():
-        play(scenario, nodes=nodes)
-
-    return test
+with_schedules = with_client(nodes=1, until_s=3_600)
 
 
 async def read(client, topic):

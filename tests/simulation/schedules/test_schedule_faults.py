@@ -15,10 +15,9 @@ from tests.simulation.schedules.harness import (
     finished,
     listed,
     numbers,
-    play,
-    played,
     read,
     timing_node,
+    with_schedules,
 )
 
 DAY = 86_400_000
@@ -35,34 +34,32 @@ async def unavailable(*_):
         *(pytest.param(n, marks=pytest.mark.exhaustive) for n in range(2, 12)),
     ],
 )
-def test_failovers_and_added_partitions_repeat_and_lose_nothing(seed):
-    async def scenario(cluster, client):
-        random = cluster.random
-        await client.admin.create_topic("t", partitions=1, dedup_window_count=1)
-        for name, key in ("plain", None), ("keyed", b"k"):
-            await client.schedules.create_schedule(
-                b"", topic="t", schedule_id=name, key=key, period_ms=200, repeat=79
-            )
-        for turn in range(4):
-            await asyncio.sleep(1)
-            node = await timing_node(cluster)
-            # The failure falls into a round: its transaction takes a few milliseconds.
-            await asyncio.sleep(_until_due_s(node) + random.uniform(0, 0.03))
-            if random.random() < 0.6:
-                await node.crash()
-                await asyncio.sleep(random.uniform(0.1, 2))
-                node.start()
-            else:
-                cluster.network.isolate(node.node_id, cluster.nodes)
-                await asyncio.sleep(random.uniform(1, 3))
-                cluster.network.heal()
-            if turn == 1:
-                await client.admin.alter_topic("t", partitions=3)
-        await finished(client)
-        for name in ("plain", "keyed"):
-            assert await numbers(client, "t", name) == list(range(1, 81))
-
-    play(scenario, seed=seed)
+@with_schedules(nodes=3)
+async def test_failovers_and_added_partitions_repeat_and_lose_nothing(cluster, client, *, seed):
+    random = cluster.random
+    await client.admin.create_topic("t", partitions=1, dedup_window_count=1)
+    for name, key in ("plain", None), ("keyed", b"k"):
+        await client.schedules.create_schedule(
+            b"", topic="t", schedule_id=name, key=key, period_ms=200, repeat=79
+        )
+    for turn in range(4):
+        await asyncio.sleep(1)
+        node = await timing_node(cluster)
+        # The failure falls into a round: its transaction takes a few milliseconds.
+        await asyncio.sleep(_until_due_s(node) + random.uniform(0, 0.03))
+        if random.random() < 0.6:
+            await node.crash()
+            await asyncio.sleep(random.uniform(0.1, 2))
+            node.start()
+        else:
+            cluster.network.isolate(node.node_id, cluster.nodes)
+            await asyncio.sleep(random.uniform(1, 3))
+            cluster.network.heal()
+        if turn == 1:
+            await client.admin.alter_topic("t", partitions=3)
+    await finished(client)
+    for name in ("plain", "keyed"):
+        assert await numbers(client, "t", name) == list(range(1, 81))
 
 
 def _until_due_s(node):
@@ -72,7 +69,7 @@ def _until_due_s(node):
 
 
 @pytest.mark.longer
-@played
+@with_schedules
 async def test_a_commit_is_remembered_for_longer_than_a_session(cluster, client):
     """The occurrence is stored, but the catalog cannot be told for a long time."""
     await client.admin.create_topic("t")
@@ -95,7 +92,7 @@ async def test_a_commit_is_remembered_for_longer_than_a_session(cluster, client)
         )
 
 
-@played
+@with_schedules
 async def test_a_catalog_that_has_lost_progress_loses_no_occurrence(cluster, client):
     """A forced recovery of the controller can bring back an older revision."""
     await client.admin.create_topic("t")
@@ -110,7 +107,7 @@ async def test_a_catalog_that_has_lost_progress_loses_no_occurrence(cluster, cli
     assert await numbers(client, "t") == [1, 1, 2, 2, 3, 3, 4, 4, 5, 6]
 
 
-@played
+@with_schedules
 async def test_an_outage_delays_or_skips_occurrences(cluster, client):
     await client.admin.create_topic("t")
     for name, catch_up_ms in ("all", None), ("recent", 10_000), ("latest", 0):
@@ -133,7 +130,7 @@ async def test_an_outage_delays_or_skips_occurrences(cluster, client):
 
 
 @pytest.mark.longer
-@played
+@with_schedules
 async def test_a_schedule_goes_on_when_wrong_clocks_are_corrected(cluster, client):
     await client.admin.create_topic("t")
     await client.schedules.create_schedule(

@@ -14,12 +14,12 @@ from quorumq.v1 import errors_pb2
 from quorumq.v1 import schedules_pb2 as pb
 from tests.simulation.api.adapters import ANYONE, api_of
 from tests.simulation.api.secured import refused
-from tests.simulation.schedules.harness import finished, listed, numbers, play, played, read
+from tests.simulation.schedules.harness import finished, listed, numbers, read, with_schedules
 
 HOUR = 3_600_000
 
 
-@played
+@with_schedules
 async def test_occurrences_are_copies_that_arrive_on_time(cluster, client):
     await client.admin.create_topic("t", partitions=3)
     created = await client.schedules.create_schedule(
@@ -43,7 +43,7 @@ async def test_occurrences_are_copies_that_arrive_on_time(cluster, client):
 
 
 @pytest.mark.longer
-@played
+@with_schedules
 async def test_a_cron_expression_starts_a_series_in_a_queue(cluster, client):
     await client.routing.declare_queue("mail@home")
     await client.schedules.create_schedule(
@@ -58,7 +58,7 @@ async def test_a_cron_expression_starts_a_series_in_a_queue(cluster, client):
     assert [one.record.header_map["schedule-due-at"] % 60_000 for one in pulled] == [0, 1_000] * 2
 
 
-@played
+@with_schedules
 async def test_a_short_period_is_published_in_batches(cluster, client):
     await client.admin.create_topic("t", batch_bytes_max=20_000, record_bytes_max=2_000)
     await client.schedules.create_schedule(bytes(100), topic="t", period_ms=0, repeat=1_000)
@@ -67,7 +67,7 @@ async def test_a_short_period_is_published_in_batches(cluster, client):
     assert cluster.nodes[1].broker.counters.transactions_committed < 50
 
 
-@played
+@with_schedules
 async def test_creating_again_changes_nothing_even_after_the_last_occurrence(cluster, client):
     await client.admin.create_topic("t")
 
@@ -88,7 +88,7 @@ async def test_creating_again_changes_nothing_even_after_the_last_occurrence(clu
         await cluster.until(lambda: not catalog.count_objects(SCHEDULE_KIND), "deletion")
 
 
-@played
+@with_schedules
 async def test_listings_are_filtered_and_paged(cluster, client):
     await client.admin.create_topic("t")
     await client.admin.create_topic("shop/t")
@@ -120,7 +120,7 @@ async def test_listings_are_filtered_and_paged(cluster, client):
     assert await ids(namespace=None) == ["other"]
 
 
-@played
+@with_schedules
 async def test_bad_requests_and_limits_are_refused(cluster, client):
     await client.admin.create_topic("t")
     await client.admin.create_topic("latest", compaction=True)
@@ -152,7 +152,7 @@ async def test_bad_requests_and_limits_are_refused(cluster, client):
             await create(topic="t")
 
 
-@played
+@with_schedules
 async def test_a_full_queue_blocks_its_schedule_until_it_has_room(cluster, client):
     await client.routing.declare_queue("q", length_max=2, overflow="reject-publish")
     await client.admin.create_topic("t")
@@ -190,4 +190,4 @@ def test_schedules_are_refused_until_the_last_node_is_upgraded():
         await finished(client)
         assert [record.value for record in await read(client, "t")] == [b"late"]
 
-    play(scenario, prepare=prepare)
+    with_schedules.run(scenario, prepare=prepare, nodes=3)

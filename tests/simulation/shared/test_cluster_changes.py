@@ -9,9 +9,10 @@ from node.store.metadata.topics.model import SHARED_TOPIC
 from quorumq import errors
 from quorumq.v1 import admin_pb2 as pb
 from tests.conformance.delivery_backends import ClusterBackend
-from tests.simulation.admin_harness import play, produce
-from tests.simulation.api.adapters import simulated
+from tests.simulation.admin_harness import produce
+from tests.simulation.api.adapters import with_api
 from tests.simulation.coordinator.harness import Client
+from tests.simulation.harness import simulated
 from tests.simulation.replication.test_claims import grow
 from tests.simulation.shared.admin import alter, topic_of
 
@@ -29,7 +30,7 @@ def voters(cluster):
     return {len(catalog.group(one).observed.voters) for one in catalog.shared_groups().group_ids}
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_they_gain_replicas_with_the_cluster_and_leave_a_drained_node_during_a_move(cluster):
     await create_filled(cluster, "a", "b", "c")
     await grow(cluster, 2, 3)
@@ -54,19 +55,17 @@ async def test_they_gain_replicas_with_the_cluster_and_leave_a_drained_node_duri
         assert await Client(cluster, 2).values(name) == [name.encode()]
 
 
-def test_workers_share_them_and_move_their_topics():
-    async def scenario(cluster):
-        await create_filled(cluster, "a", "b")
-        group_ids = cluster.brokers()[0].catalog.shared_groups().group_ids
-        assert all(any(map(broker.replicas.get, group_ids)) for broker in cluster.brokers())
-        for name in "ab":
-            await alter(cluster, name, placement=pb.PLACEMENT_DEDICATED)
-            assert await Client(cluster).values(name) == [name.encode()]
-
-    play(scenario, nodes=1, workers=2)
+@simulated(nodes=1, workers=2)
+async def test_workers_share_them_and_move_their_topics(cluster):
+    await create_filled(cluster, "a", "b")
+    group_ids = cluster.brokers()[0].catalog.shared_groups().group_ids
+    assert all(any(map(broker.replicas.get, group_ids)) for broker in cluster.brokers())
+    for name in "ab":
+        await alter(cluster, name, placement=pb.PLACEMENT_DEDICATED)
+        assert await Client(cluster).values(name) == [name.encode()]
 
 
-@simulated
+@with_api
 async def test_a_forced_recovery_includes_them(cluster):
     await create_filled(cluster, "a", "b", "c")
     await asyncio.sleep(0.5)
@@ -81,7 +80,7 @@ async def test_a_forced_recovery_includes_them(cluster):
         assert await Client(cluster).values(name) == [name.encode()]
 
 
-@simulated
+@with_api
 async def test_a_lost_one_is_replaced_and_only_its_topics_are_deleted(cluster):
     await create_filled(cluster, "a", "b")
     await alter(cluster, SHARED_TOPIC, replication_factor=1)

@@ -11,8 +11,8 @@ from node.protocols.amqp import methods as m
 from node.store.metadata.shared import apply
 from node.store.metadata.topics.commands import CreateTopic
 from node.store.shared import reconciler
-from tests.simulation.amqp.harness import simulate as simulate_amqp
-from tests.simulation.redis.harness import simulate as simulate_redis
+from tests.simulation.amqp.harness import with_amqp
+from tests.simulation.redis.harness import with_redis
 
 CLIENTS = 12
 
@@ -27,24 +27,22 @@ def controller_entries(cluster):
     return cluster.brokers()[0].cluster.host.groups[CONTROLLER_GROUP_ID].applied_index
 
 
-def test_concurrent_streams_share_entries_and_leave_the_caches_alone():
-    async def scenario(cluster):
-        clients, catalog = (
-            [cluster.connect(2) for _ in range(CLIENTS)],
-            cluster.brokers()[1].catalog,
-        )
-        await clients[0].call("XADD", "first", "*", "f", "v")
-        await asyncio.sleep(2)
-        entries, alterations = controller_entries(cluster), catalog.alterations
-        # Each name is created twice at once.
-        adding = (one.call("XADD", f"s{n // 2}", "*", "f", "v") for n, one in enumerate(clients))
-        await asyncio.gather(*adding)
-        assert controller_entries(cluster) - entries <= 3
-        assert catalog.alterations == alterations
-        for number in range(CLIENTS // 2):
-            assert await cluster.connect(3).call("XLEN", f"s{number}") == 2
-
-    simulate_redis(scenario)
+@with_redis
+async def test_concurrent_streams_share_entries_and_leave_the_caches_alone(cluster):
+    clients, catalog = (
+        [cluster.connect(2) for _ in range(CLIENTS)],
+        cluster.brokers()[1].catalog,
+    )
+    await clients[0].call("XADD", "first", "*", "f", "v")
+    await asyncio.sleep(2)
+    entries, alterations = controller_entries(cluster), catalog.alterations
+    # Each name is created twice at once.
+    adding = (one.call("XADD", f"s{n // 2}", "*", "f", "v") for n, one in enumerate(clients))
+    await asyncio.gather(*adding)
+    assert controller_entries(cluster) - entries <= 3
+    assert catalog.alterations == alterations
+    for number in range(CLIENTS // 2):
+        assert await cluster.connect(3).call("XLEN", f"s{number}") == 2
 
 
 @pytest.mark.longer
@@ -72,7 +70,7 @@ def test_groups_that_are_created_at_once_are_spread_and_keep_their_leaders(monke
         assert leaderships(cluster) == before
 
     monkeypatch.setattr(apply, "SHARED_GROUPS", 7)
-    simulate_redis(scenario, nodes=nodes)
+    with_redis.run(scenario, nodes=nodes)
 
 
 async def create_led_by(cluster, node_id):
@@ -84,37 +82,35 @@ async def create_led_by(cluster, node_id):
     await broker.cluster.controller.propose(command, timeout_ms=5_000)
 
 
-def test_a_queue_takes_one_entry_and_ends_a_cached_miss():
-    async def scenario(cluster):
-        first, second = await cluster.channel(1), await cluster.channel(2)
-        await first.declare("first")
-        second.publish("jobs", b"unroutable")
-        await asyncio.sleep(2)
-        entries = controller_entries(cluster)
-        await first.declare("jobs")
-        assert controller_entries(cluster) - entries == 1
-        second.publish("jobs", b"routed")
-        await asyncio.sleep(0.5)
-        assert await first.count("jobs") == 1
-
-    simulate_amqp(scenario)
+@with_amqp
+async def test_a_queue_takes_one_entry_and_ends_a_cached_miss(cluster):
+    first, second = await cluster.channel(1), await cluster.channel(2)
+    await first.declare("first")
+    second.publish("jobs", b"unroutable")
+    await asyncio.sleep(2)
+    entries = controller_entries(cluster)
+    await first.declare("jobs")
+    assert controller_entries(cluster) - entries == 1
+    second.publish("jobs", b"routed")
+    await asyncio.sleep(0.5)
+    assert await first.count("jobs") == 1
 
 
 @pytest.mark.parametrize("owns_topic", [True, False])
-def test_a_queue_expires_although_its_declaration_was_interrupted(monkeypatch, owns_topic):
+@with_amqp(nodes=1)
+async def test_a_queue_expires_although_its_declaration_was_interrupted(
+    cluster, *, monkeypatch, owns_topic
+):
     async def hang(*_):
         await asyncio.Event().wait()
 
-    async def scenario(cluster):
-        channel, catalog = await cluster.channel(1), cluster.brokers()[0].catalog
-        if not owns_topic:
-            await cluster.create_topic("default/jobs", partitions=1, replication_factor=1)
-        monkeypatch.setattr(QueueDeclarations, "_begin", hang)
-        monkeypatch.setattr(ReplicatedQueue, "confirm", hang)
-        channel.send(m.QueueDeclare(queue="jobs", arguments={"x-expires": 2_000}))
-        await cluster.until(lambda: catalog.object_by_name("queue", "default/jobs"), "the queue")
-        await cluster.until(
-            lambda: not catalog.object_by_name("queue", "default/jobs"), "expiry", within_s=70
-        )
-
-    simulate_amqp(scenario, nodes=1)
+    channel, catalog = await cluster.channel(1), cluster.brokers()[0].catalog
+    if not owns_topic:
+        await cluster.create_topic("default/jobs", partitions=1, replication_factor=1)
+    monkeypatch.setattr(QueueDeclarations, "_begin", hang)
+    monkeypatch.setattr(ReplicatedQueue, "confirm", hang)
+    channel.send(m.QueueDeclare(queue="jobs", arguments={"x-expires": 2_000}))
+    await cluster.until(lambda: catalog.object_by_name("queue", "default/jobs"), "the queue")
+    await cluster.until(
+        lambda: not catalog.object_by_name("queue", "default/jobs"), "expiry", within_s=70
+    )

@@ -9,8 +9,8 @@ from node.messaging.queues.replicated.directory import QueueDirectory
 from node.store.metadata import catalog_access, survey
 from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.api.secured import root, secured
-from tests.simulation.destinations import harness as destinations
-from tests.simulation.redis import harness as redis
+from tests.simulation.destinations.harness import with_destinations
+from tests.simulation.redis.harness import with_redis
 from tests.simulation.shared.harness import until_parked
 from tests.simulation.sqs.harness import Sqs, bodies, fails, redrive, timed
 from tests.simulation.sqs.test_dead_letters import dead_letter, ended, start
@@ -60,7 +60,7 @@ def test_a_flood_of_creations_does_not_hold_up_other_commands(monkeypatch):
         assert {one.reason for one in refused} == {"THROTTLED"}
         assert broker.catalog.shared.counters.topics == 41 - len(refused) > 10
 
-    redis.simulate(scenario, nodes=1)
+    with_redis.run(scenario, nodes=1)
 
 
 async def owner_of_dead_letters(s, sources):
@@ -122,21 +122,21 @@ async def test_totals_say_that_they_omit_parked_topics(s):
         assert found.totals.unreported_partitions == unreported
 
 
-def test_a_send_does_not_read_the_durable_subscribers_of_other_topics(built_queues):
-    async def scenario(cluster):
-        jms = await cluster.named("app")
-        for name in "abc":
-            (await jms.subscribe(f"topic://{name}", durable_name=name)).subscription.close()
-        await until_parked(cluster)
-        built_queues.clear()
-        await jms.send("topic://new", "first")
-        assert [key for key in built_queues if "durable" in key] == []
-
-    destinations.simulate(scenario)
+@with_destinations
+async def test_a_send_does_not_read_the_durable_subscribers_of_other_topics(
+    cluster, *, built_queues
+):
+    jms = await cluster.named("app")
+    for name in "abc":
+        (await jms.subscribe(f"topic://{name}", durable_name=name)).subscription.close()
+    await until_parked(cluster)
+    built_queues.clear()
+    await jms.send("topic://new", "first")
+    assert [key for key in built_queues if "durable" in key] == []
 
 
 @pytest.mark.usefixtures("crowded")
-@destinations.simulated()
+@with_destinations
 async def test_unsubscribing_deletes_more_members_than_one_search_finds(cluster):
     jms, catalog = await cluster.named("app"), cluster.brokers()[0].catalog
     (await jms.subscribe("topic://t.>", durable_name="d")).subscription.close()

@@ -13,12 +13,13 @@ from node.store.metadata.shared.rows import SharedTopics
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as messaging
 from quorumq.v1.policies_pb2 import POLICY_TARGET_TOPICS
-from tests.simulation.api.adapters import ANYONE, api_of, simulated
+from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import declared
 from tests.simulation.clocks import harness as clocks
+from tests.simulation.clocks.harness import with_clocks
 from tests.simulation.entries.harness import leading
 from tests.simulation.policies.harness import delete_policy, impact_of, set_policy
-from tests.simulation.redis.harness import simulate as simulate_redis
+from tests.simulation.redis.harness import with_redis
 from tests.simulation.shared.harness import restart_all, shared_replicas, until_parked
 
 
@@ -71,10 +72,10 @@ def test_subscriptions_expire_through_the_due_index_after_their_last_use(monkeyp
         await until_parked(cluster)
         assert len(polls) < 30
 
-    simulate_redis(scenario, nodes=1)
+    with_redis.run(scenario, nodes=1)
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_policy_wakes_only_the_queues_that_it_matches(cluster):
     queues = [await declared(cluster, name) for name in ("a1", "a2", "b")]
     for queue in queues:
@@ -91,7 +92,7 @@ async def test_a_policy_wakes_only_the_queues_that_it_matches(cluster):
     assert [await queue.values() for queue in queues] == [[b"2"], [b"2"], [b"1", b"2"]]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_deleting_an_empty_policy_applies_the_one_that_it_has_hidden(cluster):
     await set_policy(cluster, name="exemption", priority=1)
     await set_policy(cluster, idle_expiry_ms=1_000)
@@ -102,7 +103,7 @@ async def test_deleting_an_empty_policy_applies_the_one_that_it_has_hidden(clust
     await cluster.until(lambda: not names(cluster), "expiry", within_s=10)
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_parked_message_outlives_a_ttl_that_was_raised_or_removed(cluster):
     for name in ("raised", "removed"):
         await set_policy(cluster, name, name=name, message_ttl_ms=10_000)
@@ -117,15 +118,13 @@ async def test_a_parked_message_outlives_a_ttl_that_was_raised_or_removed(cluste
     assert [await queue.values() for queue in queues] == [[b"kept"], [b"kept"]]
 
 
-def test_the_retention_of_a_policy_trims_a_parked_stream():
-    async def scenario(cluster):
-        await cluster.connect().call("XADD", "s", 1, "f", "v")
-        await until_parked(cluster)
-        await set_policy(cluster, target=POLICY_TARGET_TOPICS, retention_ms=10_000)
-        await asyncio.sleep(13)
-        assert cluster.brokers()[0].counters.trimmed_records == 1
-
-    simulate_redis(scenario, nodes=1)
+@with_redis(nodes=1)
+async def test_the_retention_of_a_policy_trims_a_parked_stream(cluster):
+    await cluster.connect().call("XADD", "s", 1, "f", "v")
+    await until_parked(cluster)
+    await set_policy(cluster, target=POLICY_TARGET_TOPICS, retention_ms=10_000)
+    await asyncio.sleep(13)
+    assert cluster.brokers()[0].counters.trimmed_records == 1
 
 
 @pytest.mark.longer
@@ -133,7 +132,6 @@ def test_the_next_controller_continues_a_sweep_and_then_begins_the_next(monkeypa
     monkeypatch.setattr(sweeper, "TOPICS_PER_STEP", 1)
     monkeypatch.setattr(sweeper, "_PAUSE_S", 0.5)
 
-    @simulated
     async def run(cluster):
         for name in ("a", *(f"q{number}" for number in range(6)), "z"):
             await declared(cluster, name)
@@ -148,13 +146,12 @@ def test_the_next_controller_continues_a_sweep_and_then_begins_the_next(monkeypa
         monkeypatch.delattr(SharedTopics, "names")  # Nothing scans them any more.
         await asyncio.sleep(5)
 
-    run()
+    with_api.run(run)
 
 
 def test_the_estimate_asks_a_bounded_number_of_shared_queues(monkeypatch):
     monkeypatch.setattr(impact, "SHARED_QUESTIONS_MAX", 2)
 
-    @simulated(nodes=1)
     async def run(cluster):
         for number in range(5):
             await (await declared(cluster, f"q{number}")).publish(b"1", b"2")
@@ -169,7 +166,7 @@ def test_the_estimate_asks_a_bounded_number_of_shared_queues(monkeypatch):
         found = await impact_of(cluster, retry_delay_ms=5)
         assert (found.changed_queues, found.may_delete_data) == (5, False)
 
-    run()
+    with_api.run(run, nodes=1)
 
 
 def test_a_connected_consumer_keeps_its_stream_loaded_on_a_crowded_node(monkeypatch):
@@ -185,19 +182,17 @@ def test_a_connected_consumer_keeps_its_stream_loaded_on_a_crowded_node(monkeypa
         client.close()
         await until_parked(cluster)
 
-    simulate_redis(scenario, nodes=1)
+    with_redis.run(scenario, nodes=1)
 
 
 @pytest.mark.longer
-def test_a_due_time_from_a_clock_that_was_ahead_is_corrected():
-    async def scenario(cluster):
-        await declared(cluster, idle_expiry_ms=30_000)
-        await asyncio.sleep(2)
-        await until_parked(cluster)
-        await clocks.restart(cluster, move_ms=-clocks.DAY_MS)
-        await cluster.until(lambda: not names(cluster), "expiry", within_s=45)
-
-    clocks.simulate(scenario, ahead_ms=clocks.DAY_MS)
+@with_clocks(ahead_ms=clocks.DAY_MS)
+async def test_a_due_time_from_a_clock_that_was_ahead_is_corrected(cluster):
+    await declared(cluster, idle_expiry_ms=30_000)
+    await asyncio.sleep(2)
+    await until_parked(cluster)
+    await clocks.restart(cluster, move_ms=-clocks.DAY_MS)
+    await cluster.until(lambda: not names(cluster), "expiry", within_s=45)
 
 
 @pytest.mark.longer
@@ -214,11 +209,11 @@ def test_retention_follows_a_forward_jump_once_that_is_confirmed(monkeypatch):
         assert not counters.trimmed_records
         await cluster.until(lambda: counters.trimmed_records, "a trim", within_s=60)
 
-    clocks.simulate(scenario)
+    with_clocks.run(scenario)
 
 
 @pytest.mark.longer
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_receipts_delays_and_duplicates_outlast_unloading(cluster):
     queue = await declared(cluster)
     config = {"accept_late_acks": True}  # as for SQS
@@ -257,4 +252,4 @@ def test_log_time_keeps_pace_although_every_command_loads_the_stream(monkeypatch
         passed_ms = leading(cluster, "s")[1].store.stamp().log_time_ms - before_ms
         assert passed_ms == pytest.approx(1000 * (now() - began), abs=300)
 
-    simulate_redis(scenario)
+    with_redis.run(scenario)

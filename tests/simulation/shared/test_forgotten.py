@@ -10,7 +10,7 @@ from node.store.metadata.shared.commands import BeginMove
 from node.store.shared import moves, reconciler
 from quorumq.v1.admin_pb2 import PLACEMENT_SHARED
 from tests.conformance.delivery_backends import ClusterBackend
-from tests.simulation.api.adapters import simulate
+from tests.simulation.api.adapters import with_api
 from tests.simulation.coordinator.harness import Client
 from tests.simulation.replication.test_claims import grow
 from tests.simulation.shared.admin import topic_of
@@ -61,40 +61,36 @@ def test_they_leave_the_disk_and_the_storage_quota(monkeypatch):
         await client.topics("c", placement=PLACEMENT_SHARED)
         assert [await client.values(name) for name in "abc"] == [[b"a"], [b"b"], []]
 
-    simulate(scenario)
+    with_api.run(scenario)
 
 
 @pytest.mark.longer
-def test_a_sealed_topic_moves_again(monkeypatch):
-    async def scenario(cluster):
-        await create_filled(cluster, "a")
-        topic = topic_of(cluster, "default/a")
-        survivor, leader, lost = 1, 2, [2, 3]  # `grow` asks node 1.
-        groups = [one.cluster.host.groups[CONTROLLER_GROUP_ID] for one in cluster.brokers()]
-        if groups[0].is_leader:
-            groups[0].transfer_leadership(groups[1].replica_id)
-            await cluster.until(lambda: groups[1].is_leader, "another controller")
-        broker = cluster.nodes[survivor].broker
-        host = broker.router.instances.host(topic.group_ids[0])
-        await lead_on(cluster, host.group_id, leader)
-        resume = stop_catalog(cluster, survivor)
-        with monkeypatch.context() as patch:
-            patch.setattr(moves.Moves, "_source", lambda *_: None)
-            await cluster.nodes[leader].broker.controller.propose(
-                BeginMove(topic_id=topic.topic_id)
-            )
-            await cluster.until(lambda: host.store.sealed, "the seal")
-            for node_id in lost:
-                await cluster.nodes[node_id].crash()
-        await asyncio.sleep(3)
-        resume()
-        assert topic_of(cluster, "default/a").is_shared
-        async with await ClusterBackend(cluster).connect() as client:
-            plan = await recovery.plan_recovery(client, await client.admin.get_cluster(), lost)
-            await recovery.carry_out(client, plan)
-        await cluster.until(lambda: not host.store.sealed, "the end of the move")
-        assert await Client(cluster, survivor).values("a") == [b"a"]
-        await asyncio.gather(grow(cluster, 4), grow(cluster, 5))
-        await cluster.until(lambda: len(cluster.replicas(topic.group_ids[0])) == 3, "replicas")
-
-    simulate(scenario)
+@with_api
+async def test_a_sealed_topic_moves_again(cluster, *, monkeypatch):
+    await create_filled(cluster, "a")
+    topic = topic_of(cluster, "default/a")
+    survivor, leader, lost = 1, 2, [2, 3]  # `grow` asks node 1.
+    groups = [one.cluster.host.groups[CONTROLLER_GROUP_ID] for one in cluster.brokers()]
+    if groups[0].is_leader:
+        groups[0].transfer_leadership(groups[1].replica_id)
+        await cluster.until(lambda: groups[1].is_leader, "another controller")
+    broker = cluster.nodes[survivor].broker
+    host = broker.router.instances.host(topic.group_ids[0])
+    await lead_on(cluster, host.group_id, leader)
+    resume = stop_catalog(cluster, survivor)
+    with monkeypatch.context() as patch:
+        patch.setattr(moves.Moves, "_source", lambda *_: None)
+        await cluster.nodes[leader].broker.controller.propose(BeginMove(topic_id=topic.topic_id))
+        await cluster.until(lambda: host.store.sealed, "the seal")
+        for node_id in lost:
+            await cluster.nodes[node_id].crash()
+    await asyncio.sleep(3)
+    resume()
+    assert topic_of(cluster, "default/a").is_shared
+    async with await ClusterBackend(cluster).connect() as client:
+        plan = await recovery.plan_recovery(client, await client.admin.get_cluster(), lost)
+        await recovery.carry_out(client, plan)
+    await cluster.until(lambda: not host.store.sealed, "the end of the move")
+    assert await Client(cluster, survivor).values("a") == [b"a"]
+    await asyncio.gather(grow(cluster, 4), grow(cluster, 5))
+    await cluster.until(lambda: len(cluster.replicas(topic.group_ids[0])) == 3, "replicas")

@@ -2,7 +2,7 @@
 
 from node.store.metadata.topics import apply
 from tests.conformance.delivery_backends import ClusterBackend
-from tests.simulation.amqp.harness import simulate
+from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.cli.test_import_rabbitmq import imported
 from tests.simulation.shared.admin import topic_of
 
@@ -25,4 +25,4 @@ def test_queues_are_shared_unless_a_policy_objects(capsys, monkeypatch):
             assert problems.keys() == {"own.b"}
             assert "1 topics, the maximum" in problems["own.b"]
 
-    simulate(scenario, nodes=1)
+    with_amqp.run(scenario, nodes=1)

@@ -12,11 +12,11 @@ from node.server.observability import replica_metrics as metrics
 from node.store.metadata import listing, listing_pages, survey
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import queues_pb2, security_pb2
-from tests.simulation.api.adapters import ANYONE, api_of, simulate
+from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import Declared
 from tests.simulation.api.secured import batch, refused, root, secured
-from tests.simulation.destinations import harness as destinations
-from tests.simulation.redis import harness as redis
+from tests.simulation.destinations.harness import with_destinations
+from tests.simulation.redis.harness import with_redis
 from tests.simulation.shared.harness import restart_all, shared_replicas, until_parked
 
 NAMES = ["_z", "a", "a.b", "a:b", "a_b", "b", "b@c", "c" * 300]
@@ -83,7 +83,7 @@ def test_pages_have_each_queue_topic_and_subscription_once(is_crowded, request):
         assert len(await api.admin.topology.all_topics(ANYONE)) == (1 if is_crowded else len(NAMES))
         assert (await api.admin.get_cluster(pb.GetClusterRequest(), ANYONE)).counts.topics == 8
 
-    simulate(scenario, nodes=1)
+    with_api.run(scenario, nodes=1)
 
 
 @pytest.mark.usefixtures("crowded")
@@ -123,11 +123,11 @@ def test_a_scan_survives_deletions_and_uses_the_prefix_of_its_pattern(monkeypatc
         await client.call("FLUSHDB")
         assert await client.call("DBSIZE") == 0
 
-    redis.simulate(scenario, nodes=1)
+    with_redis.run(scenario, nodes=1)
 
 
 @pytest.mark.usefixtures("crowded")
-@destinations.simulated()
+@with_destinations
 async def test_a_wildcard_follows_new_queues_unless_too_many_begin_like_it(cluster):
     jms = cluster.jms()
     await jms.send("many.a,many.b,many.c,few.old", "old")
@@ -139,7 +139,7 @@ async def test_a_wildcard_follows_new_queues_unless_too_many_begin_like_it(clust
 
 
 @pytest.mark.usefixtures("crowded")
-@destinations.simulated()
+@with_destinations
 async def test_a_durable_wildcard_works_however_many_topics_begin_like_it(cluster):
     jms = await cluster.named("app")
     for name in "abc":
@@ -166,50 +166,42 @@ async def gauge(readers, name):
 
 
 @pytest.mark.longer
-def test_parked_queues_show_their_backlog_and_stay_parked():
-    async def scenario(cluster):
-        readers = [(broker, InstanceReader(broker.router)) for broker in cluster.brokers()]
-        queues = [Declared(cluster, name) for name in "abc"]
+@with_api
+async def test_parked_queues_show_their_backlog_and_stay_parked(cluster):
+    readers = [(broker, InstanceReader(broker.router)) for broker in cluster.brokers()]
+    queues = [Declared(cluster, name) for name in "abc"]
+    for queue in queues:
+        await queue.declare()
+    for count in (1, 2):
         for queue in queues:
-            await queue.declare()
-        for count in (1, 2):
-            for queue in queues:
-                await queue.publish(b"job")
-            await until_parked(cluster)
-            for _ in range(2):
-                await asyncio.sleep(10)
-                expected = {f"default/{queue.name}": count for queue in queues}
-                found = await api_of(cluster).admin.get_statistics(
-                    pb.GetStatisticsRequest(), ANYONE
-                )
-                assert {one.topic: one.backlog_records for one in found.subscriptions} == expected
-                assert await gauge(readers, "subscription_backlog_records") == expected
-                ages_s = await gauge(readers, "subscription_oldest_unsettled_seconds")
-                age_s = found.subscriptions[0].oldest_unsettled_ms / 1000
-                assert ages_s["default/a"] == pytest.approx(age_s, abs=1)
-                assert not any(one.store.held for one in shared_replicas(cluster))
-        assert age_s > 40
-
-    simulate(scenario)
+            await queue.publish(b"job")
+        await until_parked(cluster)
+        for _ in range(2):
+            await asyncio.sleep(10)
+            expected = {f"default/{queue.name}": count for queue in queues}
+            found = await api_of(cluster).admin.get_statistics(pb.GetStatisticsRequest(), ANYONE)
+            assert {one.topic: one.backlog_records for one in found.subscriptions} == expected
+            assert await gauge(readers, "subscription_backlog_records") == expected
+            ages_s = await gauge(readers, "subscription_oldest_unsettled_seconds")
+            age_s = found.subscriptions[0].oldest_unsettled_ms / 1000
+            assert ages_s["default/a"] == pytest.approx(age_s, abs=1)
+            assert not any(one.store.held for one in shared_replicas(cluster))
+    assert age_s > 40
 
 
 @pytest.mark.usefixtures("crowded")
-def test_among_many_the_statistics_cover_a_parked_queue_if_it_is_named():
-    async def scenario(cluster):
-        for queue in (Declared(cluster, name) for name in "abc"):
-            await queue.declare()
-            await queue.publish(b"job")
-        await until_parked(cluster)
-        await asyncio.sleep(2)
-        get = api_of(cluster).admin.get_statistics
-        found = await get(pb.GetStatisticsRequest(), ANYONE)
-        assert (found.totals.topics, len(found.topics)) == (3, 0)
-        found = await get(pb.GetStatisticsRequest(topics=["b"]), ANYONE)
-        assert [(one.topic, one.backlog_records) for one in found.subscriptions] == [
-            ("default/b", 1)
-        ]
-
-    simulate(scenario, nodes=1)
+@with_api(nodes=1)
+async def test_among_many_the_statistics_cover_a_parked_queue_if_it_is_named(cluster):
+    for queue in (Declared(cluster, name) for name in "abc"):
+        await queue.declare()
+        await queue.publish(b"job")
+    await until_parked(cluster)
+    await asyncio.sleep(2)
+    get = api_of(cluster).admin.get_statistics
+    found = await get(pb.GetStatisticsRequest(), ANYONE)
+    assert (found.totals.topics, len(found.topics)) == (3, 0)
+    found = await get(pb.GetStatisticsRequest(topics=["b"]), ANYONE)
+    assert [(one.topic, one.backlog_records) for one in found.subscriptions] == [("default/b", 1)]
 
 
 @pytest.mark.longer

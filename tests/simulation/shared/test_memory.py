@@ -22,9 +22,9 @@ from node.protocols.redis import entry_adding
 from node.store.metadata.topics.model import Topic
 from node.store.replica import shared_store
 from node.store.replica.instance import InstanceStore
-from tests.simulation.amqp.harness import simulate as simulate_amqp
-from tests.simulation.mqtt.harness import simulate as simulate_mqtt
-from tests.simulation.redis.harness import simulate as simulate_redis
+from tests.simulation.amqp.harness import with_amqp
+from tests.simulation.mqtt.harness import with_mqtt
+from tests.simulation.redis.harness import with_redis
 from tests.simulation.shared.harness import shared_replicas, until_parked
 
 COUNT = 24
@@ -102,39 +102,35 @@ def holders(cluster, keys):
 
 
 @pytest.mark.longer
-def test_queues(count_alive):
-    async def scenario(cluster):
-        channels = [await cluster.channel(1), await cluster.channel(2)]
-        for number in range(COUNT):
-            name, channel = f"queue-{number}", channels[number % 2]
-            await channel.declare(name, {"x-expires": 3_600_000} if number % 3 else None)
-            for _ in range(2):
-                channels[0].publish(name, b"body")
-            await asyncio.sleep(0.05)
-            channel.ack((await channel.get(name)).delivery_tag)
-            if number % 4 < 2:
-                tag = await channel.consume(name, no_ack=True)
-                await channel.take()
-                await channel.call(m.BasicCancel(consumer_tag=tag))
-        await assert_nothing_is_left(cluster, count_alive)
-
-    simulate_amqp(scenario, nodes=2)
+@with_amqp(nodes=2)
+async def test_queues(cluster, *, count_alive):
+    channels = [await cluster.channel(1), await cluster.channel(2)]
+    for number in range(COUNT):
+        name, channel = f"queue-{number}", channels[number % 2]
+        await channel.declare(name, {"x-expires": 3_600_000} if number % 3 else None)
+        for _ in range(2):
+            channels[0].publish(name, b"body")
+        await asyncio.sleep(0.05)
+        channel.ack((await channel.get(name)).delivery_tag)
+        if number % 4 < 2:
+            tag = await channel.consume(name, no_ack=True)
+            await channel.take()
+            await channel.call(m.BasicCancel(consumer_tag=tag))
+    await assert_nothing_is_left(cluster, count_alive)
 
 
 @pytest.mark.longer
-def test_streams(count_alive):
-    async def scenario(cluster):
-        client = cluster.connect(1)
-        for key in (f"stream-{number}" for number in range(COUNT)):
-            await client.call("XADD", key, "1-1", "f", "v")
-            await client.call("EXPIRE", key, 3_600)
-            await client.call("XGROUP", "CREATE", key, "g", "0")
-            assert await client.call("XREADGROUP", "GROUP", "g", "c", "STREAMS", key, ">")
-            assert await client.call("XACK", key, "g", "1-1") == 1
-        client.close()  # A connected consumer keeps its stream loaded.
-        await assert_nothing_is_left(cluster, count_alive)
-
-    simulate_redis(scenario, nodes=2)
+@with_redis(nodes=2)
+async def test_streams(cluster, *, count_alive):
+    client = cluster.connect(1)
+    for key in (f"stream-{number}" for number in range(COUNT)):
+        await client.call("XADD", key, "1-1", "f", "v")
+        await client.call("EXPIRE", key, 3_600)
+        await client.call("XGROUP", "CREATE", key, "g", "0")
+        assert await client.call("XREADGROUP", "GROUP", "g", "c", "STREAMS", key, ">")
+        assert await client.call("XACK", key, "g", "1-1") == 1
+    client.close()  # A connected consumer keeps its stream loaded.
+    await assert_nothing_is_left(cluster, count_alive)
 
 
 @pytest.mark.longer
@@ -156,7 +152,7 @@ def test_offline_mqtt_sessions(count_alive):
 
     kinds = MqttClient, PersistentSession, Claim, LiveSubscription
     earlier = connected_objects()
-    simulate_mqtt(scenario, nodes=2)
+    with_mqtt.run(scenario, nodes=2)
 
 
 @pytest.mark.longer
@@ -170,4 +166,4 @@ def test_deleted_streams_do_not_wait_for_a_checkpoint(monkeypatch, count_alive):
         assert count_alive()["InstanceStore"] <= 4
 
     monkeypatch.setattr(shared_store, "LOADS_PER_CHECKPOINT", 1_000)
-    simulate_redis(scenario, nodes=1)
+    with_redis.run(scenario, nodes=1)

@@ -5,7 +5,7 @@ import pytest
 from cluster.api import Throttled
 from node.store.metadata.shared import apply
 from node.store.replica.instance_group import UNAPPLIED_BYTES_MAX, InstanceGroup
-from tests.simulation.redis.harness import simulate
+from tests.simulation.redis.harness import with_redis
 
 VALUE = b"x" * 200_000
 
@@ -34,4 +34,4 @@ def test_a_flood_is_throttled_before_its_group_is(monkeypatch, small_limits):
         await client.call("XADD", "flooded", "*", "f", VALUE)
         assert await client.call("XLEN", "flooded") == 2
 
-    simulate(scenario)
+    with_redis.run(scenario)

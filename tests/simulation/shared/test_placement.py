@@ -7,7 +7,7 @@ from node.store.metadata.shared import apply, model
 from quorumq import errors
 from quorumq.v1 import admin_pb2 as pb
 from tests.conformance.delivery_backends import ClusterBackend
-from tests.simulation.api.adapters import simulate, simulated
+from tests.simulation.api.adapters import with_api
 from tests.simulation.coordinator.harness import COMMIT, COMMITTED, Client, records
 from tests.simulation.shared.admin import topic_of
 
@@ -16,7 +16,7 @@ def is_shared(cluster, name):
     return topic_of(cluster, f"default/{name}").is_shared
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_requests_and_policies_choose_the_placement(cluster):
     async with await ClusterBackend(cluster).connect() as client:
         create = client.admin.create_topic
@@ -36,7 +36,7 @@ async def test_requests_and_policies_choose_the_placement(cluster):
         assert [is_shared(cluster, name) for name in names] == [True, False, False, False]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_native_queue_is_shared_only_on_request(cluster):
     async with await ClusterBackend(cluster).connect() as client:
         assert not (await client.routing.declare_queue("plain")).queue.shared
@@ -56,7 +56,7 @@ def test_shared_placement_is_refused_until_the_last_node_is_upgraded():
             with pytest.raises(errors.QuorumqError, match="Upgrade all nodes"):
                 await client.admin.create_topic("s", placement="shared")
 
-    simulate(scenario, prepare=prepare)
+    with_api.run(scenario, prepare=prepare)
 
 
 def test_the_limit_on_shared_topics_has_a_name(monkeypatch):
@@ -70,10 +70,10 @@ def test_the_limit_on_shared_topics_has_a_name(monkeypatch):
                 await client.admin.create_topic("second", placement="shared")
             await client.admin.create_topic("second")
 
-    simulate(scenario, nodes=1)
+    with_api.run(scenario, nodes=1)
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_an_open_transaction_commits_after_its_topic_has_moved(cluster):
     client = Client(cluster)
     await client.topics("a", "b", placement=pb.PLACEMENT_SHARED)
@@ -86,7 +86,7 @@ async def test_an_open_transaction_commits_after_its_topic_has_moved(cluster):
 
 
 @pytest.mark.longer
-@simulated(nodes=5)
+@with_api(nodes=5)
 async def test_moving_a_replica_or_demanding_more_takes_a_topic_out_of_its_group(cluster):
     await Client(cluster).topics("s", "wide", placement=pb.PLACEMENT_SHARED)
     catalog = cluster.brokers()[0].catalog

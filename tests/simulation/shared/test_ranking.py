@@ -13,7 +13,7 @@ from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import queues_pb2
 from quorumq.v1.queues_pb2 import LIST_ORDER_BACKLOG, LIST_ORDER_RATE, LIST_ORDER_SIZE
 from tests.conformance.delivery_backends import ClusterBackend
-from tests.simulation.api.adapters import simulate
+from tests.simulation.api.adapters import with_api
 from tests.simulation.api.secured import batch, refused, root, secured
 from tests.simulation.shared.harness import restart_all, until_parked
 
@@ -63,7 +63,7 @@ def test_each_order_finds_its_queue(is_crowded, monkeypatch):
             await asyncio.sleep(2)
             assert await highest(client, LIST_ORDER_BACKLOG) == "busy"
 
-    simulate(scenario, nodes=1)
+    with_api.run(scenario, nodes=1)
 
 
 @secured
@@ -78,23 +78,21 @@ async def test_a_ranked_list_has_only_what_the_caller_may_describe(s):
         await s.api.admin.list_topics(pb.ListTopicsRequest(order=9), user())
 
 
-def test_health_names_the_queues_that_lack_their_dead_letter_target():
-    async def scenario(cluster):
-        async with await ClusterBackend(cluster).connect() as client:
-            for name in ("jobs", "failed"):
-                await client.admin.create_topic(name)
-            await client.admin.create_subscription(
-                "jobs", "q", kind="queue", dead_letter_topic="failed"
-            )
-            config = queues_pb2.QueueConfig(dead_letter_exchange="amq.direct")
-            await client.routing.declare_queue("fine", config=config)
-            assert await dead_letter_warnings(client) == []
-            await client.admin.delete_topic("failed")
-            config = queues_pb2.QueueConfig(dead_letter_exchange="gone")
-            await client.routing.declare_queue("mail", config=config)
-            await asyncio.sleep(2)
-            of_topic, of_exchange = await dead_letter_warnings(client)
-            assert "topic default/failed of subscription q of default/jobs" in of_topic
-            assert "exchange of subscription queue of default/mail" in of_exchange
-
-    simulate(scenario, nodes=1)
+@with_api(nodes=1)
+async def test_health_names_the_queues_that_lack_their_dead_letter_target(cluster):
+    async with await ClusterBackend(cluster).connect() as client:
+        for name in ("jobs", "failed"):
+            await client.admin.create_topic(name)
+        await client.admin.create_subscription(
+            "jobs", "q", kind="queue", dead_letter_topic="failed"
+        )
+        config = queues_pb2.QueueConfig(dead_letter_exchange="amq.direct")
+        await client.routing.declare_queue("fine", config=config)
+        assert await dead_letter_warnings(client) == []
+        await client.admin.delete_topic("failed")
+        config = queues_pb2.QueueConfig(dead_letter_exchange="gone")
+        await client.routing.declare_queue("mail", config=config)
+        await asyncio.sleep(2)
+        of_topic, of_exchange = await dead_letter_warnings(client)
+        assert "topic default/failed of subscription q of default/jobs" in of_topic
+        assert "exchange of subscription queue of default/mail" in of_exchange

@@ -4,7 +4,7 @@ import pytest
 
 from node.store.metadata.shared import apply
 from node.store.replica import instance, shared_store
-from tests.simulation.redis.harness import simulate
+from tests.simulation.redis.harness import with_redis
 from tests.simulation.shared.harness import restart_all, shared_replicas, until_parked
 
 KEYS = [f"s{number}" for number in range(12)]
@@ -31,4 +31,4 @@ def test_instances_with_large_segments_are_unloaded(monkeypatch, command):
         loaded_max = 2 * shared_store.SPARE_INSTANCES + shared_store.LOADS_PER_CHECKPOINT
         assert shared_replicas(cluster)[0].store.loaded_count <= loaded_max
 
-    simulate(scenario, nodes=1)
+    with_redis.run(scenario, nodes=1)

@@ -12,8 +12,7 @@ from node.protocols.sqs.exchange import SqsRequest
 from node.protocols.sqs.protocol import SqsProtocol
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
-from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import simulated
 
 ACCOUNT = "123456789012"
 FIFO = {"FifoQueue": "true", "ContentBasedDeduplication": "true"}
@@ -153,18 +152,6 @@ async def timed(awaitable):
     return await awaitable, loop.time() - started
 
 
-def simulated(scenario=None, *, nodes=1):
-    """Runs `scenario(Sqs)`. One node is enough for most, and simulates minutes much faster."""
-    if scenario is None:
-        return lambda scenario: simulated(scenario, nodes=nodes)
-
-    async def main(random):
-        cluster = SimCluster(random, nodes=nodes)
-        await cluster.start()
-        await scenario(Sqs(cluster))
-        await cluster.close()
-
-    def test():
-        run_simulation(main, seed=1, until_s=3_600)
-
-    return test
+@simulated(nodes=1, until_s=3_600).extend
+async def with_sqs(cluster):
+    yield Sqs(cluster)

@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
-from tests.simulation.sqs.harness import bodies, redrive, simulated
+from tests.simulation.sqs.harness import bodies, redrive, with_sqs
 
 
-@simulated
+@with_sqs
 async def test_receives_in_flight_are_not_limited_like_consumers(sqs):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("node.partition.queues.queue.SESSIONS_MAX", 3)
@@ -17,7 +17,7 @@ async def test_receives_in_flight_are_not_limited_like_consumers(sqs):
             assert bodies(await sqs.receive("jobs", 1)) == [str(number)]
 
 
-@simulated(nodes=3)
+@with_sqs(nodes=3)
 async def test_attributes_can_be_read_without_a_leader(sqs):
     await sqs.create("jobs", VisibilityTimeout=600)
     for body in "abc":
@@ -31,7 +31,7 @@ async def test_attributes_can_be_read_without_a_leader(sqs):
         assert (await sqs.attributes("jobs"))["VisibilityTimeout"] == "600"
 
 
-@simulated
+@with_sqs
 async def test_messages_stay_available_while_their_dead_letter_queue_is_deleted(sqs):
     await sqs.create("dead")
     await sqs.create("jobs", RedrivePolicy=redrive("dead", 1))

@@ -7,10 +7,10 @@ import pytest
 from tests.simulation.api.secured import root, secured
 from tests.simulation.cluster import SimCluster
 from tests.simulation.loop import run_simulation
-from tests.simulation.sqs.harness import Sqs, arn, bodies, fails, redrive, simulated
+from tests.simulation.sqs.harness import Sqs, arn, bodies, fails, redrive, with_sqs
 
 
-@simulated(nodes=3)
+@with_sqs(nodes=3)
 async def test_a_receipt_works_on_every_node_after_a_failover(sqs):
     await sqs.create("jobs", VisibilityTimeout=8)
     await sqs.on(2).batch("SendMessage", "jobs", [{"MessageBody": body} for body in "abc"])
@@ -24,7 +24,7 @@ async def test_a_receipt_works_on_every_node_after_a_failover(sqs):
     assert await sqs.counts("jobs") == (0, 2, 0)
 
 
-@simulated(nodes=3)
+@with_sqs(nodes=3)
 async def test_a_queue_that_was_created_again_is_used_by_every_node_at_once(sqs):
     others = sqs.on(2), sqs.on(3)
     for number in range(3):
@@ -37,7 +37,7 @@ async def test_a_queue_that_was_created_again_is_used_by_every_node_at_once(sqs)
             await other.call("GetQueueUrl", QueueName="jobs")
 
 
-@simulated(nodes=3)
+@with_sqs(nodes=3)
 async def test_without_a_majority_requests_fail_with_errors_that_sdks_retry(sqs):
     await sqs.create("jobs")
     await sqs.send("jobs", "a")

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from tests.simulation.sqs.harness import FIFO, arn, bodies, fails, redrive, simulated
+from tests.simulation.sqs.harness import FIFO, arn, bodies, fails, redrive, with_sqs
 
 
 async def dead_letter(sqs, name, texts, **parameters):
@@ -34,7 +34,7 @@ async def ended(sqs, source="dead"):
     raise AssertionError(f"the task does not end: {task}")
 
 
-@simulated
+@with_sqs
 async def test_every_receive_counts_towards_the_dead_letter_queue(sqs):
     await sqs.create("dead")
     await sqs.create("jobs", RedrivePolicy=redrive("dead", 3))
@@ -58,7 +58,7 @@ async def test_every_receive_counts_towards_the_dead_letter_queue(sqs):
         assert bodies(await sqs.receive("jobs", VisibilityTimeout=0)) == ["b"]
 
 
-@simulated
+@with_sqs
 async def test_redrive_policies_are_checked_against_their_target(sqs):
     allow = {"redrivePermission": "byQueue", "sourceQueueArns": [arn("a"), arn("b")]}
     await sqs.create("dead", RedriveAllowPolicy=json.dumps(allow))
@@ -83,7 +83,7 @@ async def test_redrive_policies_are_checked_against_their_target(sqs):
 
 
 @pytest.mark.longer
-@simulated(nodes=3)
+@with_sqs(nodes=3)
 async def test_a_task_returns_undeleted_dead_letters_to_their_sources(sqs):
     await sqs.create("dead")
     ids = {}
@@ -108,7 +108,7 @@ async def test_a_task_returns_undeleted_dead_letters_to_their_sources(sqs):
         assert "DeadLetterQueueSourceArn" not in messages[0]["Attributes"]
 
 
-@simulated
+@with_sqs
 async def test_fifo_messages_keep_their_order_and_are_not_taken_for_duplicates(sqs):
     await sqs.create("dead.fifo", **FIFO)
     await sqs.create("jobs.fifo", **FIFO, RedrivePolicy=redrive("dead.fifo", 1))
@@ -119,7 +119,7 @@ async def test_fifo_messages_keep_their_order_and_are_not_taken_for_duplicates(s
     assert [message["MessageId"] for message in await sqs.drain("jobs.fifo")] == ids
 
 
-@simulated
+@with_sqs
 async def test_a_task_with_a_destination_keeps_its_rate_and_can_be_cancelled(sqs):
     for name in ("dead", "other"):
         await sqs.create(name)
@@ -150,7 +150,7 @@ async def test_a_task_with_a_destination_keeps_its_rate_and_can_be_cancelled(sqs
     assert (moved + left, bool(left)) == (list("0123456789"), True)
 
 
-@simulated
+@with_sqs
 async def test_a_queue_that_is_its_own_dead_letter_queue_keeps_its_messages(sqs):
     await sqs.create("dead")
     await sqs.create("jobs", RedrivePolicy=redrive("dead", 1))

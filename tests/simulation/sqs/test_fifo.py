@@ -5,7 +5,7 @@ import hashlib
 
 import pytest
 
-from tests.simulation.sqs.harness import FIFO, bodies, fails, simulated
+from tests.simulation.sqs.harness import FIFO, bodies, fails, with_sqs
 
 QUEUE = "jobs.fifo"
 
@@ -16,7 +16,7 @@ async def send_all(sqs, *texts):
     return (await sqs.batch("SendMessage", QUEUE, entries))["Successful"]
 
 
-@simulated
+@with_sqs
 async def test_a_group_is_blocked_while_any_of_its_messages_is_in_flight(sqs):
     await sqs.create(QUEUE, **FIFO, VisibilityTimeout=5)
     sent = await send_all(sqs, "a1", "a2", "a3", "b1")
@@ -36,7 +36,7 @@ async def test_a_group_is_blocked_while_any_of_its_messages_is_in_flight(sqs):
 
 
 @pytest.mark.longer
-@simulated
+@with_sqs
 async def test_a_duplicate_gets_the_answer_of_its_original_for_five_minutes(sqs):
     await sqs.create(QUEUE, **FIFO)
     original = await sqs.send(QUEUE, "a", MessageGroupId="g")
@@ -52,7 +52,7 @@ async def test_a_duplicate_gets_the_answer_of_its_original_for_five_minutes(sqs)
     assert [one["MessageId"] for one in await sqs.drain(QUEUE)] == [again["MessageId"]]
 
 
-@simulated
+@with_sqs
 async def test_the_scope_of_deduplication_can_be_the_group(sqs):
     await sqs.create(QUEUE, FifoQueue=True, DeduplicationScope="messageGroup")
     for body, group in (("1", "a" * 128), ("2", "b"), ("3", "a" * 128)):
@@ -62,7 +62,7 @@ async def test_the_scope_of_deduplication_can_be_the_group(sqs):
     assert messages[0]["Attributes"]["MessageDeduplicationId"] == "d" * 128
 
 
-@simulated
+@with_sqs
 async def test_messages_of_different_partitions_never_share_an_id(sqs):
     await sqs.create_topic(QUEUE, partitions=4, dedup_window_ms=300_000)
     await sqs.create(QUEUE, **FIFO)
@@ -72,7 +72,7 @@ async def test_messages_of_different_partitions_never_share_an_id(sqs):
     assert len(set(ids)) == len(ids) > 1
 
 
-@simulated
+@with_sqs
 async def test_fifo_parameters_are_checked(sqs):
     await sqs.create(QUEUE, FifoQueue=True, DelaySeconds=5)
     good = {"MessageBody": "a", "MessageGroupId": "g", "MessageDeduplicationId": "d"}
@@ -88,7 +88,7 @@ async def test_fifo_parameters_are_checked(sqs):
     assert await sqs.counts(QUEUE) == (0, 0, 1)
 
 
-@simulated(nodes=3)
+@with_sqs(nodes=3)
 async def test_an_attempt_id_repeats_a_receive_through_any_node(sqs):
     await sqs.create(QUEUE, **FIFO, VisibilityTimeout=4)
     await send_all(sqs, "a1", "a2", "b1")
@@ -99,7 +99,7 @@ async def test_an_attempt_id_repeats_a_receive_through_any_node(sqs):
     assert bodies(await sqs.on(3).receive(QUEUE, ReceiveRequestAttemptId="y")) == ["b1"]
 
 
-@simulated(nodes=3)
+@with_sqs(nodes=3)
 async def test_order_and_deduplication_survive_a_failover_with_several_partitions(sqs):
     await sqs.create_topic("other.fifo")
     with fails("InvalidParameterValue", "has no dedup_window_ms"):

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.simulation.sqs.harness import FIFO, bodies, simulated, timed
+from tests.simulation.sqs.harness import FIFO, bodies, timed, with_sqs
 from tests.simulation.sqs.test_fifo import QUEUE, send_all
 
 
@@ -15,7 +15,7 @@ async def batch_in_flight(sqs):
 
 
 @pytest.mark.longer
-@simulated(nodes=3)
+@with_sqs(nodes=3)
 async def test_the_first_message_returns_when_it_is_due_and_new_ones_wait(sqs):
     _, a2, a3 = batch = await batch_in_flight(sqs)
     await sqs.hide(QUEUE, batch[0], 1)
@@ -31,7 +31,7 @@ async def test_the_first_message_returns_when_it_is_due_and_new_ones_wait(sqs):
     assert bodies(await sqs.receive(QUEUE)) == ["a4"]
 
 
-@simulated
+@with_sqs
 async def test_a_middle_message_waits_only_for_earlier_ones(sqs):
     a1, a2, _ = await batch_in_flight(sqs)
     await sqs.hide(QUEUE, a2, 0)
@@ -44,7 +44,7 @@ async def test_a_middle_message_waits_only_for_earlier_ones(sqs):
     assert bodies(await sqs.receive(QUEUE)) == ["a2"]
 
 
-@simulated
+@with_sqs
 async def test_a_timeout_returns_the_messages_before_one_that_was_extended(sqs):
     _, a2, _ = await batch_in_flight(sqs)
     await sqs.hide(QUEUE, a2, 600)

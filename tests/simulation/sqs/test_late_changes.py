@@ -4,12 +4,12 @@ import asyncio
 
 import pytest
 
-from tests.simulation.sqs.harness import FIFO, bodies, fails, redrive, simulated
+from tests.simulation.sqs.harness import FIFO, bodies, fails, redrive, with_sqs
 from tests.simulation.sqs.test_fifo import QUEUE, send_all
 
 
 @pytest.mark.longer
-@simulated(nodes=3)
+@with_sqs(nodes=3)
 async def test_a_late_change_hides_the_message_again_and_its_handle_stays_valid(sqs):
     await sqs.create("jobs", VisibilityTimeout=1)
     await sqs.create(QUEUE, **FIFO, VisibilityTimeout=1)
@@ -34,7 +34,7 @@ async def test_a_late_change_hides_the_message_again_and_its_handle_stays_valid(
         assert [one["Attributes"]["ApproximateReceiveCount"] for one in again] == ["2", "2"]
 
 
-@simulated
+@with_sqs
 async def test_a_late_change_takes_nothing_from_a_group_that_another_receiver_has(sqs):
     await sqs.create(QUEUE, **FIFO, VisibilityTimeout=1)
     await send_all(sqs, "a1", "a2")
@@ -49,7 +49,7 @@ async def test_a_late_change_takes_nothing_from_a_group_that_another_receiver_ha
 
 
 @pytest.mark.longer
-@simulated
+@with_sqs
 async def test_a_late_change_and_a_receive_never_both_get_the_message(sqs):
     await sqs.create(QUEUE, **FIFO, VisibilityTimeout=1)
     for step in range(8):
@@ -66,7 +66,7 @@ async def test_a_late_change_and_a_receive_never_both_get_the_message(sqs):
         assert await sqs.counts(QUEUE) == (0, 0, 0)
 
 
-@simulated
+@with_sqs
 async def test_a_late_change_costs_no_receive_and_succeeds_for_a_dead_letter(sqs):
     await sqs.create("dead")
     await sqs.create("jobs", VisibilityTimeout=1, RedrivePolicy=redrive("dead", 2))

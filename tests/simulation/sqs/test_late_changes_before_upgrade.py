@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from cluster import features
-from tests.simulation.api.adapters import simulate
+from tests.simulation.api.adapters import with_api
 from tests.simulation.sqs.harness import FIFO, Sqs, bodies
 from tests.simulation.sqs.test_fifo import QUEUE
 
@@ -26,4 +26,4 @@ def test_a_late_change_succeeds_and_the_message_stays_visible():
             await sqs.hide(name, message, 60)
             assert bodies(await sqs.drain(name)) == ["a"]
 
-    simulate(scenario, prepare=prepare)
+    with_api.run(scenario, prepare=prepare)

@@ -12,7 +12,7 @@ from node.protocols.sqs.exchange import SqsRequest
 from node.protocols.sqs.receiving import EXPANDING_MAX
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import records_pb2 as records
-from tests.simulation.sqs.harness import ACCOUNT, bodies, fails, redrive, simulated, timed
+from tests.simulation.sqs.harness import ACCOUNT, bodies, fails, redrive, timed, with_sqs
 
 ATTRIBUTES = {
     "text": {"DataType": "String.greeting", "StringValue": "héllo"},
@@ -21,7 +21,7 @@ ATTRIBUTES = {
 }
 
 
-@simulated
+@with_sqs
 async def test_a_message_comes_back_as_it_was_sent(sqs):
     await sqs.create("jobs")
     trace = {"AWSTraceHeader": {"DataType": "String", "StringValue": "Root=1-2-3"}}
@@ -52,7 +52,7 @@ async def test_a_message_comes_back_as_it_was_sent(sqs):
     assert await sqs.call("ReceiveMessage", "jobs") == {}
 
 
-@simulated
+@with_sqs
 async def test_only_the_requested_attributes_are_returned(sqs):
     await sqs.create("jobs", VisibilityTimeout=0)
     await sqs.send("jobs", "a", MessageAttributes=ATTRIBUTES)
@@ -70,7 +70,7 @@ async def test_only_the_requested_attributes_are_returned(sqs):
     assert some["MD5OfMessageAttributes"] == alone["MD5OfMessageAttributes"]
 
 
-@simulated
+@with_sqs
 async def test_a_message_returns_when_its_visibility_timeout_ends(sqs):
     await sqs.create("jobs", VisibilityTimeout=8)
     await sqs.send("jobs", "a")
@@ -90,7 +90,7 @@ async def test_a_message_returns_when_its_visibility_timeout_ends(sqs):
         await sqs.hide("jobs", first, 5)
 
 
-@simulated
+@with_sqs
 async def test_visibility_changes_for_one_message_of_a_receive(sqs):
     await sqs.create("jobs", VisibilityTimeout=10)
     await sqs.batch("SendMessage", "jobs", [{"MessageBody": body} for body in "abc"])
@@ -116,7 +116,7 @@ async def test_visibility_changes_for_one_message_of_a_receive(sqs):
         await sqs.hide("jobs", messages[0], 43_200)
 
 
-@simulated
+@with_sqs
 async def test_a_message_overrides_the_delay_of_its_queue(sqs):
     await sqs.create("jobs", DelaySeconds=10, ReceiveMessageWaitTimeSeconds=20)
     await sqs.send("jobs", "default")
@@ -129,7 +129,7 @@ async def test_a_message_overrides_the_delay_of_its_queue(sqs):
 
 
 @pytest.mark.longer
-@simulated
+@with_sqs
 async def test_retention_expires_single_messages_even_in_flight(sqs):
     await sqs.create("jobs")
     await sqs.batch("SendMessage", "jobs", [{"MessageBody": "old"}] * 2)
@@ -142,7 +142,7 @@ async def test_retention_expires_single_messages_even_in_flight(sqs):
     assert bodies(await sqs.receive("jobs")) == ["new"]
 
 
-@simulated
+@with_sqs
 async def test_idle_long_polls_end_together_and_at_most_a_second_early(sqs):
     await sqs.create("jobs")
 
@@ -157,7 +157,7 @@ async def test_idle_long_polls_end_together_and_at_most_a_second_early(sqs):
     assert len({round(end, 1) for end in ends}) <= 2
 
 
-@simulated
+@with_sqs
 async def test_long_polls_end_by_message_time_deletion_or_draining(sqs):
     await sqs.create("jobs")
 
@@ -180,7 +180,7 @@ async def test_long_polls_end_by_message_time_deletion_or_draining(sqs):
     assert await poll_during(drain) == ([], 0)
 
 
-@simulated
+@with_sqs
 async def test_a_cancelled_receive_hides_nothing(sqs):
     await sqs.create("jobs")
     for step in range(12):
@@ -197,7 +197,7 @@ async def test_a_cancelled_receive_hides_nothing(sqs):
         await sqs.delete("jobs", message)
 
 
-@simulated
+@with_sqs
 async def test_bad_entries_fail_alone_and_bad_batches_change_nothing(sqs):
     await sqs.create("jobs", MaximumMessageSize=1024)
     await sqs.create("other")
@@ -236,7 +236,7 @@ async def test_bad_entries_fail_alone_and_bad_batches_change_nothing(sqs):
     assert await sqs.counts("jobs") == (0, 0, 0)
 
 
-@simulated
+@with_sqs
 async def test_messages_of_the_largest_size_pass(sqs):
     await sqs.create("jobs")
     # This attribute cannot be a header, and grows when it is stored as JSON.
@@ -251,7 +251,7 @@ async def test_messages_of_the_largest_size_pass(sqs):
 
 
 @pytest.mark.longer
-@simulated
+@with_sqs
 async def test_a_quiet_tenant_does_not_wait_for_the_backlog_of_another(sqs):
     await sqs.create("jobs")
     for _ in range(40):
@@ -263,7 +263,7 @@ async def test_a_quiet_tenant_does_not_wait_for_the_backlog_of_another(sqs):
     assert "MessageAttributes" not in quiet
 
 
-@simulated
+@with_sqs
 async def test_messages_cross_between_sqs_and_native_clients(sqs):
     await sqs.create("dead")
     await sqs.create("jobs", RedrivePolicy=redrive("dead", 2))
@@ -295,7 +295,7 @@ async def test_messages_cross_between_sqs_and_native_clients(sqs):
     }
 
 
-@simulated
+@with_sqs
 async def test_a_queue_made_by_a_native_client_is_usable(sqs):
     await sqs.create_topic("native.jobs", partitions=3)
     config = {"kind": admin.SUBSCRIPTION_KIND_QUEUE, "lease_ms": 5000}
@@ -311,7 +311,7 @@ async def test_a_queue_made_by_a_native_client_is_usable(sqs):
     assert "MessageRetentionPeriod has no effect" in sqs.warning
 
 
-@simulated
+@with_sqs
 async def test_the_query_protocol_works_on_the_path_of_a_queue(sqs):
     async def ask(method, path, **fields):
         form = urlencode(fields)
@@ -333,7 +333,7 @@ async def test_the_query_protocol_works_on_the_path_of_a_queue(sqs):
     assert lost.findtext(".//{*}Code") == "AWS.SimpleQueueService.NonExistentQueue"
 
 
-@simulated
+@with_sqs
 async def test_attribute_names_may_have_any_letters(sqs):
     await sqs.create("names")
     value = {"DataType": "String", "StringValue": "v"}
@@ -346,7 +346,7 @@ async def test_attribute_names_may_have_any_letters(sqs):
         await sqs.send("names", "a", MessageAttributes={"a§": value})
 
 
-@simulated
+@with_sqs
 async def test_large_answers_take_turns_and_all_arrive(sqs):
     await sqs.create("large")
     texts = [str(number) * 200_000 for number in range(EXPANDING_MAX + 2)]

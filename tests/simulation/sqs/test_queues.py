@@ -5,10 +5,10 @@ import json
 import logging
 
 from quorumq.v1 import admin_pb2 as admin
-from tests.simulation.sqs.harness import ACCOUNT, FIFO, arn, bodies, fails, simulated
+from tests.simulation.sqs.harness import ACCOUNT, FIFO, arn, bodies, fails, with_sqs
 
 
-@simulated
+@with_sqs
 async def test_creation_is_repeatable_with_equal_attributes(sqs):
     url = await sqs.create("_jobs", VisibilityTimeout="05")
     assert url == sqs.url("_jobs") == await sqs.create("_jobs")
@@ -36,7 +36,7 @@ async def test_creation_is_repeatable_with_equal_attributes(sqs):
         await sqs.attributes("_jobs", "Colour")
 
 
-@simulated
+@with_sqs
 async def test_invalid_names_and_attributes_change_nothing(sqs):
     for name in ("", "a.b", "a/b", "a" * 81, "a.fifo", "a\n"):
         with fails("InvalidParameterValue"):
@@ -54,7 +54,7 @@ async def test_invalid_names_and_attributes_change_nothing(sqs):
     assert await sqs.attributes("_" * 80) == before
 
 
-@simulated
+@with_sqs
 async def test_queues_are_found_by_name_by_any_host_and_by_page(sqs):
     for name in ("b1", "a", "b3", "b2"):
         await sqs.create(name)
@@ -76,7 +76,7 @@ async def test_queues_are_found_by_name_by_any_host_and_by_page(sqs):
         await sqs.call("DeleteQueue", "b2")
 
 
-@simulated
+@with_sqs
 async def test_a_purge_removes_visible_delayed_and_in_flight_messages(sqs):
     await sqs.create("jobs", VisibilityTimeout=2)
     for delay_s in (0, 0, 2):
@@ -89,7 +89,7 @@ async def test_a_purge_removes_visible_delayed_and_in_flight_messages(sqs):
     assert bodies(await sqs.drain("jobs")) == ["new"]
 
 
-@simulated
+@with_sqs
 async def test_settings_changed_by_a_native_client_are_reported(sqs):
     for name in ("jobs", "dead"):
         await sqs.create(name)
@@ -106,7 +106,7 @@ async def test_settings_changed_by_a_native_client_are_reported(sqs):
     }
 
 
-@simulated(nodes=3)
+@with_sqs(nodes=3)
 async def test_concurrent_changes_through_all_nodes_are_all_kept(sqs):
     nodes = [sqs.on(node_id) for node_id in (1, 2, 3)]
     await asyncio.gather(
@@ -124,7 +124,6 @@ async def test_concurrent_changes_through_all_nodes_are_all_kept(sqs):
 
 
 def test_protections_are_stored_and_reported_to_have_no_effect(caplog):
-    @simulated
     async def scenario(sqs):
         await sqs.create("jobs", SqsManagedSseEnabled=True)
         assert "SqsManagedSseEnabled has no effect" in sqs.warning
@@ -151,7 +150,7 @@ def test_protections_are_stored_and_reported_to_have_no_effect(caplog):
         assert "MessageDeduplicationId has no effect" in sqs.warning
 
     with caplog.at_level(logging.WARNING, "node.protocols.sqs"):
-        scenario()
+        with_sqs.run(scenario)
     logged = [line.split(" has no effect")[0] for line in caplog.messages if "no effect" in line]
     names = ("SqsManagedSseEnabled", "KmsMasterKeyId", "Policy", "Policy")
     assert logged == [f"SQS queue jobs: {name}" for name in names]

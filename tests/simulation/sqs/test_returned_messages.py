@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from quorumq.v1 import queues_pb2
-from tests.simulation.sqs.harness import FIFO, bodies, simulated
+from tests.simulation.sqs.harness import FIFO, bodies, with_sqs
 
 
 async def create(sqs, kind):
@@ -28,36 +28,30 @@ async def send(sqs, name, *texts):
 
 @pytest.mark.parametrize("kind", ["standard", "fifo", "declared"])
 @pytest.mark.parametrize("is_released", [True, False])
-def test_a_returned_message_goes_between_older_and_newer_ones(kind, is_released):
-    @simulated
-    async def scenario(sqs):
-        name = await create(sqs, kind)
-        await send(sqs, name, "a", "b", "c")
-        (failed,) = await sqs.receive(name, 1, VisibilityTimeout=30 if is_released else 1)
-        await (sqs.hide(name, failed, 0) if is_released else asyncio.sleep(2))
-        await send(sqs, name, "d")
-        assert [bodies(await sqs.receive(name, 1)) for _ in range(4)] == [[one] for one in "bcad"]
-
-    scenario()
+@with_sqs
+async def test_a_returned_message_goes_between_older_and_newer_ones(sqs, *, kind, is_released):
+    name = await create(sqs, kind)
+    await send(sqs, name, "a", "b", "c")
+    (failed,) = await sqs.receive(name, 1, VisibilityTimeout=30 if is_released else 1)
+    await (sqs.hide(name, failed, 0) if is_released else asyncio.sleep(2))
+    await send(sqs, name, "d")
+    assert [bodies(await sqs.receive(name, 1)) for _ in range(4)] == [[one] for one in "bcad"]
 
 
 @pytest.mark.parametrize("kind", ["standard", "fifo", "standard partitions", "fifo partitions"])
-def test_failing_messages_starve_no_others_and_keep_their_order(kind):
-    @simulated
-    async def scenario(sqs):
-        name, healthy = await create(sqs, kind), set("abcdefghijkl")
-        failing = [f"x{n}" for n in range(10)]
-        await send(sqs, name, *failing, *sorted(healthy))
-        for _ in range(20):
-            messages = await sqs.receive(name)
-            for message in messages:
-                is_failing = message["Body"] in failing
-                await (sqs.hide(name, message, 0) if is_failing else sqs.delete(name, message))
-            healthy -= set(bodies(messages))
-            if not healthy:
-                break
-        assert not healthy
-        left = bodies(await sqs.drain(name))
-        assert (left if "fifo" in kind else sorted(left)) == failing
-
-    scenario()
+@with_sqs
+async def test_failing_messages_starve_no_others_and_keep_their_order(sqs, *, kind):
+    name, healthy = await create(sqs, kind), set("abcdefghijkl")
+    failing = [f"x{n}" for n in range(10)]
+    await send(sqs, name, *failing, *sorted(healthy))
+    for _ in range(20):
+        messages = await sqs.receive(name)
+        for message in messages:
+            is_failing = message["Body"] in failing
+            await (sqs.hide(name, message, 0) if is_failing else sqs.delete(name, message))
+        healthy -= set(bodies(messages))
+        if not healthy:
+            break
+    assert not healthy
+    left = bodies(await sqs.drain(name))
+    assert (left if "fifo" in kind else sorted(left)) == failing

@@ -1,8 +1,6 @@
 """Runs the STOMP servers on simulated nodes."""
 
-from dataclasses import replace
-
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import simulated
 from tests.simulation.protocol_servers import ProtocolCluster
 from tests.simulation.stomp.client import StompClient
 
@@ -24,17 +22,4 @@ class StompCluster(ProtocolCluster):
         return client
 
 
-def simulate(scenario, *, seed=1, security=None, nodes=1, **options):
-    """Runs `await scenario(cluster)` on a started StompCluster."""
-
-    async def run(random):
-        cluster = StompCluster(random, nodes=nodes, **options)
-        if security is not None:
-            cluster.service_options = replace(cluster.service_options, security=security)
-        try:
-            await cluster.start()
-            return await scenario(cluster)
-        finally:
-            await cluster.close()
-
-    return run_simulation(run, seed=seed)
+with_stomp = simulated(kind=StompCluster, nodes=1)

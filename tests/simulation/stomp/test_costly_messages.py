@@ -3,23 +3,21 @@
 import pytest
 
 from node.protocols.connection.intake import Intake
-from tests.simulation.stomp.harness import simulate
+from tests.simulation.stomp.harness import with_stomp
 
 
 @pytest.mark.parametrize("websocket", [False, True])
-def test_a_receipt_and_the_close_follow_a_costly_message(websocket):
-    async def scenario(cluster):
-        client = await cluster.connect(websocket=websocket)
-        value, body = ":é\\" * 18_000, "é".encode() * 300_000
-        await client.publish("/queue/q", body, b"small", a=value)
-        await client.subscribe("/queue/q")
-        (first,) = await client.take()
-        await client.call("DISCONNECT")
-        (second,) = await client.take()
-        assert (first.body, first["a"], second.body, second["a"]) == (body, value, b"small", value)
-        await client.closing()
-
-    simulate(scenario)
+@with_stomp
+async def test_a_receipt_and_the_close_follow_a_costly_message(cluster, *, websocket):
+    client = await cluster.connect(websocket=websocket)
+    value, body = ":é\\" * 18_000, "é".encode() * 300_000
+    await client.publish("/queue/q", body, b"small", a=value)
+    await client.subscribe("/queue/q")
+    (first,) = await client.take()
+    await client.call("DISCONNECT")
+    (second,) = await client.take()
+    assert (first.body, first["a"], second.body, second["a"]) == (body, value, b"small", value)
+    await client.closing()
 
 
 def test_headers_are_charged_to_a_turn_once(monkeypatch):
@@ -32,4 +30,4 @@ def test_headers_are_charged_to_a_turn_once(monkeypatch):
             await client.call("BEGIN", transaction=number, **{f"h{n}": "" for n in range(800)})
         assert len(yields) == 1
 
-    simulate(scenario)
+    with_stomp.run(scenario)

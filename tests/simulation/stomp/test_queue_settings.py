@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.simulation.stomp.client import StompFailure
-from tests.simulation.stomp.harness import simulate
+from tests.simulation.stomp.harness import with_stomp
 from tests.simulation.stomp.test_messages import left_in
 
 
@@ -13,46 +13,40 @@ def exists(cluster, name):
     return cluster.brokers()[0].catalog.topic_by_name(f"default/{name}") is not None
 
 
-def test_a_send_creates_a_queue_that_goes_when_it_is_unused():
-    async def scenario(cluster):
+@with_stomp
+async def test_a_send_creates_a_queue_that_goes_when_it_is_unused(cluster):
+    client = await cluster.connect()
+    await client.publish("/queue/existing", b"first")
+    for name in ("existing", "expiring"):
+        await client.publish(f"/queue/{name}", b"late", **{"x-expires": 5_000})
+    await client.publish("/queue/session", b"early", **{"auto-delete": "true"})
+    assert exists(cluster, "expiring")
+    await cluster.until(lambda: not exists(cluster, "expiring"), "expiry", within_s=30)
+    assert await left_in(cluster, "/queue/session") == [b"early"]
+    await cluster.until(lambda: not exists(cluster, "session"), "deletion", within_s=5)
+    assert await left_in(cluster, "/queue/existing") == [b"first", b"late"]
+
+
+@with_stomp
+async def test_a_subscription_creates_a_queue_with_limits_and_a_dead_letter_target(cluster):
+    client, creator = await cluster.connect(), await cluster.connect()
+    await client.publish("/queue/dead", b"first")
+    target = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
+    await creator.subscribe("/queue/q", **{"x-max-length": 1, "x-message-ttl": 9_000}, **target)
+    await creator.call("DISCONNECT")
+    await client.publish("/queue/q", b"evicted", b"expired")
+    assert await left_in(cluster, "/queue/dead") == [b"first", b"evicted"]
+    await asyncio.sleep(7)
+    assert await left_in(cluster, "/queue/dead") == [b"expired"]
+
+
+@with_stomp
+async def test_an_invalid_setting_fails_a_subscription_but_is_only_a_property_of_a_message(cluster):
+    for value in ("soon", -1, 0, 2**62):
         client = await cluster.connect()
-        await client.publish("/queue/existing", b"first")
-        for name in ("existing", "expiring"):
-            await client.publish(f"/queue/{name}", b"late", **{"x-expires": 5_000})
-        await client.publish("/queue/session", b"early", **{"auto-delete": "true"})
-        assert exists(cluster, "expiring")
-        await cluster.until(lambda: not exists(cluster, "expiring"), "expiry", within_s=30)
-        assert await left_in(cluster, "/queue/session") == [b"early"]
-        await cluster.until(lambda: not exists(cluster, "session"), "deletion", within_s=5)
-        assert await left_in(cluster, "/queue/existing") == [b"first", b"late"]
-
-    simulate(scenario)
-
-
-def test_a_subscription_creates_a_queue_with_limits_and_a_dead_letter_target():
-    async def scenario(cluster):
-        client, creator = await cluster.connect(), await cluster.connect()
-        await client.publish("/queue/dead", b"first")
-        target = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
-        await creator.subscribe("/queue/q", **{"x-max-length": 1, "x-message-ttl": 9_000}, **target)
-        await creator.call("DISCONNECT")
-        await client.publish("/queue/q", b"evicted", b"expired")
-        assert await left_in(cluster, "/queue/dead") == [b"first", b"evicted"]
-        await asyncio.sleep(7)
-        assert await left_in(cluster, "/queue/dead") == [b"expired"]
-
-    simulate(scenario)
-
-
-def test_an_invalid_setting_fails_a_subscription_but_is_only_a_property_of_a_message():
-    async def scenario(cluster):
-        for value in ("soon", -1, 0, 2**62):
-            client = await cluster.connect()
-            with pytest.raises(StompFailure, match="x-expires"):
-                await client.subscribe("/queue/q", **{"x-expires": value})
-        assert not exists(cluster, "q")
-        await client.publish("/queue/q", b"kept", **{"x-expires": "soon"})
-        await client.subscribe("/queue/q")
-        assert (await client.take())[0]["x-expires"] == "soon"
-
-    simulate(scenario)
+        with pytest.raises(StompFailure, match="x-expires"):
+            await client.subscribe("/queue/q", **{"x-expires": value})
+    assert not exists(cluster, "q")
+    await client.publish("/queue/q", b"kept", **{"x-expires": "soon"})
+    await client.subscribe("/queue/q")
+    assert (await client.take())[0]["x-expires"] == "soon"

@@ -1,7 +1,6 @@
 """Runs a cluster whose topic `t` offloads by itself, and fails if a used object is deleted."""
 
 import asyncio
-from contextlib import asynccontextmanager
 from random import Random
 from unittest.mock import patch
 
@@ -9,9 +8,8 @@ from node.cli.nodes.cluster import problems_of, warnings_of
 from node.log.tiering import collector
 from node.log.tiering.names import cluster_folder
 from node.store.replica import offloads
-from tests.conformance.delivery_backends import ClusterBackend
+from tests.conformance.delivery_backends import with_client
 from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import run_simulation
 
 LOCAL_BYTES = 8_000
 VALUE_BYTES = 1_000
@@ -122,23 +120,10 @@ class Scene:
         await self.until(lambda: all(map(self.cluster.leader, self.group_ids)), "leaders")
 
 
-@asynccontextmanager
-async def running(random, *, nodes=3, store=True, **options):
-    cluster = SimCluster(Random(random.random()), nodes=nodes, remote_store=store, **options)
-    try:
-        await cluster.start()
-        async with await ClusterBackend(cluster).connect() as client:
-            yield Scene(cluster, client)
-    finally:
-        await cluster.close()
+def _new_cluster(random, **options):
+    return SimCluster(Random(random.random()), **options)
 
 
-def play(scenario, *, seed=1, **options):
-    """Runs `await scenario(scene)`."""
-
-    async def run(random):
-        async with running(random, **options) as scene:
-            await scenario(scene)
-
-    with short_periods(), small_segments():
-        run_simulation(run, seed=seed)
+@with_client(kind=_new_cluster, remote_store=True, patches=[short_periods, small_segments]).extend
+async def with_tiering(cluster, client):
+    yield Scene(cluster, client)

@@ -12,9 +12,8 @@ from node.store.metadata.partition_router import propose
 from node.store.replica import offloads
 from node.store.tiering import cache
 from quorumq.errors import QuorumqError
-from tests.conformance.delivery_backends import ClusterBackend
+from tests.conformance.delivery_backends import with_client
 from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import run_simulation
 
 
 def now():
@@ -50,21 +49,9 @@ def tiered(kind=SimCluster, cache_bytes=1):
     return create
 
 
-def play(scenario, *, kind=SimCluster, nodes=1, seed=1, cache_bytes=1):
-    """Runs `await scenario(cluster, client)`."""
-
-    async def run(random):
-        cluster = tiered(kind, cache_bytes)(random, nodes=nodes)
-        try:
-            await cluster.start()
-            async with await ClusterBackend(cluster).connect() as client:
-                await scenario(cluster, client)
-            assert not cluster.failures
-        finally:
-            await cluster.close()
-
-    with tiny_blocks():
-        run_simulation(run, seed=seed, until_s=900)
+with_history = with_client(
+    nodes=1, remote_store=True, broker={"remote_cache_bytes": 1}, patches=[tiny_blocks], until_s=900
+)
 
 
 def leader_of(cluster, topic="t", partition=0):

@@ -1,33 +1,26 @@
 """Tests backups and mirrors of topics with offloaded records."""
 
 import asyncio
-from unittest.mock import patch
 
 import pytest
 
 from node.v1 import backup_pb2
-from tests.simulation.backup.harness import BackupScene, inline, once
+from tests.simulation.backup.harness import BackupScene, once
 from tests.simulation.mirrors.harness import two_sites
 from tests.simulation.redis.harness import RedisCluster
 from tests.simulation.tiering.history import (
     drain,
     numbers,
     offload,
-    play,
     read,
     refusal,
     send,
     tiered,
     tiny_blocks,
+    with_history,
 )
 
 pytestmark = pytest.mark.longer
-
-
-@pytest.fixture(autouse=True)
-def _no_threads():
-    with patch.object(asyncio, "to_thread", inline):
-        yield
 
 
 async def history(cluster, client):
@@ -44,37 +37,35 @@ async def history(cluster, client):
     await offload(cluster)
 
 
-def test_a_backup_has_the_offloaded_records_and_needs_no_store_for_its_restore():
-    async def scenario(cluster, client):
-        await history(cluster, client)
-        scene, cluster.remote.is_down = BackupScene(cluster, client), True
-        assert await refusal(scene.create()) == "REMOTE_UNAVAILABLE"
-        cluster.remote.heal()
-        await scene.create()
+@with_history
+async def test_a_backup_has_the_offloaded_records_and_needs_no_store_for_its_restore(
+    cluster, client
+):
+    await history(cluster, client)
+    scene, cluster.remote.is_down = BackupScene(cluster, client), True
+    assert await refusal(scene.create()) == "REMOTE_UNAVAILABLE"
+    cluster.remote.heal()
+    await scene.create()
+    await send(client, range(60, 70))
+    await offload(cluster)
+    await scene.create()
+    async with scene.restored() as other:
+        assert numbers(await read(other)) == list(range(70))
+        assert numbers(await drain(other)) == list(range(5, 70))
+
+
+@with_history
+async def test_a_capture_keeps_offloaded_records_that_are_deleted_meanwhile(cluster, client):
+    async def move_on():
         await send(client, range(60, 70))
         await offload(cluster)
-        await scene.create()
-        async with scene.restored() as other:
-            assert numbers(await read(other)) == list(range(70))
-            assert numbers(await drain(other)) == list(range(5, 70))
+        await client.admin.delete_records("t", {0: 66})
 
-    play(scenario)
-
-
-def test_a_capture_keeps_offloaded_records_that_are_deleted_meanwhile():
-    async def scenario(cluster, client):
-        async def move_on():
-            await send(client, range(60, 70))
-            await offload(cluster)
-            await client.admin.delete_records("t", {0: 66})
-
-        await history(cluster, client)
-        scene = BackupScene(cluster, client)
-        await scene.create(once(lambda one: type(one) is backup_pb2.ExportRecordsRequest, move_on))
-        async with scene.restored() as other:
-            assert numbers(await read(other)) == list(range(60))
-
-    play(scenario)
+    await history(cluster, client)
+    scene = BackupScene(cluster, client)
+    await scene.create(once(lambda one: type(one) is backup_pb2.ExportRecordsRequest, move_on))
+    async with scene.restored() as other:
+        assert numbers(await read(other)) == list(range(60))
 
 
 @pytest.mark.parametrize("standby_offloads", [False, True])
@@ -103,4 +94,4 @@ def test_a_standby_copies_history_and_keeps_a_boundary_of_its_own(standby_offloa
         assert numbers(await drain(standby.client)) == list(range(5, 200))
 
     with tiny_blocks():
-        two_sites(scenario, nodes=(1, 1), cluster=tiered(RedisCluster))
+        two_sites.run(scenario, nodes=1, kind=tiered(RedisCluster))

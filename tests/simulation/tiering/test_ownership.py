@@ -8,7 +8,7 @@ import pytest
 from node.log.tiering import collector, names, ownership
 from quorumq import QuorumqError
 from tests.simulation.disk_copies import copy_of, started
-from tests.simulation.tiering.duty_harness import Scene, play
+from tests.simulation.tiering.duty_harness import Scene, with_tiering
 from tests.tiers import tiered
 
 
@@ -40,131 +40,123 @@ async def beside(scene, copy):
     ("kind", "nodes"),
     tiered([("salvage", 1), ("files", 3), ("snapshot", 1), ("snapshot", 3)], quick=1, longer=2),
 )
-def test_a_copy_beside_the_original_reads_and_changes_nothing(kind, nodes):
-    async def scenario(scene):
-        await fill(scene)
-        copy, sent = await copy_of(scene.cluster, kind), list(scene.sent)
-        if kind == "snapshot":
-            await grow(scene)
-            await renewed(scene)
-        stored = scene.stored()
-        async with beside(scene, copy) as other:
-            await other.reports(ownership.SUPERSEDED if kind == "snapshot" else ownership.COPIED)
-            assert await other.read() == sent
-            await other.send(15)
-            await asyncio.sleep(6)
-            await other.client.admin.delete_topic("t")
-            await asyncio.sleep(15)
-            assert scene.stored() == stored
-            await grow(scene)
-        assert (await scene.health())[0] == ""
-        assert await scene.read() == scene.sent
-
-    play(scenario, nodes=nodes)
+@with_tiering
+async def test_a_copy_beside_the_original_reads_and_changes_nothing(scene, *, kind, nodes):
+    await fill(scene)
+    copy, sent = await copy_of(scene.cluster, kind), list(scene.sent)
+    if kind == "snapshot":
+        await grow(scene)
+        await renewed(scene)
+    stored = scene.stored()
+    async with beside(scene, copy) as other:
+        await other.reports(ownership.SUPERSEDED if kind == "snapshot" else ownership.COPIED)
+        assert await other.read() == sent
+        await other.send(15)
+        await asyncio.sleep(6)
+        await other.client.admin.delete_topic("t")
+        await asyncio.sleep(15)
+        assert scene.stored() == stored
+        await grow(scene)
+    assert (await scene.health())[0] == ""
+    assert await scene.read() == scene.sent
 
 
 @pytest.mark.longer
-def test_a_snapshot_that_cannot_be_told_from_its_idle_original_stops_both():
-    async def scenario(scene):
-        await fill(scene)
-        await renewed(scene)
-        async with beside(scene, await copy_of(scene.cluster, "snapshot")) as other:
-            await other.client.admin.delete_topic("t")
-            await scene.reports(ownership.DISPUTED)
-            await other.reports(ownership.DISPUTED)
-            assert await scene.client.admin.own_remote_store()
-            await asyncio.sleep(90)
-            await grow(scene)
-            await scene.collected()
-        assert await scene.read() == scene.sent
-
-    play(scenario, nodes=1, remote_grace_ms=60_000)
+@with_tiering(nodes=1, remote_grace_ms=60_000)
+async def test_a_snapshot_that_cannot_be_told_from_its_idle_original_stops_both(scene):
+    await fill(scene)
+    await renewed(scene)
+    async with beside(scene, await copy_of(scene.cluster, "snapshot")) as other:
+        await other.client.admin.delete_topic("t")
+        await scene.reports(ownership.DISPUTED)
+        await other.reports(ownership.DISPUTED)
+        assert await scene.client.admin.own_remote_store()
+        await asyncio.sleep(90)
+        await grow(scene)
+        await scene.collected()
+    assert await scene.read() == scene.sent
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("later", ["records", "topic"])
-def test_an_object_of_a_later_state_stops_collection_until_an_operator_decides(later):
-    async def scenario(scene):
-        await fill(scene)
-        folder = f"{scene.folder}{scene.group_ids[0] + (50 if later == 'topic' else 0)}/"
-        name = names.segment_name(folder, 0, names.Upload(20, 1), 7)
-        await scene.store.put(name, b"")
-        await scene.restart(scene.cluster.nodes[1], scene.store)
-        await scene.reports(f"{name} is from a later state")
-        stored = scene.stored()
-        await scene.send(15)  # The partition grows past the object.
-        await scene.client.admin.delete_records("t")
-        await scene.restart(scene.cluster.nodes[1], scene.store)
-        await asyncio.sleep(20)
-        assert scene.stored() == stored
-        assert await scene.client.admin.own_remote_store()
-        assert (await scene.health())[0] == ""
-        await scene.until(lambda: not scene.stored(), "deletes")
+@with_tiering(nodes=1)
+async def test_an_object_of_a_later_state_stops_collection_until_an_operator_decides(
+    scene, *, later
+):
+    await fill(scene)
+    folder = f"{scene.folder}{scene.group_ids[0] + (50 if later == 'topic' else 0)}/"
+    name = names.segment_name(folder, 0, names.Upload(20, 1), 7)
+    await scene.store.put(name, b"")
+    await scene.restart(scene.cluster.nodes[1], scene.store)
+    await scene.reports(f"{name} is from a later state")
+    stored = scene.stored()
+    await scene.send(15)  # The partition grows past the object.
+    await scene.client.admin.delete_records("t")
+    await scene.restart(scene.cluster.nodes[1], scene.store)
+    await asyncio.sleep(20)
+    assert scene.stored() == stored
+    assert await scene.client.admin.own_remote_store()
+    assert (await scene.health())[0] == ""
+    await scene.until(lambda: not scene.stored(), "deletes")
 
-    play(scenario, nodes=1)
 
-
-def test_a_snapshot_from_before_a_deletion_restores_whole_and_displaces_the_former_owner():
-    async def scenario(scene):
-        await fill(scene)
-        copy, sent = await copy_of(scene.cluster, "snapshot"), list(scene.sent)
-        await grow(scene)
-        await scene.client.admin.delete_topic("t")
-        await asyncio.sleep(25)
-        async with beside(scene, copy) as other:
-            await other.reports("does not own")
-            scene.store.refused = {"put"}
-            with pytest.raises(QuorumqError, match="put failed"):
-                await other.client.admin.own_remote_store()
-            scene.store.heal()
-            assert await other.client.admin.own_remote_store()
-            assert not await other.client.admin.own_remote_store()
-            await scene.reports(ownership.SUPERSEDED)
-            await grow(other)
-            await other.collected()
-            assert await other.read() == sent + other.sent
-            assert (await other.health())[0] == ""
-
-    play(scenario, nodes=1, remote_grace_ms=45_000)
+@with_tiering(nodes=1, remote_grace_ms=45_000)
+async def test_a_snapshot_from_before_a_deletion_restores_whole_and_displaces_the_former_owner(
+    scene,
+):
+    await fill(scene)
+    copy, sent = await copy_of(scene.cluster, "snapshot"), list(scene.sent)
+    await grow(scene)
+    await scene.client.admin.delete_topic("t")
+    await asyncio.sleep(25)
+    async with beside(scene, copy) as other:
+        await other.reports("does not own")
+        scene.store.refused = {"put"}
+        with pytest.raises(QuorumqError, match="put failed"):
+            await other.client.admin.own_remote_store()
+        scene.store.heal()
+        assert await other.client.admin.own_remote_store()
+        assert not await other.client.admin.own_remote_store()
+        await scene.reports(ownership.SUPERSEDED)
+        await grow(other)
+        await other.collected()
+        assert await other.read() == sent + other.sent
+        assert (await other.health())[0] == ""
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("nodes", tiered([1, 3]))
 @pytest.mark.parametrize("removal", ["delete_records", "delete_topic"])
-def test_restarts_neither_shorten_nor_restart_the_grace_period(removal, nodes):
-    async def scenario(scene):
-        await fill(scene)
-        used = set(scene.used())
-        await getattr(scene.client.admin, removal)("t")
-        for _ in range(3):
-            await asyncio.sleep(19)
-            for node in scene.cluster.nodes.values():
-                await node.crash()
-                node.start()
-        assert used < set(scene.stored())
-        await scene.until(lambda: not scene.stored(), "deletes", within_s=25)
-        assert len(names.claims_in(scene.store.objects)) <= 3
-
-    play(scenario, nodes=nodes, remote_grace_ms=60_000)
+@with_tiering(remote_grace_ms=60_000)
+async def test_restarts_neither_shorten_nor_restart_the_grace_period(scene, *, removal, nodes):
+    await fill(scene)
+    used = set(scene.used())
+    await getattr(scene.client.admin, removal)("t")
+    for _ in range(3):
+        await asyncio.sleep(19)
+        for node in scene.cluster.nodes.values():
+            await node.crash()
+            node.start()
+    assert used < set(scene.stored())
+    await scene.until(lambda: not scene.stored(), "deletes", within_s=25)
+    assert len(names.claims_in(scene.store.objects)) <= 3
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("wipes", tiered([True, False]))
-def test_replacing_or_moving_every_directory_in_turn_needs_no_operator(wipes):
-    async def scenario(scene):
-        await fill(scene)
-        for node in scene.cluster.nodes.values():
-            await node.crash(wipe=wipes)
-            node.copies += 1
-            node.start()
-            await asyncio.sleep(3)
-            await scene.reports("")
-        await grow(scene)
-        await scene.client.admin.delete_records("t")
-        await scene.until(lambda: not scene.stored(), "deletes")
-        assert not await scene.client.admin.own_remote_store()
-
-    play(scenario)
+@with_tiering
+async def test_replacing_or_moving_every_directory_in_turn_needs_no_operator(scene, *, wipes):
+    await fill(scene)
+    for node in scene.cluster.nodes.values():
+        await node.crash(wipe=wipes)
+        node.copies += 1
+        node.start()
+        await asyncio.sleep(3)
+        await scene.reports("")
+    await grow(scene)
+    await scene.client.admin.delete_records("t")
+    await scene.until(lambda: not scene.stored(), "deletes")
+    assert not await scene.client.admin.own_remote_store()
 
 
 @pytest.mark.longer
@@ -181,4 +173,4 @@ def test_by_default_a_deleted_topic_stays_as_long_as_it_had_existed(age_s, kept_
         await scene.until(lambda: not scene.stored(), "deletes", within_s=20)
 
     monkeypatch.setattr(collector, "DEFAULT_GRACE_MS", 50_000)
-    play(scenario, nodes=1, remote_grace_ms=None)
+    with_tiering.run(scenario, nodes=1, remote_grace_ms=None)

@@ -5,7 +5,7 @@ import pytest
 from cluster.interfaces import CorruptRow
 from node.store.storage import keys
 from tests.simulation.damage import replica_of
-from tests.simulation.tiering.duty_harness import LOCAL_BYTES, VALUE_BYTES, play
+from tests.simulation.tiering.duty_harness import LOCAL_BYTES, VALUE_BYTES, with_tiering
 
 pytestmark = pytest.mark.longer
 
@@ -46,66 +46,60 @@ async def has_everything(scene, node):
 
 
 @pytest.mark.parametrize("wipe", [False, True])
-def test_a_catch_up_copies_only_the_local_part(wipe):
-    async def scenario(scene):
-        await scene.create()
-        await scene.send(7)
-        node, group_id = scene.follower_node(), scene.group_ids[0]
-        await node.crash(wipe=wipe)
-        await scene.send(110)
-        await scene.offloaded()
-        for other in filter(lambda one: one.is_up, scene.cluster.nodes.values()):
-            await saved(scene, other)
-        node.start()
-        local = await saved(scene, node)
-        assert local.log.first_index > 100
-        assert len(stored(node, group_id, keys.RECORD)) <= LOCAL_BYTES // VALUE_BYTES
-        assert await has_everything(scene, node)
-        await scene.send(1)
-        await saved(scene, node)
-        entries = b"".join(stored(node, group_id, keys.ENTRY).values())
-        assert not any(value in entries for value in scene.sent[:100])
-
-    play(scenario)
+@with_tiering
+async def test_a_catch_up_copies_only_the_local_part(scene, *, wipe):
+    await scene.create()
+    await scene.send(7)
+    node, group_id = scene.follower_node(), scene.group_ids[0]
+    await node.crash(wipe=wipe)
+    await scene.send(110)
+    await scene.offloaded()
+    for other in filter(lambda one: one.is_up, scene.cluster.nodes.values()):
+        await saved(scene, other)
+    node.start()
+    local = await saved(scene, node)
+    assert local.log.first_index > 100
+    assert len(stored(node, group_id, keys.RECORD)) <= LOCAL_BYTES // VALUE_BYTES
+    assert await has_everything(scene, node)
+    await scene.send(1)
+    await saved(scene, node)
+    entries = b"".join(stored(node, group_id, keys.ENTRY).values())
+    assert not any(value in entries for value in scene.sent[:100])
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_crashes_between_offloads_and_checkpoints_lose_nothing(seed):
-    async def scenario(scene):
-        random, nodes = scene.cluster.random, list(scene.cluster.nodes.values())
-        await scene.create()
-        for _ in range(5):
-            await scene.send(random.randint(5, 12))
-            if random.random() < 0.7:
-                await scene.offloaded()
-            for node in (crashed := random.sample(nodes, random.choice((1, 3)))):
-                await node.crash()
-            for node in crashed:
-                node.start()
-            await scene.until(lambda: scene.cluster.leader(scene.group_ids[0]), "a leader")
-        await scene.offloaded()
-        for node in nodes:
-            assert await has_everything(scene, node)
-
-    play(scenario, seed=seed, checkpoint_entries_max=7)
-
-
-def test_damaged_and_missing_descriptors_are_taken_from_another_replica():
-    async def scenario(scene):
-        await scene.create()
-        await scene.send(40)
-        await scene.offloaded()
-        group_id, node = scene.group_ids[0], scene.follower_node()
-        for one in scene.cluster.nodes.values():
-            await saved(scene, one)
-        intact = stored(node, group_id, keys.CHECKPOINT_PAGE)
-        await scene.send(1)
-        await saved(scene, node)
-        await node.crash()
-        node.engine.flip_bit(list(intact)[1], 100)
-        node.engine.open_batch().delete(list(intact)[4])
-        node.start()
+@with_tiering(checkpoint_entries_max=7)
+async def test_crashes_between_offloads_and_checkpoints_lose_nothing(scene, *, seed):
+    random, nodes = scene.cluster.random, list(scene.cluster.nodes.values())
+    await scene.create()
+    for _ in range(5):
+        await scene.send(random.randint(5, 12))
+        if random.random() < 0.7:
+            await scene.offloaded()
+        for node in (crashed := random.sample(nodes, random.choice((1, 3)))):
+            await node.crash()
+        for node in crashed:
+            node.start()
+        await scene.until(lambda: scene.cluster.leader(scene.group_ids[0]), "a leader")
+    await scene.offloaded()
+    for node in nodes:
         assert await has_everything(scene, node)
-        assert stored(node, group_id, keys.CHECKPOINT_PAGE).items() >= intact.items()
 
-    play(scenario)
+
+@with_tiering
+async def test_damaged_and_missing_descriptors_are_taken_from_another_replica(scene):
+    await scene.create()
+    await scene.send(40)
+    await scene.offloaded()
+    group_id, node = scene.group_ids[0], scene.follower_node()
+    for one in scene.cluster.nodes.values():
+        await saved(scene, one)
+    intact = stored(node, group_id, keys.CHECKPOINT_PAGE)
+    await scene.send(1)
+    await saved(scene, node)
+    await node.crash()
+    node.engine.flip_bit(list(intact)[1], 100)
+    node.engine.open_batch().delete(list(intact)[4])
+    node.start()
+    assert await has_everything(scene, node)
+    assert stored(node, group_id, keys.CHECKPOINT_PAGE).items() >= intact.items()

@@ -3,24 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from itertools import count
-from random import Random
 from typing import Any
 
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
-from cluster.host_options import HostOptions
 from node.base.rpc.call import Deadline
 from node.partition.commands import EndTransaction, TransactionRef
 from node.partition.machine import PartitionMachine
-from node.server.broker import BrokerOptions
 from node.store.metadata.partition_router import propose
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.admin_harness import create
 from tests.simulation.cluster import SimCluster
 from tests.simulation.compaction.harness import merged
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import simulated
 from tests.simulation.reading_harness import at, batch_of, deliveries, group_of, read, store
 
 
@@ -82,25 +78,11 @@ class Transactor:
         return texts(merged(deliveries(responses)))
 
 
-def play(
-    scenario: Callable[[Transactor], Awaitable[None]],
-    *,
-    seed: int = 1,
-    nodes: int = 3,
-    **config: int,
-) -> None:
-    """Checkpoints are frequent, so that the replicas soon reclaim aborted batches."""
+# Checkpoints are frequent, so that the replicas soon reclaim aborted batches.
+_HOST = {"checkpoint_entries_max": 10, "tail_bytes_max": 256, "trimmed_bytes_max": 0}
 
-    async def whole(random: Random) -> None:
-        cluster = SimCluster(random, nodes=nodes)
-        cluster.options = BrokerOptions(
-            raft=cluster.options.raft,
-            host=HostOptions(checkpoint_entries_max=10, tail_bytes_max=256, trimmed_bytes_max=0),
-            retention_interval_ms=500,
-        )
-        await cluster.start()
-        await create(cluster, 1, "t", **config)
-        await scenario(Transactor(cluster))
-        await cluster.close()
 
-    run_simulation(whole, seed=seed)
+@simulated(nodes=3, host=_HOST, broker={"retention_interval_ms": 500}).extend
+async def with_transactor(cluster, **config):
+    await create(cluster, 1, "t", **config)
+    yield Transactor(cluster)

@@ -20,7 +20,7 @@ from tests.simulation.compaction.harness import delivered, merged
 from tests.simulation.consuming_harness import SimConsumer, create_queue
 from tests.simulation.reading_harness import at, batch_of, group_of, next_of, open_read
 from tests.simulation.stream_harness import create_stream
-from tests.simulation.transactional_records.harness import Transactor, play, texts
+from tests.simulation.transactional_records.harness import Transactor, texts, with_transactor
 
 QUEUES = {
     "plain": {},
@@ -53,51 +53,49 @@ async def end_offsets(writer: Transactor, **start: object) -> list[int]:
     return [result.offset for result in results]
 
 
-def test_reads_and_views_stop_at_the_oldest_open_transaction() -> None:
+@with_transactor(nodes=4, replication_factor=3)
+async def test_reads_and_views_stop_at_the_oldest_open_transaction(writer: Transactor) -> None:
     """One of the four nodes has no replica, and relays."""
-
-    async def scenario(writer: Transactor) -> None:
-        cluster = writer.cluster
-        await create_queue(cluster)
-        await create_stream(cluster)
-        await writer.write("before")
-        held = await writer.begin("held")
-        await writer.run("aborted", commit=False)
-        await writer.write("after")
-        await writer.run("tail", commit=False)
-        followers = [
-            open_read(cluster, node_id, partitions=[at(0, latest=pb.Latest())], follow=True)
-            for node_id in cluster.nodes
+    cluster = writer.cluster
+    await create_queue(cluster)
+    await create_stream(cluster)
+    await writer.write("before")
+    held = await writer.begin("held")
+    await writer.run("aborted", commit=False)
+    await writer.write("after")
+    await writer.run("tail", commit=False)
+    followers = [
+        open_read(cluster, node_id, partitions=[at(0, latest=pb.Latest())], follow=True)
+        for node_id in cluster.nodes
+    ]
+    await asyncio.sleep(1)
+    for node_id in cluster.nodes:
+        assert await writer.read(node_id) == ["before"]
+        assert await writer.read(node_id, include_uncommitted=True) == [
+            "before",
+            "held",
+            "after",
         ]
-        await asyncio.sleep(1)
-        for node_id in cluster.nodes:
-            assert await writer.read(node_id) == ["before"]
-            assert await writer.read(node_id, include_uncommitted=True) == [
-                "before",
-                "held",
-                "after",
-            ]
-        assert await end_offsets(writer) == await end_offsets(writer, time_ms=1 << 50) == [1, 5]
-        assert [await backlog(writer, name) for name in "qs"] == [1, 1]
-        browse = admin.BrowseRecordsRequest(topic="t", subscription="q")
-        assert len((await ask(cluster, 1, methods.BROWSE_RECORDS, browse)).records) == 1
-        for offset, text in ((1, "waits"), (2, "aborted"), (3, "waits")):
-            get = admin.GetRecordRequest(topic="t", offset=offset)
-            assert text in (await refused(cluster, 1, methods.GET_RECORD, get)).message
+    assert await end_offsets(writer) == await end_offsets(writer, time_ms=1 << 50) == [1, 5]
+    assert [await backlog(writer, name) for name in "qs"] == [1, 1]
+    browse = admin.BrowseRecordsRequest(topic="t", subscription="q")
+    assert len((await ask(cluster, 1, methods.BROWSE_RECORDS, browse)).records) == 1
+    for offset, text in ((1, "waits"), (2, "aborted"), (3, "waits")):
+        get = admin.GetRecordRequest(topic="t", offset=offset)
+        assert text in (await refused(cluster, 1, methods.GET_RECORD, get)).message
 
-        await writer.end(held, commit=True)
-        for node_id, follower in zip(cluster.nodes, followers, strict=True):
-            for text in ("held", "after"):
-                assert texts(delivered(await next_of(follower, "delivery", within_s=0.5))) == [text]
-            follower.cancel()
-            assert await writer.read(node_id) == ["before", "held", "after"]
-        assert [await backlog(writer, name) for name in "qs"] == [3, 3]
-        assert len((await ask(cluster, 1, methods.BROWSE_RECORDS, browse)).records) == 3
-
-    play(scenario, nodes=4, replication_factor=3)
+    await writer.end(held, commit=True)
+    for node_id, follower in zip(cluster.nodes, followers, strict=True):
+        for text in ("held", "after"):
+            assert texts(delivered(await next_of(follower, "delivery", within_s=0.5))) == [text]
+        follower.cancel()
+        assert await writer.read(node_id) == ["before", "held", "after"]
+    assert [await backlog(writer, name) for name in "qs"] == [3, 3]
+    assert len((await ask(cluster, 1, methods.BROWSE_RECORDS, browse)).records) == 3
 
 
-def test_a_waiting_fetch_wakes_on_a_commit_and_not_on_hidden_records() -> None:
+@with_transactor(nodes=4, replication_factor=3)
+async def test_a_waiting_fetch_wakes_on_a_commit_and_not_on_hidden_records(writer: Transactor):
     async def fetch(writer: Transactor, node_id: int, offset: int, **options: bool) -> tuple:
         node, call = writer.cluster.nodes[node_id], NoDeadline()
         service = FetchService(node.broker.router, node.services._offsets, node.services._reading)
@@ -108,55 +106,46 @@ def test_a_waiting_fetch_wakes_on_a_commit_and_not_on_hidden_records() -> None:
         batches = await service.read(one, call, 1 << 20)
         return [delivery.base_offset for delivery in batches][:1], one.stable_offset
 
-    async def scenario(writer: Transactor) -> None:
-        nodes, loop = writer.cluster.nodes, asyncio.get_running_loop()
-        await asyncio.sleep(1)
-        waiting = [loop.create_task(fetch(writer, node_id, 0)) for node_id in nodes]
-        first = await writer.begin("aborted")
-        second = await writer.begin("committed")
-        inside = [loop.create_task(fetch(writer, node_id, 1)) for node_id in nodes]
-        await asyncio.sleep(1)
-        for node_id in nodes:
-            assert await fetch(writer, node_id, 0, committed_only=False) == ([0], 0)
-        assert not any(task.done() for task in waiting + inside)
-        await writer.end(second, commit=True)
-        await writer.end(first, commit=False)
-        async with asyncio.timeout(0.5):
-            assert await asyncio.gather(*waiting, *inside) == [([1], 2)] * 8
-
-    play(scenario, nodes=4, replication_factor=3)
+    nodes, loop = writer.cluster.nodes, asyncio.get_running_loop()
+    await asyncio.sleep(1)
+    waiting = [loop.create_task(fetch(writer, node_id, 0)) for node_id in nodes]
+    first = await writer.begin("aborted")
+    second = await writer.begin("committed")
+    inside = [loop.create_task(fetch(writer, node_id, 1)) for node_id in nodes]
+    await asyncio.sleep(1)
+    for node_id in nodes:
+        assert await fetch(writer, node_id, 0, committed_only=False) == ([0], 0)
+    assert not any(task.done() for task in waiting + inside)
+    await writer.end(second, commit=True)
+    await writer.end(first, commit=False)
+    async with asyncio.timeout(0.5):
+        assert await asyncio.gather(*waiting, *inside) == [([1], 2)] * 8
 
 
-def test_a_record_with_a_dedup_id_is_refused() -> None:
-    async def scenario(writer: Transactor) -> None:
-        with pytest.raises(RequestRefused, match=r"BAD_REQUEST.*dedup_id"):
-            await writer.begin(Record(dedup_id="x"))
-
-    play(scenario, nodes=1)
+@with_transactor(nodes=1)
+async def test_a_record_with_a_dedup_id_is_refused(writer: Transactor) -> None:
+    with pytest.raises(RequestRefused, match=r"BAD_REQUEST.*dedup_id"):
+        await writer.begin(Record(dedup_id="x"))
 
 
-def test_a_client_cannot_put_its_batch_into_a_transaction() -> None:
-    async def scenario(writer: Transactor) -> None:
-        ref = await writer.begin("own")
-        opened = await ask(
-            writer.cluster, 1, methods.OPEN_PRODUCER, pb.OpenProducerRequest(topics=["t"])
-        )
-        identity = wire.ProducerIdentity(
-            producer_id=opened.producer_id,
-            epoch=opened.epoch,
-            sequence_rules=3,
-            transaction=codec.encode_transaction(ref),
-            commits_transaction=True,
-        )
-        request = pb.ProduceRequest(
-            topic="t", partition=0, batch=batch_of([Record(value=b"plain")])
-        )
-        request.producer.MergeFromString(identity.SerializeToString())
-        await ask(writer.cluster, 1, methods.PRODUCE, request)
-        await writer.end(ref, commit=False)
-        assert await writer.read() == ["plain"]
-
-    play(scenario, nodes=1)
+@with_transactor(nodes=1)
+async def test_a_client_cannot_put_its_batch_into_a_transaction(writer: Transactor) -> None:
+    ref = await writer.begin("own")
+    opened = await ask(
+        writer.cluster, 1, methods.OPEN_PRODUCER, pb.OpenProducerRequest(topics=["t"])
+    )
+    identity = wire.ProducerIdentity(
+        producer_id=opened.producer_id,
+        epoch=opened.epoch,
+        sequence_rules=3,
+        transaction=codec.encode_transaction(ref),
+        commits_transaction=True,
+    )
+    request = pb.ProduceRequest(topic="t", partition=0, batch=batch_of([Record(value=b"plain")]))
+    request.producer.MergeFromString(identity.SerializeToString())
+    await ask(writer.cluster, 1, methods.PRODUCE, request)
+    await writer.end(ref, commit=False)
+    assert await writer.read() == ["plain"]
 
 
 async def write_randomly(writer: Transactor, random: Random, steps: int) -> dict[int, str]:
@@ -203,32 +192,28 @@ async def consume(writer: Transactor, name: str, received: list[pb.Delivery], wi
         *(pytest.param(n, marks=pytest.mark.exhaustive) for n in range(1, 16)),
     ],
 )
-def test_every_kind_of_subscription_receives_exactly_the_committed_records(seed: int) -> None:
-    async def scenario(writer: Transactor) -> None:
-        cluster, random = writer.cluster, writer.cluster.random
-        received: dict[str, list[pb.Delivery]] = {name: [] for name in QUEUES}
-        for name, config in QUEUES.items():
-            await create_queue(cluster, name, **config)
-        await create_stream(cluster)
-        consumers = [
-            asyncio.create_task(consume(writer, name, leases, random.choice([1, 7, 500])))
-            for name, leases in received.items()
-        ]
-        async with SimConsumer(cluster, 3, name="s", window_records=1_000) as stream:
-            committed = await write_randomly(writer, random, 40)
-            for name, leases in (received | {"s": stream.received}).items():
-                await cluster.until(
-                    lambda leases=leases: len(merged(leases)) >= len(committed), name, within_s=10
-                )
-            await asyncio.sleep(1)
-            for name, leases in (received | {"s": stream.received}).items():
-                found = {n: record.value.decode() for n, record in merged(leases).items()}
-                assert found == committed, name
-        for consumer in consumers:
-            consumer.cancel()
-        await asyncio.wait(consumers)
-        assert {queue.settled.floor for queue in writer.machine.queues} == {
-            writer.machine.next_offset
-        }
-
-    play(scenario, seed=seed)
+@with_transactor
+async def test_every_kind_of_subscription_receives_exactly_the_committed_records(writer, *, seed):
+    cluster, random = writer.cluster, writer.cluster.random
+    received: dict[str, list[pb.Delivery]] = {name: [] for name in QUEUES}
+    for name, config in QUEUES.items():
+        await create_queue(cluster, name, **config)
+    await create_stream(cluster)
+    consumers = [
+        asyncio.create_task(consume(writer, name, leases, random.choice([1, 7, 500])))
+        for name, leases in received.items()
+    ]
+    async with SimConsumer(cluster, 3, name="s", window_records=1_000) as stream:
+        committed = await write_randomly(writer, random, 40)
+        for name, leases in (received | {"s": stream.received}).items():
+            await cluster.until(
+                lambda leases=leases: len(merged(leases)) >= len(committed), name, within_s=10
+            )
+        await asyncio.sleep(1)
+        for name, leases in (received | {"s": stream.received}).items():
+            found = {n: record.value.decode() for n, record in merged(leases).items()}
+            assert found == committed, name
+    for consumer in consumers:
+        consumer.cancel()
+    await asyncio.wait(consumers)
+    assert {queue.settled.floor for queue in writer.machine.queues} == {writer.machine.next_offset}

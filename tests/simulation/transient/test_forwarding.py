@@ -10,7 +10,7 @@ from node.messaging.live.link import LINK_BYTES_MAX
 from node.messaging.queues.transient.forwarding import ForwardingReceiver
 from node.v1.transient_pb2 import TransientForwardRequest
 from quorumq.v1 import queues_pb2 as pb
-from tests.simulation.api.adapters import api_of, simulated
+from tests.simulation.api.adapters import api_of, with_api
 from tests.simulation.loop import run_simulation
 from tests.simulation.transient.harness import (
     OwningConnection,
@@ -27,7 +27,7 @@ def followers(cluster):
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_messages_arrive_once_and_in_order_although_answers_get_lost(cluster):
     await OwningConnection(cluster, 1).declare("warm-up")
     sender, holder = followers(cluster)
@@ -61,7 +61,7 @@ def test_a_repeated_or_overtaken_request_enqueues_nothing():
     run_simulation(main, seed=1)
 
 
-@simulated
+@with_api
 async def test_each_copy_gets_the_answer_of_its_own_queue(cluster):
     connection, service, outcomes = OwningConnection(cluster, 2), service_of(cluster, 1), []
     rejecting = {"length_max": 1, "overflow": pb.QUEUE_OVERFLOW_REJECT_PUBLISH}
@@ -74,7 +74,7 @@ async def test_each_copy_gets_the_answer_of_its_own_queue(cluster):
     assert [queue.message_count for queue in queues] == [2, 1]
 
 
-@simulated
+@with_api
 async def test_messages_for_a_live_queue_out_of_reach_are_bounded_and_refused(cluster):
     await OwningConnection(cluster, 1).declare("warm-up")
     sender, holder = followers(cluster)
@@ -90,7 +90,7 @@ async def test_messages_for_a_live_queue_out_of_reach_are_bounded_and_refused(cl
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_replies_reach_their_mailbox_without_a_catalog_write(cluster):
     await asyncio.sleep(3)
     connection, catalog = OwningConnection(cluster, 2), cluster.nodes[1].broker.catalog
@@ -112,7 +112,7 @@ async def test_replies_reach_their_mailbox_without_a_catalog_write(cluster):
     assert await send(cluster, 1, mailbox.name, b"to a dead node") is None
 
 
-@simulated
+@with_api
 async def test_a_dead_letter_travels_between_queues_with_its_history(cluster):
     work = await OwningConnection(cluster, 1).declare(
         "work", dead_letter_exchange="", dead_letter_routing_key="wait"

@@ -1,7 +1,7 @@
 """Tests how operators see exclusive queues."""
 
 from quorumq.v1 import queues_pb2 as pb
-from tests.simulation.api.adapters import simulated
+from tests.simulation.api.adapters import with_api
 from tests.simulation.api.secured import refused, root, secured
 from tests.simulation.routing.exchanges import RoutingCaller
 from tests.simulation.transient.harness import OwningConnection, RecordingReceiver, send
@@ -11,7 +11,7 @@ async def listed(caller, **fields):
     return await caller.call("list_queues", pb.ListQueuesRequest, **fields)
 
 
-@simulated
+@with_api
 async def test_exclusive_queues_are_listed_among_the_others_but_stay_locked(cluster):
     caller = RoutingCaller(cluster)
     await caller.queues("b")

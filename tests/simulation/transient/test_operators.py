@@ -4,7 +4,7 @@ import pytest
 
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.admin_pb2 import CreateTopicRequest
-from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated
+from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.secured import refused, root, secured
 from tests.simulation.transient.harness import (
     OwningConnection,
@@ -14,7 +14,7 @@ from tests.simulation.transient.harness import (
 )
 
 
-@simulated
+@with_api
 async def test_force_purges_and_deletes_an_exclusive_queue_through_any_node(cluster):
     for node_id in (1, 2):
         queues, connection = api_of(cluster, node_id).queues, OwningConnection(cluster, 2)
@@ -46,25 +46,23 @@ async def test_a_forced_purge_needs_admin(setup):
 
 
 @pytest.mark.longer
-def test_a_queue_without_a_leader_can_be_deleted_unless_there_is_a_condition():
-    async def scenario(cluster):
-        catalog = cluster.nodes[1].broker.catalog
-        for name in "abc":
-            await api_of(cluster).admin.create_topic(
-                CreateTopicRequest(name=name, config={"replication_factor": 1}), ANYONE
-            )
-            await api_of(cluster).queues.declare_queue(pb.DeclareQueueRequest(name=name), ANYONE)
-        broker = cluster.nodes[1].broker
-        leaders = {
-            broker.cluster.leader_of(catalog.topic_by_name(f"default/{name}").group_ids[0])[0]: name
-            for name in "abc"
-        }
-        victim = max(leaders)
-        await cluster.nodes[victim].crash()
-        queues, name = api_of(cluster, victim % 3 + 1).queues, leaders[victim]
-        with refused("NO_LEADER"):
-            await queues.delete_queue(pb.DeleteQueueRequest(name=name, if_empty=True), ANYONE)
-        assert await queues.delete(name, ANYONE)
-        assert await queues.find(name, ANYONE) is None
-
-    simulate(scenario)
+@with_api
+async def test_a_queue_without_a_leader_can_be_deleted_unless_there_is_a_condition(cluster):
+    catalog = cluster.nodes[1].broker.catalog
+    for name in "abc":
+        await api_of(cluster).admin.create_topic(
+            CreateTopicRequest(name=name, config={"replication_factor": 1}), ANYONE
+        )
+        await api_of(cluster).queues.declare_queue(pb.DeclareQueueRequest(name=name), ANYONE)
+    broker = cluster.nodes[1].broker
+    leaders = {
+        broker.cluster.leader_of(catalog.topic_by_name(f"default/{name}").group_ids[0])[0]: name
+        for name in "abc"
+    }
+    victim = max(leaders)
+    await cluster.nodes[victim].crash()
+    queues, name = api_of(cluster, victim % 3 + 1).queues, leaders[victim]
+    with refused("NO_LEADER"):
+        await queues.delete_queue(pb.DeleteQueueRequest(name=name, if_empty=True), ANYONE)
+    assert await queues.delete(name, ANYONE)
+    assert await queues.find(name, ANYONE) is None

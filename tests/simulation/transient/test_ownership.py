@@ -13,7 +13,7 @@ from node.messaging.queues.transient import service
 from node.store.metadata.objects.commands import PutObject
 from node.v1.transient_pb2 import TransientQueueDefinition
 from quorumq.v1.queues_pb2 import DeleteQueueRequest, PurgeQueueRequest
-from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated
+from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.secured import refused, secured
 from tests.simulation.transient.harness import (
     OwningConnection,
@@ -28,7 +28,7 @@ from tests.simulation.transient.harness import (
 NAME = "celery@host.celery.pidbox"
 
 
-@simulated
+@with_api
 async def test_a_name_belongs_to_one_connection_until_it_closes(cluster):
     connections = [OwningConnection(cluster, n % 3 + 1) for n in range(6)]
     results = await asyncio.gather(*(c.declare(NAME) for c in connections), return_exceptions=True)
@@ -51,7 +51,7 @@ async def test_a_name_belongs_to_one_connection_until_it_closes(cluster):
     assert not any(service_of(cluster, n).queues for n in cluster.nodes)
 
 
-@simulated
+@with_api
 async def test_replicated_and_exclusive_queues_share_their_names(cluster):
     connection, queues = OwningConnection(cluster, 2), api_of(cluster).queues
     await queues.declare("replicated", QueueSpec(), ANYONE)
@@ -71,26 +71,24 @@ async def test_replicated_and_exclusive_queues_share_their_names(cluster):
 
 @pytest.mark.longer
 @pytest.mark.parametrize("victim", ["leader", "follower"])
-def test_a_client_redeclares_its_queue_elsewhere_after_a_kill(victim):
-    async def scenario(cluster):
-        await OwningConnection(cluster, 1).declare("warm-up", idle_expiry_ms=1)
-        node_id = controller_leader(cluster)
-        node_id = node_id if victim == "leader" else node_id % 3 + 1
-        survivor = node_id % 3 + 1
-        for name in (NAME, "abandoned"):
-            await OwningConnection(cluster, node_id).declare(name)
-        await cluster.nodes[node_id].crash()
-        killed_at = now()
-        outcome = send(cluster, survivor, NAME, b"for the old queue")
-        queue = await OwningConnection(cluster, survivor).declare(NAME)
-        assert await outcome is None
-        assert now() - killed_at < 8
-        assert (queue.message_count, names_in_catalog(cluster, survivor)) == (0, [NAME])
-
-    simulate(scenario)
+@with_api
+async def test_a_client_redeclares_its_queue_elsewhere_after_a_kill(cluster, *, victim):
+    await OwningConnection(cluster, 1).declare("warm-up", idle_expiry_ms=1)
+    node_id = controller_leader(cluster)
+    node_id = node_id if victim == "leader" else node_id % 3 + 1
+    survivor = node_id % 3 + 1
+    for name in (NAME, "abandoned"):
+        await OwningConnection(cluster, node_id).declare(name)
+    await cluster.nodes[node_id].crash()
+    killed_at = now()
+    outcome = send(cluster, survivor, NAME, b"for the old queue")
+    queue = await OwningConnection(cluster, survivor).declare(NAME)
+    assert await outcome is None
+    assert now() - killed_at < 8
+    assert (queue.message_count, names_in_catalog(cluster, survivor)) == (0, [NAME])
 
 
-@simulated
+@with_api
 async def test_a_restart_frees_the_names_of_the_earlier_process(cluster):
     await OwningConnection(cluster, 2).declare(NAME)
     await cluster.nodes[2].crash()
@@ -102,7 +100,7 @@ async def test_a_restart_frees_the_names_of_the_earlier_process(cluster):
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_only_the_node_that_was_cut_off_for_long_loses_its_queues(cluster):
     connections = {n: OwningConnection(cluster, n) for n in cluster.nodes}
     queues = {n: await connection.declare(f"q{n}") for n, connection in connections.items()}
@@ -121,7 +119,7 @@ async def test_only_the_node_that_was_cut_off_for_long_loses_its_queues(cluster)
     assert cluster.nodes[victim].broker.counters.transient_lost_queues == 1
 
 
-@simulated
+@with_api
 async def test_the_queues_of_a_node_that_is_no_member_are_deleted(cluster):
     await OwningConnection(cluster, 1).declare("kept")
     value = TransientQueueDefinition(name="q", node_id=9, token=b"t").SerializeToString()
@@ -131,7 +129,7 @@ async def test_the_queues_of_a_node_that_is_no_member_are_deleted(cluster):
     await cluster.until(lambda: names_in_catalog(cluster) == ["kept"], "its end", within_s=2)
 
 
-@simulated
+@with_api
 async def test_an_interrupted_declaration_leaves_nothing_behind(cluster):
     for step in range(12):
         connection = OwningConnection(cluster, 2)
@@ -156,7 +154,7 @@ def test_simultaneous_declarations_stay_within_the_limit_of_a_node(monkeypatch):
         connection.owner.close()
         await OwningConnection(cluster, 2).declare("f")
 
-    simulate(scenario)
+    with_api.run(scenario)
 
 
 def test_exclusive_queues_wait_for_the_upgrade():
@@ -167,7 +165,7 @@ def test_exclusive_queues_wait_for_the_upgrade():
         with refused("FEATURE_NOT_ENABLED"):
             await OwningConnection(cluster, 1).declare(NAME)
 
-    simulate(scenario, prepare=prepare)
+    with_api.run(scenario, prepare=prepare)
 
 
 @secured
@@ -191,18 +189,16 @@ async def test_the_name_of_an_exclusive_queue_needs_rights(setup):
 
 
 @pytest.mark.longer
-def test_a_thousand_queues_get_their_messages_and_go_with_their_node():
-    async def scenario(cluster):
-        connection, names, queues = OwningConnection(cluster, 3), [], []
-        for _ in range(20):
-            names += (more := [f"q{len(names) + n}" for n in range(50)])
-            queues += await asyncio.gather(*map(connection.declare, more))
-        assert not any(await asyncio.gather(*(send(cluster, 1, name, b"") for name in names)))
-        assert {queue.message_count for queue in queues} == {1}
-        await cluster.nodes[3].crash()
-        await cluster.until(lambda: not names_in_catalog(cluster), "their end", within_s=9)
-
-    simulate(scenario)
+@with_api
+async def test_a_thousand_queues_get_their_messages_and_go_with_their_node(cluster):
+    connection, names, queues = OwningConnection(cluster, 3), [], []
+    for _ in range(20):
+        names += (more := [f"q{len(names) + n}" for n in range(50)])
+        queues += await asyncio.gather(*map(connection.declare, more))
+    assert not any(await asyncio.gather(*(send(cluster, 1, name, b"") for name in names)))
+    assert {queue.message_count for queue in queues} == {1}
+    await cluster.nodes[3].crash()
+    await cluster.until(lambda: not names_in_catalog(cluster), "their end", within_s=9)
 
 
 async def contend(cluster, draw, connections):
@@ -220,29 +216,25 @@ async def contend(cluster, draw, connections):
 
 @pytest.mark.longer
 @pytest.mark.parametrize("seed", [1, 2])
-def test_the_catalog_and_the_nodes_agree_after_random_faults(seed):
-    async def scenario(cluster):
-        draw, connections, tasks = Random(seed), [], []
-        for _ in range(8):
-            node = draw.choice(list(cluster.nodes.values()))
-            tasks += [asyncio.ensure_future(contend(cluster, draw, connections)) for _ in range(4)]
-            await asyncio.sleep(draw.choice([0.002, 0.005, 0.5]))
-            if connections:
-                draw.choice(connections).owner.close()
-            if draw.random() < 0.5:
-                cluster.network.isolate(node.node_id, cluster.nodes)
-            else:
-                await node.crash()
-            await asyncio.sleep(draw.uniform(0, 8))
-            cluster.network.heal()
-            if not node.is_up:
-                node.start()
-        await asyncio.gather(*tasks)
-        await asyncio.sleep(5)
-        held = [
-            queue.target.token for n in cluster.nodes for queue in service_of(cluster, n).queues
-        ]
-        assert sorted(held) == sorted(t.token for t in service_of(cluster, 1).directory.all())
-        assert len(connections) > 3
-
-    simulate(scenario, seed=seed)
+@with_api
+async def test_the_catalog_and_the_nodes_agree_after_random_faults(cluster, *, seed):
+    draw, connections, tasks = Random(seed), [], []
+    for _ in range(8):
+        node = draw.choice(list(cluster.nodes.values()))
+        tasks += [asyncio.ensure_future(contend(cluster, draw, connections)) for _ in range(4)]
+        await asyncio.sleep(draw.choice([0.002, 0.005, 0.5]))
+        if connections:
+            draw.choice(connections).owner.close()
+        if draw.random() < 0.5:
+            cluster.network.isolate(node.node_id, cluster.nodes)
+        else:
+            await node.crash()
+        await asyncio.sleep(draw.uniform(0, 8))
+        cluster.network.heal()
+        if not node.is_up:
+            node.start()
+    await asyncio.gather(*tasks)
+    await asyncio.sleep(5)
+    held = [queue.target.token for n in cluster.nodes for queue in service_of(cluster, n).queues]
+    assert sorted(held) == sorted(t.token for t in service_of(cluster, 1).directory.all())
+    assert len(connections) > 3

@@ -11,12 +11,13 @@ from node.messaging.queues.transient import prepared
 from node.protocols.activemq.destinations.destination import parse_destination
 from node.protocols.activemq.destinations.errors import Problem
 from quorumq.v1 import queues_pb2 as pb
-from tests.simulation.api.adapters import simulated
+from tests.simulation.api.adapters import with_api
 from tests.simulation.coordinator.harness import ABORT, COMMIT, Client, aborted, records
 from tests.simulation.coordinator.test_routing import publish
 from tests.simulation.destinations import harness as jms
-from tests.simulation.stomp import harness as stomp
+from tests.simulation.destinations.harness import with_destinations
 from tests.simulation.stomp.client import StompFailure
+from tests.simulation.stomp.harness import with_stomp
 from tests.simulation.transient.harness import (
     OwningConnection,
     RecordingReceiver,
@@ -38,7 +39,7 @@ async def declared(cluster, node_id, **config):
     return queue
 
 
-@simulated(nodes=2)
+@with_api(nodes=2)
 async def test_every_limit_aborts_the_whole_transaction(cluster):
     client = Client(cluster)
     await client.topics("t")
@@ -64,7 +65,7 @@ async def test_every_limit_aborts_the_whole_transaction(cluster):
     assert service_of(cluster, 2).prepared.used_bytes == 0
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_an_open_transaction_keeps_its_room_until_it_ends(cluster):
     client, queue = Client(cluster), await declared(cluster, 1, length_max=1, **REJECTING)
     for number, end in (1, ABORT), (2, COMMIT):
@@ -79,7 +80,7 @@ async def test_an_open_transaction_keeps_its_room_until_it_ends(cluster):
     assert (await RecordingReceiver.of(queue)).values == [b"2"]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_committed_message_is_accepted_when_it_is_due(cluster):
     queue = await declared(cluster, 1, length_max=1, **REJECTING)
     await Client(cluster).run(publishes=to_mine(b"delayed", delay_ms=1_000), end=COMMIT)
@@ -88,7 +89,7 @@ async def test_a_committed_message_is_accepted_when_it_is_due(cluster):
     assert (await RecordingReceiver.of(queue)).values == [b"plain", b"delayed"]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_a_waiting_consumer_takes_more_than_the_length_limit(cluster):
     receiver = await RecordingReceiver.of(await declared(cluster, 1, length_max=1, **REJECTING))
     values = [b"%d" % number for number in range(600)]
@@ -97,7 +98,7 @@ async def test_a_waiting_consumer_takes_more_than_the_length_limit(cluster):
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_the_copies_outlive_the_node_that_sent_them(cluster):
     receiver = await RecordingReceiver.of(await declared(cluster, 3))
     await Client(cluster, 1).run(publishes=to_mine(b"kept"))
@@ -109,7 +110,7 @@ async def test_the_copies_outlive_the_node_that_sent_them(cluster):
 
 
 @pytest.mark.longer
-@simulated
+@with_api
 async def test_a_queue_that_ends_with_its_node_fails_no_commit(cluster):
     client = Client(cluster)
     await client.topics("t")
@@ -120,7 +121,7 @@ async def test_a_queue_that_ends_with_its_node_fails_no_commit(cluster):
     assert await client.values("t") == [b"first", b"second"]
 
 
-@simulated(nodes=1)
+@with_api(nodes=1)
 async def test_copies_follow_the_commit_until_all_nodes_are_upgraded(cluster):
     client, queue = Client(cluster), await declared(cluster, 1)
     with patch.object(features, "PREPARED_COPIES", features.MACHINE_VERSION + 1):
@@ -130,7 +131,7 @@ async def test_copies_follow_the_commit_until_all_nodes_are_upgraded(cluster):
     assert (await RecordingReceiver.of(queue)).values == [b"old", b"new"]
 
 
-@jms.simulated()
+@with_destinations
 async def test_a_full_temporary_queue_rolls_a_jms_transaction_back(cluster):
     connection, name = cluster.jms(), "temp-queue://ID:a:1"
     await connection.client.create_temporary(parse_destination(name))
@@ -143,7 +144,7 @@ async def test_a_full_temporary_queue_rolls_a_jms_transaction_back(cluster):
     assert await (await connection.subscribe("q")).bodies(0) == []
 
 
-@jms.simulated()
+@with_destinations
 async def test_a_lone_delayed_message_of_a_transaction_arrives(cluster):
     connection, name = cluster.jms(), "temp-queue://ID:a:1"
     await connection.client.create_temporary(parse_destination(name))
@@ -154,18 +155,16 @@ async def test_a_lone_delayed_message_of_a_transaction_arrives(cluster):
     assert await (await connection.subscribe(name)).bodies(1) == ["later"]
 
 
-def test_a_full_temporary_queue_fails_a_stomp_commit():
-    async def scenario(cluster):
-        client, other = await cluster.connect(), await cluster.connect()
-        await client.subscribe("/temp-queue/replies")
-        await other.subscribe("/queue/q")
-        leave_no_space(cluster, 1)
-        await client.call("BEGIN", transaction="t")
-        for destination in ("/queue/q", "/temp-queue/replies"):
-            await client.publish(destination, b"result", transaction="t")
-        with pytest.raises(StompFailure, match="the queue is full"):
-            await client.call("COMMIT", transaction="t")
-        await asyncio.sleep(1)
-        assert other.messages == []
-
-    stomp.simulate(scenario)
+@with_stomp
+async def test_a_full_temporary_queue_fails_a_stomp_commit(cluster):
+    client, other = await cluster.connect(), await cluster.connect()
+    await client.subscribe("/temp-queue/replies")
+    await other.subscribe("/queue/q")
+    leave_no_space(cluster, 1)
+    await client.call("BEGIN", transaction="t")
+    for destination in ("/queue/q", "/temp-queue/replies"):
+        await client.publish(destination, b"result", transaction="t")
+    with pytest.raises(StompFailure, match="the queue is full"):
+        await client.call("COMMIT", transaction="t")
+    await asyncio.sleep(1)
+    assert other.messages == []

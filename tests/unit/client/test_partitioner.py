@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from quorumq.partitioner import full_slot_map, kafka_partition_of, partition_of
-from tests.conformance.delivery_backends import in_cluster
+from tests.conformance.delivery_backends import with_backend
 
 FILE = json.loads(
     (Path(__file__).resolve().parents[3] / "proto/quorumq/v1/partitioner.json").read_text()
@@ -31,7 +31,7 @@ def test_a_producer_can_choose_the_partitions_of_kafka():
                     sent = {key: producer.send(b"", key=key, **more) for key in expected}
                     assert {key: (await one).partition for key, one in sent.items()} == expected
 
-    in_cluster(scenario, nodes=1)
+    with_backend.run(scenario, nodes=1)
 
 
 def test_the_vectors() -> None:
