@@ -100,9 +100,10 @@ DELIVERY = (
         (
             Change(
                 "node/protocols/amqp/publishing.py",
-                "partial(self._answer, number, first, returnable))\n",
-                "lambda _: None)\n"
-                "        self._answer(number, first, {}, [None] * len(messages))\n",
+                "        self._publisher.add((message,), tag)\n",
+                "        self._publisher.add((message,), None)\n"
+                "        self._publisher.on_answers = lambda *_: None\n"
+                "        self._answer([tag], [None])\n",
             ),
         ),
     ),

@@ -17,13 +17,12 @@ from node.base.shares import UserShares
 from node.delivery.subscriptions.service import AdminSubscriptions
 from node.log.events.service import EventLog
 from node.log.partition_growth.order import GrowthOrder
-from node.log.produce.publisher import Publisher
+from node.log.produce.publisher import BatchingPublisher
 from node.messaging.live.service import LiveFanOut
 from node.messaging.mqtt.mappings.outbound import OutboundContext, OutboundMappings
 from node.messaging.mqtt.owners.service import SessionOwners
-from node.messaging.mqtt.publisher import MqttPublisher
+from node.messaging.mqtt.publisher import MqttPublisher, MqttRouter
 from node.messaging.mqtt.retained.service import RetainedMessages
-from node.messaging.mqtt.routing.publishing import MqttRouter
 from node.messaging.mqtt.routing.shares import SharedSubscriptions
 from node.messaging.mqtt.routing.subscriptions import SessionSubscriptions
 from node.messaging.mqtt.sessions.service import PersistentSessions
@@ -44,7 +43,7 @@ def build_mqtt(
     *,
     routing: RoutingCore,
     queues: NamedQueues,
-    publisher: Publisher,
+    publisher: BatchingPublisher,
     steps: StepRunner,
     live: LiveFanOut,
     plan_topic: TopicPlanner,
@@ -58,7 +57,7 @@ def build_mqtt(
     retained = RetainedMessages(
         router, access, routing, plan_topic=plan_topic, now_ms=now_ms, tasks=tasks
     )
-    mqtt_router = MqttRouter(routing, TopicCopies(routing, retained), tasks)
+    mqtt_router = MqttRouter(routing, TopicCopies(routing, retained), live, tasks)
     sessions = PersistentSessions(
         cluster,
         router,
@@ -75,7 +74,7 @@ def build_mqtt(
         router,
         access,
         plan_topic=plan_topic,
-        publish_will=partial(publish_will, mqtt_router, live, now_ms, admit_will),
+        publish_will=partial(publish_will, mqtt_router, now_ms, admit_will),
         on_abandoned=sessions.abandon,
         tasks=tasks,
     )
@@ -101,16 +100,12 @@ def start_outbound_mappings(
     order: GrowthOrder,
     now_ms: Callable[[], int],
 ) -> OutboundMappings:
-    def new_publisher(namespace: str) -> MqttPublisher:
-        copies = parts.router.publisher(namespace, reaches_topics=False)
-        return MqttPublisher(copies, parts.live, namespace)
-
     context = OutboundContext(
         router=router,
         subscriptions=subscriptions,
         order=order,
         barrier=parts.router.routing.barrier,
-        new_publisher=new_publisher,
+        new_publisher=partial(MqttPublisher, parts.router, reaches_topics=False),
         now_ms=now_ms,
         counters=parts.counters,
     )

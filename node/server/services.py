@@ -87,7 +87,7 @@ from node.log.produce.fan_out_window import FanOutWindow
 from node.log.produce.links import Links
 from node.log.produce.overflow import AppendGate
 from node.log.produce.producers import ProducerService
-from node.log.produce.publisher import Publisher
+from node.log.produce.publisher import BatchingPublisher
 from node.log.produce.send_queue import Pace, SendContext
 from node.log.produce.service import ProduceLimits, ProduceService
 from node.log.produce.unary import UnaryProduce
@@ -290,7 +290,7 @@ class Services:
             pace=pace,
         )
         self._producing = ProduceService(sending, self._random, options.produce)
-        self._publisher = Publisher(
+        self._publisher = BatchingPublisher(
             router=router,
             produce=self._producing,
             producer_ids=ProducerIds(self._cluster),

@@ -133,6 +133,7 @@ class DestinationApi:
         self._queues = queues
         self._live = live
         self._routing = routing
+        self.join = partial(routing.topology.join, features.MESSAGE_GROUPS)
         self._router = router
         self._catalog = router.catalog
         self._admission = admission
@@ -164,11 +165,6 @@ class DestinationApi:
     def is_cut_off(self) -> bool:
         """Whether the routes to replicated destinations are provisional, and no others valid."""
         return self._routing.barrier.is_cut_off
-
-    async def join(self) -> None:
-        """Works like `catch_up`, but also returns when this node `is_cut_off`."""
-        with AS_REFUSALS:
-            await self._routing.topology.join(features.MESSAGE_GROUPS)
 
     async def catch_up(self, context: RequestContext, *, is_thorough: bool = False) -> None:
         """Waits for the destinations whose creation an ActiveMQ client has seen. With

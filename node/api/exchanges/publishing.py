@@ -24,13 +24,13 @@ from node.base.work.runners import NotQuick
 from node.messaging.queues.transient.directory import TEMPORARY_SCHEMES, reply_target
 from node.messaging.routing.copies import (
     COPY_BYTES,
-    CopySequence,
     Failures,
     RefusalListener,
     RoutedMessage,
     answered,
 )
 from node.messaging.routing.matching import TooManySteps
+from node.messaging.routing.publisher import PATIENCE_S, OrderedPublisher
 from node.messaging.routing.refusals import RefusedByAll
 from node.messaging.routing.router import (
     KEYS_MAX,
@@ -50,22 +50,26 @@ from node.store.storage.disk_watch import DiskRoom
 from quorumq.v1.queues_pb2 import QUEUE_OVERFLOW_REJECT_PUBLISH_DLX
 from quorumq.v1.records_pb2 import Record
 
-__all__ = ["EXCHANGE_HEADER", "ExchangePublisher", "RefusedByAll", "Route", "RoutedMessage"]
+__all__ = [
+    "EXCHANGE_HEADER",
+    "PATIENCE_S",
+    "ExchangePublisher",
+    "RefusedByAll",
+    "Route",
+    "RoutedMessage",
+]
 
-# How long a caller without a deadline waits for a leader. An election must not fail a message.
-PATIENCE_S = 60.0
-# A caller waits while it has sent this much to queues in the memory of nodes, without an answer.
-TRANSIENT_BYTES_MAX = 4 << 20
 _MISSING_MAX = 32
 # A paused caller checks this often whether its quotas or the disk allow it to continue.
 _PAUSE_STEP_S = 0.25
 
 
-class ExchangePublisher:
-    """Serves one caller, such as a channel, until `close`. Its messages keep their order.
+class ExchangePublisher(OrderedPublisher):
+    """Serves one caller, such as a channel or a connection, until `close`.
 
-    For each message, call `route`, and `resolve` if that returns None. Then `submit` the messages,
-    and wait for `room` unless `has_room` is true.
+    For each message, call `route`, and `resolve` if that returns None. Then `add` the message; its
+    result goes to `on_answers`, which the caller sets. Before the first message of a `batch`, await
+    `room` unless `has_room` is true.
     """
 
     def __init__(
@@ -77,25 +81,22 @@ class ExchangePublisher:
         ticket: Ticket,
         on_refusal: RefusalListener | None = None,
     ) -> None:
-        self._core = core
+        super().__init__(core, ticket.context.restricted_user, on_refusal)
         self._admission = admission
         self._usage = usage
         self._disk = disk
         self._ticket = ticket
         self._context = ticket.context
-        self._user = ticket.context.restricted_user
         self._namespace = ticket.context.namespace
         self._barrier = core.barrier
         self._router = core.router
-        self._sequence = CopySequence(core.work, ignores_subscribers=True, on_refusal=on_refusal)
         self._missing: deque[int] = deque(maxlen=_MISSING_MAX)  # See `_refresh_if_unknown`.
-        self._transient_bytes = 0
-        self._transient_answered = asyncio.Event()
         self._is_closed = False
         self._undenied: tuple[Route, int] | None = None  # with the catalog's `edits`
 
     def close(self) -> None:
-        """Messages that have been submitted are still stored and answered."""
+        """Messages that have been added are still stored and answered."""
+        self.flush()
         if not self._is_closed:
             self._is_closed = True
             self._ticket.__exit__()
@@ -115,8 +116,9 @@ class ExchangePublisher:
                     return None
             except RequestRefused:
                 return None
+        route = self._router.cached(self._namespace, exchange, keys)
         try:
-            route = self._router.route(self._namespace, exchange, keys, headers, record)
+            route = route or self._router.route(self._namespace, exchange, keys, headers, record)
         except NotQuick:
             return None
         if route is None or route.exchange.is_internal:
@@ -198,11 +200,12 @@ class ExchangePublisher:
                     failures[place] = failures[place] or self._route_denial(route)
                 size += len(data) * max(1, len(route.destinations))
             self._admission.quotas.charge(self._context.principal, Traffic.PRODUCE, size)
+        # Replicated queues have budgets of their own, so only copies for transient queues count.
         if held := sum(
             len(m.data) + COPY_BYTES * len(m.route.targets) for m in messages if m.route.targets
         ):
-            self._transient_bytes += held
-            done = partial(self._release, held, done)
+            self._held_bytes += held
+            done = partial(self._release_and_answer, held, done)
         # A caller without a deadline may never retry, so it is blocked instead of refused.
         waits, until = self._context.deadline is None, self._deadline().at
         self._core.copies.send(
@@ -268,22 +271,11 @@ class ExchangePublisher:
     @property
     def has_room(self) -> bool:
         """Returns whether the quotas, the disk and the queues of the last messages allow more."""
-        return (
-            self._sequence.is_idle
-            and self._transient_bytes < TRANSIENT_BYTES_MAX
-            and not self._pause_s()
-            and (not self._user or self._core.copies.shares.fits(self._user))
-            and self._core.copies.has_room(self._sequence.last_topics)
-        )
+        return not self._sequence.submissions and not self._pause_s() and super().has_room
 
     async def room(self) -> None:
         await self._sequence.idle()
-        while self._transient_bytes >= TRANSIENT_BYTES_MAX:
-            self._transient_answered.clear()
-            await self._transient_answered.wait()
-        while self._user and not self._core.copies.shares.fits(self._user):
-            await self._core.copies.shares.given()
-        await self._core.copies.room(self._sequence.last_topics)
+        await super().room()
         while pause_s := self._pause_s():  # noqa: ASYNC110
             await asyncio.sleep(min(pause_s + 0.001, _PAUSE_STEP_S))
 
@@ -304,9 +296,10 @@ class ExchangePublisher:
             await self._core.topology.refresh(deadline)
             self._missing.append(hash(keys))
 
-    def _release(self, size: int, done: Callable[[Failures], None], failures: Failures) -> None:
-        self._transient_bytes -= size
-        self._transient_answered.set()
+    def _release_and_answer(
+        self, size: int, done: Callable[[Failures], None], failures: Failures
+    ) -> None:
+        self._release(size)
         done(failures)
 
     def _pause_s(self) -> float:

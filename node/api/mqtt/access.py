@@ -20,7 +20,7 @@ from node.api.mqtt.model import ConnectRequest, MqttMessage
 from node.base.rpc.errors import RequestRefused
 from node.messaging.mqtt.message import common_record
 from node.messaging.mqtt.owners.duties import DueWill
-from node.messaging.mqtt.routing.publishing import MqttRouter
+from node.messaging.mqtt.publisher import MqttRouter
 from node.messaging.mqtt.sessions.service import ROOT_OWNER
 from node.store.metadata.security.model import is_user_principal
 from node.v1.authors_pb2 import Authorship

@@ -16,7 +16,7 @@ from node.api.auth.permissions import AuthMethod, Principal
 from node.api.context import RequestContext
 from node.api.mqtt.access import MqttAccess
 from node.api.mqtt.deliveries import OWN_IDS, DeliveryQueue
-from node.api.mqtt.inbox import Inbox
+from node.api.mqtt.duplicates import DuplicateFilter
 from node.api.mqtt.model import ConnectRequest, Delivery, MqttMessage, Receiver, SubscribeRequest
 from node.api.mqtt.parts import MqttParts
 from node.api.mqtt.subscriptions import Subscriptions
@@ -160,45 +160,42 @@ class MqttClient:
     # --- messages from the client
 
     @cached_property
-    def _inbox(self) -> Inbox:
-        parts, access = self._parts, self._access
-        user = access.context.principal.restricted_name
-        copies = parts.router.publisher(
-            access.namespace, user=user, author=_owner(access.context.principal)
+    def _publisher(self) -> MqttPublisher:
+        """The first message creates the publisher, so that a mere subscriber needs less memory."""
+        principal = self._access.context.principal
+        return MqttPublisher(
+            self._parts.router,
+            self._access.namespace,
+            user=principal.restricted_name,
+            author=_owner(principal),
+            on_stored=self._access.charge_copies if principal.restricted_name else None,
         )
-        on_stored = access.charge_copies if user else None
-        return Inbox(MqttPublisher(copies, parts.live, access.namespace, on_stored), self._session)
 
-    def is_repeat(self, packet_id: int, is_duplicate: bool) -> bool:
-        """A repeat at QoS 2 needs no admission. After a refusal the client would not release its
-        packet id, and its next message with that id would be taken for another repeat."""
-        return self._inbox.is_repeat(packet_id, is_duplicate)
+    @cached_property
+    def duplicates(self) -> DuplicateFilter:
+        return DuplicateFilter(self._publisher, self._session)
 
     def admit_quickly(self, message: MqttMessage) -> bool:
         """Checks the right, the quota and the memory. After False, the caller awaits `admit`."""
-        return self._inbox.publisher.has_room(message.qos) and self._access.admit_quickly(message)
+        return self._publisher.has_room_at(message.qos) and self._access.admit_quickly(message)
 
     async def admit(self, message: MqttMessage) -> bool:
         """Returns False for a message that is to be acknowledged without being published."""
         is_wanted = await self._access.admit(message)
-        await self._inbox.publisher.room(message.qos)
+        await self._publisher.room_at(message.qos)
         return is_wanted
 
     def publish(
         self, message: MqttMessage, packet_id: int, is_duplicate: bool
     ) -> asyncio.Future[Any] | None:
         """Returns what the acknowledgement has to wait for, if anything."""
-        self.check_held()
+        _check_held(self._claim)
         self._access.context.client.published += 1
         self._counts.received_messages += 1
-        return self._inbox.publish(message, packet_id, is_duplicate)
-
-    def storing(self, packet_id: int) -> asyncio.Future[Any] | None:
-        return self._inbox.storing(packet_id)
-
-    def release(self, packet_id: int) -> asyncio.Future[bool]:
-        """Handles PUBREL, once `storing` returns None. The result is whether the id was known."""
-        return self._inbox.release(packet_id)
+        if message.qos == 2:
+            return self.duplicates.publish(message, packet_id, is_duplicate)
+        result = self._publisher.publish(message)
+        return None if result.done() and result.exception() is None else result
 
     # --- subscriptions
 
@@ -224,8 +221,8 @@ class MqttClient:
 
     async def _flush(self) -> None:
         """The client's earlier messages are routed by its earlier subscriptions."""
-        if "_inbox" in self.__dict__:
-            await self._inbox.publisher.flush()
+        if "_publisher" in self.__dict__:
+            await self._publisher.drain()
         self.check_held()
 
     # --- messages to the client
@@ -301,8 +298,8 @@ class MqttClient:
 
     def _stop(self) -> None:
         self._count(is_connected=False)
-        if "_inbox" in self.__dict__:
-            self._inbox.publisher.withdraw()
+        if "_publisher" in self.__dict__:
+            self._publisher.withdraw()
         self._subscriptions.stop()
         self._deliveries.close()
 

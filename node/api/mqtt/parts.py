@@ -11,8 +11,8 @@ from node.base.counters import NodeCounters
 from node.base.shares import UserShares
 from node.messaging.live.service import LiveFanOut
 from node.messaging.mqtt.owners.service import SessionOwners
+from node.messaging.mqtt.publisher import MqttRouter
 from node.messaging.mqtt.retained.service import RetainedMessages
-from node.messaging.mqtt.routing.publishing import MqttRouter
 from node.messaging.mqtt.routing.shares import SharedSubscriptions
 from node.messaging.mqtt.routing.subscriptions import SessionSubscriptions
 from node.messaging.mqtt.sessions.service import PersistentSessions

@@ -18,7 +18,7 @@ from node.base.filters.topic_filters import SHARE_PREFIX, has_wildcards, matches
 from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import WorkPace
 from node.messaging.live.model import LiveMessage, LiveSubscription
-from node.messaging.mqtt.publisher import live_message, live_space
+from node.messaging.mqtt.message import live_message, live_space
 from node.messaging.mqtt.routing.shares import SHARE_QOS_MAX, ShareMember
 from node.messaging.mqtt.routing.subscriptions import (
     ChangeFence,

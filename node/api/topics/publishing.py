@@ -21,7 +21,7 @@ from node.base.rpc.errors import RequestRefused
 from node.base.rpc.produce_request import ReceivedProduce
 from node.log.produce.producers import ProducerService
 from node.log.produce.publications import PublishedRecord as Published
-from node.log.produce.publisher import Publisher
+from node.log.produce.publisher import BatchingPublisher
 from node.log.produce.service import ProduceService
 from node.log.produce.unary import UnaryProduce
 from node.v1 import wire_pb2 as wire
@@ -37,7 +37,7 @@ class PublishApi:
         self,
         service: ProduceService,
         unary: UnaryProduce,
-        publisher: Publisher,
+        publisher: BatchingPublisher,
         producers: ProducerService,
         admission: Admission,
         usage: NamespaceUsage,

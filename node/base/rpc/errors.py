@@ -102,6 +102,11 @@ class RequestRefused(Exception):
     def reason(self) -> str:
         return reason_of(self.error)
 
+    @property
+    def is_temporary(self) -> bool:
+        """Whether a repeat of an idempotent request may succeed."""
+        return self.error.retriable or not self.error.outcome_known
+
 
 def reason_of(error: pb.Error) -> str:
     return _reason_name(error.reason)

@@ -41,7 +41,7 @@ IDENTITIES_MAX = 30_000  # of the batchers that were dropped
 _WITHDRAWAL_S = 0.02  # Thousands of connections can end together, and then share one search.
 
 
-class Publisher:
+class BatchingPublisher:
     """Serves all connections of a node, with one `PartitionBatcher` for each partition in use.
 
     Unanswered records may take `bytes_max` in all, and `partition_bytes_max` for one partition,

@@ -16,7 +16,7 @@ from node.base.rpc.errors import RequestRefused
 from node.base.rpc.produce_request import ReceivedProduce
 from node.log.produce.overflow import overflow_of
 from node.log.produce.publications import RECORD_OVERHEAD_BYTES, PublishedRecord
-from node.log.produce.publisher import Publisher
+from node.log.produce.publisher import BatchingPublisher
 from node.log.produce.service import ProduceService, check_request
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Topic
@@ -58,7 +58,7 @@ class UnaryProduce:
         *,
         router: PartitionRouter,
         service: ProduceService,
-        publisher: Publisher,
+        publisher: BatchingPublisher,
         random: RandomSource,
         counters: NodeCounters,
     ) -> None:

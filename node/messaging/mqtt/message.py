@@ -21,6 +21,7 @@ from node.base.records.ingest import (
     HEADERS_MAX,
     RESERVED_PREFIX,
 )
+from node.messaging.live.model import LiveMessage, Space, SpaceKind
 from node.v1.mqtt_record_pb2 import MqttRecordDetails
 from quorumq.v1 import records_pb2 as pb
 
@@ -203,3 +204,16 @@ def _text(data: bytes) -> str | None:
         return data.decode()
     except UnicodeDecodeError:
         return None
+
+
+def live_space(namespace: str, qos: int) -> Space:
+    return Space(SpaceKind.MQTT_QOS_1_2 if qos else SpaceKind.MQTT_QOS_0, namespace)
+
+
+def live_message(live: LiveMessage) -> MqttMessage:
+    """Parses the message once for all subscribers of a node."""
+    if live.derived is None:
+        live.derived = message_of(pb.Record.FromString(live.data))
+        live.spent_us += live.derived.conversion_us
+    message: MqttMessage = live.derived
+    return message

@@ -1,131 +1,398 @@
-"""Publishes MQTT messages completely: first their stored copies, and then to connected clients.
+"""Publishes MQTT messages: first their stored copies, and then to connected clients.
 
 In this order, a new subscriber either finds a retained message or receives it live, and no client
 sees a message that its publisher will be told to send again.
+
+A message has a stored *copy* for each persistent session, shared subscription and mapping that
+matches it, and one if it is retained. The copies for subscriptions with equal options share one
+encoding, a *variant*. A message with too many copies for one batch is *broadcast* in parts.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
+from contextlib import aclosing
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from node.messaging.live.model import LiveMessage, Space, SpaceKind
+from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
+from node.base.work.runners import NotQuick
+from node.log.produce.service import draining, no_room
+from node.messaging.live.model import LiveMessage, SpaceKind
 from node.messaging.live.service import LiveFanOut
-from node.messaging.mqtt.message import MqttMessage, message_of, record_of
-from node.messaging.mqtt.routing.publishing import MessagePublisher, Store
-from quorumq.v1.records_pb2 import Record
+from node.messaging.mqtt.message import MqttMessage, live_space, record_of
+from node.messaging.mqtt.routing.matching import Audience, SubscriptionMatcher
+from node.messaging.mqtt.topic_copies import TopicCopies
+from node.messaging.routing.copies import (
+    COPY_BYTES,
+    SLICE_BYTES,
+    Failures,
+    RoutedMessage,
+)
+from node.messaging.routing.publisher import HELD_BYTES_MAX, PATIENCE_S, OrderedPublisher
+from node.messaging.routing.refusals import RefusedByAll
+from node.messaging.routing.service import RoutingCore
 
 _ROOM_POLL_S = 0.005
+_BROADCAST_PARTS_MAX = 2  # in flight on a node
+# A `Store` takes all variants of a message at once, and each has the whole payload.
+VARIANT_BYTES_MAX = 128 << 20
+
+# Stores all copies of a message instead of the publisher, in the order of the calls.
+Store = Callable[[Sequence[RoutedMessage]], "asyncio.Future[Any]"]
 
 
-def live_space(namespace: str, qos: int) -> Space:
-    return Space(SpaceKind.MQTT_QOS_1_2 if qos else SpaceKind.MQTT_QOS_0, namespace)
+class MqttRouter:
+    """Holds what the publishers of a node share. It checks no rights or quotas."""
 
-
-def live_message(live: LiveMessage) -> MqttMessage:
-    """Parses the message once for all subscribers of a node."""
-    if live.derived is None:
-        live.derived = message_of(Record.FromString(live.data))
-        live.spent_us += live.derived.conversion_us
-    message: MqttMessage = live.derived
-    return message
+    def __init__(
+        self, routing: RoutingCore, topics: TopicCopies, live: LiveFanOut, tasks: TaskGroup
+    ) -> None:
+        self.routing = routing
+        self.topics = topics
+        self.live = live
+        self.tasks = tasks
+        self.matcher = SubscriptionMatcher(routing.catalog)
+        self.broadcast_turns = asyncio.Semaphore(_BROADCAST_PARTS_MAX)
 
 
 class _Publication(NamedTuple):
-    stored: asyncio.Future[int]
-    live: LiveMessage
-    result: asyncio.Future[None]
+    message: MqttMessage
+    dedup_id: str
+    store: Store | None
+    result: asyncio.Future[int]
 
 
-class MqttPublisher:
-    """Keeps the order of one caller's messages. It checks no rights, and needs no closing."""
+class MqttPublisher(OrderedPublisher):
+    """Decides who gets the messages of one sender. It checks no rights, and needs no closing.
+
+    After a temporary failure it refuses all messages, which would overtake the repeated one.
+    """
 
     def __init__(
         self,
-        copies: MessagePublisher,
-        live: LiveFanOut,
+        router: MqttRouter,
         namespace: str,
+        *,
+        user: str = "",
+        author: str = "",
+        reaches_topics: bool = True,
         on_stored: Callable[[MqttMessage, int], None] | None = None,
     ) -> None:
-        """`on_stored` learns the number of stored copies of each message."""
+        """Unless it `reaches_topics`, it neither retains nor maps messages. Mapped ones name the
+        `author` as their user. `on_stored` gets the number of stored copies of each message."""
+        super().__init__(router.routing, user)
+        self._router = router
+        self._namespace = namespace
+        self._author = author
+        self._topics = router.topics if reaches_topics else None
         self._on_stored = on_stored
-        self._copies = copies
-        self._live = live
         self._spaces = live_space(namespace, 0), live_space(namespace, 1)
-        self._storing: deque[_Publication] = deque()
-        self._awaits_room = False
-
-    def has_room(self, qos: int) -> bool:
-        return self._copies.has_room and self._live.has_room(self._spaces[qos > 0])
-
-    async def room(self, qos: int) -> None:
-        await self._copies.room()
-        await self._live.room(self._spaces[qos > 0])
+        self._loop = asyncio.get_running_loop()
+        self._failure: RequestRefused | None = None
+        self._waiting: deque[_Publication] = deque()  # The first of these is being routed.
+        # Each has the result of `store`, the message for connected clients, and its own result.
+        self._storing: deque[tuple[asyncio.Future[int], LiveMessage, asyncio.Future[int]]] = deque()
+        self._awaits_live_room = False
 
     def publish(
         self, message: MqttMessage, *, dedup_id: str = "", store: Store | None = None
-    ) -> asyncio.Future[None]:
-        """Takes the arguments of `MessagePublisher.publish`. Above QoS 0, the result also waits
-        until the other nodes have the message, so that it survives this one."""
-        stored = self._copies.publish(message, dedup_id=dedup_id, store=store)
-        result: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    ) -> asyncio.Future[int]:
+        """Stores the copies of a message, and then sends it to connected clients. Above QoS 0, the
+        result also waits until the other nodes have the message, so that it survives this one."""
+        stored = self.store(message, dedup_id=dedup_id, store=store)
+        result: asyncio.Future[int] = self._loop.create_future()
         # Many messages can be stored at once, so each is serialized in its publisher's turn.
         data = record_of(message).SerializeToString()
         live = LiveMessage(self._spaces[message.qos > 0], message.topic, data, message)
-        self._storing.append(_Publication(stored, live, result))
+        self._storing.append((stored, live, result))
         if not stored.done():
             stored.add_done_callback(self._fan_out)
         elif len(self._storing) == 1:
             self._fan_out()
         return result
 
-    def withdraw(self) -> None:
-        """Gives up the messages that are not stored yet, and refuses further ones."""
-        self._copies.withdraw()
+    def store(
+        self, message: MqttMessage, *, dedup_id: str = "", store: Store | None = None
+    ) -> asyncio.Future[int]:
+        """Stores a message for persistent sessions, shares, mappings and as a retained message.
 
-    async def flush(self) -> None:
-        """Returns when the earlier messages have been stored, or refused."""
+        The result is the number of copies. If it fails with RequestRefused, some may be stored.
+        With a `dedup_id`, a repeat adds only the missing ones. Results may arrive in any order.
+        """
+        one = _Publication(message, dedup_id, store, self._loop.create_future())
+        if not self._waiting and (copies := self._route_quickly(one)) is not None:
+            self._hand_over(one, copies)
+            return one.result
+        self._waiting.append(one)
+        if len(self._waiting) == 1:
+            try:
+                self._router.tasks.start(self._route_waiting(), name="mqtt publisher")
+            except TaskGroupClosing:
+                self._abandon()
+        return one.result
+
+    def withdraw(self) -> None:
+        """Gives up the unanswered messages. A node that was cut off would otherwise store them
+        after the newer ones that their sender has published elsewhere."""
+        self._failure = RequestRefused("NO_LEADER", "the message was withdrawn")
+        if self._held_bytes:
+            self._core.copies.withdraw(self._sequence)
+
+    async def drain(self) -> None:
+        """Returns when the earlier messages have been published, or refused."""
         if self._storing:
-            await asyncio.wait([self._storing[-1].result])
+            _, _, last_result = self._storing[-1]
+            await asyncio.wait([last_result])
+
+    def has_room_at(self, qos: int) -> bool:
+        """Returns whether a message may follow now. If not, the sender awaits `room_at`."""
+        space = self._spaces[qos > 0]
+        return not self._waiting and self.has_room and self._router.live.has_room(space)
+
+    async def room_at(self, qos: int) -> None:
+        while self._waiting:
+            self._released.clear()
+            await self._released.wait()
+        await self.room()
+        await self._router.live.room(self._spaces[qos > 0])
+
+    # --- finding the copies
+
+    def _route_quickly(self, one: _Publication) -> list[RoutedMessage] | None:
+        """Returns all copies, or None if the message has to wait for `_route`."""
+        namespace, message, matcher = self._namespace, one.message, self._router.matcher
+        topics = self._topics_of(message)
+        is_optional = not message.qos and topics is None
+        if not (self._core.barrier.is_current() or (is_optional and self._core.barrier.is_cut_off)):
+            return None
+        if topics is None and not matcher.may_match(namespace, message):
+            return []
+        if self._held_bytes >= HELD_BYTES_MAX:
+            return None
+        try:
+            first, rest = self._core.work.quickly(matcher.match(namespace, message))
+            copies = (
+                topics.quickly(namespace, message, self._author, one.dedup_id) if topics else []
+            )
+        except (NotQuick, RequestRefused):
+            return None
+        if rest is not None:
+            return None
+        return copies if _fill(copies, first.copies(message, one.dedup_id)) else None
+
+    def _topics_of(self, message: MqttMessage) -> TopicCopies | None:
+        topics = self._topics
+        return topics if topics and topics.are_needed(self._namespace, message) else None
+
+    async def _route_waiting(self) -> None:
+        try:
+            while self._waiting:
+                one = self._waiting[0]
+                try:
+                    await self._route(one, Deadline(PATIENCE_S))
+                except RequestRefused as refused:
+                    if refused.is_temporary:
+                        self._refuse_later_messages(refused)
+                    _finish(one.result, refused)
+                self._waiting.popleft()
+        finally:
+            self._abandon()
+
+    def _abandon(self) -> None:
+        while self._waiting:
+            _finish(self._waiting.popleft().result, draining())
+        self._released.set()
+
+    async def _route(self, one: _Publication, deadline: Deadline) -> None:
+        namespace, message, work = self._namespace, one.message, self._core.work
+        try:
+            async with asyncio.timeout_at(deadline.at):
+                await self.room()
+        except TimeoutError:
+            raise no_room() from None
+        await self._core.barrier.join()
+        if message.qos or self._topics_of(message):
+            await self._core.barrier.catch_up(deadline)
+        copies: list[RoutedMessage] = []
+        if (topics := self._topics_of(message)) is not None:
+            copies = await topics.resolve(namespace, message, self._author, deadline, one.dedup_id)
+        first, rest = await work.run(self._router.matcher.match(namespace, message))
+        variants = first.copies(message, one.dedup_id)
+        if _fill(copies, variants) and rest is None:
+            self._hand_over(one, copies)
+            return
+        async with aclosing(self._parts(one, copies, variants, rest)) as parts:
+            if one.store is None:
+                _finish(one.result, await self._broadcast(parts))
+            else:
+                self._hand_over(one, await _joined(parts))
+
+    async def _parts(
+        self,
+        one: _Publication,
+        first: list[RoutedMessage],
+        variants: Iterator[RoutedMessage],
+        rest: Audience | None,
+    ) -> AsyncGenerator[list[RoutedMessage], None]:
+        """Yields `first`, and then the other copies in parts of limited size."""
+        yield first
+        while True:
+            await asyncio.sleep(0)
+            copies: list[RoutedMessage] = []
+            is_complete = _fill(copies, variants)
+            if copies:
+                yield copies
+            if is_complete:
+                if rest is None:
+                    return
+                following = await self._core.work.run(rest.next_slice())
+                variants = following.copies(one.message, one.dedup_id)
+                rest = None if following.is_last else rest
+
+    async def _broadcast(self, parts: AsyncIterator[list[RoutedMessage]]) -> int | RequestRefused:
+        """Stores one part after the other, each with a deadline of its own. A queue that refuses
+        its copy does not keep it from the others, but an outage ends the broadcast."""
+        count, failure = 0, None
+        async for copies in parts:
+            async with self._router.broadcast_turns:
+                stored: asyncio.Future[int] = self._loop.create_future()
+                self._send(copies, stored)
+                try:
+                    count += await stored
+                except RequestRefused as refused:
+                    if refused.is_temporary:
+                        raise
+                    failure = refused
+        return failure or count
+
+    # --- storing the copies
+
+    def _hand_over(self, one: _Publication, copies: Sequence[RoutedMessage]) -> None:
+        """Passes the copies to the message's own `Store`, or else adds them to the batch."""
+        for copy in copies:
+            if not copy.route.is_routed:
+                # A deny entry on the MQTT topic would hide the key only while the mapping exists.
+                self._core.copies.unroutable.at_exchange(copy.route.exchange, key=None)
+                copies = [other for other in copies if other is not copy]
+        if one.store is None or self._failure is not None:
+            self._send(copies, one.result)
+            return
+        self._held_bytes += (size := _size(copies))
+        one.store(copies).add_done_callback(partial(self._stored, one.result, _count(copies), size))
+
+    def _stored(
+        self, result: asyncio.Future[int], count: int, size: int, stored: asyncio.Future[Any]
+    ) -> None:
+        self._release(size)
+        _finish(result, draining() if stored.cancelled() else stored.exception() or count)
+
+    def _send(self, copies: Sequence[RoutedMessage], result: asyncio.Future[int]) -> None:
+        if self._failure is not None or not copies:
+            _finish(result, self._failure or 0)
+            return
+        size = _size(copies)
+        self._held_bytes += size
+        self.add(copies, (copies, size, result))
+
+    def submit(self, messages: Sequence[RoutedMessage], done: Callable[[Failures], None]) -> None:
+        failures: Failures = [None] * len(messages)
+        until = self._loop.time() + PATIENCE_S
+        self._core.copies.send(
+            self._sequence, messages, failures, until, done, waits_for_disk=True, user=self._user
+        )
+
+    def on_answers(self, tags: list[Any], failures: Failures) -> None:
+        """Gives each message the result of its copies, preferring a temporary failure."""
+        first = 0
+        for copies, size, result in tags:
+            outcome: int | RequestRefused = _count(copies)
+            for failure in failures[first : first + len(copies)]:
+                if failure is not None and not isinstance(failure, RefusedByAll):
+                    outcome = failure
+                    if failure.is_temporary:
+                        self._refuse_later_messages(failure)
+                        break
+            _finish(result, outcome)
+            first += len(copies)
+            self._held_bytes -= size
+        self._released.set()
+
+    def _refuse_later_messages(self, why: RequestRefused) -> None:
+        self._failure = self._failure or RequestRefused.from_error(why.error)
+
+    # --- sending to connected clients
 
     def _fan_out(self, _stored: object = None) -> None:
-        while self._storing and self._storing[0].stored.done():
+        """Sends the messages whose copies are stored, up to the first one that still waits."""
+        fan_out = self._router.live
+        while self._storing and self._storing[0][0].done():
             stored, live, result = self._storing[0]
+            is_acknowledged = live.space.kind is SpaceKind.MQTT_QOS_1_2
             # Many admitted messages can be stored at once, and a full link would drop them.
-            if live.space.kind is SpaceKind.MQTT_QOS_1_2 and not self._live.has_room(live.space):
-                if not self._awaits_room:
-                    self._awaits_room = True
-                    asyncio.get_running_loop().call_later(_ROOM_POLL_S, self._try_again)
+            if is_acknowledged and not fan_out.has_room(live.space):
+                if not self._awaits_live_room:
+                    self._awaits_live_room = True
+                    self._loop.call_later(_ROOM_POLL_S, self._retry_fan_out)
                 return
             self._storing.popleft()
             if (failure := stored.exception()) is not None:
-                _fail(result, failure)
+                _finish(result, failure)
                 continue
             copies = stored.result()
             if self._on_stored is not None:
                 self._on_stored(live.derived, copies)
             if not copies:
-                live.on_unmatched = self._copies.unroutable.in_mqtt
-            if live.space.kind is SpaceKind.MQTT_QOS_1_2:
-                self._live.publish(live, partial(_succeed, result))
+                live.on_unmatched = self._core.copies.unroutable.in_mqtt
+            if is_acknowledged:
+                fan_out.publish(live, partial(_finish, result))
             else:
-                self._live.publish(live)
-                _succeed(result)
+                fan_out.publish(live)
+                _finish(result, 0)
 
-    def _try_again(self) -> None:
-        self._awaits_room = False
+    def _retry_fan_out(self) -> None:
+        self._awaits_live_room = False
         self._fan_out()
 
 
-def _succeed(result: asyncio.Future[None], _count: int = 0) -> None:
-    if not result.done():
-        result.set_result(None)
+def _fill(copies: list[RoutedMessage], variants: Iterator[RoutedMessage]) -> bool:
+    """Adds about SLICE_BYTES of variants to the copies, and returns False if more may be left."""
+    size = 0
+    for copy in variants:
+        copies.append(copy)
+        if size >= SLICE_BYTES:
+            return False
+        size += len(copy.data)
+    return True
 
 
-def _fail(result: asyncio.Future[None], failure: BaseException) -> None:
-    if not result.done():
-        result.set_exception(failure)
+async def _joined(parts: AsyncIterator[list[RoutedMessage]]) -> list[RoutedMessage]:
+    copies, size = list[RoutedMessage](), 0
+    async for part in parts:
+        copies += part
+        if (size := size + sum(len(copy.data) for copy in part)) > VARIANT_BYTES_MAX:
+            text = "the message is too large for so many subscriptions with different options"
+            raise RequestRefused("BATCH_TOO_LARGE", text)
+    return copies
+
+
+def _finish(result: asyncio.Future[int], outcome: int | BaseException) -> None:
+    if result.done():
+        return
+    if isinstance(outcome, int):
+        result.set_result(outcome)
+    else:
+        result.set_exception(outcome)
         result.exception()  # The caller may have gone, which is no reason for a warning.
+
+
+def _count(copies: Sequence[RoutedMessage]) -> int:
+    return sum([len(copy.route.destinations) for copy in copies])
+
+
+def _size(copies: Sequence[RoutedMessage]) -> int:
+    return sum([len(route.destinations) * (len(data) + COPY_BYTES) for route, data, _ in copies])

@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from hashlib import sha256
 
-from node.messaging.live.service import LiveFanOut
 from node.messaging.mqtt.message import MqttMessage, message_of, record_of
 from node.messaging.mqtt.owners.duties import DueWill
-from node.messaging.mqtt.publisher import MqttPublisher
-from node.messaging.mqtt.routing.publishing import MqttRouter
+from node.messaging.mqtt.publisher import MqttPublisher, MqttRouter
 from quorumq.v1.records_pb2 import Record
 
 # This raises RequestRefused unless the will's author may publish the message now.
@@ -24,7 +22,7 @@ def stored_will(message: MqttMessage, ttl_ms: int, authorship: bytes) -> bytes:
 
 
 async def publish_will(
-    router: MqttRouter, live: LiveFanOut, now_ms: Callable[[], int], admit: AdmitWill, will: DueWill
+    router: MqttRouter, now_ms: Callable[[], int], admit: AdmitWill, will: DueWill
 ) -> None:
     """A repeat stores no second copy. It reaches connected clients again only at QoS 1, because
     QoS 0 and 2 both mean at most once."""
@@ -32,11 +30,11 @@ async def publish_will(
     message = message_of(record)._replace(expires_at_ms=record.ttl_ms and now_ms() + record.ttl_ms)
     await admit(router, will, message)
     dedup_id = f"will-{will.epoch}-{sha256(will.client_id.encode()).hexdigest()[:32]}"
-    copies = router.publisher(will.namespace, author=will.owner)
+    publisher = MqttPublisher(router, will.namespace, author=will.owner)
     try:
         if will.is_repeat and message.qos != 1:
-            await copies.publish(message, dedup_id=dedup_id)
+            await publisher.store(message, dedup_id=dedup_id)
         else:
-            await MqttPublisher(copies, live, will.namespace).publish(message, dedup_id=dedup_id)
+            await publisher.publish(message, dedup_id=dedup_id)
     finally:
-        copies.withdraw()  # If this term ends, the next leader publishes the will.
+        publisher.withdraw()  # If this term ends, the next leader publishes the will.

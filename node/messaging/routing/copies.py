@@ -19,7 +19,7 @@ from node.base.work.runners import PacedWork
 from node.log.events.unroutable import UnroutableMessages
 from node.log.produce.fan_out_window import is_wide
 from node.log.produce.publications import Outcome
-from node.log.produce.publisher import Publisher
+from node.log.produce.publisher import BatchingPublisher
 from node.log.produce.service import no_room
 from node.messaging.queues.refused_copies import RefusedCopies
 from node.messaging.queues.transient.directory import TransientTarget
@@ -138,27 +138,23 @@ class CopySequence:
         self.last_topics: list[Topic] = []  # got copies of the latest submission
         self.ignores_subscribers = ignores_subscribers
         self._work = work
-        self._submissions: deque[Iterator[int]] = deque()
+        self.submissions: deque[Iterator[int]] = deque()
         self._idle = asyncio.Event()
 
-    @property
-    def is_idle(self) -> bool:
-        return not self._submissions
-
     async def idle(self) -> None:
-        while self._submissions:
+        while self.submissions:
             self._idle.clear()
             await self._idle.wait()
 
     def add(self, steps: Iterator[int]) -> None:
-        self._submissions.append(steps)
-        if len(self._submissions) == 1:
+        self.submissions.append(steps)
+        if len(self.submissions) == 1:
             self._work.start(self._steps())
 
     def _steps(self) -> Iterator[int]:
-        while self._submissions:
-            yield from self._submissions[0]
-            self._submissions.popleft()
+        while self.submissions:
+            yield from self.submissions[0]
+            self.submissions.popleft()
         self._idle.set()
 
 
@@ -168,7 +164,7 @@ class CopySender:
     def __init__(
         self,
         catalog: TopicTables,
-        publisher: Publisher,
+        publisher: BatchingPublisher,
         transient: TransientQueues,
         refused: RefusedCopies,
         unroutable: UnroutableMessages,
@@ -179,6 +175,7 @@ class CopySender:
         self._publisher = publisher
         self.shares = publisher.shares
         self.withdraw = publisher.withdraw  # This takes a sequence.
+        self.link_room = transient.room  # This waits for the links to transient queues.
         self._transient = transient
         self._refused_copies = refused
         self.unroutable = unroutable
@@ -308,9 +305,6 @@ class CopySender:
     async def room(self, topics: Sequence[Topic]) -> None:
         for topic in topics or (None,):
             await self._publisher.room(topic)
-        await self.link_room()
-
-    async def link_room(self) -> None:
         await self._transient.room()
 
     def _stored(

@@ -13,7 +13,7 @@ from node.base.work.budget import WorkBudget
 from node.base.work.runners import PacedWork
 from node.delivery.dead_letters.routes import LetterCopy
 from node.log.events.unroutable import UnroutableMessages
-from node.log.produce.publisher import Publisher
+from node.log.produce.publisher import BatchingPublisher
 from node.messaging.queues.refused_copies import RefusedCopies
 from node.messaging.queues.replicated.directory import QueueDirectory
 from node.messaging.queues.transient.service import TransientQueues
@@ -35,7 +35,7 @@ class RoutingCore:
         cluster: Cluster,
         partitions: PartitionRouter,
         *,
-        publisher: Publisher,
+        publisher: BatchingPublisher,
         transient: TransientQueues,
         barrier: TopologyBarrier,
         refused: RefusedCopies,

@@ -15,25 +15,19 @@ _ACK, _NACK = 80, 120
 
 
 class ConfirmSequence:
-    """Numbers the messages of a channel in confirm mode from 1, and confirms them in any order.
+    """Confirms the messages of a channel, which are numbered from 1, in any order.
 
     `multiple` covers every lower number, so it is used only when none of those is unconfirmed.
     """
 
-    __slots__ = ("_ahead", "_confirmed_through", "_frame", "_numbered")
+    __slots__ = ("_ahead", "_confirmed_through", "_frame")
 
     def __init__(self, channel: int) -> None:
         # This takes the method, the number, `multiple` and the frame's end.
         self._frame = partial(_CONFIRM.pack, METHOD_FRAME, channel, _PAYLOAD_BYTES, BASIC_CLASS)
-        self._numbered = 0
         self._confirmed_through = 0
         # This maps the number before each run that was confirmed early to the run's last number.
         self._ahead: dict[int, int] = {}
-
-    def take(self, count: int) -> int:
-        """Numbers the next messages, and returns the number of the first."""
-        self._numbered += count
-        return self._numbered - count + 1
 
     def frames(self, first: int, is_stored: Sequence[bool | None]) -> bytes:
         """Confirms the consecutive messages from the number `first` on, except those with None."""

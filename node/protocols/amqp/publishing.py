@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
 from node.api.exchanges.publishing import ExchangePublisher, RefusedByAll, Route, RoutedMessage
 from node.api.transactions.buffer import TransactionBudget
-from node.base.progress import Progress
 from node.base.records.wire_fields import field_head
 from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import LARGE_BYTES
@@ -23,14 +21,8 @@ from node.protocols.amqp.method_codec import AmqpMethod
 from node.protocols.amqp.parts import AmqpParts, ChannelLink, Waiting
 from node.protocols.amqp.transactions import OpenTransaction, failed_commit
 from quorumq.v1.connections_pb2 import ChannelInfo
-from quorumq.v1.messaging_pb2 import AckRequest
 from quorumq.v1.records_pb2 import Record
 
-# A channel submits what it has collected at the end of a turn of the event loop, or at these sizes.
-_COLLECTED_MAX = 1_000
-_COLLECTED_BYTES_MAX = 256 << 10
-# Copies count too, because back-pressure applies only between submissions.
-_EXTRA_COPY_BYTES = 128
 _REMEMBERED_PROPERTIES_BYTES_MAX = 256
 # These are the class and method ids, the reply code and the reply text of basic.return.
 _NO_ROUTE = b"\x00\x3c\x00\x32" + ReplyCode.NO_ROUTE.to_bytes(2) + b"\x08NO_ROUTE"
@@ -47,6 +39,11 @@ _CLIENT_ERRORS = frozenset(
 )
 
 
+# A message's tag is its number in confirm mode. Otherwise a mandatory message has the function that
+# encodes its basic.return, which is sent if every queue refuses the message.
+_Tag = int | Callable[[], bytes] | None
+
+
 class ChannelPublishing:
     """Routes each message as it arrives, and submits the messages of a turn together."""
 
@@ -57,14 +54,10 @@ class ChannelPublishing:
         self._budget = budget.of(channel.connection.context.principal)
         self._publisher: ExchangePublisher | None = None
         self._confirms: ConfirmSequence | None = None
+        self._confirm_number = 0  # of the latest message in confirm mode
         self._transaction: OpenTransaction | None = None
         # Many publishers repeat their method and properties, so the last ones are kept parsed.
         self._last: tuple[bytes, bytes, PublishEnvelope] | None = None
-        self._collected: list[RoutedMessage] = []
-        self._collected_bytes = 0
-        # Without confirms, a collected mandatory message is returned if every queue refuses it.
-        self._returnable: dict[int, Callable[[], bytes]] = {}
-        self._submissions = Progress()
 
     def publish(self, method: bytes, properties: bytes, body: bytes) -> Waiting:
         """Takes a message whose method and properties have not been checked.
@@ -78,7 +71,7 @@ class ChannelPublishing:
         else:
             envelope = self._open(method, properties)
         publisher = self._publisher
-        if publisher is not None and (self._collected or publisher.has_room):
+        if publisher is not None and (publisher.batch or publisher.has_room):
             route = publisher.route(
                 envelope.exchange, envelope.routing_keys, envelope.headers, envelope.record
             )
@@ -105,12 +98,13 @@ class ChannelPublishing:
 
     def stored(self) -> Waiting:
         """Waits, if necessary, until each earlier publish has been stored or has failed."""
-        self._submit()
-        return self._submissions.so_far()
+        if self._publisher is None:
+            return None
+        self._publisher.flush()
+        return self._publisher.progress.so_far()
 
     def close(self) -> None:
         """Releases the channel's state. It is the last call, and normally follows `stored`."""
-        self._submit()
         if self._transaction is not None:
             self._transaction.end()
         if self._publisher is not None:
@@ -137,18 +131,24 @@ class ChannelPublishing:
         self, envelope: PublishEnvelope, method: bytes, body: bytes
     ) -> None:
         connection = self._channel.connection
-        if self._publisher is None:
-            self._publisher = await self._api.routing.open_publisher(connection.new_context())
-        await self._room(self._publisher)
+        publisher = await self._open_publisher()
+        await self._room(publisher)
         address = envelope.exchange, envelope.routing_keys, envelope.headers, envelope.record
         try:
-            if (route := self._publisher.route(*address)) is None:
-                route = await wait_as_blocked(connection, self._publisher.resolve(*address))
+            if (route := publisher.route(*address)) is None:
+                route = await wait_as_blocked(connection, publisher.resolve(*address))
         except RequestRefused as refused:
             if refused.reason != "EXCHANGE_NOT_FOUND":
                 raise
             raise not_found("exchange", envelope.exchange, connection.context.namespace) from None
         self._accept(route, envelope, method, body)
+
+    async def _open_publisher(self) -> ExchangePublisher:
+        if self._publisher is None:
+            context = self._channel.connection.new_context()
+            self._publisher = await self._api.routing.open_publisher(context)
+            self._publisher.on_answers = self._answer
+        return self._publisher
 
     async def _room(self, publisher: ExchangePublisher) -> None:
         if not publisher.has_room:
@@ -170,48 +170,31 @@ class ChannelPublishing:
             return
         if returned:
             self._channel.send(returned)
-        elif envelope.is_mandatory and envelope.exchange and self._confirms is None:
-            frames = partial(self._return_frames, method, envelope.properties, body)
-            self._returnable[len(self._collected)] = frames
-        if not self._collected:
-            asyncio.get_running_loop().call_soon(self._submit)
-        self._collected.append(message)
-        self._collected_bytes += len(data) + _EXTRA_COPY_BYTES * route.extra_copies
-        if len(self._collected) >= _COLLECTED_MAX or self._collected_bytes >= _COLLECTED_BYTES_MAX:
-            self._submit()
+        tag: _Tag = None
+        if self._confirms is not None:
+            self._confirm_number += 1
+            tag = self._confirm_number
+        elif envelope.is_mandatory and envelope.exchange and not returned:
+            tag = partial(self._return_frames, method, envelope.properties, body)
+        self._client.published += 1
+        assert self._publisher is not None
+        self._publisher.add((message,), tag)
 
     def _return_frames(self, method: bytes, properties: bytes, body: bytes) -> bytes:
         number, exchange_and_key = self._channel.number, method[6:-1]
         content = content_frames(number, properties, body, self._channel.connection.frame_max)
         return frame(METHOD_FRAME, number, _NO_ROUTE + exchange_and_key) + content
 
-    def _submit(self) -> None:
-        if not self._collected:
-            return
-        assert self._publisher is not None
-        messages, self._collected, self._collected_bytes = self._collected, [], 0
-        first = None if self._confirms is None else self._confirms.take(len(messages))
-        number = self._submissions.begin()
-        self._client.published += len(messages)
-        returnable, self._returnable = self._returnable, {}
-        self._publisher.submit(messages, partial(self._answer, number, first, returnable))
-
-    def _answer(
-        self,
-        number: int,
-        first: int | None,
-        returnable: dict[int, Callable[[], bytes]],
-        refusals: list[RequestRefused | None],
-    ) -> None:
-        """Takes the outcomes of one submission. `first` is None without confirms."""
-        self._submissions.end(number)
+    def _answer(self, tags: list[_Tag], refusals: list[RequestRefused | None]) -> None:
+        """Confirms or returns the messages of one batch, or closes the channel."""
+        first = tags[0] if isinstance(tags[0], int) else None
         if first is not None and self._confirms is not None:
             self._channel.send(self._confirms.frames(first, list(map(_confirmation, refusals))))
         if not any(refusals):
             return
-        for place, frames in returnable.items():
-            if isinstance(refusals[place], RefusedByAll):
-                self._channel.send(frames())
+        for tag, refusal in zip(tags, refusals, strict=True):
+            if callable(tag) and isinstance(refusal, RefusedByAll):
+                self._channel.send(tag())
         for refused in _own_refusals(refusals):
             # Without confirms, only an error can show the publisher that a message was lost.
             if refused.reason in _CLIENT_ERRORS or (first is None and not _is_overflow(refused)):
@@ -221,7 +204,8 @@ class ChannelPublishing:
     def _select_confirms(self, method: m.ConfirmSelect) -> None:
         if self._transaction is not None:
             raise precondition_failed("cannot switch from tx to confirm mode")
-        self._submit()
+        if self._publisher is not None:
+            self._publisher.flush()  # A batch must not mix messages with and without numbers.
         self._confirms = self._confirms or ConfirmSequence(self._channel.number)
         if not method.nowait:
             self._channel.send_method(m.ConfirmSelectOk())
@@ -230,14 +214,13 @@ class ChannelPublishing:
         if self._confirms is not None:
             raise precondition_failed("cannot switch from confirm to tx mode")
         if self._transaction is None:
-            self._submit()
             self._transaction = OpenTransaction(self._budget)
             self._channel.consuming.hold()
         self._channel.send_method(m.TxSelectOk())
 
     async def _commit(self, transaction: OpenTransaction) -> None:
         if self._publisher is not None and transaction.has_messages:
-            await self._submissions.wait()  # Messages from before tx.select come first.
+            await self._publisher.progress.wait()  # Messages from before tx.select come first.
             await self._room(self._publisher)
         messages, returned = transaction.end()
         self._client.published += len(messages)
@@ -252,7 +235,9 @@ class ChannelPublishing:
         try:
             async with consuming.committing() as acks:
                 if messages or acks:
-                    await self._store_atomically(messages, acks)
+                    publisher = await self._open_publisher()
+                    context = self._channel.connection.new_context()
+                    await self._api.transactions.commit_buffered(publisher, messages, acks, context)
                 if returned:
                     self._channel.send(returned)
         except RequestRefused as refused:
@@ -260,14 +245,6 @@ class ChannelPublishing:
         if (settling := consuming.settled()) is not None:
             with suppress(RequestRefused):  # It has committed, and the requeues are retried.
                 await settling
-
-    async def _store_atomically(
-        self, messages: list[RoutedMessage], acks: list[AckRequest]
-    ) -> None:
-        new_context = self._channel.connection.new_context
-        if self._publisher is None:
-            self._publisher = await self._api.routing.open_publisher(new_context())
-        await self._api.transactions.commit_buffered(self._publisher, messages, acks, new_context())
 
     async def _commit_in_parts(self, messages: list[RoutedMessage], returned: bytes) -> None:
         """Serves clusters below features.TRANSACTIONS. The messages are stored before the

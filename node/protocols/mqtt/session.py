@@ -96,7 +96,7 @@ class Session:
             self._count_unreleased(packet)
         try:
             message = message_in(packet, topic, self.client.client_id, expires_at_ms)
-            is_repeat = packet.qos == 2 and self.client.is_repeat(
+            is_repeat = packet.qos == 2 and self.client.duplicates.is_repeat(
                 packet.packet_id, packet.is_duplicate
             )
             if not (is_repeat or self.client.admit_quickly(message)):
@@ -186,7 +186,7 @@ class Session:
         elif kind is Kind.PUBCOMP:
             self.client.complete(packet_id)
         elif kind is Kind.PUBREL:
-            if (storing := self.client.storing(packet_id)) is not None:
+            if (storing := self.client.duplicates.storing(packet_id)) is not None:
                 return self._release_later(storing, packet_id)
             self._release(packet_id)
         elif reason >= 0x80:
@@ -197,7 +197,7 @@ class Session:
 
     def _release(self, packet_id: int) -> None:
         self._unreleased.discard(packet_id)
-        self._add(_Answer(self.client.release(packet_id), Kind.PUBCOMP, packet_id, 0))
+        self._add(_Answer(self.client.duplicates.release(packet_id), Kind.PUBCOMP, packet_id, 0))
 
     async def _release_later(self, storing: asyncio.Future[Any], packet_id: int) -> None:
         await asyncio.wait([storing])

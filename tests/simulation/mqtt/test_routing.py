@@ -6,7 +6,8 @@ import pytest
 
 from jepsen.clients import mqtt_packets as p
 from node.api.mqtt.parts import SubscriptionLimits
-from node.messaging.mqtt.routing import matching, publishing
+from node.messaging.mqtt import publisher as publishing
+from node.messaging.mqtt.routing import matching
 from node.messaging.mqtt.routing.shares import share_name
 from node.store.metadata.routing.filter_index import FilterKind
 from node.store.metadata.topics.names import escape
@@ -121,6 +122,8 @@ def test_a_broadcast_in_slices_keeps_its_place_among_other_messages(monkeypatch,
 @pytest.mark.longer
 def test_large_variants_of_a_message_are_stored_in_parts(monkeypatch):
     monkeypatch.setattr(publishing, "SLICE_BYTES", 1_000)
+    monkeypatch.setattr(publishing, "HELD_BYTES_MAX", 1_000)
+    monkeypatch.setattr("node.messaging.routing.publisher.HELD_BYTES_MAX", 1_000)
     monkeypatch.setattr(publishing, "VARIANT_BYTES_MAX", 8_000)
 
     async def scenario(cluster):

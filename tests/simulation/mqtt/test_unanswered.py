@@ -9,9 +9,9 @@ from node.base.rpc.errors import RequestRefused
 from node.messaging.live import gaps, link
 from node.messaging.live.forwarding import SILENCE_S_MAX
 from node.messaging.mqtt.owners.lease import HANDOVER_S
-from node.messaging.mqtt.routing.publishing import PATIENCE_S
 from node.messaging.mqtt.sessions.session import PersistentSession
 from node.messaging.mqtt.sessions.writer import ProgressWriter
+from node.messaging.routing.publisher import PATIENCE_S
 from node.store.metadata.catalog_access import CatalogAccess
 from tests.simulation.mqtt.administered import administered, records_of
 from tests.simulation.mqtt.harness import with_mqtt

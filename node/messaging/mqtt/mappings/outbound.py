@@ -185,8 +185,8 @@ class _Forwarder:
         publisher = self._context.new_publisher(self._namespace)
         try:
             for message, dedup_id in batch:
-                if not publisher.has_room(message.qos):
-                    await publisher.room(message.qos)
+                if not publisher.has_room_at(message.qos):
+                    await publisher.room_at(message.qos)
                 results.append(publisher.publish(message, dedup_id=dedup_id))
                 await self._pace.spend(_MESSAGE_US + len(message.payload) // BYTES_PER_US)
             await asyncio.wait(results)

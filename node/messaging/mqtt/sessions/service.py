@@ -19,7 +19,7 @@ from node.base.background.timing import QUICK_RETRY_S, RETRY_S
 from node.base.rpc.call import HOLD_S, Call, Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.log.events.service import EventLog
-from node.log.produce.publisher import Publisher
+from node.log.produce.publisher import BatchingPublisher
 from node.messaging.mqtt.sessions.calls import SessionCalls
 from node.messaging.mqtt.sessions.context import SessionContext, is_temporary
 from node.messaging.mqtt.sessions.leader import PUSH, SessionLeader
@@ -70,7 +70,7 @@ class PersistentSessions:
         router: PartitionRouter,
         *,
         declarations: QueueDeclarations,
-        publisher: Publisher,
+        publisher: BatchingPublisher,
         copies: CopySender,
         steps: StepRunner,
         delete_unbound: DeleteUnbound,

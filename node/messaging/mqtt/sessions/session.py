@@ -8,7 +8,7 @@ from functools import partial
 
 from node.base.background.timing import wait_at_most
 from node.base.rpc.errors import RequestRefused
-from node.log.produce.publisher import Publisher
+from node.log.produce.publisher import BatchingPublisher
 from node.messaging.mqtt.message import MqttMessage, record_of
 from node.messaging.mqtt.sessions.context import SessionContext
 from node.messaging.mqtt.sessions.in_flight import InFlightWindow
@@ -44,7 +44,7 @@ class PersistentSession:
         receiver: SessionReceiver,
         *,
         receipts: ReceiptStore,
-        publisher: Publisher,
+        publisher: BatchingPublisher,
         on_end: Callable[[], None],
     ) -> None:
         self.queue = queue

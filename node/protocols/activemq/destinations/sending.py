@@ -1,4 +1,7 @@
-"""Stores the messages of one connection, in order and in batches that all connections share."""
+"""Encodes the messages of one connection, and passes them to its publisher or a transaction.
+
+A message has one *copy* for each queue or topic that its destination stands for.
+"""
 
 from __future__ import annotations
 
@@ -27,9 +30,6 @@ from quorumq.v1.schedules_pb2 import CreateScheduleRequest
 
 SendListener = Callable[[DestinationError | None], None]
 
-# What a turn of the event loop has collected is submitted at its end, or at these sizes.
-_COLLECTED_MAX = 1_000
-_COLLECTED_BYTES_MAX = 256 << 10
 # These bound the copies of one turn. Each copy and each property is as costly as this many bytes.
 _COPIED_BYTES_MAX, _COPY_BYTES, _PROPERTY_BYTES = 4 << 20, 16 << 10, 1 << 10
 
@@ -50,24 +50,23 @@ class _AllCopies:
 
 
 class Sender:
-    """Batches the sends of a connection. A message whose destination is ready needs no task."""
+    """Sends a message without a task if its destinations exist and the publisher has room."""
 
     def __init__(self, parts: ClientParts, targets: SendTargets) -> None:
-        self.progress = Progress()
+        self.progress = Progress()  # The publisher's replaces it, once that is open.
         self._parts = parts
         self._targets = targets
         self._context = parts.new_context()
         self._activity = self._context.client
         self._publisher: ExchangePublisher | None = None
-        self._collected: list[RoutedMessage] = []
-        self._listeners: list[SendListener] = []
-        self._collected_bytes = self._number = 0
 
     def send(
         self, message: Message, done: SendListener, within: Transaction | None, is_repeatable: bool
     ) -> Awaitable[None] | None:
+        """Implements `Client.send`. `within` is the transaction that buffers the message, if
+        any."""
         publisher = self._publisher
-        if publisher is None or not (self._collected or publisher.has_room):
+        if publisher is None or not (publisher.batch or publisher.has_room):
             return self._send_slowly(message, done, within, is_repeatable)
         try:
             copies = self._targets.known(message.destination, self._context)
@@ -93,16 +92,17 @@ class Sender:
         return copies
 
     async def publisher(self) -> ExchangePublisher:
-        """Raises RequestRefused."""
+        """Returns the connection's publisher, which the first call opens. Raises RequestRefused."""
         if self._publisher is None:
             opened = await self._parts.api.routing.open_publisher(self._parts.new_context())
             if self._publisher is not None or self._parts.owner.is_closed:
                 opened.close()
             self._publisher = self._publisher or opened
+            self._publisher.on_answers = _answer
+            self.progress = self._publisher.progress
         return self._publisher
 
     def close(self) -> None:
-        self._submit()
         if self._publisher is not None:
             self._publisher.close()
 
@@ -134,7 +134,7 @@ class Sender:
         is_repeatable: bool,
         places: range | None = None,
     ) -> Awaitable[None] | None:
-        """With `places`, it accepts only those copies."""
+        """Encodes the copies, or only those at `places`, and stores, buffers or schedules them."""
         if places is None:
             if len(copies) > 1 and (at_once := _copies_per_turn(message)) < len(copies):
                 return self._accept_in_turns(message, copies, done, within, is_repeatable, at_once)
@@ -154,8 +154,9 @@ class Sender:
         self._activity.published += not places.start
         if len(places) > 1:
             done = _AllCopies(len(places), done)
+        assert self._publisher is not None
         for one in routed:
-            self._collect(one, done)
+            self._publisher.add((one,), done)
         return self._schedule_all(schedules, done) if schedules else None
 
     async def _accept_in_turns(
@@ -191,29 +192,10 @@ class Sender:
             else:
                 done(None)
 
-    def _collect(self, routed: RoutedMessage, done: SendListener) -> None:
-        if not self._collected:
-            self._number = self.progress.begin()
-            asyncio.get_running_loop().call_soon(self._submit)
-        self._collected.append(routed)
-        self._listeners.append(done)
-        self._collected_bytes += len(routed.data)
-        if len(self._collected) >= _COLLECTED_MAX or self._collected_bytes >= _COLLECTED_BYTES_MAX:
-            self._submit()
 
-    def _submit(self) -> None:
-        if self._collected:
-            assert self._publisher is not None
-            messages, answer = self._collected, partial(self._answer, self._number, self._listeners)
-            self._collected, self._listeners, self._collected_bytes = [], [], 0
-            self._publisher.submit(messages, answer)
-
-    def _answer(
-        self, number: int, listeners: list[SendListener], refusals: list[RequestRefused | None]
-    ) -> None:
-        for done, refused in zip(listeners, refusals, strict=True):
-            done(None if refused is None else error_of(refused))
-        self.progress.end(number)
+def _answer(listeners: list[SendListener], refusals: list[RequestRefused | None]) -> None:
+    for done, refused in zip(listeners, refusals, strict=True):
+        done(None if refused is None else error_of(refused))
 
 
 def _copies_per_turn(message: Message) -> int:
@@ -233,7 +215,11 @@ def _encoded(
     routed, schedules, is_later = [], [], is_scheduled(message)
     for place in places:
         copy = copies[place]
-        record = scheduled_copy(message, copy, place) if is_later else record_of(message, copy[0])
+        record = (
+            scheduled_copy(message, copy, place)
+            if is_later
+            else record_of(message, copy.destination)
+        )
         if isinstance(record, CreateScheduleRequest):
             schedules.append(record)
             continue
@@ -242,7 +228,9 @@ def _encoded(
         target = delay_target(record, copy) if is_later and record.delay_ms else copy.target
         if has_id := bool(dedup_id) and target.takes_dedup_ids:
             # Two members may be stored in one topic, if another protocol has created it.
-            record.dedup_id = short_id(f"{dedup_id}/{copy[0]}") if len(copies) > 1 else dedup_id
+            record.dedup_id = (
+                short_id(f"{dedup_id}/{copy.destination}") if len(copies) > 1 else dedup_id
+            )
         routed.append(RoutedMessage(target.route, record.SerializeToString(), has_id))
     return routed, schedules
 

@@ -1,4 +1,7 @@
-"""Publishes the messages of one connection, and those of QoS 2 exactly once."""
+"""Publishes each QoS 2 message of a connection once, however often the client repeats it.
+
+A packet id identifies a message from its PUBLISH until the client releases it with PUBREL.
+"""
 
 from __future__ import annotations
 
@@ -11,17 +14,21 @@ from node.messaging.mqtt.publisher import MqttPublisher
 from node.messaging.mqtt.sessions.session import PersistentSession
 
 
-class Inbox:
+class DuplicateFilter:
     """A persistent session stores the packet ids of QoS 2. Without one, they are kept here."""
 
     def __init__(self, publisher: MqttPublisher, session: PersistentSession | None) -> None:
-        self.publisher = publisher
+        self._publisher = publisher
         self._session = session
         self._storing: dict[int, asyncio.Future[Any]] = {}  # by packet id
         self._unreleased = 0  # This has a bit for each packet id, so it takes 8 KiB at most.
 
     def is_repeat(self, packet_id: int, is_duplicate: bool) -> bool:
-        """Returns whether a message of QoS 2 has been accepted before."""
+        """Returns whether the message has been accepted before.
+
+        A repeat needs no admission. After a refusal the client would not release its packet id, and
+        its next message with that id would be taken for another repeat.
+        """
         if packet_id in self._storing:
             return True
         if self._session is None:
@@ -31,25 +38,22 @@ class Inbox:
     def publish(
         self, message: MqttMessage, packet_id: int, is_duplicate: bool
     ) -> asyncio.Future[Any] | None:
-        """Returns None if the message needs nothing more."""
-        if message.qos < 2:
-            result = self.publisher.publish(message)
-            return None if result.done() and result.exception() is None else result
+        """Returns what PUBREC has to wait for, if anything."""
         if (earlier := self._storing.get(packet_id)) is not None:
             return earlier
         if (session := self._session) is None:
             if self._unreleased >> packet_id & 1:
                 return None
-            result = self.publisher.publish(message)
+            result = self._publisher.publish(message)
         elif session.has_received(packet_id, is_duplicate):
             return session.receive(packet_id, ())
         else:
-            result = self.publisher.publish(message, store=partial(session.receive, packet_id))
+            result = self._publisher.publish(message, store=partial(session.receive, packet_id))
         self._storing[packet_id] = result
         result.add_done_callback(partial(self._stored, packet_id))
         return result
 
-    def _stored(self, packet_id: int, result: asyncio.Future[None]) -> None:
+    def _stored(self, packet_id: int, result: asyncio.Future[int]) -> None:
         del self._storing[packet_id]
         if self._session is None and not result.cancelled() and result.exception() is None:
             self._unreleased |= 1 << packet_id
