@@ -71,6 +71,7 @@ from cluster.v1 import calls_pb2 as pb
 
 __all__ = [
     "MEMBERSHIP_KEY",
+    "Membership",
     "OF_ONE_GROUP",
     "Bootstrap",
     "CatalogMachine",

@@ -55,7 +55,7 @@ class Codec:
     def decode_command(self, data: bytes) -> tuple[c.CatalogCommand, c.CatalogStamp | None]:
         """Raises ValueError if the command is malformed or of an unknown kind."""
         message = _parse(pb.CatalogCommand, data)
-        command = self._decode(message.kind, message.body, c.CatalogCommand)
+        command = self.decode(message.kind, message.body, c.CatalogCommand)
         if not message.HasField("stamp"):
             return command, None
         return command, self._read(c.CatalogStamp, message.stamp)
@@ -67,7 +67,7 @@ class Codec:
     def decode_reply(self, data: bytes) -> c.CatalogReply:
         """Raises ValueError if the reply is malformed or of an unknown kind."""
         message = _parse(pb.CatalogReply, data)
-        reply: c.CatalogReply = self._decode(message.kind, message.body, c.CatalogReply)
+        reply: c.CatalogReply = self.decode(message.kind, message.body, c.CatalogReply)
         return reply
 
     def command_method(self, name: str) -> PeerMethod[c.CatalogCommand, c.CatalogReply]:
@@ -88,7 +88,7 @@ class Codec:
     def decode_segment(self, data: bytes) -> list[Any]:
         """Raises ValueError if the segment is malformed or its rows are of an unknown kind."""
         message = _parse(pb.CatalogSegment, data)
-        return [self._decode(message.kind, row, object) for row in message.rows]
+        return [self.decode(message.kind, row, object) for row in message.rows]
 
     def message_of(self, row: Any) -> Any:
         """Returns the message that stores a row."""
@@ -106,7 +106,8 @@ class Codec:
         message: Message = self.message_of(value)
         return message.SerializeToString(deterministic=True)
 
-    def _decode(self, kind: str, data: bytes, base: type[Any]) -> Any:
+    def decode(self, kind: str, data: bytes, base: type[Any]) -> Any:
+        """Decodes the message of the class `kind`, a subclass of `base`. Raises ValueError."""
         cls = self._classes.get(kind)
         if cls is None or not issubclass(cls, base):
             raise ValueError(f"a {base.__name__} of an unknown kind: {kind[:100]!r}")
@@ -167,7 +168,7 @@ class Codec:
             elif how == "enum":
                 parts[name] = kind(part)  # raises ValueError for an unknown value, as intended
             else:
-                parts[name] = tuple(self._decode(one.kind, one.body, kind) for one in part)
+                parts[name] = tuple(self.decode(one.kind, one.body, kind) for one in part)
         return cls(**parts)
 
 

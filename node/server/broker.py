@@ -34,7 +34,7 @@ from node.store.replica.sweeper import CompactionSweeper
 from node.store.replica.tiered import Tiering
 from node.store.replica.time_corrector import TimeCorrector
 from node.store.replica.uptime import Uptime
-from node.store.shared.clock_steps import wake_parked
+from node.store.shared.reconciler import wake_parked
 from node.store.shared.moves import Moves
 from node.store.shared.reconciler import SharedReconcilers
 from node.store.storage.checkpoints import CheckpointStore

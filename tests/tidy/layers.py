@@ -39,7 +39,7 @@ _CATALOG_MACHINE = _each(
     "node.store.metadata",
     "catalog holding_queues restore routing security objects.apply objects.commands objects.model "
     "copies events.model events.names events.tables kinds mirrors policies.scope renaming sweeps "
-    "shared topics.apply topics.commands topics.growth topics.model topics.slot_map topics.tables",
+    "shared topics.apply topics.commands topics.growth topics.model topics.tables",
 )
 
 # Deterministic code imports only what is listed here, and nothing of IMPURE.
@@ -104,14 +104,10 @@ EXCEPTIONS = {
         *_each("cluster", "identity multiplexer peer_server transport"),
         *_TLS,
     ),
-    # Both rewrite stored rows of cluster/, so they need its encodings.
-    _each("node.store", "migration salvage"): _each("cluster", "founding salvaged v1"),
+    # A salvage marks the replicas that it has rebuilt.
+    ("node.store.salvage.replicas",): ("cluster.salvaged",),
     # A salvage gives the groups that it finds a place in the catalog.
     ("node.store.salvage.catalog",): ("cluster.controller.apply_groups",),
-    # The first format stored a message that only the gRPC adapter still accepts.
-    ("node.store.migration.catalog",): ("node.protocols.grpc.legacy_messages",),
-    # The importer checks definitions by the catalog's rules before it sends them.
-    ("node.protocols.rabbitmq_import",): ("node.store.metadata",),
     # The HTTP port serves the console's files.
     ("node.protocols.http",): ("node.console",),
 }

@@ -23,7 +23,7 @@ from node.store.metadata.topics.model import (
     namespace_of,
 )
 from node.store.metadata.topics.names import escape
-from node.store.metadata.topics.slot_map import grown_slot_map
+from node.store.metadata.topics.growth import grown_slot_map
 from node.store.metadata.topics.subscription_settings import QueueSettings
 
 _OWN_SUBSCRIPTION = "queue"  # A queue without an object is this subscription of its topic.

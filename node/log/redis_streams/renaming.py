@@ -23,7 +23,7 @@ from node.base.rpc.errors import RequestRefused, ignoring
 from node.log.redis_streams.expiry import propose_change
 from node.store.metadata.catalog_access import FRESH_S, CatalogAccess
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter, topic_deleted
-from node.store.metadata.renaming.commands import RenameTopic
+from node.store.metadata.renaming import RenameTopic
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.tables import TopicTables
 from node.store.replica.local import LocalReplica

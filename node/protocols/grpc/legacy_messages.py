@@ -15,6 +15,7 @@ from node.v1 import legacy_pb2 as legacy
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2
 from quorumq.v1 import messaging_pb2 as pb
+from node.base.legacy_positions import start_position
 
 # An encoded CommitPosition begins with one of these tags. A subscription id begins with a letter.
 _POSITION_TAGS = (b"\x08", b"\x10", b"\x18", b"\x22")
@@ -22,15 +23,6 @@ _POSITION_TAGS = (b"\x08", b"\x10", b"\x18", b"\x22")
 _ITEMS_MAX = 1_000
 
 
-def start_position(
-    message: legacy.LegacyStartPosition | legacy.LegacyReadPartition | legacy.LegacyOffsetQuery,
-) -> pb.StartPosition | None:
-    """Returns the position that a legacy message names, if any."""
-    field = message.WhichOneof("at")
-    if field is None:
-        return None
-    value: Any = {} if field in ("earliest", "latest") else getattr(message, field)
-    return pb.StartPosition(**{str(field): value})
 
 
 def decode_read(data: bytes) -> pb.ReadRequest | legacy.LegacyReadRequest:

@@ -1,4 +1,8 @@
-"""Translates RabbitMQ's permissions into ACL entries that allow no other names or actions."""
+"""Translates the permissions and passwords of RabbitMQ's users.
+
+Permissions become ACL entries that allow no other names or actions. A password becomes the
+`password_hash` of AlterUser.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +11,13 @@ from collections.abc import Iterator
 
 from node.protocols.rabbitmq_import.definitions import Definition
 from node.protocols.rabbitmq_import.report import ImportItem, ImportReport
-from node.store.metadata.topics.names import escape
+from node.api.names import escape
 from quorumq.security import AclAction
+import secrets
+from base64 import b64encode
+from node.api.auth.imported_hashes import DIGEST_BYTES, SALT_BYTES, SaltedHash
+from node.protocols.rabbitmq_import.definitions import Definition
+from node.protocols.rabbitmq_import.report import ImportItem, ImportReport
 
 _EVERYTHING = re.compile(r"\^?\.[*+]\$?")
 # An unescaped dot is taken as a dot, which is what people mean and allows less.
@@ -16,6 +25,7 @@ _LITERAL = r"(?:[A-Za-z0-9_-]|\\[.-]|\.(?![*+]))+"
 _BRANCH = re.compile(rf"\^(?P<name>{_LITERAL})(?P<end>\$|\.\*\$?|)")
 _GROUP = re.compile(r"(?P<before>[^()|]*)\((?:\?:)?(?P<choices>[^()]*)\)(?P<after>[^()|]*)")
 _GRANT_ADVICE = "Grant names or prefixes with `quorumq acl grant`."
+PASSWORD_ADVICE = "Run `quorumq user password`."
 
 
 def patterns_of(expression: str) -> list[str] | None:
@@ -73,3 +83,31 @@ def _covers(patterns: list[str], other: str) -> bool:
         other.startswith(pattern[:-1]) if pattern.endswith("*") else other == pattern
         for pattern in patterns
     )
+
+
+def password_hash_of(item: ImportItem, user: Definition, report: ImportReport) -> str:
+    """Returns an empty string if the user has no password, or one that cannot be imported."""
+    if encoded := user.get("password_hash", str, ""):
+        module = user.get("hashing_algorithm", str, "")
+        algorithm = module.lower().removeprefix("rabbit_password_hashing_") or _algorithm(encoded)
+        try:
+            found = SaltedHash.parse(f"{algorithm}:{encoded}")
+        except ValueError as error:
+            report.note(item, f"The password is not imported: its hash {error}.", PASSWORD_ADVICE)
+            return ""
+    else:
+        salt = secrets.token_bytes(SALT_BYTES)
+        found = SaltedHash.of(user.get("password", str, ""), "sha256", salt)
+    if found == SaltedHash.of("", found.algorithm, found.salt):
+        return ""
+    if item.name == "guest" and found == SaltedHash.of("guest", found.algorithm, found.salt):
+        problem = "The default password is not imported, because RabbitMQ limits it to loopback."
+        report.note(item, problem, PASSWORD_ADVICE)
+        return ""
+    return f"{found.algorithm}:{b64encode(found.salt + found.digest).decode()}"
+
+
+def _algorithm(encoded: str) -> str:
+    """Infers the algorithm from the length, because exports before RabbitMQ 3.6.1 omit it."""
+    size = len(encoded.rstrip("=")) * 3 // 4 - SALT_BYTES
+    return next((name for name, expected in DIGEST_BYTES.items() if expected == size), "sha256")

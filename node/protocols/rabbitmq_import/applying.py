@@ -29,9 +29,6 @@ from node.protocols.rabbitmq_import.report import (
     ItemOutcome,
 )
 from node.protocols.rabbitmq_import.storing_policies import PolicyImporter
-from node.store.metadata.policies.precedence import values_of
-from node.store.metadata.routing.model import BINDINGS_PER_COMMAND_MAX
-from node.store.metadata.topics.queue_settings import refuse_other_config
 from quorumq import errors
 from quorumq.policies import Policies
 from quorumq.routing import Routing
@@ -39,6 +36,7 @@ from quorumq.security import Security
 from quorumq.v1.queues_pb2 import QueueConfig, QueueInfo
 from quorumq.v1.routing_pb2 import Binding, ExchangeConfig, ExchangeType
 from quorumq.v1.security_pb2 import AclAction
+from node.api.policy_rules import BINDINGS_PER_COMMAND_MAX, lowers_limits, refuse_other_config
 
 _BINDING_US = 4
 _CALLS_MAX = 8  # at a time
@@ -53,7 +51,6 @@ _ADVICE: dict[type[errors.QuorumqError], str] = {
     errors.FailedPrecondition: "Import again when this has changed.",
 }
 _REFUSALS = tuple(_ADVICE)
-_DELETING_FIELDS = ("message_ttl_ms", "idle_expiry_ms", "length_max", "length_bytes_max")
 
 T = TypeVar("T")
 _ByName = dict[tuple[str, str], T]  # by namespace and name
@@ -69,7 +66,9 @@ class BrokerClient(Protocol):
 
 
 class TopologyImporter:
-    """A dry run compares the plan with the cluster in the same way, but leaves out the changes.
+    """Applies a plan through a client, and records the outcome of each item in a report.
+
+    A dry run compares the plan with the cluster in the same way, but leaves out the changes.
 
     Without `allow_data_loss`, a policy that would delete existing data is left out.
     """
@@ -135,11 +134,12 @@ class TopologyImporter:
             present = _settings(current)
             names = ExchangeConfig.DESCRIPTOR.fields_by_name
             differing = [name for name in names if wanted.get(name) != present.get(name)]
-            differing.sort(key="default_alternate_exchange".__eq__)
-            if differing and differing[0] != "default_alternate_exchange":
-                self._conflict(item, namespace, differing[0])
+            # A declaration can change only the default alternate exchange.
+            conflicts = [name for name in differing if name != "default_alternate_exchange"]
+            if conflicts:
+                self._conflict(item, namespace, conflicts[0])
                 return
-            if not differing or differing[0] not in wanted:
+            if not differing or "default_alternate_exchange" not in wanted:
                 self._report.count("exchange", "unchanged")
                 return
         declare = partial(self._routing.declare_exchange, item.name, namespace=namespace, **wanted)
@@ -187,8 +187,7 @@ class TopologyImporter:
         self, item: ImportItem, current: QueueInfo, policy: QueueConfig
     ) -> bool:
         """Only stored policies have an estimate, so any lower limit counts as a risk."""
-        old, new = (values_of(one, _DELETING_FIELDS) for one in (current.policy, policy))
-        if all(value >= old.get(name, inf) for name, value in new.items()):
+        if not lowers_limits(current.policy, policy):
             return True
         try:
             queue = await self._routing.get_queue(item.name, namespace=current.namespace)

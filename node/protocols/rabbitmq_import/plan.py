@@ -18,7 +18,7 @@ from node.protocols.rabbitmq_import.definitions import (
     DefinitionsFile,
     InvalidDefinitions,
 )
-from node.protocols.rabbitmq_import.passwords import password_hash_of
+from node.protocols.rabbitmq_import.access import password_hash_of
 from node.protocols.rabbitmq_import.policies import (
     FORWARDING_ADVICE,
     PatternCompiler,

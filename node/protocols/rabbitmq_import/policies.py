@@ -15,12 +15,9 @@ from node.base.rpc.errors import RequestRefused
 from node.protocols.rabbitmq_import.definitions import PREDECLARED, Definition, DefinitionsFile
 from node.protocols.rabbitmq_import.policy_json import EFFECTIVE_KEYS, STORAGE_KEYS, policy_of
 from node.protocols.rabbitmq_import.report import EDIT_ADVICE, ImportItem, ImportReport
-from node.store.metadata.policies.checks import check_policy
-from node.store.metadata.policies.matching import Matched
-from node.store.metadata.policies.patterns import compile_pattern
-from node.store.metadata.policies.precedence import QUEUE_FIELDS, combine, values_of, with_source
 from quorumq.v1 import policies_pb2 as pb
 from quorumq.v1.queues_pb2 import QueueConfig
+from node.api.policy_rules import check_policy, compile_pattern
 
 FORWARDING_ADVICE = "Run a program that consumes from one side and publishes to the other."
 
@@ -28,7 +25,7 @@ FORWARDING_ADVICE = "Run a program that consumes from one side and publishes to 
 PatternCompiler = Callable[[str], Callable[[str], object]]
 
 _NOT_FOR_CLASSIC_QUEUES = {"delivery-limit", "dead-letter-strategy", "target-group-size", "max-age"}
-_FOLDED_FIELDS = [name for name in QUEUE_FIELDS if name in QueueConfig.DESCRIPTOR.fields_by_name]
+
 
 
 class PlannedPolicy(NamedTuple):
@@ -104,24 +101,6 @@ def by_precedence(policies: Iterable[PlannedPolicy]) -> list[PlannedPolicy]:
     )
 
 
-def folded_settings(
-    config: QueueConfig, policy: pb.Policy | None, operator: pb.Policy | None
-) -> QueueConfig | None:
-    """Returns the values that policies add to a queue's declared ones or put in their place."""
-    own = values_of(config, _FOLDED_FIELDS)
-    settings = combine(
-        with_source(own, pb.SETTING_SOURCE_OWN),
-        Matched(policy, operator),
-        _FOLDED_FIELDS,
-        own=own,
-        is_quorum=config.shows_delivery_count,
-    )
-    values = {name: one.value for name, one in settings.items() if one.value != own.get(name)}
-    if "dead_letter_exchange" not in settings:
-        values.pop("dead_letter_routing_key", None)
-    elif "dead_letter_routing_key" in values:
-        values["dead_letter_exchange"] = settings["dead_letter_exchange"].value
-    return QueueConfig(**values) if values else None
 
 
 def _pattern_fault(pattern: str) -> str:

@@ -15,12 +15,10 @@ from node.api.topics.topology import REPLICATION_FACTOR_MAX
 from node.protocols.amqp.arguments import TEN_YEARS_MS
 from node.protocols.amqp.vhosts import vhost_of
 from node.protocols.rabbitmq_import.definitions import Definition, InvalidDefinitions
-from node.store.metadata.policies.matching import Matched, PolicySet, ResourceKind, Subject
-from node.store.metadata.policies.precedence import combine
-from node.store.metadata.topics.subscription_settings import RETRY_DELAY_MS_MAX
 from quorumq.arguments import PLACEMENTS
 from quorumq.routing import OVERFLOWS
 from quorumq.v1 import policies_pb2 as pb
+from node.api.policy_rules import RETRY_DELAY_MS_MAX, merged_values
 
 TARGETS = {
     "all": pb.POLICY_TARGET_ALL,
@@ -134,21 +132,10 @@ def definition_of(policy: pb.Policy) -> dict[str, Any]:
 def effective_definition(policy: pb.Policy | None, operator: pb.Policy | None) -> dict[str, Any]:
     """Merges the definitions of a resource's policies. As in RabbitMQ, arguments play no part."""
     first, second = (definition_of(one) if one else {} for one in (policy, operator))
-    fields = pb.PolicySettings.DESCRIPTOR.fields_by_name
-    settings = combine({}, Matched(policy, operator), fields, own={})
-    merged = _keys_of({name: one.value for name, one in settings.items()})
+    merged = _keys_of(merged_values(policy, operator))
     return first | second | {key: merged[key] for key in merged if key in first and key in second}
 
 
-class ExchangePolicies:
-    """Finds the policy and the operator policy of exchanges."""
-
-    def __init__(self, policies: Iterable[pb.Policy]) -> None:
-        self._policies = PolicySet(policies)
-
-    def of(self, namespace: str, name: str) -> tuple[pb.Policy | None, pb.Policy | None]:
-        subject = Subject(namespace, name, ResourceKind.EXCHANGE) if name else None
-        return self._policies.matching(subject)
 
 
 def own_policy_identity(kind: str, name: str) -> tuple[str, str]:

@@ -1,4 +1,8 @@
-"""Stores the policies of a plan, and folds those that the cluster does not take."""
+"""Stores the policies of a plan, and folds those that the cluster does not take.
+
+To *fold* a policy is to give its values to the matching queues and exchanges of the file, as
+settings of their own.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +16,13 @@ from node.base.impact_text import described_loss
 from node.base.work.runners import WorkPace
 from node.protocols.rabbitmq_import.definitions import PREDECLARED
 from node.protocols.rabbitmq_import.plan import ImportPlan, PlannedExchange, PlannedQueue
-from node.protocols.rabbitmq_import.policies import PlannedPolicy, folded_settings
+from node.protocols.rabbitmq_import.policies import PlannedPolicy
 from node.protocols.rabbitmq_import.report import ImportItem, ImportReport
-from node.store.metadata.policies.matching import ResourceKind
-from node.store.metadata.policies.subjects import queue_kind
 from quorumq import errors
 from quorumq.policies import POLICY_TARGETS, Policies
 from quorumq.v1 import policies_pb2 as pb
 from quorumq.v1.routing_pb2 import ExchangeConfig
+from node.api.policy_rules import ResourceKind, folded_settings, queue_kind
 
 _MATCH_US = 100  # A pattern may use all its steps.
 _TARGET_NAMES: dict[int, Any] = {number: name for name, number in POLICY_TARGETS.items()}

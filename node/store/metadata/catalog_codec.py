@@ -8,7 +8,7 @@ from node.store.metadata.mirrors import commands as mirror_commands
 from node.store.metadata.mirrors import model as mirror_model
 from node.store.metadata.objects import commands as object_commands
 from node.store.metadata.objects import model as object_model
-from node.store.metadata.renaming import commands as renaming_commands
+from node.store.metadata import renaming
 from node.store.metadata.restore import commands as restore_commands
 from node.store.metadata.routing import commands as routing_commands
 from node.store.metadata.routing import model as routing_model
@@ -43,7 +43,7 @@ CATALOG_CODEC = Codec(
     (routing_model, routing_pb2),
     (shared_commands, shared_pb2),
     (shared_model, shared_pb2),
-    (renaming_commands, definitions_pb2),
+    (renaming, definitions_pb2),
     (event_model, event_log_pb2),
     (sweep_model, policies_pb2),
     (mirror_commands, mirror_catalog_pb2),

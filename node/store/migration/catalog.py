@@ -1,4 +1,4 @@
-"""Translates the catalog rows and commands of b8c6abc."""
+"""Translates the catalog rows and commands of commit b8c6abc, the first storage format."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from cluster.controller.model import (
     number_of,
 )
 from cluster.v1 import catalog_pb2
-from node.protocols.grpc.legacy_messages import start_position
+from node.base.legacy_positions import start_position
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_codec import CATALOG_CODEC
 from node.store.metadata.topics.commands import AdvanceVersion, CreateSubscription, DeleteTopic
@@ -70,8 +70,7 @@ class CatalogTranslator:
             command = AdvanceVersion()
         else:  # a repeated confirmation only advanced the clocks, as this command does
             command = SetFeatureLevel(level=self.catalog.counters.feature_level)
-        times = catalog_pb2.CatalogStamp.FromString(message.stamp)
-        stamp = CatalogStamp(log_time_ms=times.log_time_ms, wall_ms=times.wall_ms)
+        stamp = CATALOG_CODEC.decode(CatalogStamp.__name__, message.stamp, CatalogStamp)
         before = self._droppable_replicas(command)
         self.catalog.apply(command, stamp)
         for replica in before - self._droppable_replicas(command):
@@ -105,8 +104,7 @@ def _command(message: legacy.LegacyCatalogCommand) -> CatalogCommand:
     if field is None:
         raise ValueError("the controller's log contains a command of an unknown kind")
     body = getattr(message, field)
-    envelope = catalog_pb2.CatalogCommand(kind=_type_name(field), body=body)
-    command, _ = CATALOG_CODEC.decode_command(envelope.SerializeToString())
+    command: CatalogCommand = CATALOG_CODEC.decode(_type_name(field), body, CatalogCommand)
     if isinstance(command, CreateSubscription):
         return replace(command, start=_start(command.start))
     if isinstance(command, StartOperation):
@@ -124,8 +122,8 @@ def _rows(segment: legacy.LegacyCatalogSegment) -> list[Any]:
         rows.append(Counters(**values))
     for field, encoded in segment.ListFields():
         if field.message_type is None:
-            current = catalog_pb2.CatalogSegment(kind=_type_name(field.name), rows=encoded)
-            rows += map(_updated_row, CATALOG_CODEC.decode_segment(current.SerializeToString()))
+            kind = _type_name(field.name)
+            rows += (_updated_row(CATALOG_CODEC.decode(kind, row, object)) for row in encoded)
     return rows
 
 

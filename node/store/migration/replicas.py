@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from cluster.api import MEMBERSHIP_KEY
 from cluster.controller.commands import Announcement
 from cluster.controller.model import CONTROLLER_GROUP_ID
-from cluster.founding import Membership
+from cluster.api import Membership
 from cluster.interfaces import Engine, Entry, EntryKind, WriteBatch
 from node.partition.commands import Append, Command
 from node.partition.machine import PartitionMachine

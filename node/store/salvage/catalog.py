@@ -1,7 +1,11 @@
-"""Restores the catalog from the controller's replica, as far as its log has no gap.
+"""Rebuilds the catalog from what is left of the controller's replica.
 
-Entries after a gap cannot be used, because the ids that they allocate would differ from those under
-which the partitions are stored. A partition that the catalog has lost becomes a topic of its own.
+The catalog is stored in three parts: a checkpoint of the rows in memory, the *pages* that hold the
+rows of shared topics, and the log of later commands. The log is replayed only up to its first gap,
+because later commands would allocate other ids than those under which the partitions are stored.
+
+replicas.py then compares the result with the stored partitions. A partition that the catalog lacks
+is *adopted*: it gets a new topic, so that its records can be read.
 """
 
 from __future__ import annotations
@@ -25,56 +29,86 @@ from node.store.metadata.topics.topic_settings import FEATURE_LEVEL
 from node.store.salvage.catalog_pages import CatalogPages, bare_topic, plain_settings, raise_counter
 from node.store.salvage.pages import StoredPages
 from node.store.salvage.replica import StoredReplica
+from enum import Enum, auto
 
 _UNKNOWN_ENDPOINT = "unknown:0"  # The node announces its addresses when it starts.
 
 
-class SalvagedCatalog:
-    """Holds the latest state of the catalog that can be derived, even from uncommitted entries.
+class _Basis(Enum):
+    """Names what the catalog was derived from, which decides what becomes of the stored pages."""
 
-    `report` receives the name of a topic, or "", and what it has lost.
+    CHECKPOINT = auto()  # The pages belong to it, and are repaired before the log is replayed.
+    WHOLE_LOG = auto()  # The pages are deleted, since the node's own replay writes them again.
+    FRAGMENTS = auto()  # The pages may be newer than the rows, and `keep_shared_topics` adds them.
+
+
+class SalvagedCatalog:
+    """Holds the latest catalog that can be derived, even from uncommitted entries.
+
+    - `report(topic, text)` receives each loss. The topic is empty if its name is unknown.
+    - `lost_entries` counts the entries of the log from its first gap on.
+    - `is_rebuilt` means that the stored replica would not yield this catalog, so that `save` has to
+      rewrite it.
     """
 
     def __init__(self, engine: Engine, report: Callable[[str, str], None]) -> None:
-        self._report = report
-        self._pages = pages = StoredPages(engine, CONTROLLER_GROUP_ID)
-        self._stored = stored = StoredReplica(engine, CONTROLLER_GROUP_ID)
         self.catalog = TopicCatalog()
-        self._machine = machine = CatalogMachine(self.catalog, CATALOG_CODEC)
-        machine.restore(stored.checkpoint, stored.segments)
-        self.lost_entries, self._has_mended_pages = 0, stored.checkpoint is not None
-        is_whole = not self._has_mended_pages or self._mend_pages(same_checkpoint=True)
-        for entry in stored.entries(machine.applied_index + 1):
-            if entry.index == machine.applied_index + 1:
-                machine.apply([entry], engine.new_batch())
-            self.lost_entries = entry.index - machine.applied_index
-        self.is_rebuilt = stored.log is None or not self.catalog.cluster_id or not is_whole
-        if not (self._has_mended_pages or self.is_rebuilt):
-            pages.delete_starting_with(b"")  # The node replays the log from its beginning.
-            self._has_mended_pages = True
+        self._report = report
+        self._pages = StoredPages(engine, CONTROLLER_GROUP_ID)
+        self._stored = StoredReplica(engine, CONTROLLER_GROUP_ID)
+        self._machine = CatalogMachine(self.catalog, CATALOG_CODEC)
+        self.lost_entries = 0
+        self.is_rebuilt = False
+        self._basis = self._load()
 
-    def _mend_pages(self, *, same_checkpoint: bool) -> bool:
-        """Attaches the pages, and returns whether they were intact."""
+    def _load(self) -> _Basis:
+        self._machine.restore(self._stored.checkpoint, self._stored.segments)
+        if self._stored.checkpoint is not None:
+            self._repair_pages(same_checkpoint=True)
+            self._replay_log()
+            return _Basis.CHECKPOINT
+        self._replay_log()
+        if self.is_rebuilt:
+            return _Basis.FRAGMENTS
+        self._pages.delete_starting_with(b"")
+        return _Basis.WHOLE_LOG
+
+    def _replay_log(self) -> None:
+        """Applies the entries before the first gap, and counts the rest as lost."""
+        machine = self._machine
+        for entry in self._stored.entries(machine.applied_index + 1):
+            if entry.index == machine.applied_index + 1:
+                machine.apply([entry], self._stored.engine.new_batch())
+            self.lost_entries = entry.index - machine.applied_index
+        if self._stored.log is None or not self.catalog.cluster_id:
+            self.is_rebuilt = True
+
+    def _repair_pages(self, *, same_checkpoint: bool) -> None:
+        """Connects the catalog to the stored pages, and makes them agree with its rows."""
         self.catalog.pages.attach(self._pages)
-        self._store_pages()
+        self._write_pages()
         self.catalog.pages.reset()
         pages = CatalogPages(
             self.catalog, self._pages, self._report, same_checkpoint=same_checkpoint
         )
-        return pages.mend() and not self._pages.changes
+        had_right_counters = pages.mend()
+        if self._pages.changes or not had_right_counters:
+            self.is_rebuilt = True
 
-    def _store_pages(self) -> None:
+    def _write_pages(self) -> None:
+        """Moves the pages that the catalog has changed from memory to the database."""
         self.catalog.take_changes()
         self._pages.is_checkpoint_requested = False
         for name, data in self.catalog.pages.freeze():
             self._pages.put(name[len(PAGE) :], data)
 
     def keep_shared_topics(self) -> None:
-        """Adds the surviving pages to a catalog that has lost its checkpoint."""
-        if not self._has_mended_pages:
-            self._mend_pages(same_checkpoint=False)
+        """Adds the surviving pages to a catalog that has lost its checkpoint. Call it once, when it
+        is certain that `start_empty` will not follow."""
+        if self._basis is _Basis.FRAGMENTS:
+            self._repair_pages(same_checkpoint=False)
 
-    def found(self, cluster_id: str, node_id: int, incarnation: str) -> Member:
+    def start_empty(self, cluster_id: str, node_id: int, incarnation: str) -> Member:
         """Begins a catalog with only this node, in place of one that is lost."""
         me = c.Announcement(
             node_id=node_id,
@@ -84,7 +118,7 @@ class SalvagedCatalog:
             feature_level_max=FEATURE_LEVEL,
         )
         self.catalog.restore(())
-        self._has_mended_pages = False
+        self._basis = _Basis.FRAGMENTS
         self._apply(c.Found(cluster_id=cluster_id, members=(me,)))
         (member,) = self.catalog.members()
         return member
@@ -92,6 +126,7 @@ class SalvagedCatalog:
     def adopt(self, group_id: int, node_id: int) -> str | None:
         """Creates a topic whose only partition is the group. Returns its name, or None if the node
         may hold no new replicas. The group must be newer than all others."""
+        # CreateTopic takes its group id from this counter.
         self.catalog.put(replace(self.catalog.counters, next_group_id=group_id))
         name = f"default/salvaged-{group_id}"
         command = CreateTopic(
@@ -104,12 +139,14 @@ class SalvagedCatalog:
         return None if isinstance(self._apply(command), c.CatalogRefused) else name
 
     def skip_topic_numbers(self, last: int) -> None:
-        """Keeps the numbers of the stored instances from the topics that are created here."""
+        """Gives later topics numbers above `last`, which a stored shared topic may have."""
         raise_counter(self.catalog, "next_topic", last + 1, of=TopicCounters)
 
     def adopt_shared_group(self, group_id: int, node_id: int) -> bool:
-        """Makes it the next shared group, unless there are enough. It must be the newest group."""
-        catalog, pool = self.catalog, self.catalog.shared_groups()
+        """Lists a stored group as the next shared group. Returns False if the catalog has all of
+        them already. The group must be newer than all others."""
+        catalog = self.catalog
+        pool = catalog.shared_groups()  # the internal topic whose partitions they are
         if pool is None:
             number = catalog.take_number("next_topic", of=TopicCounters)
             pool = bare_topic(catalog, number, SHARED_TOPIC, 0)
@@ -134,8 +171,8 @@ class SalvagedCatalog:
         return catalog.was_deleted(identity("t", cluster_id=catalog.cluster_id, number=number))
 
     def place_instance(self, number: int, slot: int) -> str:
-        """Assigns a shared topic to the group that has its instance, and returns its name. It
-        creates the topic if necessary."""
+        """Records that the partition of a shared topic is in the shared group number `slot`. It
+        creates the topic if the catalog lacks it, and returns the topic's name."""
         catalog = self.catalog
         topic = catalog.topic(number)
         topic = topic or bare_topic(catalog, number, f"default/salvaged-shared-{number}", slot)
@@ -143,10 +180,11 @@ class SalvagedCatalog:
         catalog.put(replace(topic, group_ids=(instance_id(number, slot),)))
         catalog.take_changes()
         if self._pages.is_checkpoint_requested:
-            self._store_pages()
+            self._write_pages()
         return topic.name
 
     def save(self, replica_id: int) -> None:
+        """Replaces the controller's checkpoint and log, if the catalog was rebuilt."""
         if self.is_rebuilt:
             machine = self._machine
             machine.applied_index = max(1, machine.applied_index)
@@ -155,6 +193,7 @@ class SalvagedCatalog:
             self._stored.rewrite(machine.freeze(), machine.live_index(), replica_id)
 
     def _apply(self, command: c.CatalogCommand) -> c.CatalogReply:
-        self.is_rebuilt, counters = True, self.catalog.counters
+        self.is_rebuilt = True
+        counters = self.catalog.counters
         stamp = c.CatalogStamp(log_time_ms=counters.log_time_ms, wall_ms=counters.wall_ms)
         return self.catalog.apply(command, stamp)

@@ -31,7 +31,7 @@ from node.store.metadata.topics.model import Subscription
 from node.store.replica import codec
 from node.store.replica.rows import index_row, row_bytes, row_start_bytes
 from node.store.salvage.mirrors import SALVAGED_LINEAGE, apply_after_gap
-from node.store.salvage.remote import StoredSegments
+from node.store.salvage.replica import StoredSegments
 from node.store.salvage.replica import StoredReplica
 from node.store.storage.record_index import RecordIndex, RecordRow
 

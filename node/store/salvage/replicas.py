@@ -11,7 +11,7 @@ from itertools import islice
 
 from cluster.api import MEMBERSHIP_KEY
 from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup, Member
-from cluster.founding import Membership
+from cluster.api import Membership
 from cluster.interfaces import Engine
 from cluster.salvaged import mark_salvaged
 from node.store.metadata.catalog import TopicCatalog
@@ -109,7 +109,7 @@ class Replicas:
         if not known.node_id:
             raise ValueError("neither identity.json nor the database says which node this was")
         self.findings.append(_CATALOG_LOST)
-        return salvaged.found(
+        return salvaged.start_empty(
             cluster_id or salvaged.catalog.cluster_id or secrets.token_hex(16),
             known.node_id,
             known.incarnation or secrets.token_hex(16),

@@ -36,6 +36,10 @@ from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.replica.progress import read_progress
 from node.store.replica.shared_store import SharedStore, encode_changes
 from node.v1.shared_pb2 import InstanceChanges, InstanceSize
+from cluster.api import Cluster, ControllerUnavailable
+from node.base.background.timing import SLOW_RETRY_S, retry
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.sweeps.model import WakeAll
 
 _PAUSE_S = 0.1  # Changes that arrive within it share an entry.
 _WAIT_S_MAX = 60.0  # The clock may jump meanwhile.
@@ -49,6 +53,7 @@ _UNSETTLED_MAX = 64
 _SETTLE_S = 10.0
 _SAME_DUE_MS = 1_000
 FORGET_NOTICES_MIN = 128
+
 
 
 class SharedReconcilers:
@@ -317,3 +322,18 @@ class _Reconciler:
 
 
 _NEVER = 1 << 63, 0
+
+
+async def wake_parked(cluster: Cluster, catalog: TopicCatalog) -> None:
+    """Wakes the parked instances after the cluster's time was set back, because their due times
+    came from the earlier clock.
+
+    Every node calls this, since any may stop. Their requests cause at most two sweeps.
+    """
+
+    async def request() -> None:
+        await cluster.controller.refresh()
+        if catalog.shared.counters.topics:
+            await cluster.controller.propose(WakeAll())
+
+    await retry(request, on=ControllerUnavailable, pause_s=SLOW_RETRY_S)

@@ -9,7 +9,7 @@ from node.base.rpc.call import Deadline
 from node.log.topics import AdminTopics
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.listing import topic_rows
-from node.store.metadata.renaming.commands import RenameTopic
+from node.store.metadata.renaming import RenameTopic
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2, routing_pb2, security_pb2
 from tests.simulation.api.adapters import ANYONE, api_of

@@ -12,8 +12,9 @@ from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq import listing
 from node.protocols.http.rabbitmq.call import ManagementCall, no_content
 from node.protocols.rabbitmq_import.definitions import PREDECLARED
-from node.protocols.rabbitmq_import.policy_json import ExchangePolicies, effective_definition
+from node.protocols.rabbitmq_import.policy_json import effective_definition
 from quorumq.v1 import routing_pb2 as pb
+from node.api.policy_rules import ExchangePolicies
 
 
 def exchange_named(segment: str) -> str:

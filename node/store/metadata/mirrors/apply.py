@@ -40,7 +40,7 @@ from node.store.metadata.mirrors.tables import (
 from node.store.metadata.mirrors.topics import delete_copy, expire, release, set_aside
 from node.store.metadata.objects import commands as o
 from node.store.metadata.objects.model import SCHEDULE_KIND
-from node.store.metadata.renaming.commands import RenameTopic
+from node.store.metadata.renaming import RenameTopic
 from node.store.metadata.shared.commands import BeginMove
 from node.store.metadata.shared.model import SHARED_GROUPS
 from node.store.metadata.sweeps.model import WakeAll

@@ -83,7 +83,7 @@ class TopicCopier:
         )
         if copy != topic:
             tables.put(copy)
-            tables.edits += copy.name != topic.name  # See renaming/apply.py.
+            tables.edits += copy.name != topic.name  # See renaming.py.
         return topic.number
 
     def make_room(self, is_full: Callable[[], object]) -> None:

@@ -6,11 +6,27 @@ from dataclasses import replace
 
 from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
 from node.store.metadata.holding_queues import holding_topic
-from node.store.metadata.renaming.commands import RenameTopic
 from node.store.metadata.routing.tables import RoutingTables
 from node.store.metadata.topics.apply import LONG_SETTINGS, delete_topic
 from node.store.metadata.topics.commands import DeleteTopic, TopicReason
 from node.store.metadata.topics.model import SETTINGS_BYTES_MAX, Topic, is_topic_name, namespace_of
+from cluster.controller.commands import CatalogCommand
+
+
+
+class RenameTopic(CatalogCommand):
+    """Gives a topic another name in its namespace, and deletes the topic that has this name.
+
+    It is refused as stale unless `settings_version` is current and `replaced_id` is that other
+    topic, or empty if there is none. The new `settings` are unique to a request, so that only its
+    own repeat succeeds.
+    """
+
+    topic_id: str
+    settings_version: int
+    name: str
+    settings: bytes
+    replaced_id: str
 
 
 def rename_topic(tables: RoutingTables, command: RenameTopic) -> CatalogReply:

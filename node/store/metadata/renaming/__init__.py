@@ -1,1 +1,0 @@
-"""Holds the catalog command that gives a topic another name."""
