@@ -35,7 +35,7 @@ from node.delivery.queue.session.fetcher import LEASING_MAX, FetchServices, Queu
 from node.delivery.queue.session.heartbeats import HeartbeatRelay
 from node.delivery.queue.session.node_link import LinkStream
 from node.delivery.queue.session.pull import PullService
-from node.delivery.queue.session.session import ConsumeSession
+from node.delivery.queue.session.session import ConsumeSession, SessionServices
 from node.delivery.queue.session.settlements import SettlementForwarder
 from node.delivery.queue.session.supply_feed import DemandPools
 from node.delivery.queue.settings import settings_in_force
@@ -107,6 +107,9 @@ class ConsumeService:
         self._settling = SettlementForwarder(router, self.dispatchers)
         self._pools = DemandPools(router, self._open_link, tasks)
         self._heartbeats = HeartbeatRelay(router, self.dispatchers, tasks)
+        self._sessions = SessionServices(
+            router, self._settling, self._heartbeats, self._open_link, draining
+        )
         self._pulling = PullService(router, self.dispatchers, self._pools, tasks)
         leasing = asyncio.Semaphore(LEASING_MAX)
         self._fetching = FetchServices(
@@ -193,17 +196,7 @@ class ConsumeService:
     ) -> Iterator[ConsumeSession]:
         subscription_id = request.subscription.subscription_id
         with self._pools.join(request.topic, subscription_id, request.partitions) as pool:
-            yield ConsumeSession(
-                request,
-                stream,
-                router=self._router,
-                settling=self._settling,
-                pool=pool,
-                heartbeats=self._heartbeats,
-                open_link=self._open_link,
-                draining=self._draining,
-                presence=presence,
-            )
+            yield ConsumeSession(request, stream, self._sessions, pool, presence)
 
     async def _run(
         self, session: ConsumeSession | StreamSession, requests: AsyncIterator[pb.ConsumeRequest]

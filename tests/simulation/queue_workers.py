@@ -367,7 +367,7 @@ def left_of_queues(node: SimNode, group_ids: tuple[int, ...]) -> Iterator[str]:
             continue
         if dispatcher._timers or dispatcher._in_flight is not None:
             yield f"a timer or a turn of group {group_id}"
-        for leader in dispatcher._queues.values():
+        for leader in dispatcher._leaders.by_number.values():
             closings = leader.sessions.closings
             kept = (leader.consumers, closings.pending, closings.timeouts, leader.lease_expiry)
             parts = (leader.settlements, closings, leader.dead_letters)

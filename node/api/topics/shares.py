@@ -190,5 +190,5 @@ class ShareConsumer:
         kept = {(source.subscription_id, source.partition): source for source in fetched}
         for key, source in self._sources.items():
             if key not in kept and source.held:
-                kept[key], source.is_taken_over, source.look_at = source, False, 0
+                kept[key], source.is_taken_over, source.probe_at = source, False, 0
         self._sources = kept

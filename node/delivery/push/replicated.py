@@ -1,4 +1,11 @@
-"""Serves the consumers that one node has for a replicated queue."""
+"""Pushes the messages of a replicated queue to the AMQP, JMS and STOMP consumers of one node.
+
+The consumers share one broker session (shared_session.py), whose leased records wait in a buffer
+until a consumer has room. The source requests as many records as its consumers can take. For fast
+consumers it also *leases ahead*: it requests more, so that the next message needs no Raft round.
+Buffered records are *given back*, without counting as delivered, if they wait too long, may have
+expired, or would overtake others.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +14,7 @@ import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from typing import Any
 
 from node.base.rpc.call import HOLD_S
@@ -41,6 +49,19 @@ _RECOUNT_S = 0.25
 _READ_FAILURE_S = 5.0  # A partition that has not repeated its error for so long has recovered.
 
 
+@dataclass(slots=True)
+class _Polls:
+    """Tracks the calls of `take`, which poll for one message as AMQP's `basic.get` does."""
+
+    calls: int = 0  # in progress
+    takers: deque[asyncio.Future[SourcedMessage]] = field(default_factory=deque)  # await a lease
+    leases_ahead: bool = False  # Records are leased ahead for later calls.
+    ready: int = 0  # an estimate of the queue's length, which includes the buffer
+    recount_at: float = 0.0  # the loop time at which that estimate is outdated
+    taken_at: float = 0.0  # the loop time at which a call last returned a message
+    prompt_streak: int = 0  # calls in a row that came within PROMPT_S of that
+
+
 class ReplicatedSource:
     """Implements `MessageSource` on a shared session, which its owner opens and replaces.
 
@@ -72,15 +93,11 @@ class ReplicatedSource:
         self._rotation = self.roster.rotation
         self._shared: SharedSession | None = None
         self._ahead = LeaseAhead()
-        self._takers: deque[asyncio.Future[SourcedMessage]] = deque()
-        self._calls = 0  # of `take`
-        self._is_polled = False  # Records are leased ahead for `take`.
-        self._ready = 0  # an estimate for `take`, which includes the buffer
-        self._recount_at = self._taken_at = 0.0
-        self._prompt_takes = 0
+        self._polls = _Polls()
         self._waiters: dict[asyncio.Future[None], Callable[[], bool]] = {}
         self._loop = asyncio.get_running_loop()
-        self._is_turn_due = self._is_urgent = False
+        self._is_turn_due = False
+        self._must_send = False  # Settlements may wait no longer for others.
         self._timer = TickTimer(self._tick)
 
     # --- consumers -------------------------------------------------------------------------------
@@ -111,16 +128,16 @@ class ReplicatedSource:
 
     async def take(self) -> tuple[SourcedMessage | None, int]:
         self.uses += 1
-        self._calls += 1
-        if self._loop.time() > self._taken_at + PROMPT_S:
-            self._prompt_takes = 0
+        self._polls.calls += 1
+        if self._loop.time() > self._polls.taken_at + PROMPT_S:
+            self._polls.prompt_streak = 0
         try:
             if (message := await self._take_ahead() or await self._take_counted()) is not None:
                 self._count_take()
-            self._ready = max(0, self._ready - 1)
-            return message, self._ready
+            self._polls.ready = max(0, self._polls.ready - 1)
+            return message, self._polls.ready
         finally:
-            self._calls -= 1
+            self._polls.calls -= 1
 
     async def count_ready(self) -> int:
         return await self._count_ready()
@@ -196,11 +213,11 @@ class ReplicatedSource:
             self.changed()
 
     async def flush(self) -> None:
-        if self._is_polled and self._shared is not None and not self._rotation:
+        if self._polls.leases_ahead and self._shared is not None and not self._rotation:
             self._give_back(self._shared)
         due = self._shared.settlements() if self._shared is not None else []
         roster, version = self.roster, self.roster.version
-        self._is_urgent = True
+        self._must_send = True
         await self._until(
             lambda: (
                 roster.confirmed_version >= version
@@ -216,6 +233,7 @@ class ReplicatedSource:
         await self._settle_all()
 
     async def _settle_all(self) -> None:
+        """Gives the buffer back, and waits until the leaders have applied all settlements."""
         if (shared := self._shared) is not None:
             self._turn()
             shared.give_back()
@@ -223,6 +241,7 @@ class ReplicatedSource:
         await self._given_back()
 
     async def _given_back(self) -> None:
+        """Waits briefly until the leaders have the records that were given back."""
         if (shared := self._shared) is not None:
             with suppress(RequestRefused):  # A partition without a leader stays paused.
                 await self._until(lambda: not shared.paused, _QUIESCE_S)
@@ -232,7 +251,7 @@ class ReplicatedSource:
     @property
     def is_idle(self) -> bool:
         shared = self._shared
-        if self.roster.count or self._calls or self._waiters:
+        if self.roster.count or self._polls.calls or self._waiters:
             return False
         return shared is None or not (
             shared.delivered or shared.buffer or shared.paused or shared.settlements()
@@ -260,6 +279,7 @@ class ReplicatedSource:
     # --- turns -----------------------------------------------------------------------------------
 
     def _turn(self) -> None:
+        """Delivers buffered records, adjusts the window, sends settlements and resumes waiters."""
         self._is_turn_due = False
         if (shared := self._shared) is not None:
             if shared.session.is_recalled or shared.session.has_groups:
@@ -269,7 +289,7 @@ class ReplicatedSource:
                 shared.note_waiting()
             if shared.has_new_read_failure:
                 self._report_damage(shared)
-            is_wanted = self._is_polled or self._rotation
+            is_wanted = self._polls.leases_ahead or self._rotation
             if shared.buffer and (shared.is_node_full or not (is_wanted and shared.waits_until_ms)):
                 self._give_back(shared)
             # The window comes first, because it decides whether acknowledgements renew credit.
@@ -277,9 +297,9 @@ class ReplicatedSource:
             if shared.paused:
                 shared.resume_quiet()
             # While records are leased ahead, acknowledgements can wait to share a Raft entry.
-            if 2 * shared.unsent >= self._ahead.records or self._is_urgent:
+            if 2 * shared.unsent >= self._ahead.records or self._must_send:
                 shared.send_settlements()
-                self._is_urgent = self._is_urgent and shared.unsent > 0
+                self._must_send = self._must_send and shared.unsent > 0
             if self._ahead.acks or self._ahead.records or shared.buffer or shared.paused:
                 self._timer.start()
             if self.on_groups is not None and shared.session.has_groups:
@@ -294,8 +314,8 @@ class ReplicatedSource:
 
     def _deliver(self, shared: SharedSession) -> None:
         buffer, choose = shared.buffer, self._rotation.next
-        while buffer and self._takers and not self.roster.is_reserved:
-            self._takers.popleft().set_result(shared.pop())
+        while buffer and self._polls.takers and not self.roster.is_reserved:
+            self._polls.takers.popleft().set_result(shared.pop())
         acknowledged = []
         while buffer and (receiver := choose()) is not None:
             message = shared.pop()
@@ -328,21 +348,22 @@ class ReplicatedSource:
         size = shared.record_bytes or _UNKNOWN_RECORD_BYTES
         each_max = max(1, min(_CONSUMER_RECORDS_MAX, _CONSUMER_BYTES_MAX // size))
         room = self._rotation.room(each_max, _DEMAND_RECORDS_MAX)
-        ahead = self._ahead.records if self._is_polled or self._rotation else 0
-        if self._is_polled and ahead:
+        ahead = self._ahead.records if self._polls.leases_ahead or self._rotation else 0
+        if self._polls.leases_ahead and ahead:
             # Otherwise each message would raise the window, and its acknowledgement lower it.
             ahead -= shared.delivered % (ahead // 2)
-        return room + len(self._takers) + ahead
+        return room + len(self._polls.takers) + ahead
 
     def _tick(self) -> None:
+        """Adapts leasing ahead to the measured rate, and gives back records that nobody takes."""
         if (shared := self._shared) is None:
             return
         records_max = BUFFER_BYTES_MAX // 2 // (shared.record_bytes or _UNKNOWN_RECORD_BYTES)
         self._ahead.tick(records_max if self._follow_settings() else 0)
-        self._is_polled &= self._ahead.records > 0
+        self._polls.leases_ahead &= self._ahead.records > 0
         if shared.tick():
             self._give_back(shared)
-        self._is_urgent = True
+        self._must_send = True
         self._turn()
 
     def _give_back(self, shared: SharedSession) -> None:
@@ -367,10 +388,10 @@ class ReplicatedSource:
 
     def _stop_leasing_ahead(self) -> None:
         self._ahead.stop()
-        self._is_polled, self._prompt_takes = False, 0
+        self._polls.leases_ahead, self._polls.prompt_streak = False, 0
 
     def _follow_settings(self) -> bool:
-        """Returns whether records may be leased ahead."""
+        """Applies the queue's current settings, and returns whether records may be leased ahead."""
         if (settings := self.settings()) is None:
             return False
         self._rotation.is_single_active = settings.single_active_consumer
@@ -380,10 +401,10 @@ class ReplicatedSource:
 
     def _count_take(self) -> None:
         """Starts leasing ahead for a prompt caller, whose rate the Raft rounds have kept low."""
-        self._taken_at = self._loop.time()
+        self._polls.taken_at = self._loop.time()
         self._ahead.acks += 1
-        self._prompt_takes += 1
-        is_prompt = self._prompt_takes >= PROMPT_STREAK
+        self._polls.prompt_streak += 1
+        is_prompt = self._polls.prompt_streak >= PROMPT_STREAK
         if is_prompt and not self._ahead.records and self._follow_settings():
             self._ahead.start()
         self.changed()
@@ -391,16 +412,16 @@ class ReplicatedSource:
     async def _take_ahead(self) -> SourcedMessage | None:
         """Returns a record that is leased ahead. The last one of a queue is counted instead."""
         shared = self._shared
-        if shared is None or not self._ahead.records or self._ready <= 1:
+        if shared is None or not self._ahead.records or self._polls.ready <= 1:
             return None
-        self._is_polled = True
-        if self._loop.time() >= self._recount_at:
+        self._polls.leases_ahead = True
+        if self._loop.time() >= self._polls.recount_at:
             await self._recount()
         if not (shared.buffer or self._rotation):
             with suppress(RequestRefused):
                 await self._until(lambda: bool(shared.buffer), TICK_S)
         shared.note_waiting()
-        if not shared.buffer or self._ready <= 1 or self.roster.is_reserved:
+        if not shared.buffer or self._polls.ready <= 1 or self.roster.is_reserved:
             return None
         return None if self._give_back_overdue(shared) else shared.pop()
 
@@ -412,19 +433,19 @@ class ReplicatedSource:
             await self._settle_all()
             if ready := await self._recount():
                 break
-            if not self._is_polled:  # Otherwise another call has begun to lease ahead.
+            if not self._polls.leases_ahead:  # Otherwise another call has begun to lease ahead.
                 return None
         if self.roster.is_reserved:
             return None
         message = await self._take_one()
-        self._ready = ready
+        self._polls.ready = ready
         return message
 
     async def _recount(self) -> int:
-        self._recount_at = self._loop.time() + _RECOUNT_S
+        self._polls.recount_at = self._loop.time() + _RECOUNT_S
         ready = await self._count_ready()
-        self._ready = ready + (len(self._shared.buffer) if self._shared is not None else 0)
-        return self._ready
+        self._polls.ready = ready + (len(self._shared.buffer) if self._shared is not None else 0)
+        return self._polls.ready
 
     async def _take_one(self) -> SourcedMessage | None:
         """Waits for a record as long as some are ready, since other consumers compete for them.
@@ -441,7 +462,7 @@ class ReplicatedSource:
             return shared is not None and len(read_failures()) == len(shared.session.partitions)
 
         taker: asyncio.Future[SourcedMessage] = self._loop.create_future()
-        self._takers.append(taker)
+        self._polls.takers.append(taker)
         try:
             is_last = False
             for _ in range(_TAKE_ATTEMPTS):
@@ -459,7 +480,7 @@ class ReplicatedSource:
             raise
         finally:
             if not taker.done():
-                self._takers.remove(taker)
+                self._polls.takers.remove(taker)
                 self.changed()
         if taker.done():
             return taker.result()

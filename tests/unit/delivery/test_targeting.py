@@ -377,7 +377,8 @@ async def test_random_turns_keep_the_rules_and_strand_nothing(tmp_path, monkeypa
         queue.leave(color)
     await queue.serve()
     if (state := queue.scheduler.backlog.groups) is not None:
-        assert (state._groups, state.lanes, state.diverted, state._diverted_bytes) == (
+        left = state.diverted
+        assert (state._groups, left.lanes, left.bits, left.size_bytes) == (
             {},
             {},
             {},

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from functools import partial
+from typing import NamedTuple
 
 from cluster import features
 from cluster.api import RandomSource
@@ -24,6 +25,7 @@ from node.delivery.queue.leader.consumer_table import ConsumerTable
 from node.delivery.queue.leader.context import QueueContext
 from node.delivery.queue.leader.dead_letter_progress import DeadLetterProgress
 from node.delivery.queue.leader.idle_mark import QueueIdleMark
+from node.delivery.queue.leader.interruptions import Interruptions
 from node.delivery.queue.leader.isolation import SuspectIsolation
 from node.delivery.queue.leader.lease_expiry import LeaseExpiry
 from node.delivery.queue.leader.lifetime import QueueLifetime
@@ -36,15 +38,34 @@ from node.delivery.queue.leader.supply import SupplyReporter
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.scheduler import LeaseScheduler
-from node.log.partition_growth.order import QueueHold
+from node.log.partition_growth.order import GrowthOrder, QueueHold
 from node.log.produce.overflow import Overflow
 from node.partition.commands import Append, Stamp
 from node.partition.queues.queue import Queue
 from node.partition.queues.turn import QueueTurn
 from node.store.metadata.topics.subscription_settings import QueueSettings
+from node.store.replica.local import LocalReplica
 from node.v1 import consume_pb2 as pb
 
 _CATCH_UP_TURNS_MAX = 8
+
+
+SettingsOf = Callable[[str], QueueSettings | None]  # by subscription id; None if it was deleted
+
+
+class DispatcherContext(NamedTuple):
+    """Holds what all dispatchers of a node share."""
+
+    settings_of: SettingsOf
+    catalog_version: Callable[[], int]
+    random: RandomSource
+    order: GrowthOrder
+    on_dead_letters: Callable[[LocalReplica, QueueLeader], None]  # A queue has some to move.
+    on_damage: Callable[[LocalReplica, StorageError], None]  # Stored data must be repaired.
+    fetches: KeyedTasks  # of offloaded records
+    tick_due: dict[int, None]  # the groups that get the next tick
+    read_only: Callable[[int], RequestRefused | None]  # by topic number
+    interruptions: Interruptions
 
 
 class QueueLeader:
@@ -54,25 +75,19 @@ class QueueLeader:
     applied. At most one turn is in flight.
 
     `wake` requests a turn, and `wake_later` requests one that may wait briefly for an Append.
-    `on_dead_letters` is called when there are new dead letters, and `on_damage` when stored data
-    must be repaired before it can be leased. Only a partition added to its topic has a `hold`.
     """
 
     def __init__(
         self,
         queue: Queue,
+        local: LocalReplica,
         reader: BatchReader,
+        node: DispatcherContext,
         *,
         topic_id: str,
         settings: Callable[[], QueueSettings],
-        random: RandomSource,
         wake: Callable[[], None],
         wake_later: Callable[[], None],
-        on_dead_letters: Callable[[], None],
-        on_damage: Callable[[StorageError], None],
-        fetches: KeyedTasks,
-        idle_mark: QueueIdleMark,
-        hold: QueueHold | None,
     ) -> None:
         self.queue = queue
         self.reader = reader
@@ -81,7 +96,7 @@ class QueueLeader:
         self.wake = wake
         self.has_ended = False  # Leadership was lost, or the subscription was deleted.
         self._wake_later = wake_later
-        self._on_dead_letters = on_dead_letters
+        self._on_dead_letters = partial(node.on_dead_letters, local)
         self._synced_below = queue.next_id  # a row id
 
         consumers = self.consumers = ConsumerTable(queue)
@@ -93,13 +108,16 @@ class QueueLeader:
         self.activity = ActivityMeter(context)
         self.lease_expiry = LeaseExpiry(queue)
         self.dead_letters = DeadLetterProgress(context)
-        self.idle_mark = idle_mark
-        self.lifetime = QueueLifetime(context, self.dead_letters, idle_mark)
+        self.idle_mark = QueueIdleMark(local, queue.number)
+        self.lifetime = QueueLifetime(context, self.dead_letters, self.idle_mark)
         self.reserves = LeaseReserves(context)
         self.sessions = QueueSessions(context, self.lifetime, self.reserves)
-        self.settlements = QueueSettlements(context, self.sessions, random)
+        self.settlements = QueueSettlements(context, self.sessions, node.random)
+        # A partition that was added to its topic may have to wait for the older ones.
+        hold = QueueHold(node.order, local, queue, wake) if node.order.is_added(local) else None
+        on_damage = partial(node.on_damage, local)
         self.planner = LeasePlanner(
-            context, self.supply, hold, on_damage, self.reserves.give_back_all, fetches
+            context, self.supply, hold, on_damage, self.reserves.give_back_all, node.fetches
         )
         self.registered_pulls = RegisteredPulls(context, self.sessions, self.supply, self.settle)
         self._add_rows(sorted((*queue.leases, *queue.dead_letters)))
@@ -223,7 +241,7 @@ class QueueLeader:
                 self.consumers.give(row_id, lease.session, applied_index)
             elif row_id in queue.dead_letters:
                 self.settlements.reclaims.note_dead_letters(queue.dead_letters[row_id])
-                self._on_dead_letters()
+                self._on_dead_letters(self)
 
     def changed(self) -> None:
         """Must follow a command that changes the queue outside a turn, such as a seek. It may have

@@ -24,10 +24,10 @@ from node.base.rpc.errors import RequestRefused
 from node.base.rpc.peer_channel import PeerCall
 from node.base.work.budget import WorkBudget
 from node.base.work.runners import PacedItems
-from node.delivery.queue.leader.dispatcher import Dispatcher, DispatcherContext, SettingsOf
+from node.delivery.queue.leader.dispatcher import Dispatcher
 from node.delivery.queue.leader.interruptions import Interruptions
 from node.delivery.queue.leader.leader_link import LeaderLink
-from node.delivery.queue.leader.queue_leader import QueueLeader
+from node.delivery.queue.leader.queue_leader import DispatcherContext, QueueLeader, SettingsOf
 from node.delivery.queue.scheduling.batch_reader import BatchCache, BatchReader
 from node.log.partition_growth.order import GrowthOrder
 from node.log.produce.overflow import Overflow

@@ -203,7 +203,7 @@ class LeaseScheduler:
             if backlog.suspects and targeting.is_selecting:
                 self.isolation.waive()  # The isolated consumers might not select them.
                 plan.is_partial, is_synced = True, False
-            if is_synced and not is_reclaiming and self._reviews_ttl(now_ms):
+            if is_synced and not is_reclaiming and self._review_ttl(now_ms):
                 plan.is_partial = True
             elif is_synced and not is_reclaiming:
                 for row_id, bits in late_acks.items():
@@ -250,17 +250,19 @@ class LeaseScheduler:
             self._find_inherited_groups()
         return plan
 
-    def _reviews_ttl(self, now_ms: int) -> bool:
-        """Returns whether this turn goes to a changed TTL, and therefore leases nothing."""
+    def _review_ttl(self, now_ms: int) -> bool:
+        """Applies a changed TTL. Returns whether that takes this turn, which then leases
+        nothing."""
         review, machine = self.backlog.ttl_review, self._store.machine
         if not review or machine.machine_version < features.POLICIES or not self._can_promote():
             return False
         if self.backlog.is_indexing_keys:
             return False
         self.plan.has_more_work = True
-        if takes_turn := review.takes_turn():
+        review.begin_turn()
+        if has_turn := review.has_turn:
             self.plan.sorted += review.next_sortings(now_ms)
-        return takes_turn
+        return has_turn
 
     def _find_inherited_groups(self) -> None:
         """Lets the consumers of an earlier leader keep their groups, even if none is waiting."""

@@ -1,9 +1,19 @@
-"""Applies a changed TTL of a queue to the records that already wait in rows."""
+"""Applies a changed TTL of a queue to the records that already wait for a consumer.
+
+A waiting row stores one expiry for all of its records, which `bits` select. When a policy changes
+the TTL, the leader *reviews* each row: it computes the expiries again from the stored batches, and
+plans a Sorting that moves the records whose expiry differs to new rows.
+
+A turn, which is the queue's part of one log entry, either reviews or leases. The review takes every
+turn while it finds expired records, which must not be delivered. After that, the two alternate.
+"""
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from enum import Enum, auto
+from math import inf
 
 from node.base.records.ingest import FEATURES
 from node.base.work.budget import RECORD_US, ROW_US
@@ -22,16 +32,24 @@ from node.v1.command_pb2 import Columns
 
 _SLACK_MS = 1_000  # for rounding, and for the time that a waiting consumer is granted
 _GROUPS_MAX = 256  # in one turn
+_REVIEW_EVERY = 2  # turns, once the review finds no more expired records
 _ALL_BITS = -1  # includes the records that a turn in flight adds to a row
 _TIMES = FEATURES["delay"] | FEATURES["ttl"]
 
 
-class TtlReview:
-    """Computes the expiry of rows again, and moves the records for which it has changed.
+class _Scope(Enum):
+    """Specifies which changes of an expiry a review makes."""
 
-    The log does not say whether an earlier leader has finished this. A new one therefore reviews
-    the rows that would outlive the TTL of a policy, and those that would expire too soon. Reads
-    raise CorruptRow or CorruptEntry.
+    SHORTEN = auto()  # It only enforces a policy's TTL, which one batch of the row can rule out.
+    EXACT = auto()  # It also postpones or removes expiries, and so reads every batch.
+
+
+class TtlReview:
+    """Reviews the rows of one queue. It is true while it has work.
+
+    The log does not say whether an earlier leader has finished its review. A new one therefore
+    reviews the rows that would outlive the TTL of a policy, and those that would expire too soon.
+    Reads raise CorruptRow or CorruptEntry.
     """
 
     def __init__(self, queue: Queue, reader: BatchReader, settings: QueueSettings) -> None:
@@ -39,98 +57,121 @@ class TtlReview:
         self._reader = reader
         self._ttl_ms = settings.message_ttl_ms
         self._is_by_policy = "message_ttl_ms" in settings.by_policy
-        # The bits that are left of each row, and whether its expiry may also be raised.
-        self._pending: OrderedDict[int, tuple[int, bool]] = OrderedDict()
-        self._planned: list[tuple[Sorting, bool]] = []
-        self._is_urgent = self._has_waited = True
-        self._inherited_below = queue.next_id
+        # By row id: the bits of the records that are left to review, and how to review them.
+        self._pending = OrderedDict(
+            (row_id, (_ALL_BITS, _Scope.SHORTEN))
+            for row_id, row in queue.waiting.items()
+            if self._is_by_policy or row.history.expires_at_ms
+        )
+        self._planned: list[tuple[Sorting, _Scope]] = []  # in the review's latest turn
+        self._may_find_expired = True
+        self._turns = 0  # of the queue, while the review had work
+        self._inherited_below = queue.next_id  # Rows with lower ids are an earlier leader's.
         # Records below it may be leased with an outdated expiry, also by an earlier leader.
         self._changed_at_offset = queue.cursor if queue.leases else 0
-        if self._is_by_policy:
-            self._add_all(is_exact=False)
-        else:
-            expiring = (n for n, row in queue.waiting.items() if row.history.expires_at_ms)
-            self._pending = OrderedDict.fromkeys(expiring, (_ALL_BITS, False))
 
     def __bool__(self) -> bool:
         return bool(self._pending or self._planned)
 
     def configure(self, settings: QueueSettings) -> None:
+        """Begins a review of all rows if a policy has set, changed or removed the TTL."""
         is_by_policy = "message_ttl_ms" in settings.by_policy
         if settings.message_ttl_ms != self._ttl_ms and (is_by_policy or self._is_by_policy):
-            self._add_all(is_exact=True)
+            self._pending = OrderedDict.fromkeys(self._queue.waiting, (_ALL_BITS, _Scope.EXACT))
+            self._may_find_expired = True
             self._changed_at_offset = self._reader.store.machine.next_offset
-        self._ttl_ms, self._is_by_policy = settings.message_ttl_ms, is_by_policy
+        self._ttl_ms = settings.message_ttl_ms
+        self._is_by_policy = is_by_policy
 
     def track(self, row_id: int, row: Waiting, now_ms: int) -> None:
         """Notes a new row, whose records may have been leased or in a turn when the TTL changed."""
         has_returned = row.history.delivery_count and row.base_offset < self._changed_at_offset
         if has_returned and row.history.expires_at_ms:
-            self._pending[row_id] = _ALL_BITS, True
-            self._is_urgent = True
-        elif self._is_by_policy and not _is_deferred(row) and self._outlives(row, now_ms):
-            self._pending.setdefault(row_id, (_ALL_BITS, False))
-            self._is_urgent = True
+            self._pending[row_id] = _ALL_BITS, _Scope.EXACT
+            self._may_find_expired = True
+        elif self._is_by_policy and not _is_deferred(row) and self._outlives_ttl(row, now_ms):
+            self._pending.setdefault(row_id, (_ALL_BITS, _Scope.SHORTEN))
+            self._may_find_expired = True
 
-    def takes_turn(self) -> bool:
-        """Leasing waits while expired records are found. After that, the two alternate."""
-        self._has_waited = not self._has_waited
-        return bool(self) and (self._is_urgent or self._has_waited)
+    def begin_turn(self) -> None:
+        self._turns += 1
+
+    @property
+    def has_turn(self) -> bool:
+        """Whether the current turn goes to the review instead of leasing."""
+        return self._may_find_expired or self._turns % _REVIEW_EVERY == 0
 
     def next_sortings(self, now_ms: int) -> list[Sorting]:
-        """Reviews rows for one time slice, beginning with the oldest."""
-        waiting, has_time = self._queue.waiting, self._reader.budget.time_slice()
-        for sorting, is_exact in self._planned:  # Its turn may have failed.
-            moved = sum(group.bits for group in sorting.groups)
-            if (row := waiting.get(sorting.source)) is not None and row.bits & moved:
-                self._pending[sorting.source] = row.bits, is_exact
-        was_urgent = self._is_urgent
-        self._planned, self._is_urgent, room = [], False, _GROUPS_MAX
+        """Reviews the oldest rows for one time slice, and returns the moves for this turn."""
+        has_time = self._reader.budget.time_slice()
+        self._retry_unapplied()
+        groups: list[RecordGroup] = []
+        expected_expired, self._may_find_expired = self._may_find_expired, False
         try:
-            while self._pending and room > 0 and has_time():
-                room -= self._review_next(now_ms, room, has_time)
-        except NotCached:
-            self._is_urgent |= was_urgent
+            while self._pending and len(groups) < _GROUPS_MAX and has_time():
+                groups += self._review_next(now_ms, _GROUPS_MAX - len(groups), has_time)
+        except NotCached:  # The leader fetches the offloaded batch, once the plan is applied.
+            self._may_find_expired = expected_expired
             if not self._planned:
                 raise
+        if any(0 < group.expires_at_ms <= now_ms for group in groups):
+            self._may_find_expired = True
         return [sorting for sorting, _ in self._planned]
 
-    def _review_next(self, now_ms: int, room: int, has_time: Callable[[], bool]) -> int:
-        """Reviews the first pending row, or a part of it. Returns the number of planned groups."""
+    def _retry_unapplied(self) -> None:
+        """Makes the rows pending again that a failed turn has left as they were."""
+        for sorting, scope in self._planned:
+            row = self._queue.waiting.get(sorting.source)
+            if row is not None and any(row.bits & group.bits for group in sorting.groups):
+                self._pending[sorting.source] = row.bits, scope
+        self._planned = []
+
+    def _review_next(
+        self, now_ms: int, groups_max: int, has_time: Callable[[], bool]
+    ) -> tuple[RecordGroup, ...]:
+        """Reviews the first pending row, or a part of it. Returns the groups that leave it."""
         self._reader.budget.spend(ROW_US)
-        row_id, (bits, is_exact) = next(iter(self._pending.items()))
-        groups: dict[int, int] = {}
-        if (row := self._queue.waiting.get(row_id)) and row_id < self._inherited_below:
-            is_exact = is_exact or self._may_expire_early(row)
-        if row and (bits := self._reviewed(row, bits, is_exact)):
-            for stored, share in until_miss(self._reader.split(row.base_offset, bits)):
-                self._add(groups, row, stored, share, now_ms, is_exact=is_exact)
-                bits ^= share
-                if len(groups) >= room or not has_time():
-                    break
-        if row and groups:
-            self._is_urgent |= any(0 < at_ms <= now_ms for at_ms in groups)
-            self._planned.append((_sorting(row_id, row, groups), is_exact))
-        if row and bits:
-            self._pending[row_id] = bits, is_exact
+        row_id, (bits, scope) = next(iter(self._pending.items()))
+        row = self._queue.waiting.get(row_id)
+        is_inherited = row_id < self._inherited_below
+        if row and is_inherited and scope is _Scope.SHORTEN and self._may_expire_early(row):
+            scope = _Scope.EXACT
+        if row is None or not self._needs_review(row, bits & row.bits, scope):
+            del self._pending[row_id]
+            return ()
+        bits &= row.bits
+        moved: dict[int, int] = {}  # bits by their new expiry
+        for stored, in_batch in until_miss(self._reader.split(row.base_offset, bits)):
+            for at_ms, records in self._expiries(row, stored, in_batch):
+                if _has_changed(row.history.expires_at_ms, at_ms, scope):
+                    moved[at_ms] = moved.get(at_ms, 0) | records
+            # Expired records are about to be dropped, so one row is enough for all of them.
+            if len(expired := [at_ms for at_ms in moved if 0 < at_ms <= now_ms]) > 1:
+                moved[max(expired)] = sum(map(moved.pop, expired))
+            bits ^= in_batch
+            if len(moved) >= groups_max or not has_time():
+                break
+        if bits:
+            self._pending[row_id] = bits, scope
         else:
             del self._pending[row_id]
-        return len(groups)
+        sorting = _sorting(row_id, row, moved)
+        if moved:
+            self._planned.append((sorting, scope))
+        return sorting.groups
 
-    def _add_all(self, *, is_exact: bool) -> None:
-        self._pending = OrderedDict.fromkeys(self._queue.waiting, (_ALL_BITS, is_exact))
-        self._is_urgent = True
-
-    def _reviewed(self, row: Waiting, bits: int, is_exact: bool) -> int:
-        """Returns the bits to review."""
-        if not (bits := bits & row.bits) or _is_deferred(row):
-            return 0
-        if is_exact or not self._is_by_policy:
-            return bits if is_exact else 0
+    def _needs_review(self, row: Waiting, bits: int, scope: _Scope) -> bool:
+        if not bits or _is_deferred(row):
+            return False
+        if scope is _Scope.EXACT:
+            return True
+        if not self._is_by_policy:
+            return False
         oldest = self._reader.find(row.base_offset + first_bit(bits))
-        return bits if self._outlives(row, oldest.append_time_ms) else 0
+        return self._outlives_ttl(row, oldest.append_time_ms)
 
     def _may_expire_early(self, row: Waiting) -> bool:
+        """Returns whether the row's expiry may come from a shorter TTL than the present one."""
         if not (at_ms := row.history.expires_at_ms):
             return False
         oldest = self._reader.find(row.base_offset + first_bit(row.bits))
@@ -138,37 +179,30 @@ class TtlReview:
             return True
         return at_ms < oldest.append_time_ms + self._ttl_ms - _SLACK_MS
 
-    def _outlives(self, row: Waiting, from_ms: int) -> bool:
-        ttl_ms = self._ttl_ms
-        return (
-            ttl_ms is not None and not 0 < row.history.expires_at_ms <= from_ms + ttl_ms + _SLACK_MS
-        )
+    def _outlives_ttl(self, row: Waiting, from_ms: int) -> bool:
+        """Returns whether the row lasts longer than a TTL that begins at this time."""
+        if self._ttl_ms is None:
+            return False
+        return not 0 < row.history.expires_at_ms <= from_ms + self._ttl_ms + _SLACK_MS
 
-    def _add(
-        self,
-        groups: dict[int, int],
-        row: Waiting,
-        stored: RecordRow,
-        bits: int,
-        now_ms: int,
-        *,
-        is_exact: bool,
-    ) -> None:
-        """Adds records of one batch under their new expiry. The expired ones share one group."""
-        shift, old_ms = row.base_offset - stored.base_offset, row.history.expires_at_ms
-        shares, places, columns = [bits], [0], Columns()
+    def _expiries(self, row: Waiting, stored: RecordRow, bits: int) -> Iterable[tuple[int, int]]:
+        """Returns the correct expiries of the row's records in one batch, each with its bits."""
         if row_features(stored) & _TIMES:
-            places, columns = list(offsets_of(shift, bits)), self._reader.columns(stored)
-            shares = [1 << place - shift for place in places]
+            shift = row.base_offset - stored.base_offset
+            places = list(offsets_of(shift, bits))  # the positions of the records in the batch
+            columns = self._reader.columns(stored)
+            records = [1 << place - shift for place in places]
+        else:  # No record has a delay or TTL of its own, so the first one stands for all.
+            places, columns, records = [0], Columns(), [bits]
         self._reader.budget.spend(RECORD_US * len(places))
         times = declared_expiries_ms(stored.append_time_ms, columns, places, self._ttl_ms)
-        for share, at_ms in zip(shares, times, strict=True):
-            is_earlier = at_ms and (not old_ms or at_ms < old_ms - _SLACK_MS)
-            is_later = is_exact and old_ms and (not at_ms or at_ms > old_ms + _SLACK_MS)
-            if is_earlier or is_later:
-                groups[at_ms] = groups.get(at_ms, 0) | share
-        if len(expired := [at_ms for at_ms in groups if 0 < at_ms <= now_ms]) > 1:
-            groups[max(expired)] = sum(map(groups.pop, expired))
+        return zip(times, records, strict=True)
+
+
+def _has_changed(old_ms: int, new_ms: int, scope: _Scope) -> bool:
+    """Returns whether records must move from one expiry to another. 0 means never."""
+    old, new = old_ms or inf, new_ms or inf
+    return new < old - _SLACK_MS or (scope is _Scope.EXACT and new > old + _SLACK_MS)
 
 
 def _is_deferred(row: Waiting) -> bool:

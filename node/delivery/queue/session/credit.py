@@ -33,7 +33,7 @@ class CreditAllocator:
         self.is_selective = bool(consumer.selector)
         self.partitions: frozenset[int] = frozenset()  # attached and not paused
         self.is_running = False
-        self._pool = pool
+        self.pool = pool
         first = pool.next_position() % len(partitions)
         self._spreading_order = [*partitions[first:], *partitions[:first]]
         self._paused: set[int] = set()
@@ -50,7 +50,7 @@ class CreditAllocator:
 
     def stop(self) -> None:
         self.is_running = False
-        self._pool.remove(self)
+        self.pool.remove(self)
 
     def update(self, state: pb.ConsumerState) -> None:
         """Applies a leader's report."""
@@ -90,7 +90,7 @@ class CreditAllocator:
         if not self.partitions.isdisjoint(self._starved):
             return False
         held = window.credits[partition].state.held_records
-        return self._pool.renew(self, partition, held=held, window=window.records)
+        return self.pool.renew(self, partition, held=held, window=window.records)
 
     def offer(self, partition: int, records: int, ways: int) -> int:
         claimed = self._move(partition, min(records, -(-self.window.records // ways)))
@@ -114,11 +114,11 @@ class CreditAllocator:
         if window.has_room:
             if self._is_starved_next:
                 self._feed_starved()
-            self._pool.add(self)
+            self.pool.add(self)
             self._feed_starved()
             self._spread(freed)
         else:
-            self._pool.remove(self)
+            self.pool.remove(self)
         if self.priority and not self.is_selective and len(self._spreading_order) > 1:
             spare = self.partitions if window.has_room else frozenset()
             if spare != self._announced:
@@ -138,7 +138,7 @@ class CreditAllocator:
             for partition, credit in self.window.credits.items()
             if credit.unused_records
             and credit.state.backlog == pb.BACKLOG_STATE_IDLE
-            and not self._pool.has_supply(partition, self)
+            and not self.pool.has_supply(partition, self)
         ]
         for _, partition in sorted(idle):
             if recalled := self.window.recall(partition, records - moved):
@@ -155,7 +155,7 @@ class CreditAllocator:
             broken, self._promised = self._promised, {}
             for partition, records in broken.items():
                 if records:
-                    self._pool.release_claim(partition, records)
+                    self.pool.release_claim(partition, records)
 
     def _feed_starved(self) -> None:
         starved = [p for p in self._starved if p in self.partitions and not self._promised.get(p)]

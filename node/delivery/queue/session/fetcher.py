@@ -1,8 +1,20 @@
-"""Serves a consumer that polls partitions of several queues, and settles records by their offsets.
+"""Serves a member of a Kafka share group, which polls partitions of several queues at once.
 
-A fetch waits in the demand pools, and leases what they offer with an ordinary pull from each such
-partition. The fetcher remembers the leases, so its settlements are fenced like any others, and
-work through leader changes.
+A fetch has three steps:
+
+- It waits in the demand pool of each queue (demand.py), which offers it the records that leaders
+  report as ready.
+- It *claims* some of these, so that the pool does not offer them to other fetches. A claim is only
+  a count on this node.
+- It leases them with an ordinary pull from each claimed partition (pull.py).
+
+Reports leave two gaps. They show no errors, so the fetcher also sends each leader a periodic
+*probe*, which asks for records without leasing any. And a queue at its limit of leased records
+reports none, so a fetcher that has met a backlog sends a *refill*: a pull that accompanies its
+settlement, and shares that log entry.
+
+The consumer settles records by their offsets alone. The fetcher remembers the lease of each offset
+(held_runs.py), so its settlements are fenced like any others, and work through leader changes.
 """
 
 from __future__ import annotations
@@ -12,6 +24,7 @@ import re
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import Any, NamedTuple, TypeVar
 
 from cluster.tasks import TaskGroup, TaskGroupClosing
@@ -20,7 +33,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import ask_all
 from node.base.work.runners import PacedItems
-from node.base.work.steps import Steps, in_turns
+from node.base.work.steps import in_turns
 from node.delivery.queue.session.demand import DemandPool
 from node.delivery.queue.session.held_runs import (
     Disposal,
@@ -28,6 +41,8 @@ from node.delivery.queue.session.held_runs import (
     HeldRuns,
     OffsetSettlement,
     Taken,
+    cut_from,
+    settle_request,
 )
 from node.delivery.queue.session.pull import (
     ANSWER_BYTES_MAX,
@@ -49,13 +64,11 @@ T = TypeVar("T")
 HELD_RUNS_MAX = 10_000  # A fetcher that holds this many is leased no more.
 LEASED_PARTITIONS_MAX = 32  # in one fetch
 LEASING_MAX = 32  # fetches of a node that hold records in memory
-_REJECTED = "the consumer rejected the record"
-_SETTLE_S, _PULL_S, _LOOK_S = 10.0, 5.0, 1.0
-_LOOK_EVERY_S = 10.0  # Supply reports do not show errors, such as those of a remote store.
-_FIRST_LOOK_S = 0.1  # Even a fetch that must not wait gives the leaders this long to answer.
-_JOINS = 100  # in one iteration of the event loop
-_RENEWALS_MAX = 8  # in a row. Then the fetches that wait for a full queue get their turn.
-_RUNS_PER_STEP, _RUN_US = 1_000, 3
+_SETTLE_S, _PULL_S, _PROBE_S = 10.0, 5.0, 1.0  # the deadlines of these requests
+_PROBE_EVERY_S = 10.0
+_FIRST_PROBE_S = 0.1  # Even a fetch that must not wait gives the leaders this long to answer.
+_JOINS = 100  # pools in one iteration of the event loop
+_REFILLS_MAX = 8  # in a row. Then the fetches that wait for a full queue get their turn.
 _NODE_IN_SESSION = re.compile(r"[^/]*/@([0-9]{1,18})\.")
 _SUCCESSES = bytes((SettlementOutcome.SETTLED, SettlementOutcome.ALREADY_SETTLED))
 
@@ -82,23 +95,24 @@ class FetchSource:
     held: HeldRuns = field(default_factory=HeldRuns)
     error: RequestRefused | None = None  # The owner clears it when it has reported it.
     is_taken_over: bool = False  # Earlier fetchers of the consumer hold none of its records.
-    look_at: float = 0.0  # loop time
-    is_settling: bool = False
-    excess: int = 0  # The last pull has received this many records more than it asked for.
-    renewals_left: int = 0  # This is 0 unless the last pull has met a backlog.
+    probe_at: float = 0.0  # the loop time from which the next probe is due
+    is_settling: bool = False  # A settlement is on its way to the leader.
+    excess: int = 0  # To finish a batch, the last pull got this many records more than it asked.
+    refills_left: int = 0  # This is 0 unless the last pull got all that it asked for.
     was_left_out: bool = False  # None of its last leased records fitted into the response.
-
-    @property
-    def is_in_use(self) -> bool:
-        return self.is_settling or bool(self.held)
 
     @property
     def group_id(self) -> int:
         return self.topic.group_ids[self.partition]
 
+    def fail(self, refused: RequestRefused) -> None:
+        """Keeps the error for the owner, and has the next fetch probe the partition."""
+        self.error = refused.with_traceback(None)
+        self.probe_at = 0
+
 
 class FetchLimits(NamedTuple):
-    """With `whole_batches`, a fetch may exceed `records_max` to finish a stored batch."""
+    """Bounds a fetch. With `whole_batches`, it may exceed `records_max` to finish a batch."""
 
     records_max: int
     bytes_max: int
@@ -108,46 +122,58 @@ class FetchLimits(NamedTuple):
 Leased = dict[FetchSource, list[wire.Delivery]]
 
 
-class _Offers:
-    """Collects the records that the pools offer to one fetch, until it has enough."""
+class _PullReason(Enum):
+    """Specifies why a fetch expects records from a partition."""
+
+    REPORTED = auto()  # The leader's supply report shows some.
+    REFILL = auto()  # A settlement in flight makes room for more of a backlog.
+    UNREPORTED = auto()  # A probe has found some, or the report is outdated. The leader checks.
+
+
+class _Claims:
+    """Divides the record limit of a fetch among the partitions from which it will pull."""
 
     def __init__(self, records: int, woken: asyncio.Event) -> None:
-        self.records_left = records
-        self.claims: dict[FetchSource, int] = {}
-        self.woken = woken
+        self.unclaimed = records
+        self.records: dict[FetchSource, int] = {}
+        self._woken = woken
 
-    def claim(self, source: FetchSource, records: int) -> int:
-        if len(self.claims) >= LEASED_PARTITIONS_MAX:
+    def add(self, source: FetchSource, offered: int) -> int:
+        """Claims as many of the offered records as fit into the fetch, and returns their number."""
+        records = min(offered, self.unclaimed)
+        if not records or len(self.records) >= LEASED_PARTITIONS_MAX:
             return 0
-        if records := min(records, self.records_left):
-            self.records_left -= records
-            self.claims[source] = self.claims.get(source, 0) + records
-            self.woken.set()
+        self.unclaimed -= records
+        self.records[source] = self.records.get(source, 0) + records
+        self._woken.set()
         return records
 
 
-class _QueueDemand:
-    """Represents a fetch in the pool of one queue."""
+class _QueueWaiter:
+    """Represents a fetch in the demand pool of one queue. It implements `Waiter`."""
 
     priority = 0
     is_selective = False
+    claims: _Claims  # It is set whenever the waiter enters the pool.
 
     def __init__(self, session_id: str, pool: DemandPool, sources: dict[int, FetchSource]) -> None:
         self.session_id = session_id
         self.pool = pool
-        self.sources = sources
+        self.sources = sources  # by partition
         self.partitions = frozenset(sources)
-        self.offers: _Offers  # It is set whenever the demand enters the pool.
 
     def offer(self, partition: int, records: int, ways: int) -> int:
         """Takes all that it can, because several small pulls cost more than one. It also claims
         the probable rest of a batch, for which another fetch would pull in vain."""
         source = self.sources[partition]
-        claimed = self.offers.claim(source, self.pool.unclaimed(partition))
-        return claimed and claimed + source.excess
+        claimed = self.claims.add(source, self.pool.unclaimed(partition))
+        return claimed + source.excess if claimed else 0
 
     def offer_suspect(self, partition: int) -> bool:
-        return self.offers.claim(self.sources[partition], 1) > 0
+        return self.claims.add(self.sources[partition], 1) > 0
+
+
+_Waiters = dict[str, _QueueWaiter]  # by subscription id
 
 
 class QueueFetcher:
@@ -162,10 +188,11 @@ class QueueFetcher:
         self._caller = sessions_of(caller)
         self._prefix = f"{self._caller}@{services.router.node_id}.{nonce}."
         self._name = name
-        self._pulls = self._turn = 0
-        self._holding: dict[FetchSource, None] = {}
-        self._found: dict[FetchSource, None] = {}  # A look has seen records there.
-        self._looking: asyncio.Task[None] | None = None
+        self._pulls = 0  # Each pull has a session, whose id is the prefix and this count.
+        self._first_queue = 0  # It rotates, so that a queue with a backlog starves no other.
+        self._holding: dict[FetchSource, None] = {}  # those that may have unsettled records
+        self._found: dict[FetchSource, None] = {}  # those in which a probe has found records
+        self._probing: asyncio.Task[None] | None = None
         self._woken = asyncio.Event()
         self._may_wait = True
 
@@ -192,102 +219,103 @@ class QueueFetcher:
         """Provides the records, of which there are none if the wait ends first. They count
         against the node's memory until the block ends. Failures are left in the sources."""
         loop = asyncio.get_running_loop()
-        now, records = loop.time(), min(limits.records_max, RECORDS_MAX)
-        if self._count_held(now) >= HELD_RUNS_MAX:
-            records = 0
+        now = loop.time()
+        self._forget_expired(now)
+        held_runs = sum(len(source.held) for source in self._holding)
+        records = min(limits.records_max, RECORDS_MAX) if held_runs < HELD_RUNS_MAX else 0
         with ExitStack() as joined:
-            demands = await self._join(sources, joined)
-            self._start_looks(demands, now)
-            until = now + max(wait_s, _FIRST_LOOK_S if self._looking else 0)
-            while (offers := await self._wait(demands, records, until)).claims:
+            waiters = await self._join_pools(sources, joined)
+            if self._probing is None:
+                self._start_probes(waiters, now)
+            until = now + max(wait_s, _FIRST_PROBE_S if self._probing else 0)
+            while (claims := await self._await_claims(waiters, records, until)).records:
                 async with self._services.leasing:
-                    claims = {one: n for one, n in offers.claims.items() if may_lease(one)}
-                    if leased := await self._lease(claims, offers.records_left, limits, demands):
+                    claims.records = {one: n for one, n in claims.records.items() if may_lease(one)}
+                    if leased := await self._pull_claimed(claims, limits, waiters):
                         yield leased
                         return
                 if loop.time() >= until:
                     break
         yield {}
 
-    def _count_held(self, now: float) -> int:
+    def _forget_expired(self, now: float) -> None:
         for source in self._holding:
             source.held.expire(now)
-        self._holding = {source: None for source in self._holding if source.is_in_use}
-        return sum(len(source.held) for source in self._holding)
+        self._holding = {one: None for one in self._holding if one.is_settling or one.held}
 
-    async def _join(
-        self, sources: Iterable[FetchSource], joined: ExitStack
-    ) -> dict[str, _QueueDemand]:
-        """Returns the demands by subscription id. Each fetch begins with another queue."""
+    async def _join_pools(self, sources: Iterable[FetchSource], joined: ExitStack) -> _Waiters:
+        """Subscribes to the supply reports of the sources, until `joined` is closed."""
         by_queue: dict[str, dict[int, FetchSource]] = {}
         for source in sources:
             by_queue.setdefault(source.subscription_id, {})[source.partition] = source
-        queues, demands = list(by_queue.items()), {}
-        self._turn = start = (self._turn + 1) % max(1, len(queues))
-        async for subscription_id, wanted in PacedItems(queues[start:] + queues[:start], _JOINS):
+        queues = list(by_queue.items())
+        first = self._first_queue = (self._first_queue + 1) % max(1, len(queues))
+        waiters = _Waiters()
+        async for subscription_id, wanted in PacedItems(queues[first:] + queues[:first], _JOINS):
             topic = next(iter(wanted.values())).topic
-            pool = joined.enter_context(
-                self._services.pools.join(topic, subscription_id, [*wanted])
-            )
-            demands[subscription_id] = _QueueDemand(self._prefix, pool, wanted)
-        return demands
+            pool = self._services.pools.join(topic, subscription_id, list(wanted))
+            waiter = _QueueWaiter(self._prefix, joined.enter_context(pool), wanted)
+            waiters[subscription_id] = waiter
+        return waiters
 
-    async def _wait(self, demands: dict[str, _QueueDemand], records: int, until: float) -> _Offers:
-        loop, offers = asyncio.get_running_loop(), _Offers(records, self._woken)
+    async def _await_claims(self, waiters: _Waiters, records: int, until: float) -> _Claims:
+        """Returns when some partition is worth a pull, or without claims at loop time `until`.
+
+        Reported records come first, then refills, and then what probes have found.
+        """
+        loop = asyncio.get_running_loop()
+        claims = _Claims(records, self._woken)
         try:
-            for demand in demands.values():
-                demand.offers = offers
-                demand.pool.add(demand)
-            for source in self._holding if not offers.claims else ():
-                # A queue at its limit of leased records reports no supply until they are settled.
-                # A pull that does not wait for that shares the entry of the settlement.
-                if source.is_settling and source.renewals_left and _is_wanted(source, demands):
-                    offers.claim(source, records)
+            for waiter in waiters.values():
+                waiter.claims = claims
+                waiter.pool.add(waiter)  # The pool calls `offer`, now or later.
+            if not claims.records:
+                for source in self._holding:
+                    if source.is_settling and source.refills_left and _is_fetched(source, waiters):
+                        claims.add(source, records)
             while True:
-                found, self._found = self._found, {}
-                for source in found:
-                    if _is_wanted(source, demands) and not offers.claims:
-                        offers.claim(source, records)
-                if offers.claims or not self._may_wait or loop.time() >= until:
-                    return offers
+                for source in self._found:
+                    if not claims.records and _is_fetched(source, waiters):
+                        claims.add(source, records)
+                self._found.clear()
+                if claims.records or not self._may_wait or loop.time() >= until:
+                    return claims
                 self._woken.clear()
                 await wait_at_most(until - loop.time(), self._woken.wait())
         finally:
-            for demand in demands.values():
-                demand.pool.remove(demand)
+            for waiter in waiters.values():
+                waiter.pool.remove(waiter)
 
-    async def _lease(
-        self,
-        claims: dict[FetchSource, int],
-        spare: int,
-        limits: FetchLimits,
-        demands: dict[str, _QueueDemand],
+    async def _pull_claimed(
+        self, claims: _Claims, limits: FetchLimits, waiters: _Waiters
     ) -> Leased:
-        """Reports are estimates, so the partitions also share the `spare` part of the limit."""
-        leased, ways = Leased(), len(claims)
+        """Pulls from all claimed partitions at once."""
+        leased = Leased()
 
         async def pull(source: FetchSource) -> None:
-            request = self._pull_request(source, claims[source] + spare // ways, ways, limits)
-            demand = demands[source.subscription_id]
-            request.is_offered = demand.pool.has_supply(source.partition, demand)
-            renewals = source.renewals_left if source.is_settling and not request.is_offered else 0
-            request.is_direct, source.renewals_left = not (request.is_offered or renewals), 0
+            waiter = waiters[source.subscription_id]
+            reason = _pull_reason(source, waiter)
+            request = self._pull_request(source, reason, claims, limits)
+            deadline = Deadline(_PULL_S)
+            # A refill spends one of a series. Any other pull may begin a new series.
+            refills_left = source.refills_left - 1 if reason is _PullReason.REFILL else _REFILLS_MAX
+            source.refills_left = 0
             try:
-                answer = await self._services.pulls.lease(
-                    source.group_id, request, Deadline(_PULL_S)
-                )
+                answer = await self._services.pulls.lease(source.group_id, request, deadline)
             except RequestRefused as refused:
-                source.error, source.look_at = refused.with_traceback(None), 0
+                source.fail(refused)
                 return
-            if records := self._hold(source, answer.deliveries):
-                leased[source] = list(answer.deliveries)
-                excess, source.excess = source.excess, max(0, records - request.records_max)
-                if records >= request.records_max:
-                    source.renewals_left = (renewals or _RENEWALS_MAX + 1) - 1
-                if request.is_offered and (unused := claims[source] + excess - records) > 0:
-                    demand.pool.release_claim(source.partition, unused)
+            if not (records := self._hold(source, answer.deliveries)):
+                return
+            leased[source] = list(answer.deliveries)
+            unused = claims.records[source] + source.excess - records
+            source.excess = max(0, records - request.records_max)
+            if records >= request.records_max:
+                source.refills_left = refills_left
+            if reason is _PullReason.REPORTED and unused > 0:
+                waiter.pool.release_claim(source.partition, unused)
 
-        await ask_all(list(claims), pull)
+        await ask_all(list(claims.records), pull)
         # Only the first partition of a response is sure to get a large record into it.
         return dict(sorted(leased.items(), key=lambda item: not item[0].was_left_out))
 
@@ -295,7 +323,7 @@ class QueueFetcher:
         """Releases the records from each end offset on, and removes them from the deliveries."""
         unsent = {}
         for source, deliveries in leased.items():
-            cut = [run for delivery in deliveries for run in _cut(delivery, ends[source])]
+            cut = [run for delivery in deliveries for run in cut_from(delivery, ends[source])]
             deliveries[:] = [delivery for delivery in deliveries if delivery.ranges]
             source.was_left_out = not deliveries
             if cut:
@@ -305,24 +333,33 @@ class QueueFetcher:
             await ask_all(list(unsent), lambda source: self._forward(source, unsent[source]))
 
     def _pull_request(
-        self, source: FetchSource, records: int, ways: int, limits: FetchLimits
+        self, source: FetchSource, reason: _PullReason, claims: _Claims, limits: FetchLimits
     ) -> own.PullPartitionRequest:
+        """Returns the request for one partition's share of the limits."""
         self._pulls += 1
-        request = own.PullPartitionRequest(
-            records_max=records,
-            bytes_max=max(1, min(limits.bytes_max, ANSWER_BYTES_MAX) // ways),
+        partitions = len(claims.records)
+        return own.PullPartitionRequest(
+            consumer=own.OpenConsumer(
+                subscription_id=source.subscription_id,
+                session_id=f"{self._prefix}{self._pulls}",
+                consumer_name=self._name,
+                lease_ms=source.lease_ms,
+                message_bytes_max=MESSAGE_BYTES_MAX,
+                isolates_last_attempts=True,
+                batch_records_max=RECORDS_MAX // partitions if limits.whole_batches else 0,
+            ),
+            # Reports are estimates, so the partitions also share what is unclaimed.
+            records_max=claims.records[source] + claims.unclaimed // partitions,
+            bytes_max=max(1, min(limits.bytes_max, ANSWER_BYTES_MAX) // partitions),
             omits_receipts=True,
+            is_offered=reason is _PullReason.REPORTED,
+            is_direct=reason is _PullReason.UNREPORTED,
         )
-        consumer = request.consumer
-        consumer.subscription_id, consumer.lease_ms = source.subscription_id, source.lease_ms
-        consumer.session_id, consumer.consumer_name = f"{self._prefix}{self._pulls}", self._name
-        consumer.message_bytes_max, consumer.isolates_last_attempts = MESSAGE_BYTES_MAX, True
-        consumer.batch_records_max = RECORDS_MAX // ways if limits.whole_batches else 0
-        return request
 
     def _hold(self, source: FetchSource, deliveries: Iterable[wire.Delivery]) -> int:
         """Remembers the leases, and returns the number of their records."""
-        until, records = asyncio.get_running_loop().time() + source.lease_ms / 1000, 0
+        until = asyncio.get_running_loop().time() + source.lease_ms / 1000
+        records = 0
         for delivery in deliveries:
             self._holding[source] = None
             for leased in delivery.ranges:
@@ -330,28 +367,30 @@ class QueueFetcher:
                 records += leased.last - leased.first + 1
         return records
 
-    def _start_looks(self, demands: dict[str, _QueueDemand], now: float) -> None:
-        """Asks the leaders in the background, so that a silent one delays no records."""
-        if self._looking is None and (
-            due := [
-                source
-                for demand in demands.values()
-                for partition, source in demand.sources.items()
-                if now >= source.look_at or partition not in demand.pool.reporting
-            ]
-        ):
-            self._looking = self._start(self._look_at_all(due), "look")
+    # --- probing ---------------------------------------------------------------------------------
 
-    async def _look_at_all(self, sources: list[FetchSource]) -> None:
+    def _start_probes(self, waiters: _Waiters, now: float) -> None:
+        """Probes in the background, so that a silent leader delays no records."""
+        due = [
+            source
+            for waiter in waiters.values()
+            for partition, source in waiter.sources.items()
+            if now >= source.probe_at or partition not in waiter.pool.reporting
+        ]
+        if due:
+            self._probing = self._start(self._probe_all(due), "probe")
+
+    async def _probe_all(self, sources: list[FetchSource]) -> None:
         router = self._services.router
         try:
             await ask_all(
-                sources, self._look, comes_last=lambda one: router.is_leaderless(one.group_id)
+                sources, self._probe, comes_last=lambda one: router.is_leaderless(one.group_id)
             )
         finally:
-            self._looking = None
+            self._probing = None
 
-    async def _look(self, source: FetchSource) -> None:
+    async def _probe(self, source: FetchSource) -> None:
+        """Asks a leader for errors and records. The first probe also takes the partition over."""
         request = own.PullLookRequest(
             subscription_id=source.subscription_id,
             session_id=self._prefix,
@@ -359,13 +398,14 @@ class QueueFetcher:
         )
         try:
             answer = await self._services.pulls.take_over(
-                source.group_id, request, Deadline(_LOOK_S)
+                source.group_id, request, Deadline(_PROBE_S)
             )
         except RequestRefused as refused:
-            source.error, source.look_at = refused.with_traceback(None), 0
+            source.fail(refused)
             return
-        source.error, source.is_taken_over = None, True
-        source.look_at = asyncio.get_running_loop().time() + _LOOK_EVERY_S
+        source.error = None
+        source.is_taken_over = True
+        source.probe_at = asyncio.get_running_loop().time() + _PROBE_EVERY_S
         if answer.has_records:
             self._found[source] = None
             self._woken.set()
@@ -393,9 +433,11 @@ class QueueFetcher:
     async def _forward(
         self, source: FetchSource, taken: Taken, *, is_interrupted: bool = False
     ) -> RequestRefused | None:
+        """Sends settlements to the leader, and returns their error, if any. Renewed records, and
+        those whose settlement has failed, are held again."""
         if not taken:
             return None
-        request = await in_turns(_settle_request(source, taken))
+        request = await in_turns(settle_request(source.subscription_id, source.lease_ms, taken))
         request.is_interrupted = is_interrupted
         plan = SettlementPlan.of_request(source.partition, request, lambda _plan: None)
         await self._services.settling.forward(source.topic, plan, Deadline(_SETTLE_S))
@@ -412,8 +454,8 @@ class QueueFetcher:
     def close(self, *, is_interrupted: bool) -> asyncio.Task[None] | None:
         """Starts to release what it holds. Leases that this fails to end expire later. With
         `is_interrupted`, the node is stopping, and the releases are no failed attempts."""
-        if self._looking is not None:
-            self._looking.cancel()
+        if self._probing is not None:
+            self._probing.cancel()
         holding, self._holding = list(self._holding), {}
 
         async def release(source: FetchSource) -> None:
@@ -426,6 +468,7 @@ class QueueFetcher:
         return self._start(release_all(), "release") if holding else None
 
     def _start(self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T] | None:
+        """Starts a background task, or returns None if the node is stopping."""
         with suppress(TaskGroupClosing):
             return self._services.tasks.start(work, name=f"fetcher's {name}")
         return None
@@ -436,43 +479,17 @@ def fetching_node(session_id: str) -> int:
     return int(found[1]) if (found := _NODE_IN_SESSION.match(session_id)) else 0
 
 
-def _is_wanted(source: FetchSource, demands: dict[str, _QueueDemand]) -> bool:
-    demand = demands.get(source.subscription_id)
-    return demand is not None and demand.sources.get(source.partition) is source
+def _is_fetched(source: FetchSource, waiters: _Waiters) -> bool:
+    """Returns whether the current fetch includes a source that an earlier one has used."""
+    waiter = waiters.get(source.subscription_id)
+    return waiter is not None and waiter.sources.get(source.partition) is source
 
 
-def _cut(delivery: wire.Delivery, end: int) -> list[OffsetSettlement]:
-    """Removes the leased offsets from `end` on, and returns them."""
-    cut = []
-    for place in reversed(range(len(delivery.ranges))):
-        leased = delivery.ranges[place]
-        if leased.last >= end:
-            cut.append(OffsetSettlement(max(leased.first, end), leased.last, Disposal.UNSENT))
-            if leased.first < end:
-                leased.last = end - 1
-            else:
-                del delivery.ranges[place]
-    return cut
-
-
-def _settle_request(source: FetchSource, taken: Taken) -> Steps[own.SettleRequest]:
-    request = own.SettleRequest(subscription_id=source.subscription_id)
-    for number, ((first, last, lease_id, _), disposal) in enumerate(taken, 1):
-        count = last - first + 1
-        if disposal is Disposal.UNSENT:
-            request.undelivered.append(len(request.returned) // 5)
-        if disposal in (Disposal.RELEASE, Disposal.UNSENT):
-            request.returned.extend((lease_id, first, count, 0, 0))
-        elif disposal is Disposal.REJECT:
-            request.given_up.add(lease_id=lease_id, first=first, count=count, reason=_REJECTED)
-        elif disposal is Disposal.RENEW:
-            request.extended_ranges.extend((len(request.extended) // 2, first, count))
-            request.extended.extend((lease_id, source.lease_ms))
-        else:
-            request.settled.extend((lease_id, first, count))
-        if number % _RUNS_PER_STEP == 0:
-            yield _RUNS_PER_STEP * _RUN_US
-    return request
+def _pull_reason(source: FetchSource, waiter: _QueueWaiter) -> _PullReason:
+    if waiter.pool.has_supply(source.partition, waiter):
+        return _PullReason.REPORTED
+    may_refill = source.is_settling and source.refills_left > 0
+    return _PullReason.REFILL if may_refill else _PullReason.UNREPORTED
 
 
 def _not_held() -> RequestRefused:

@@ -10,7 +10,10 @@ from operator import itemgetter
 from typing import NamedTuple
 
 from node.base.work.steps import Steps
+from node.v1 import consume_pb2 as own
+from node.v1 import wire_pb2 as wire
 
+_REJECTED = "the consumer rejected the record"
 _RUNS_PER_STEP, _RUN_US = 1_000, 3
 _FIRST, _LAST = itemgetter(0), itemgetter(1)
 
@@ -90,7 +93,8 @@ class HeldRuns:
         """Removes and returns the runs of ascending, disjoint settlements. If a record is not
         held, it removes nothing and returns None."""
         start, end = self._span(settlements[0].first, settlements[-1].last)
-        pending, kept, taken = self._runs[start:end][::-1], list[HeldRun](), Taken()
+        pending = self._runs[start:end][::-1]  # a stack, with the lowest offsets on top
+        kept, taken = list[HeldRun](), Taken()
         for count, (first, last, disposal) in enumerate(settlements, 1):
             missing = last - first + 1
             while pending and pending[-1].first <= last:
@@ -112,3 +116,38 @@ class HeldRuns:
     def _span(self, first: int, last: int) -> tuple[int, int]:
         """Returns the slice of the runs that have some of these offsets."""
         return bisect_left(self._runs, first, key=_LAST), bisect_right(self._runs, last, key=_FIRST)
+
+
+def cut_from(delivery: wire.Delivery, end: int) -> list[OffsetSettlement]:
+    """Removes the leased offsets from `end` on, and returns them."""
+    cut = []
+    for place in reversed(range(len(delivery.ranges))):
+        leased = delivery.ranges[place]
+        if leased.last >= end:
+            cut.append(OffsetSettlement(max(leased.first, end), leased.last, Disposal.UNSENT))
+            if leased.first < end:
+                leased.last = end - 1
+            else:
+                del delivery.ranges[place]
+    return cut
+
+
+def settle_request(subscription_id: str, lease_ms: int, taken: Taken) -> Steps[own.SettleRequest]:
+    """Builds the request that settles these runs. `lease_ms` is the duration of renewals."""
+    request = own.SettleRequest(subscription_id=subscription_id)
+    for number, ((first, last, lease_id, _), disposal) in enumerate(taken, 1):
+        count = last - first + 1
+        if disposal is Disposal.UNSENT:
+            request.undelivered.append(len(request.returned) // 5)
+        if disposal in (Disposal.RELEASE, Disposal.UNSENT):
+            request.returned.extend((lease_id, first, count, 0, 0))
+        elif disposal is Disposal.REJECT:
+            request.given_up.add(lease_id=lease_id, first=first, count=count, reason=_REJECTED)
+        elif disposal is Disposal.RENEW:
+            request.extended_ranges.extend((len(request.extended) // 2, first, count))
+            request.extended.extend((lease_id, lease_ms))
+        else:
+            request.settled.extend((lease_id, first, count))
+        if number % _RUNS_PER_STEP == 0:
+            yield _RUNS_PER_STEP * _RUN_US
+    return request

@@ -75,7 +75,13 @@ class NodeLink:
         self.send(ack=ack)
         return False
 
-    async def run(self) -> None:
+    def start(self, tasks: TaskGroup) -> None:
+        self._task = tasks.start(self._run(), name=f"link to node {self.node_id}")
+
+    def cancel(self) -> None:
+        self._task.cancel()
+
+    async def _run(self) -> None:
         """Returns when the stream ends."""
         try:
             async with TaskGroup(f"link to node {self.node_id}") as tasks:

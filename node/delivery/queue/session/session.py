@@ -14,8 +14,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
+from typing import NamedTuple
 
 from cluster.api import Leadership
 from cluster.tasks import TaskGroup
@@ -75,6 +76,8 @@ _RUNNING, _CLOSING, _ENDED = _SessionPhase
 
 @dataclass(slots=True, eq=False)
 class ServedPartition:
+    """Tracks the session's attachment to the leader of one partition."""
+
     partition: int
     group_id: int
     lease_id: int = 0  # the highest that has arrived
@@ -85,29 +88,38 @@ class ServedPartition:
     presence: own.PresenceResult | None = None  # the last answer
 
 
+class SessionServices(NamedTuple):
+    """Holds what all queue sessions of a node share."""
+
+    router: PartitionRouter
+    settling: SettlementForwarder
+    heartbeats: HeartbeatRelay
+    open_link: Callable[[int], LinkStream]  # takes a node id
+    draining: asyncio.Event  # It is set when the node begins to stop.
+
+
+@dataclass(slots=True)
+class _Unanswered:
+    """Holds the settlements that await their results, by consecutive numbers."""
+
+    last_number: int = 0
+    settles: dict[int, pb.Settle] = field(default_factory=dict)
+    on_links: dict[int, SettlementPlan] = field(default_factory=dict)  # those sent over links
+
+
 class ConsumeSession:
-    """Serves one session. `open_link` opens a link to a node."""
+    """Serves one session. It has a `presence` if the consumers of protocol adapters share it."""
 
     def __init__(
         self,
         request: SessionRequest,
         stream: ConsumerStream,
-        *,
-        router: PartitionRouter,
-        settling: SettlementForwarder,
+        node: SessionServices,
         pool: DemandPool,
-        heartbeats: HeartbeatRelay,
-        open_link: Callable[[int], LinkStream],
-        draining: asyncio.Event,
-        presence: own.Presence | None = None,
+        presence: own.Presence | None,
     ) -> None:
         opened, topic, _, consumer, partitions = request
-        self._router = router
-        self._settling = settling
-        self._pool = pool
-        self._heartbeats = heartbeats
-        self._open_link = open_link
-        self._draining = draining
+        self._node = node
         self._topic = topic
         self._consumer = consumer
         self._stream = stream
@@ -128,10 +140,7 @@ class ConsumeSession:
         self._follows_growth = not opened.partitions
         self._is_all_paused = False  # which includes partitions that are added later
         self._links: dict[int, NodeLink] = {}  # by node id
-        self._link_tasks: dict[int, asyncio.Task[None]] = {}  # by node id
-        self._settles: dict[int, pb.Settle] = {}  # unanswered, by number
-        self._link_acks: dict[int, SettlementPlan] = {}  # those of them that went over links
-        self._last_settle = 0
+        self._unanswered = _Unanswered()
         self._answered = asyncio.Event()  # set by results and by first responses
         self._has_heartbeat = asyncio.Event()
         self._phase = _RUNNING
@@ -146,14 +155,14 @@ class ConsumeSession:
         """Returns when the consumer ends its side. Raises RequestRefused if the session is lost."""
         async with self._tasks as tasks:
             self._stream.send_opened(
-                self._consumer, topic_id=self._topic.topic_id, node_id=self._router.node_id
+                self._consumer, topic_id=self._topic.topic_id, node_id=self._node.router.node_id
             )
             tasks.start(self._read(requests), name="read")
             tasks.start(self._forward_heartbeats(), name="alive")
             tasks.start(self._stream.follow_draining(), name="draining")
             tasks.start(self._stream.send_heartbeats(), name="heartbeat")
             for served in self._partitions.values():
-                self._place(served)
+                self._start_attaching(served)
             tasks.start(self._start_credit(), name="start")
             tasks.start(self._follow_growth(), name="growth")
             try:
@@ -227,7 +236,7 @@ class ConsumeSession:
     @property
     def is_standby(self) -> bool:
         """Whether the leaders report records, but only for another session."""
-        return self._pool.is_reserved_for_others(self._consumer.session_id)
+        return self._credit.pool.is_reserved_for_others(self._consumer.session_id)
 
     def _presence_at(self, served: ServedPartition) -> own.Presence | None:
         if self._presence is None:
@@ -246,7 +255,7 @@ class ConsumeSession:
                     break
         except RequestRefused as refused:
             self._stream.refuse(refused)
-        while self._settles:
+        while self._unanswered.settles:
             await self._next_answer()
         self._stream.end()
 
@@ -256,7 +265,7 @@ class ConsumeSession:
             case "settle":
                 settle = request.settle
                 if not self._settle_single_ack(settle):
-                    while len(self._settles) >= SETTLES_MAX or self._must_wait(settle):
+                    while len(self._unanswered.settles) >= SETTLES_MAX or self._must_wait(settle):
                         await self._next_answer()
                     self._settle(settle)
                 await self._stream.until_responses_drain()
@@ -290,21 +299,21 @@ class ConsumeSession:
         """Returns whether earlier settlements must be answered first. One without ranges covers
         what they leave of its lease, and forwarded requests may overtake each other."""
         whole = {_lease(one) for one in settle.settlements if _is_whole_lease(one)}
-        return bool(whole) and any(
-            _lease(one) in whole for before in self._settles.values() for one in before.settlements
-        )
+        earlier = (one for sent in self._unanswered.settles.values() for one in sent.settlements)
+        return bool(whole) and any(_lease(one) in whole for one in earlier)
 
     def _settle(self, settle: pb.Settle) -> None:
-        """Raises RequestRefused if a settlement is malformed."""
+        """Validates and sends settlements. Raises RequestRefused if one is malformed."""
         subscription_id = self._consumer.subscription_id
-        plan = plan_settlements(self._router, self._topic, subscription_id, settle.settlements)
+        plan = plan_settlements(self._node.router, self._topic, subscription_id, settle.settlements)
         is_ack = all(one.HasField("ack") for one in settle.settlements)
         self._note_settle(is_ack)
         self._send(settle, plan, is_ack=is_ack)
 
     def _settle_single_ack(self, settle: pb.Settle) -> bool:
-        """Returns False if the request is of another kind, or has to wait."""
-        if len(self._settles) >= SETTLES_MAX:
+        """Sends the acknowledgement of one record by a faster path. Returns False if the request
+        is of another kind, or has to wait."""
+        if len(self._unanswered.settles) >= SETTLES_MAX:
             return False
         subscription_id, answer = self._consumer.subscription_id, self._stream.answers.add
         if (plan := plan_single_ack(self._topic, subscription_id, settle, answer)) is None:
@@ -314,8 +323,9 @@ class ConsumeSession:
         return True
 
     def _note_settle(self, is_ack: bool) -> None:
+        """Tells the stream whether answers may wait for the consumer's next delivery."""
         if is_ack and self._window.records == 1 and self._stream.attaches_settled:
-            self._stream.answers.acknowledged(has_unanswered=bool(self._settles))
+            self._stream.answers.acknowledged(has_unanswered=bool(self._unanswered.settles))
         else:
             self._stream.answers.interrupt()
 
@@ -324,20 +334,21 @@ class ConsumeSession:
     ) -> None:
         """Sends acknowledgements over the links, where they can carry credit, and forwards other
         settlements."""
-        if self._draining.is_set():
+        if self._node.draining.is_set():
             plan.interrupt()
-        number = self._last_settle = self._last_settle + 1
-        self._settles[number] = settle
+        number = self._unanswered.last_number = self._unanswered.last_number + 1
+        self._unanswered.settles[number] = settle
         if not (is_ack and self._fits_links(plan)):
             self._tasks.start(self._forward(number, plan, delay_s), name="settle")
             return
-        self._link_acks[number] = plan
+        self._unanswered.on_links[number] = plan
         for partition, (only_round,) in plan.rounds.items():
             link, renews_credit = self._link_of(partition), self._credit.renew(partition)
             if link.acknowledge(partition, number, only_round.request, renews_credit, self._acked):
                 self._stream.answers.expect_delivery()
 
     def _fits_links(self, plan: SettlementPlan) -> bool:
+        """Returns whether each partition needs one request, and has a link that can carry it."""
         for partition, rounds in plan.rounds.items():
             credit = self._window.credits.get(partition)
             if len(rounds) != 1 or credit is None or not credit.state.is_pooled:
@@ -347,22 +358,25 @@ class ConsumeSession:
     async def _forward(self, number: int, plan: SettlementPlan, delay_s: float = 0) -> None:
         if delay_s:
             await asyncio.sleep(delay_s)
-        await self._settling.forward(self._topic, plan, Deadline(_SETTLE_S_MAX))
+        await self._node.settling.forward(self._topic, plan, Deadline(_SETTLE_S_MAX))
         self._settled(number, plan)
 
     def _repeat_acks(self, numbers: list[int]) -> None:
         """Forwards acknowledgements that a link has not answered. Repeating one is harmless."""
         for number in numbers:
-            self._tasks.start(self._forward(number, self._link_acks.pop(number)), name="settle")
+            plan = self._unanswered.on_links.pop(number)
+            self._tasks.start(self._forward(number, plan), name="settle")
 
     def _acked(self, partition: int, number: int, outcomes: bytes) -> None:
-        if (plan := self._link_acks.get(number)) is not None and self._phase is not _ENDED:
+        if (
+            plan := self._unanswered.on_links.get(number)
+        ) is not None and self._phase is not _ENDED:
             plan.record(partition, outcomes)
             if not plan.rounds:
-                self._settled(number, self._link_acks.pop(number))
+                self._settled(number, self._unanswered.on_links.pop(number))
 
     def _settled(self, number: int, plan: SettlementPlan) -> None:
-        settle_id = self._settles.pop(number).settle_id
+        settle_id = self._unanswered.settles.pop(number).settle_id
         if plan.answered is not None:
             plan.answered(plan)
         else:
@@ -378,13 +392,15 @@ class ConsumeSession:
         # survive the close, and withhold records from other consumers.
         with suppress(TimeoutError):
             async with asyncio.timeout(_CLOSE_S_MAX):
-                while self._settles or any(map(_is_attaching, self._partitions.values())):
+                while self._unanswered.settles or any(
+                    map(_is_attaching, self._partitions.values())
+                ):
                     await self._next_answer()
         await self.close_everywhere()
 
     async def close_everywhere(self) -> None:
         """Ends the session in all partitions that have a leader, even after `run` has failed."""
-        await self._settling.close_session(
+        await self._node.settling.close_session(
             self._topic, list(self._partitions), self._consumer, _CLOSE_S_MAX
         )
 
@@ -393,16 +409,19 @@ class ConsumeSession:
         await self._answered.wait()
 
     async def _forward_heartbeats(self) -> None:
-        """Forwards the consumer's own heartbeats, and never generates one."""
+        """Forwards the consumer's own heartbeats, and never generates one.
+
+        It also repeats the acknowledgements that a link has left unanswered for one interval.
+        """
         unrelayed: list[ServedPartition] = []
         quiet_ticks = 0
         while True:
-            if quiet_ticks >= _RELAY_TICKS and not self._link_acks:
+            if quiet_ticks >= _RELAY_TICKS and not self._unanswered.on_links:
                 await self._has_heartbeat.wait()
             else:
-                sent_before = self._last_settle
+                sent_before = self._unanswered.last_number
                 await asyncio.sleep(_HEARTBEAT_S)
-                self._repeat_acks([number for number in self._link_acks if number <= sent_before])
+                self._repeat_acks([n for n in self._unanswered.on_links if n <= sent_before])
             if self._has_heartbeat.is_set():
                 self._has_heartbeat.clear()
                 for link in self._links.values():
@@ -415,19 +434,20 @@ class ConsumeSession:
 
     def _relay_heartbeat(self, served: ServedPartition) -> bool:
         """Relays a heartbeat unless the link reaches the leader, and returns whether it did."""
-        consumer, router, group_id = self._consumer, self._router, served.group_id
+        consumer, router, group_id = self._consumer, self._node.router, served.group_id
         is_linked = served.is_answered and served.leadership == router.leadership(group_id)
         if is_linked and router.reaches_leader(group_id):
             return False
-        self._heartbeats.send(group_id, consumer.subscription_id, consumer.session_id)
+        self._node.heartbeats.send(group_id, consumer.subscription_id, consumer.session_id)
         self._leave_silent_leader(served)
         return True
 
     def _leave_silent_leader(self, served: ServedPartition) -> None:
         """Ends the link to a replaced leader that is silent, and so cannot detach the consumer."""
-        former, current = served.leadership, self._router.leadership(served.group_id)
-        if former and current and former[0] != current[0] and not self._router.reaches(former[0]):
-            self._link_tasks[former[0]].cancel()
+        router = self._node.router
+        former, current = served.leadership, router.leadership(served.group_id)
+        if former and current and former[0] != current[0] and not router.reaches(former[0]):
+            self._links[former[0]].cancel()
 
     # --- the leaders -----------------------------------------------------------------------------
 
@@ -440,7 +460,7 @@ class ConsumeSession:
             self._credit.start()
 
     async def _follow_growth(self) -> None:
-        async for topic, added in self._router.growths(self._topic):
+        async for topic, added in self._node.router.growths(self._topic):
             self._topic = topic
             if not self._follows_growth or self._phase is not _RUNNING:
                 continue
@@ -448,22 +468,24 @@ class ConsumeSession:
             self._credit.pause(added, self._is_all_paused)
             for partition in added:
                 served = self._partitions[partition] = self._new_partition(partition)
-                self._place(served)
+                self._start_attaching(served)
 
     def _new_partition(self, partition: int) -> ServedPartition:
         lease_id = self._last_lease_ids.get(partition, 0)
         return ServedPartition(partition, self._topic.group_ids[partition], lease_id)
 
-    def _place(self, served: ServedPartition) -> None:
-        self._tasks.start(self._attach(served), name=f"attach {served.partition}")
+    def _start_attaching(self, served: ServedPartition, delay_s: float = 0) -> None:
+        self._tasks.start(self._attach(served, delay_s), name=f"attach {served.partition}")
 
-    async def _attach(self, served: ServedPartition) -> None:
+    async def _attach(self, served: ServedPartition, delay_s: float) -> None:
         """Attaches the partition at its leader, as soon as it has one."""
+        if delay_s:
+            await asyncio.sleep(delay_s)
         loop = asyncio.get_running_loop()
         lost_at = loop.time()
         while True:
             try:
-                leadership = await self._router.hold(served.group_id, Deadline(_LOST_S_MAX))
+                leadership = await self._node.router.hold(served.group_id, Deadline(_LOST_S_MAX))
                 break
             except RequestRefused as refused:
                 if refused.reason == "TOPIC_NOT_FOUND":
@@ -475,27 +497,26 @@ class ConsumeSession:
                 self._credit.rebalance()
         if self._phase is not _RUNNING:
             return  # Attaching would open the session again.
-        served.leadership, served.is_answered = leadership, False
-        comes_back, served.was_attached = served.was_attached, True
-        self._link(leadership[0]).send(
-            attach=own.AttachPartition(
-                partition=served.partition,
-                group_id=served.group_id,
-                last_lease_id=served.lease_id,
-                comes_back=comes_back,
-                presence=self._presence_at(served),
-            )
+        attach = own.AttachPartition(
+            partition=served.partition,
+            group_id=served.group_id,
+            last_lease_id=served.lease_id,
+            comes_back=served.was_attached,
+            presence=self._presence_at(served),
         )
+        served.leadership = leadership
+        served.is_answered = False
+        served.was_attached = True
+        self._link(leadership[0]).send(attach=attach)
 
     def _link(self, node_id: int) -> NodeLink:
         link = self._links.get(node_id)
         if link is None:
-            stream = self._open_link(node_id)
+            stream = self._node.open_link(node_id)
             link = NodeLink(node_id, stream, received=self._received, ended=self._link_ended)
             self._links[node_id] = link
             link.send(open=self._consumer)
-            task = self._tasks.start(link.run(), name=f"link to node {node_id}")
-            self._link_tasks[node_id] = task
+            link.start(self._tasks)
         return link
 
     def _link_ended(self, link: NodeLink) -> None:
@@ -512,14 +533,10 @@ class ConsumeSession:
         served.leadership = None
         self._answered.set()
         self._credit.leader_lost(served.partition)
-        acks = self._link_acks.items()
+        acks = self._unanswered.on_links.items()
         self._repeat_acks([number for number, plan in acks if served.partition in plan.rounds])
-        self._tasks.start(self._attach_again(served), name=f"pause {served.partition}")
+        self._start_attaching(served, _ERROR_RETRY_S if served.is_error_reported else _RETRY_S)
         self.on_change()
-
-    async def _attach_again(self, served: ServedPartition) -> None:
-        await asyncio.sleep(_ERROR_RETRY_S if served.is_error_reported else _RETRY_S)
-        await self._attach(served)
 
     async def _received(self, link: NodeLink, response: own.ConsumeLinkResponse) -> None:
         kind = response.WhichOneof("response")
@@ -560,7 +577,7 @@ class ConsumeSession:
             self._stream.refuse(refused)
             return
         if refused.reason == "NOT_LEADER" and served.leadership is not None:
-            self._router.lost(served.group_id, served.leadership)
+            self._node.router.lost(served.group_id, served.leadership)
         else:
             self._report_error(served, refused)
         self._leader_lost(served)

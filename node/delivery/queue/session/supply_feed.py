@@ -163,7 +163,7 @@ class _SupplyFeed:
                 node_id, self._open_link(node_id), received=self._received, ended=self._ended
             )
             link.send(open=pb.OpenConsumer(subscription_id=self._subscription_id))
-            links.start(link.run(), name=f"link to node {node_id}")
+            link.start(links)
         self._links[node_id].send(watch=pb.WatchSupply(partition=partition, group_id=group_id))
 
     async def _received(self, link: NodeLink, response: pb.ConsumeLinkResponse) -> None:

@@ -15,8 +15,9 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple
 
-from node.base.work.budget import RECORD_US, ROW_US
+from node.base.work.budget import RECORD_US, ROW_US, WorkBudget
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.policy import Invalidate
 from node.delivery.queue.targeting.available import AvailableRows
@@ -66,6 +67,89 @@ class _Claim:
     groups: dict[Group, int]
 
 
+class _BlockedGroups(NamedTuple):
+    """Lists groups by the reason for one of their `blocks`. Other blocks belong to a `_Claim`."""
+
+    returning: list[Group]  # The latest turn may return records of the group.
+    oversized: list[Group]  # Its next record is too large, until another consumer comes.
+    early: list[Group]  # It must wait until the topic's older partitions are finished.
+
+
+class DivertedRecords:
+    """Holds the diverted records of a queue, and shows them in the lanes of their sessions.
+
+    A group whose last diverted record leaves a row is added to `changed`.
+    """
+
+    def __init__(
+        self,
+        available: AvailableRows,
+        budget: WorkBudget,
+        selected: Callable[[int, int], int],
+        changed: dict[Group, None],
+    ) -> None:
+        self.lanes: dict[int, Lane] = {}  # by session
+        self.bits: dict[int, int] = {}  # by row
+        self.groups_in: dict[int, dict[Group, None]] = {}  # by row
+        self.size_bytes = 0  # the estimated memory of this index
+        self.additions = 0  # the calls of `add`
+        self._available = available
+        self._budget = budget
+        self._selected = selected
+        self._changed = changed
+
+    def row_changed(self, row_id: int, gained: int) -> None:
+        """Shows diverted records again that a rejected turn was to remove."""
+        if gained & self.bits.get(row_id, 0):
+            for group in self.groups_in[row_id]:
+                if group.shown_to:
+                    self._lane(group.shown_to).add(row_id, group.diverted[row_id])
+
+    def show(self, group: Group, session: int) -> None:
+        """Moves the group's diverted records to a session's lane, or hides them if it is 0."""
+        if group.shown_to == session:
+            return
+        self._budget.spend(RECORD_US * len(group.diverted))
+        for row_id, bits in group.diverted.items():
+            if group.shown_to:
+                self._lane(group.shown_to).discard(row_id, bits)
+            if session:
+                self._lane(session).add(row_id, bits)
+        group.shown_to = session
+
+    def _lane(self, session: int) -> Lane:
+        if (lane := self.lanes.get(session)) is None:
+            lane = self.lanes[session] = Lane(self._available, partial(self._selected, session))
+        return lane
+
+    def add(self, group: Group, row_id: int, bits: int) -> None:
+        self.show(group, 0 if group.blocks else group.session)
+        before = group.diverted.get(row_id, 0)
+        group.diverted[row_id] = before | bits
+        self.size_bytes += _entry_bytes(before | bits) - _entry_bytes(before)
+        self.groups_in.setdefault(row_id, {})[group] = None
+        self.bits[row_id] = self.bits.get(row_id, 0) | bits
+        self.additions += 1
+        if group.shown_to:
+            self._lane(group.shown_to).add(row_id, bits)
+
+    def remove(self, group: Group, row_id: int, bits: int) -> None:
+        before = group.diverted.get(row_id, 0)
+        if not (bits := bits & before):
+            return
+        self.size_bytes += _entry_bytes(before ^ bits) - _entry_bytes(before)
+        if group.shown_to:
+            self._lane(group.shown_to).discard(row_id, bits)
+        self.bits[row_id] ^= bits
+        if before != bits:
+            group.diverted[row_id] = before ^ bits
+            return
+        del group.diverted[row_id], self.groups_in[row_id][group]
+        self._changed[group] = None
+        if not self.groups_in[row_id]:
+            del self.groups_in[row_id], self.bits[row_id]
+
+
 class MessageGroups:
     """Derives the groups of a queue from its rows. See EligibilityPolicy.
 
@@ -86,9 +170,8 @@ class MessageGroups:
         selected: Callable[[int, int], int],
         previous: MessageGroups | None,
     ) -> None:
-        self.lanes: dict[int, Lane] = {}  # by session
-        self.diverted: dict[int, int] = {}  # bits by row
-        self.diversions = 0  # This rises whenever records are diverted.
+        self._changed: dict[Group, None] = {}  # These await `_place`.
+        self.diverted = DivertedRecords(available, reader.budget, selected, self._changed)
         self.is_held = False  # No group begins until older partitions are finished.
         self._queue = queue
         self._reader = reader
@@ -96,12 +179,9 @@ class MessageGroups:
         self._available = available
         self._invalidate = invalidate
         self._is_owner = is_owner
-        self._selected = selected
         self._groups: dict[int, Group] = {}
         self._of_session: dict[int, dict[Group, None]] = {}  # never empty
         self._idle: OrderedDict[Group, None] = OrderedDict()  # only sticky, least recent first
-        self._diverted_in: dict[int, dict[Group, None]] = {}  # by row
-        self._diverted_bytes = 0
         self._held: dict[int, _Claim] = {}  # by lease or prepared row
         self._retries: dict[int, _Claim] = {}  # by waiting row that is not due
         self._carried: list[Group] = []  # of the previous index
@@ -110,10 +190,7 @@ class MessageGroups:
         self._new_rows = deque(sorted((*queue.leases, *queue.prepared)))
         self._inherited_below = queue.next_id
         self._planned: list[Group] = []  # each with a hold for the latest turn
-        self._paused: list[Group] = []  # each with a block for the latest turn
-        self._oversized: list[Group] = []  # each with a block until another consumer comes
-        self._early: list[Group] = []  # each with a block until the partition is no longer held
-        self._changed: dict[Group, None] = {}
+        self._blocked = _BlockedGroups([], [], [])
         self.now_ms = 0
         self._ahead = _AHEAD_MIN
 
@@ -130,7 +207,7 @@ class MessageGroups:
     def is_full(self) -> bool:
         """Whether a consumer may come upon a record that it can neither take nor divert."""
         is_crowded = len(self._groups) - len(self._idle) >= GROUPS_MAX
-        return is_crowded or self._diverted_bytes >= DIVERTED_BYTES_MAX
+        return is_crowded or self.diverted.size_bytes >= DIVERTED_BYTES_MAX
 
     def find(self, key: int) -> Group | None:
         return self._groups.get(key)
@@ -153,8 +230,8 @@ class MessageGroups:
 
     def track(self, row_id: int, row: Waiting | None) -> None:
         if row is None:
-            for group in list(self._diverted_in.get(row_id, ())):
-                self._end_diversion(group, row_id, group.diverted[row_id])
+            for group in list(self.diverted.groups_in.get(row_id, ())):
+                self.diverted.remove(group, row_id, group.diverted[row_id])
         is_retry = row is not None and row.history.delivery_count and row.due_at_ms > self.now_ms
         if (claim := self._retries.get(row_id)) is not None:
             self._reduce(self._retries, row_id, claim, row.bits if row and is_retry else 0)
@@ -162,17 +239,10 @@ class MessageGroups:
             self._new_rows.append(row_id)
 
     def eligible(self, row_id: int, _row: Waiting, /) -> int:
-        return ~self.diverted.get(row_id, 0)
-
-    def row_changed(self, row_id: int, gained: int) -> None:
-        """Shows diverted records again that a rejected turn was to remove."""
-        if gained & self.diverted.get(row_id, 0):
-            for group in self._diverted_in[row_id]:
-                if group.shown_to:
-                    self._lane(group.shown_to).add(row_id, group.diverted[row_id])
+        return ~self.diverted.bits.get(row_id, 0)
 
     def reoffer_oversized(self) -> None:
-        self._unblock(self._oversized)
+        self._unblock(self._blocked.oversized)
 
     def advance(self, returning: Iterable[int]) -> bool:
         """Catches up for one time slice, and returns whether records may be leased.
@@ -199,12 +269,12 @@ class MessageGroups:
             group.holds -= 1
             self._changed[group] = None
         self._planned.clear()
-        self._unblock(self._paused)
+        self._unblock(self._blocked.returning)
         if not self.is_held:
-            self._unblock(self._early)
+            self._unblock(self._blocked.early)
         for lease_id in returning:
             for group in self._held[lease_id].groups if lease_id in self._held else ():
-                self._block(group, self._paused)
+                self._block(group, self._blocked.returning)
         for session, groups in self._of_session.items():
             if not self._is_owner(session):
                 for group in groups:
@@ -217,6 +287,7 @@ class MessageGroups:
         return not self._changed
 
     def _carry_over(self, old: Group) -> None:
+        """Keeps the owner that a group had in the previous index."""
         self._reader.budget.spend(RECORD_US)
         if old.is_sticky:
             group = self._group(old.key)
@@ -225,6 +296,7 @@ class MessageGroups:
             self._changed[group] = None
 
     def _index(self, row_id: int) -> None:
+        """Records which groups a new lease holds, or a prepared row or a delayed retry blocks."""
         queue = self._queue
         row = queue.held_row(row_id) or queue.waiting.get(row_id)
         if isinstance(row, Waiting) and (row.due_at_ms <= self.now_ms or row_id in self._retries):
@@ -248,6 +320,7 @@ class MessageGroups:
         claims[row_id] = _Claim(row.bits, is_blocking, groups)
 
     def _keys_of(self, row: Row) -> dict[int, int]:
+        """Returns the bits of the row's records by the key of their group."""
         by_key: dict[int, int] = {}
         for stored, bits in self._reader.split(row.base_offset, row.bits):
             if self._keys.are_in(stored):
@@ -292,6 +365,8 @@ class MessageGroups:
     # --- groups and their lanes ------------------------------------------------------------------
 
     def _group(self, key: int) -> Group:
+        """Finds or creates a group. At GROUPS_MAX, the least recently used idle one is
+        forgotten."""
         if (group := self._groups.get(key)) is not None:
             self._idle.pop(group, None)
             return group
@@ -304,14 +379,15 @@ class MessageGroups:
         return group
 
     def _assign(self, group: Group, session: int) -> None:
+        """Gives the group to a session, or to none if it is 0."""
         if group.session == session:
             return
         if group.session:
-            self._show(group, 0)
+            self.diverted.show(group, 0)
             del self._of_session[group.session][group]
             if not self._of_session[group.session]:
                 del self._of_session[group.session]
-                self.lanes.pop(group.session, None)
+                self.diverted.lanes.pop(group.session, None)
         group.session = session
         if session:
             self._of_session.setdefault(session, {})[group] = None
@@ -329,61 +405,17 @@ class MessageGroups:
         self._reader.budget.spend(RECORD_US)
         if not (group.holds or group.is_sticky):
             self._assign(group, 0)
-        self._show(group, 0 if group.blocks else group.session)
+        self.diverted.show(group, 0 if group.blocks else group.session)
         if not (group.session or group.blocks):
             for row_id, bits in list(group.diverted.items()):
                 self._reader.budget.spend(RECORD_US)
-                self._end_diversion(group, row_id, bits)
+                self.diverted.remove(group, row_id, bits)
                 self._invalidate(row_id)
             self._changed.pop(group, None)
             self._idle.pop(group, None)
             del self._groups[group.key]
         elif not (group.holds or group.blocks or group.diverted):
             self._idle[group] = None
-
-    def _show(self, group: Group, session: int) -> None:
-        if group.shown_to == session:
-            return
-        self._reader.budget.spend(RECORD_US * len(group.diverted))
-        for row_id, bits in group.diverted.items():
-            if group.shown_to:
-                self._lane(group.shown_to).discard(row_id, bits)
-            if session:
-                self._lane(session).add(row_id, bits)
-        group.shown_to = session
-
-    def _lane(self, session: int) -> Lane:
-        if (lane := self.lanes.get(session)) is None:
-            lane = self.lanes[session] = Lane(self._available, partial(self._selected, session))
-        return lane
-
-    def _divert(self, group: Group, row_id: int, bits: int) -> None:
-        self._idle.pop(group, None)
-        self._show(group, 0 if group.blocks else group.session)
-        before = group.diverted.get(row_id, 0)
-        group.diverted[row_id] = before | bits
-        self._diverted_bytes += _entry_bytes(before | bits) - _entry_bytes(before)
-        self._diverted_in.setdefault(row_id, {})[group] = None
-        self.diverted[row_id] = self.diverted.get(row_id, 0) | bits
-        self.diversions += 1
-        if group.shown_to:
-            self._lane(group.shown_to).add(row_id, bits)
-
-    def _end_diversion(self, group: Group, row_id: int, bits: int) -> None:
-        before = group.diverted.get(row_id, 0)
-        if not (bits := bits & before):
-            return
-        self._diverted_bytes += _entry_bytes(before ^ bits) - _entry_bytes(before)
-        if group.shown_to:
-            self._lane(group.shown_to).discard(row_id, bits)
-        self.diverted[row_id] ^= bits
-        if before != bits:
-            group.diverted[row_id] = before ^ bits
-            return
-        del group.diverted[row_id], self._diverted_in[row_id][group]
-        self._changed[group] = None
-        if not self._diverted_in[row_id]:
-            del self._diverted_in[row_id], self.diverted[row_id]
 
     # --- leasing ---------------------------------------------------------------------------------
 
@@ -409,14 +441,16 @@ class MessageGroups:
         places = offsets_of(shift, lowest(offered, records_max + self._ahead))
         new_max = 1 + self.count(session) // _GROUPS_PER_NEW_ONE if has_rivals else records_max
         new_max = min(new_max, GROUPS_MAX - len(self._groups) + len(self._idle))
-        can_divert = self._diverted_bytes < DIVERTED_BYTES_MAX
-        taken, new, refused = 0, set[int](), dict[Group, int]()
+        can_divert = self.diverted.size_bytes < DIVERTED_BYTES_MAX
+        taken = 0
+        new: set[int] = set()  # the keys of the groups that the session would begin
+        refused: dict[Group, int] = {}
         for place, key in zip(places, self._keys.at(stored, places), strict=True):
             group = None if key is None else self._groups.get(key)
             if group is None and key is not None and self.is_held:
                 if self.is_full:
                     break
-                self._block(group := self._group(key), self._early)
+                self._block(group := self._group(key), self._blocked.early)
             if group is not None and (group.blocks or group.session != session):
                 if not can_divert:
                     break
@@ -430,7 +464,8 @@ class MessageGroups:
             if not (records_max := records_max - 1):
                 break
         for group, bits in refused.items():
-            self._divert(group, row_id, bits)
+            self._idle.pop(group, None)
+            self.diverted.add(group, row_id, bits)
         self._ahead = _AHEAD_MIN if taken else min(2 * self._ahead, _AHEAD_MAX)
         self._reader.budget.spend(_EXAMINE_US + RECORD_US * len(places) + ROW_US * len(refused))
         return taken, sum(refused.values())
@@ -443,7 +478,7 @@ class MessageGroups:
         for key, own in by_key.items():
             group = self._group(key)
             self._assign(group, session)
-            self._end_diversion(group, row_id, own)
+            self.diverted.remove(group, row_id, own)
             group.holds += 1
             self._planned.append(group)
             group.is_sticky = self._stays(session, row.base_offset + own.bit_length() - 1)
@@ -453,8 +488,8 @@ class MessageGroups:
         (key,) = self._keys.at(stored, [offset - stored.base_offset])
         if key is None:
             return False
-        self._block(group := self._group(key), self._oversized)
-        self._show(group, 0)
+        self._block(group := self._group(key), self._blocked.oversized)
+        self.diverted.show(group, 0)
         return True
 
 

@@ -143,7 +143,7 @@ class Targeting:
     @property
     def needs_turns(self) -> bool:
         """Whether any change of the queue may give a particular consumer something to do."""
-        return self.is_selecting or (self.groups is not None and bool(self.groups.diverted))
+        return self.is_selecting or (self.groups is not None and bool(self.groups.diverted.bits))
 
     # --- consumers -------------------------------------------------------------------------------
 
@@ -170,7 +170,7 @@ class Targeting:
         self._consumers[consumer.number] = consumer
         if self.groups is not None:
             consumer.note_groups()
-            if (lane := self.groups.lanes.get(consumer.number)) is not None:
+            if (lane := self.groups.diverted.lanes.get(consumer.number)) is not None:
                 for row_id in list(lane.bits):  # It may have come back with another selector.
                     lane.queue(row_id)
 
@@ -206,7 +206,7 @@ class Targeting:
         return scan
 
     def _not_diverted(self, row_id: int) -> int:
-        return -1 if self.groups is None else ~self.groups.diverted.get(row_id, 0)
+        return -1 if self.groups is None else ~self.groups.diverted.bits.get(row_id, 0)
 
     def _selected(self, session: int, row_id: int) -> int:
         scan = self._scan_of.get(session)
@@ -220,7 +220,7 @@ class Targeting:
                 scan.row_changed(row_id, row, gained)
         if self.groups is not None:
             self._common.add(row_id, gained)
-            self.groups.row_changed(row_id, gained)
+            self.groups.diverted.row_changed(row_id, gained)
 
     # --- turns -----------------------------------------------------------------------------------
 
@@ -275,9 +275,9 @@ class Targeting:
     def _announce(self, scan: SelectorScan, row_ids: Iterable[int]) -> None:
         """Reveals new matches that are diverted for the scan's consumers."""
         for row_id in row_ids:
-            if self.groups is not None and row_id in self.groups.diverted:
+            if self.groups is not None and row_id in self.groups.diverted.bits:
                 for consumer in scan.consumers:
-                    if (lane := self.groups.lanes.get(consumer.number)) is not None:
+                    if (lane := self.groups.diverted.lanes.get(consumer.number)) is not None:
                         lane.queue(row_id)
 
     def lease(self, leases: LeaseBuilder, lease_ready: Callable[[], bool]) -> bool:
@@ -289,7 +289,7 @@ class Targeting:
         """
         selector, groups, ready = leases.consumers, self.groups, self._backlog.ready
         has_time, shares = self._reader.budget.time_slice(), dict[SelectorScan, int]()
-        diversions = 0 if groups is None else groups.diversions
+        diversions = 0 if groups is None else groups.diverted.additions
         priority_min = selector.priority_min if ready else 0
         turns = [
             (-one.priority, one.served_at, one.number, one)
@@ -316,7 +316,7 @@ class Targeting:
                     self._available.take(taken.source, taken.bits)
             else:
                 serves_others = self._serve(other, leases, shares)
-        return groups is not None and groups.diversions != diversions
+        return groups is not None and groups.diverted.additions != diversions
 
     def end_turn(self, *, is_partial: bool, has_capacity: bool) -> None:
         """Notifies the consumers whether records wait for them. A pull also waits for its scan."""
@@ -344,10 +344,10 @@ class Targeting:
             if scan.matches.bits and scan.matches.head() is not None:
                 found.update((one, None) for one in scan.consumers if one.number)
         if (groups := self.groups) is not None:
-            self._reader.budget.spend(len(groups.lanes))
+            self._reader.budget.spend(len(groups.diverted.lanes))
             if groups.is_full:  # Only its owner can get past the first ready record.
                 return dict.fromkeys(self._consumers.values())
-            for session, lane in groups.lanes.items():
+            for session, lane in groups.diverted.lanes.items():
                 if session in self._consumers and lane.head() is not None:
                     found[self._consumers[session]] = None
         return found
@@ -356,7 +356,7 @@ class Targeting:
         """Diverted records are merged by offset even with tenants, so none overtakes a retry."""
         scan = self._scan_of.get(consumer.number)
         shared = self._common if scan is None else scan.matches
-        own = None if self.groups is None else self.groups.lanes.get(consumer.number)
+        own = None if self.groups is None else self.groups.diverted.lanes.get(consumer.number)
         if own is not None and own.head() is not None:
             return shared, own
         return (self._fair if scan is None and self._keys.settings.tenant_header else shared,)

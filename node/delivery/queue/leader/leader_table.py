@@ -1,0 +1,207 @@
+"""Keeps a QueueLeader for each queue of a partition, on behalf of its dispatcher.
+
+A queue is *busy* from the moment at which it asks for a turn until a turn finds it unused, and
+*idle* otherwise. The dispatcher follows busy queues after every applied entry. Idle ones are only
+polled here, a few at each of the registry's periodic ticks, so that thousands of them do not slow
+down appends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from itertools import islice
+from math import inf
+
+from node.base.background.weak import ignore, weakly
+from node.base.rpc.errors import RequestRefused
+from node.delivery.queue.leader.queue_leader import DispatcherContext, QueueLeader
+from node.delivery.queue.scheduling.batch_reader import BatchReader
+from node.partition.queues.queue import Queue
+from node.store.metadata.topics.subscription_settings import QueueSettings
+from node.store.replica.local import LocalReplica
+
+TIMER_S_MAX = 60.0
+_IDLE_POLLS_PER_TICK = 32
+_UNPACED_QUEUES, _ADD_US = 100, 150  # Further leaders are created within the work budget.
+
+
+class LeaderTable:
+    """Holds the leaders of one partition. All tables are by queue number.
+
+    `request_turn` takes such a number. `resume` is called when `sync` has run out of work budget
+    and can continue.
+    """
+
+    def __init__(
+        self,
+        local: LocalReplica,
+        topic_id: str,
+        reader: BatchReader,
+        node: DispatcherContext,
+        request_turn: Callable[..., None],
+        resume: Callable[[], None],
+    ) -> None:
+        self.by_number: dict[int, QueueLeader] = {}
+        self.with_rules: dict[int, QueueLeader] = {}  # those that have QueueRules
+        self.busy: dict[int, QueueLeader] = {}
+        self.idle: dict[int, int] = {}  # the other queues, with the end offset at their last turn
+        self.unpolled = 0  # how many idle queues are still to be polled
+        self.is_adding = False  # Some queues still wait for their leaders.
+        self.has_ended = False
+        self.ticks = TickRequests(node.tick_due, local.group_id)
+        self._local = local
+        self._topic_id = topic_id
+        self._reader = reader
+        self._node = node
+        self._request_turn = request_turn
+        self._resume = resume
+        self._settings: dict[int, QueueSettings] = {}  # as of `_catalog_version`
+        self._catalog_version = node.catalog_version()
+        self._synced_changes = -1  # the state machine's count of added and removed queues
+        self._polled_state = (0, 0)  # the applied index and the alarms when the polls began
+
+    def sync(self) -> None:
+        """Keeps a leader for each queue that both the state machine and the catalog have."""
+        if self.has_ended and not self.by_number:
+            return
+        self.follow_settings()
+        queues = self._local.store.machine.queues
+        budget = self._reader.budget
+        if queues.changes == self._synced_changes:
+            if self.is_adding and budget.is_exhausted:
+                budget.defer(self._resume)
+                return
+            if not self.is_adding and len(queues) == len(self.by_number):
+                return
+        self._synced_changes = queues.changes
+        for number in [n for n in self.by_number if queues.numbered(n) is None]:
+            gone = RequestRefused("SUBSCRIPTION_NOT_FOUND", "the subscription was deleted")
+            self.by_number.pop(number).end(gone, gone)
+            for table in (self.with_rules, self._settings, self.busy, self.idle):
+                table.pop(number, None)
+        self.is_adding = False
+        for queue in queues:
+            if queue.number in self.by_number:
+                continue
+            if len(self.by_number) >= _UNPACED_QUEUES:
+                if budget.is_exhausted:
+                    self.is_adding = True
+                    budget.defer(self._resume)
+                    return
+                budget.spend(_ADD_US)
+            self.add(queue)
+
+    def add(self, queue: Queue) -> None:
+        """Creates the queue's leader, and requests its first turn."""
+        if (settings := self._node.settings_of(queue.subscription_id)) is None:
+            return  # It was deleted, and node/log/maintenance.py will drop it.
+        known = settings
+
+        def current_settings() -> QueueSettings:
+            nonlocal known
+            known = self._node.settings_of(queue.subscription_id) or known
+            return known
+
+        leader = self.by_number[queue.number] = QueueLeader(
+            queue,
+            self._local,
+            self._reader,
+            self._node,
+            topic_id=self._topic_id,
+            settings=current_settings,
+            # Consumers keep `wake`, and may have to wait for the garbage collector.
+            wake=partial(weakly(self._request_turn), queue.number),
+            wake_later=partial(self._request_turn, queue.number, later=True),
+        )
+        self._configure(queue.number, settings)
+        if below := self._node.interruptions.sessions_below(self._local.group_id, queue):
+            leader.close_interrupted(below)
+
+    def follow_settings(self) -> None:
+        """Gives a turn to each queue whose settings have changed, even if it is idle."""
+        if self._catalog_version != (version := self._node.catalog_version()):
+            self._catalog_version = version
+            for number, leader in self.by_number.items():
+                settings, known = leader.settings(), self._settings[number]
+                if settings is not known and settings != known:
+                    self._configure(number, settings)
+
+    def _configure(self, number: int, settings: QueueSettings) -> None:
+        self._settings[number] = settings
+        if settings.rules is None:
+            self.with_rules.pop(number, None)
+        else:
+            self.with_rules[number] = self.by_number[number]
+        self._request_turn(number)
+
+    def poll_idle(self, end_if_deposed: Callable[[], bool]) -> None:
+        """Checks every idle queue once after each change of the partition, and when it is due."""
+        machine = self._local.store.machine
+        if (state := (machine.applied_index, self.ticks.alarms)) != self._polled_state:
+            self._polled_state, self.unpolled = state, len(self.idle)
+        count = min(self.unpolled, _IDLE_POLLS_PER_TICK)
+        self.unpolled -= count
+        if not count or end_if_deposed():
+            return
+        now = self._local.store.stamp()
+        for number, seen_offset in list(islice(self.idle.items(), count)):
+            del self.idle[number]
+            self.idle[number] = seen_offset  # moves it behind the others
+            due_ms = self.by_number[number].next_due_ms(now)
+            if seen_offset != machine.stable_offset or (due_ms is not None and due_ms <= 0):
+                self._request_turn(number)
+            elif due_ms is not None:
+                self.ticks.request_in(min(due_ms, TIMER_S_MAX * 1000))
+
+    def clear(self) -> None:
+        """Drops the leaders and the callbacks, which refer to the dispatcher."""
+        for table in (self.by_number, self.with_rules, self.busy, self._settings, self.idle):
+            table.clear()
+        self.is_adding = False
+        self._request_turn = self._resume = ignore
+
+
+class TickRequests:
+    """Requests the next tick, or the first one after some time.
+
+    Only the earliest time is kept. When it has come, `alarms` grows, and the owner has to request
+    the later ones again.
+    """
+
+    def __init__(self, tick_due: dict[int, None], group_id: int) -> None:
+        self.alarms = 0
+        self._tick_due = tick_due
+        self._group_id = group_id
+        self._timer: asyncio.Handle | None = None
+        self._timer_at = inf
+
+    def request(self) -> None:
+        self._tick_due[self._group_id] = None
+
+    def request_in(self, delay_ms: float) -> None:
+        loop = asyncio.get_running_loop()
+        # The timer is a little early, so that it precedes a tick at the very time.
+        at = loop.time() + (delay_ms - 1) / 1000
+        if delay_ms <= 1:
+            self._ring()
+        elif at < self._timer_at:
+            self._cancel()
+            self._timer, self._timer_at = loop.call_at(at, self._ring), at
+
+    def end(self) -> None:
+        """Requests a last tick, at which the registry removes or replaces the dispatcher."""
+        self._cancel()
+        self._timer_at = -inf
+        self.request()
+
+    def _ring(self) -> None:
+        self._cancel()
+        self.alarms += 1
+        self.request()
+
+    def _cancel(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer, self._timer_at = None, inf
