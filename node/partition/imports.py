@@ -1,8 +1,8 @@
-"""Fills a new partition from a backup (machine version 6).
+"""Stages the state that a restore or a mirror imports into a partition.
 
-The records arrive as ordinary appends, with `SkipOffsets` wherever the original had none. The state
-follows in parts, and `FinishImport` makes it the partition's own. The parts are replicated state,
-so a replica may restart or catch up at any point.
+The records arrive as appends, with `SkipOffsets` wherever the original had none. The state follows
+in parts, and `FinishImport` or `FinishCopy` makes it the partition's own. The parts are replicated
+state, so a replica may restart or catch up at any point.
 """
 
 from __future__ import annotations

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from node.api.mirrors.calls import MirrorApi
 from node.api.redis_streams.keys import key_of_stream
 from node.base.records.ingest import BatchLimits
-from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.log.placement.choice import is_placed_shared, shared_factors
 from node.messaging.mirrors.run import MirrorRun, mirrored_row
@@ -50,8 +49,11 @@ def subscription_id(topic: Topic, name: str) -> str:
 
 
 class StreamSink:
-    """Takes the names that the Redis listener gives to keys and groups, without a namespace. Those
-    of the topics are also their ids at the source. The coroutines raise RequestRefused."""
+    """Changes the catalog and the copies for one run. Its coroutines raise RequestRefused.
+
+    A `name` is the one that the Redis listener gives to a key or a group, without a namespace.
+    Redis has no ids, so the name of a topic also serves as its id at the source.
+    """
 
     def __init__(self, api: MirrorApi, run: MirrorRun, record_bytes_max: int | None) -> None:
         self._operation = api.copy_stream
@@ -79,7 +81,8 @@ class StreamSink:
                 yield key
 
     async def forget_problems(self) -> None:
-        """The source may have deleted their keys while no driver ran. The others return."""
+        """Drops the problems of rows that have no copy, since the source may have deleted their
+        keys while no driver ran. Problems that persist are reported again."""
         for key in self._row_keys(PROBLEM):
             if not self._catalog.copied_number(self._run.row.number, key):
                 self._batch.rows.append(MirroredRow(key=key))
@@ -92,9 +95,10 @@ class StreamSink:
             yield from (name.decode() for name, _ in pages)
 
     async def create(self, name: str, key: bytes, replaced: Topic | None = None) -> Topic:
-        """Places a stream as XADD would. The copy that it replaces is set aside.
+        """Creates the copy of a stream where XADD would place it, and sets `replaced` aside.
 
-        Another time of creation means another incarnation, so two drivers must choose the same.
+        The catalog treats another creation time as another topic. The time is therefore derived, so
+        that a deposed driver and its successor choose the same one.
         """
         catalog, full = self._catalog, f"{self.namespace}/{name}"
         wish = admin.TopicConfig(replication_factor=self._run.config.replication_factor or None)
@@ -143,11 +147,10 @@ class StreamSink:
 
     async def copy(self, topic: Topic, request: pb.CopyStreamRequest) -> pb.CopiedStream:
         request.mirror, request.revision = self._run.row.number, self._run.row.revision
-        router = self._run.context.router
-        return await router.ask(topic.group_ids[0], self._operation, request, Deadline(HOLD_S))
+        return await self._run.context.ask(topic.group_ids[0], self._operation, request)
 
     async def _store(self, rows: Sequence[MirroredRow]) -> None:
-        """The rows of all callers that have had to wait share their commands."""
+        """Applies rows to the catalog, together with those of all other waiting callers."""
         batch = self._batch
         batch.rows += rows
         async with self._storing:

@@ -10,8 +10,9 @@ from collections.abc import Iterator
 from node.cli.backup import packs, reader
 from node.cli.backup.manifest import Manifest
 from node.cli.backup.store import BackupStore
-from node.partition.commands import LogPlace, Reason, TransactionRef
+from node.partition.commands import LogPlace, TransactionRef
 from node.partition.machine import PartitionMachine
+from node.partition.mirrors.promotion import has_decision
 from node.v1.backup_pb2 import BackupCatalog
 
 TransactionKey = tuple[int, int]  # the producer id and the number
@@ -28,10 +29,8 @@ def whole_transactions(
                 decided[key] = unfinished.ref, places
     for place, machine in _copies(store, backup, catalog) if decided else ():
         for key, (ref, places) in list(decided.items()):
-            refused = machine.transactions.check(ref)
-            has_ended = refused is not None and refused.reason is Reason.TRANSACTION_NOT_OPEN
             is_participant = place in ((one.topic_id, one.partition) for one in places)
-            if is_participant and not (has_ended or key in machine.mirror.decisions):
+            if is_participant and not has_decision(machine, ref):
                 del decided[key]
     return frozenset(decided)
 

@@ -1,4 +1,8 @@
-"""Keeps the state and the records of partitions fixed while a backup copies them."""
+"""Keeps the state and the records of partitions fixed while a backup or a mirror copies them.
+
+A *capture* consists of database snapshots on the partition's leader. Its state is read in *pieces*,
+which are runs of checkpoint segments, and its records as pages of batches.
+"""
 
 from __future__ import annotations
 
@@ -246,7 +250,8 @@ def _pieces(segments: Iterator[tuple[bytes, bytes]]) -> Iterator[list[tuple[byte
 
 
 class StoredInstances:
-    """Reads from a snapshot that was taken after a checkpoint. Reads raise CorruptRow."""
+    """Reads the instances of a shared group from the snapshot of a checkpoint, without loading
+    them. Its methods raise CorruptRow."""
 
     def __init__(self, checkpoints: CheckpointStore, snapshot: EngineSnapshot, version: int):
         self._snapshot = snapshot

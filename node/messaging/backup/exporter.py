@@ -92,7 +92,8 @@ class BackupExporter:
         router.instances.rests.append(self._rest_ms)
 
     def _rest_ms(self, local: LocalReplica) -> float:
-        """Unloading an instance would end its hold on letters, and forget where they end."""
+        """Returns 0 if an instance must stay loaded, because it holds letters or is being
+        captured."""
         is_held = asyncio.get_running_loop().time() < local.letters_held_until
         return 0 if is_held or self._captures.is_taking(local) else inf
 
@@ -206,7 +207,8 @@ class BackupExporter:
     def _add_slice(
         self, local: LocalReplica, request: pb.ExportRecordsRequest, page: _Page
     ) -> bool:
-        """Returns whether the page takes more. After a miss, the next call continues it."""
+        """Adds some batches, and returns whether the page takes more. If remote data has to be
+        fetched first, the next call continues the page."""
         message = page.message
         with self._reading(local, request.capture_id) as snapshot:
             machine = local.store.machine
@@ -316,7 +318,8 @@ def _rows(
 def _is_compacted_gap(
     local: LocalReplica, snapshot: EngineSnapshot | None, first: int, end: int
 ) -> bool:
-    """Only compaction and aborts leave gaps in a capture's ranges. Later, a trim may do so too."""
+    """Returns whether compaction or aborts have removed the range. In a capture nothing else leaves
+    gaps, but the live partition may also have been trimmed."""
     machine = local.store.machine
     if first >= end or not machine.compacted.serial:
         return False
@@ -335,7 +338,8 @@ def _batch(local: LocalReplica, snapshot: EngineSnapshot | None, row: RecordRow)
 
 
 def _columns(local: LocalReplica, snapshot: EngineSnapshot | None, row: RecordRow) -> bytes:
-    """A backup has corrected append times, from which the entry ids would not follow."""
+    """Returns the columns of a batch. A backup has corrected append times, from which Redis entry
+    ids could not be derived, so those are added."""
     store, columns = local.store, row_columns(row)
     if not (store.machine.time_corrections and store.machine.entries.is_active):
         return columns

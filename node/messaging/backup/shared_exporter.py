@@ -1,4 +1,8 @@
-"""Answers the calls that read many shared topics at once for a backup."""
+"""Answers the calls that read many shared topics at once, for a backup or a mirror.
+
+The partition of such a topic is an *instance* of a shared Raft group. Small instances are exported
+whole. The caller captures the others one by one.
+"""
 
 from __future__ import annotations
 
@@ -108,6 +112,7 @@ class SharedExporter:
     async def _transfers(
         self, host: LocalReplica, request: pb.ListTransfersRequest
     ) -> pb.ListTransfersResponse:
+        """Lists the instances that have recently received dead letters or ended transactions."""
         await host.group.read_index()
         recent, index = shared_store_of(host).transfers, host.group.applied_index
         return pb.ListTransfersResponse(

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from cluster.api import Cluster, RaftRefused
-from cluster.controller.commands import Done
+from cluster.controller.commands import CatalogCommand, Done
 from cluster.tasks import TaskGroup
 from node.base.background.timing import wait_at_most
 from node.base.rpc.call import HOLD_S, Deadline
@@ -25,18 +25,22 @@ from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.drained_queues import drained_subscriptions
 from node.store.metadata.mirrors.commands import PutMirror
 from node.store.metadata.mirrors.model import COPYING_PHASES, StoredMirror
-from node.store.metadata.partition_router import PartitionRouter, propose
+from node.store.metadata.partition_router import PartitionOperation, PartitionRouter, propose
 from node.store.metadata.sweeps.model import WakeAll
 from node.store.replica.local import LocalReplica
 from node.store.storage.disk_watch import DiskRoom
+from quorumq.channel import Q, R
 
 OWN_STAMP = MirroredStamp(0, 0)  # for a command that does not come from the source's log
 
 
 @dataclass(eq=False)
 class MirrorContext:
-    """`catalog_listeners` are called after each change of the catalog, and may only wake tasks.
-    At a hand-over, each of `handed_over` records in the catalog what read-only topics have stored.
+    """Holds the collaborators of the mirror service.
+
+    `catalog_listeners` are called after each change of the catalog, and may only wake tasks. The
+    `handed_over` callbacks run before a standby takes over from this cluster, so that services can
+    record their unfinished work in the catalog.
     """
 
     cluster: Cluster
@@ -67,6 +71,34 @@ class MirrorContext:
         """Waits for a condition on the catalog. Returns False at the timeout."""
         return await until(self.catalog_listeners, condition, timeout_s)
 
+    async def submit(self, command: CatalogCommand) -> None:
+        """Applies a command to the catalog. Raises RequestRefused."""
+        await self.access.submit(lambda: command, Done, Deadline(HOLD_S))
+
+    async def ask(self, group_id: int, operation: PartitionOperation[Q, R], request: Q) -> R:
+        """Runs an operation on the leader of a partition. Raises RequestRefused."""
+        return await self.router.ask(group_id, operation, request, Deadline(HOLD_S))
+
+    @property
+    def shared_group_ids(self) -> Sequence[int]:
+        """The Raft groups that hold shared topics. The index of each is its slot."""
+        pool = self.catalog.shared_groups()
+        return pool.group_ids if pool else ()
+
+    def shared_copy_pages(self, mirror: int, slot: int, size: int) -> Iterator[list[int]]:
+        """Yields pages of the numbers of a mirror's topics in one shared group."""
+        after = 0
+        while numbers := self.catalog.shared_copies(mirror, slot, size, after):
+            yield numbers
+            after = numbers[-1]
+
+    def followed_groups(self, mirror: int) -> list[int]:
+        """Returns the Raft groups that hold the topics of a mirror."""
+        catalog = self.catalog
+        dedicated = [one for topic in catalog.dedicated_copies(mirror) for one in topic.group_ids]
+        slots = enumerate(self.shared_group_ids)
+        return dedicated + [one for slot, one in slots if catalog.shared_copies(mirror, slot, 1)]
+
     async def change(self, row: StoredMirror, **values: Any) -> None:
         """Changes a mirror, unless somebody else has meanwhile. Raises RequestRefused."""
 
@@ -79,13 +111,15 @@ class MirrorContext:
         await self.access.submit(make, Done, Deadline(HOLD_S))
 
     async def resume_expiry(self, row: StoredMirror) -> None:
-        """Follows the end of a drain, whose shared queues were parked without a due time."""
+        """Lets the queues of an ended drain expire again. Shared ones were parked without a due
+        time, so they have to be woken."""
         if drained_subscriptions(row.position):
-            await self.access.submit(WakeAll, Done, Deadline(HOLD_S))
+            await self.submit(WakeAll())
 
     async def require_catalog(self, host: LocalReplica, version: int) -> None:
-        """Returns once a Raft group that is led here has applied all that it ever accepts under an
-        older catalog. Raises the errors of `propose`."""
+        """Logs that the leaders of a Raft group need this version of the catalog. Afterwards, the
+        group applies no command that was proposed under an older one. Raises the errors of
+        `propose`."""
         if self.catalog.version < version:
             await self.access.current(Deadline(HOLD_S))
         if host.store.machine.mirror.catalog_version != version:

@@ -11,8 +11,8 @@ from cluster.tasks import TaskGroup
 from node.base.background.leading import while_leading
 from node.base.background.timing import RETRY_S, backoff_s, wait_at_most
 from node.base.rpc.errors import RequestRefused
-from node.messaging.mirrors.estimates import review_ended_drain
 from node.messaging.mirrors.promotion import Promoter
+from node.messaging.mirrors.promotion_checks import review_ended_drain
 from node.messaging.mirrors.run import (
     NOTHING_MATCHES,
     MirrorRun,
@@ -100,6 +100,7 @@ class MirrorCoordinator:
             await asyncio.sleep(backoff_s(failures, RETRY_S, RETRY_S_MAX))
 
     async def _advance(self, run: MirrorRun) -> None:
+        """Does the work of the mirror's phase, which may end with the change to the next phase."""
         row = run.row
         if row.phase in COPYING_PHASES:
             report = MirrorPromotion.FromString(row.promotion)
@@ -126,7 +127,7 @@ class MirrorCoordinator:
             await self._promoter.release(row)
 
     async def _cancel_promotion(self, row: StoredMirror, problem: str) -> None:
-        """The next attachment makes the source writable, and the status shows the note."""
+        """Returns to copying, whereupon the driver makes the source writable again."""
         text = f"the last promotion was cancelled, because it could not finish ({problem})"
         logger.warning("mirror %s: %s", row.name, text)
         report = MirrorPromotion()

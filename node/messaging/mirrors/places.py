@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from node.base.rpc.call import Deadline
 from node.messaging.mirrors.context import MirrorContext, until
-from node.partition.commands import LogPlace, Reason, TransactionRef
+from node.partition.commands import LogPlace, TransactionRef
+from node.partition.mirrors.promotion import has_decision
 from node.store.metadata.mirrors.model import StoredMirror
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica
@@ -14,7 +15,8 @@ _WAIT_S, _ASK_S = 2.0, 5.0
 
 
 class CopiedPlaces:
-    """Both questions raise RequestRefused."""
+    """Tells whether a copied partition has reached an entry or a transaction of its source. Its
+    methods raise RequestRefused."""
 
     def __init__(self, context: MirrorContext) -> None:
         self._context = context
@@ -27,9 +29,8 @@ class CopiedPlaces:
         if not index or (local is not None and local.store.machine.mirror.source_index >= index):
             return True
         query = pb.PlaceQuery(index=index)
-        return (
-            await self._router.ask(group_id, self._query, query, Deadline(_ASK_S))
-        ).index >= index
+        answer = await self._router.ask(group_id, self._query, query, Deadline(_ASK_S))
+        return answer.index >= index
 
     async def has_transaction(
         self, row: StoredMirror, place: LogPlace, ref: TransactionRef
@@ -54,7 +55,4 @@ class CopiedPlaces:
             return pb.PlaceAnswer(index=store.machine.mirror.source_index)
         await local.group.read_index()
         ref = codec.decode_transaction(query.transaction.SerializeToString())
-        refused = store.machine.transactions.check(ref)
-        has_ended = refused is not None and refused.reason is Reason.TRANSACTION_NOT_OPEN
-        is_decided = (ref.producer_id, ref.number) in store.machine.mirror.decisions
-        return pb.PlaceAnswer(has_transaction=has_ended or is_decided)
+        return pb.PlaceAnswer(has_transaction=has_decision(store.machine, ref))

@@ -1,7 +1,9 @@
-"""Promotes the topics of a mirror that has stopped copying.
+"""Promotes the topics of a mirror that has stopped copying, which makes them writable.
 
-Each step may be repeated by a later leader of the controller. All partitions are halted before any
-transaction is judged, and all are judged before the first promotion aborts what is left.
+There are three steps. *Halting* makes sure that no further copied command arrives. *Judging*
+commits the open transactions whose commit decision has reached all their partitions. *Releasing*
+aborts the others and gives each partition its local ids. Each step ends in all partitions before
+the next begins, and a later leader of the controller may repeat it.
 """
 
 from __future__ import annotations
@@ -12,7 +14,6 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from cluster import features
-from cluster.controller.commands import Done
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each, for_each
@@ -20,11 +21,10 @@ from node.base.work.steps import slices
 from node.messaging.mirrors.context import OWN_STAMP, MirrorContext, MirrorWriter
 from node.messaging.mirrors.places import CopiedPlaces
 from node.partition.commands import EndTransaction, Promote
-from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.mirrors.commands import ReleaseTopics
 from node.store.metadata.mirrors.model import MirrorPhase, StoredMirror
 from node.store.metadata.mirrors.selection import selection_of
-from node.store.metadata.partition_router import LeaderNotReady, PartitionOperation
+from node.store.metadata.partition_router import LeaderNotReady
 from node.store.metadata.topics.model import Topic
 from node.store.replica.local import LocalReplica
 from node.store.replica.shared_store import SharedStore
@@ -34,15 +34,6 @@ from quorumq.v1.mirrors_pb2 import MirrorConfig, MirrorPromotion
 _TOPICS_PER_STEP, _LOADS_PER_STEP = 32, 16
 _AT_ONCE = 64
 _ID = re.compile(r"\b[ts][0-9a-f]+-[0-9a-f]{12}\b")  # The origins of letters contain such ids.
-_Step = PartitionOperation[pb.PromotionStep, pb.PromotionStepResult]
-
-
-def followed_groups(catalog: TopicCatalog, mirror: int) -> list[int]:
-    """Returns the Raft groups that hold the topics of a mirror."""
-    dedicated = [one for topic in catalog.dedicated_copies(mirror) for one in topic.group_ids]
-    pool = catalog.shared_groups()
-    slots = enumerate(pool.group_ids if pool else ())
-    return dedicated + [one for slot, one in slots if catalog.shared_copies(mirror, slot, 1)]
 
 
 class Promoter:
@@ -57,18 +48,20 @@ class Promoter:
         self._promote = context.router.offer("mirror.promote", self._promote_here, changes=True)
 
     async def halt(self, row: StoredMirror) -> None:
+        """Halts all partitions and judges their transactions."""
         step = pb.PromotionStep(mirror=row.number, catalog_version=self._catalog.version)
         undecided = []
 
         async def halt(group_id: int) -> None:
-            if (await self._ask(group_id, self._halt, step)).has_decisions:
+            if (await self._context.ask(group_id, self._halt, step)).has_decisions:
                 undecided.append(group_id)
 
-        await for_each(followed_groups(self._catalog, row.number), halt, _AT_ONCE)
-        await ask_each(undecided, lambda group_id: self._ask(group_id, self._judge, step))
+        await for_each(self._context.followed_groups(row.number), halt, _AT_ONCE)
+        await ask_each(undecided, lambda group_id: self._context.ask(group_id, self._judge, step))
         await self._context.change(row, phase=MirrorPhase.RELEASING)
 
     async def release(self, row: StoredMirror) -> None:
+        """Promotes all partitions, and ends the mirror."""
         catalog, context = self._catalog, self._context
         await context.spread()  # No node may pass over a copy that is writable.
         for outgoing in list(catalog.mirrors.values()):  # After a failback, this one is active.
@@ -81,13 +74,12 @@ class Promoter:
         for topics in slices(catalog.dedicated_copies(row.number), 8 * _TOPICS_PER_STEP):
             group_ids = [one for topic in topics for one in topic.group_ids]
             await self._release(row, group_ids, [topic.number for topic in topics])
-        pool = catalog.shared_groups()
 
         async def release_shared(slot: int) -> None:
-            while pool and (numbers := catalog.shared_copies(row.number, slot, _TOPICS_PER_STEP)):
-                await self._release(row, [pool.group_ids[slot]], numbers)
+            while numbers := catalog.shared_copies(row.number, slot, _TOPICS_PER_STEP):
+                await self._release(row, [context.shared_group_ids[slot]], numbers)
 
-        await ask_each(range(pool.partitions if pool else 0), release_shared)
+        await ask_each(range(len(context.shared_group_ids)), release_shared)
         await context.resume_expiry(row)
         report = MirrorPromotion.FromString(row.promotion)
         report.ended_at_ms = context.now_ms()
@@ -106,13 +98,10 @@ class Promoter:
         def has_any(topics: Iterable[Topic | None]) -> bool:
             return any(handed.has_topic(replace(one, mirror=0)) for one in topics if one)
 
-        pool = catalog.shared_groups()
-        for slot in range(pool.partitions if pool else 0):
-            after = 0
-            while numbers := catalog.shared_copies(row.number, slot, 8 * _TOPICS_PER_STEP, after):
+        for slot in range(len(self._context.shared_group_ids)):
+            for numbers in self._context.shared_copy_pages(row.number, slot, 8 * _TOPICS_PER_STEP):
                 if has_any(map(catalog.topic, numbers)):
                     return True
-                after = numbers[-1]
                 await asyncio.sleep(0)
         return has_any(catalog.dedicated_copies(row.number))
 
@@ -121,16 +110,10 @@ class Promoter:
         step.topics.extend(numbers)
 
         async def promote(group_id: int) -> None:
-            await self._ask(group_id, self._promote, step)
+            await self._context.ask(group_id, self._promote, step)
 
         await for_each(group_ids, promote, _AT_ONCE)
-        command = ReleaseTopics(mirror=row.number, numbers=tuple(numbers))
-        await self._context.access.submit(lambda: command, Done, Deadline(HOLD_S))
-
-    async def _ask(
-        self, group_id: int, operation: _Step, step: pb.PromotionStep
-    ) -> pb.PromotionStepResult:
-        return await self._context.router.ask(group_id, operation, step, Deadline(HOLD_S))
+        await self._context.submit(ReleaseTopics(mirror=row.number, numbers=tuple(numbers)))
 
     # --- on the leaders of the groups ------------------------------------------------------------
 
@@ -201,6 +184,7 @@ class Promoter:
         return local
 
     def _command(self, row: StoredMirror, local: LocalReplica, source_id: str) -> Promote:
+        """Returns the Promote that maps the source's ids in a partition to the local ones."""
         catalog, machine = self._catalog, local.store.machine
         ids = {one.source_id: one.subscription_id for one in catalog.subscriptions_of(local.topic)}
         # Before that version, a sender that is behind gives other letters the stored numbers.

@@ -1,4 +1,8 @@
-"""Defines the driver of a kind of source, and what it can do for one mirror."""
+"""Defines the driver of a kind of source, and what it can do for one mirror.
+
+Every change of a mirror's settings or phase gives it a new revision. A *run* is the work for one
+revision, and is cancelled by the next.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +16,6 @@ from typing import Protocol, runtime_checkable
 from google.protobuf.message import DecodeError
 
 from cluster.api import RaftRefused, peer_method
-from cluster.controller.commands import Done
-from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.tls.mirror_login import tls_context
 from node.log.copying.capture_reader import Caller, CaptureReader
@@ -46,7 +48,8 @@ _ASK_S = 1.0
 
 
 class RateLimits:
-    """The reachable node with the lowest id keeps the accounts, so one partition can use it all."""
+    """Keeps all nodes together within the rate limit of each mirror. The reachable node with the
+    lowest id keeps the accounts, so that a single partition can use the whole rate."""
 
     def __init__(self, context: MirrorContext) -> None:
         self._context = context
@@ -190,7 +193,7 @@ class MirrorRun:
 
     @property
     def has_no_copies(self) -> bool:
-        """A drain fills ordinary queues, so its driver has to report that it has none."""
+        """Whether the mirror has found no topic. A drain has none, and reports that by itself."""
         return not (self.config.drain or self.row.topics or self.current.topics)
 
     def ssl_context(self) -> ssl.SSLContext | None:
@@ -239,9 +242,8 @@ class MirrorRun:
         """Applies commands with a MirroredStamp to a partition, and returns its offsets. Each may
         be applied twice. Raises RequestRefused, also for the first that the machine refuses."""
         request = own.MirrorWrite(mirror=self.row.number, commands=map(codec.encode, commands))
-        router = self.context.router
-        group_id = router.group_id(topic, partition)
-        return await router.ask(group_id, self.tools.write, request, Deadline(HOLD_S))
+        group_id = self.context.router.group_id(topic, partition)
+        return await self.context.ask(group_id, self.tools.write, request)
 
     async def copy_rows(
         self, rows: Sequence[MirroredRow], position: bytes | None = None, next_producer_id: int = 0
@@ -288,9 +290,10 @@ class MirrorRun:
             shared_assignment=shared.assignment,
             group_settings=shared.group_settings,
         )
-        await self.context.access.submit(lambda: command, Done, Deadline(HOLD_S))
+        await self.context.submit(command)
 
     def _new_partitions(self, row: object) -> int:
+        """Returns how many Raft groups a copied row needs that its copy does not have yet."""
         if not isinstance(row, Topic) or row.is_shared or row.partitions > PARTITIONS_PER_TOPIC_MAX:
             return 0
         known = self.copy_of(row.topic_id)

@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable
 from contextlib import aclosing
 from dataclasses import replace
+from functools import partial
 from urllib.parse import urlsplit
 
 from cluster import features
@@ -18,7 +19,6 @@ from node.base.rpc.peer_channel import NodeChannels
 from node.base.tls.mirror_login import SourceSecurity, tls_context
 from node.messaging.mirrors.context import MirrorContext
 from node.messaging.mirrors.coordinator import RETRY_S_MAX, MirrorCoordinator
-from node.messaging.mirrors.estimates import promotion_impact, refuse_loss_of_last_copy
 from node.messaging.mirrors.failback.extents import Extents
 from node.messaging.mirrors.failback.replacement import is_conflict
 from node.messaging.mirrors.feed.catalog import CatalogFeed, checked_selection
@@ -27,6 +27,7 @@ from node.messaging.mirrors.feed.streams import FeedStreams
 from node.messaging.mirrors.places import CopiedPlaces
 from node.messaging.mirrors.progress import ProgressBoard
 from node.messaging.mirrors.promotion import Promoter
+from node.messaging.mirrors.promotion_checks import promotion_impact, refuse_loss_of_last_copy
 from node.messaging.mirrors.run import (
     DrainingDriver,
     MirrorRun,
@@ -128,6 +129,7 @@ class MirrorService:
         return response
 
     def _exists(self, row: StoredMirror) -> bool:
+        """Returns whether the creation is a repeat. Raises RequestRefused if the name is taken."""
         known = self._catalog.mirror_by_name.get(row.name)
         is_same = known and _definition(known) == _definition(row)
         if known and not (is_same and known.phase in FOLLOWING_PHASES):
@@ -196,11 +198,8 @@ class MirrorService:
         keep_ms = MirrorRun(self.tools, row).keep_deleted_ms
         for problems in self._catalog.row_problem_pages(row.number):
             topic_ids = tuple(filter(None, (problem.topic_id for problem in problems)))
-            command = SetAside(mirror=row.number, topic_ids=topic_ids, keep_ms=keep_ms)
-            await self._submit(command, deadline)
-
-    async def _submit(self, command: SetAside, deadline: Deadline) -> None:
-        await self._context.access.submit(lambda: command, Done, deadline)
+            command = partial(SetAside, mirror=row.number, topic_ids=topic_ids, keep_ms=keep_ms)
+            await self._context.access.submit(command, Done, deadline)
 
     async def promote(
         self, request: pb.PromoteMirrorRequest, call: Call
@@ -217,9 +216,9 @@ class MirrorService:
             report.machine_version = self._catalog.counters.machine_version
             if request.force:
                 await describe(self.tools, row, report)
-            elif not row.is_replacing and (obstacle := await self._obstacle(row, call)):
+            elif not row.is_replacing and (blocker := await self._blocker(row, call)):
                 raise _conflict(
-                    row, f"has not copied everything ({obstacle}); solve that, or force it"
+                    row, f"has not copied everything ({blocker}); solve that, or force it"
                 )
             phase = MirrorPhase.HALTING if request.force else MirrorPhase.DRAINING
             await self._context.change(row, phase=phase, promotion=report.SerializeToString())
@@ -230,7 +229,7 @@ class MirrorService:
                 await self._context.change(row, promotion=report.SerializeToString())
         return pb.PromoteMirrorResponse(mirror=await describe(self.tools, self._find(row.name)))
 
-    async def _obstacle(self, row: StoredMirror, call: Call) -> str:
+    async def _blocker(self, row: StoredMirror, call: Call) -> str:
         """Returns a problem that a planned promotion would wait for in vain."""
         for problem in self._catalog.row_problems(row.number, 1):
             remedy = f"; see `mirror resume {REPLACE_FLAG}`" if is_conflict(problem) else ""
@@ -309,6 +308,7 @@ def _check_size(request: pb.CreateMirrorRequest | pb.AlterMirrorRequest) -> None
 
 
 def _unpromoted(row: StoredMirror) -> StoredMirror:
+    """Returns the row of a mirror that still follows its source, or raises RequestRefused."""
     if row.phase in OUTGOING_PHASES:
         raise _conflict(row, "belongs to another cluster, which copies this one")
     if row.phase not in FOLLOWING_PHASES:

@@ -12,7 +12,6 @@ from node.base.work.steps import slices
 from node.messaging.mirrors.failback.extents import Extents
 from node.messaging.mirrors.failback.replacement import conflicting_names, is_conflict
 from node.messaging.mirrors.progress import LISTED_MAX
-from node.messaging.mirrors.promotion import followed_groups
 from node.messaging.mirrors.run import NOTHING_MATCHES, MirrorRun, MirrorTools, SourceError
 from node.messaging.mirrors.standby.driver import REPLACE_FLAG, is_listed, with_own_records
 from node.messaging.mirrors.standby.link import Connect, SourceLink, shown_peer
@@ -61,41 +60,10 @@ _STATES = {
 async def describe(
     tools: MirrorTools, row: StoredMirror, report: pb.MirrorPromotion | None = None
 ) -> pb.Mirror:
-    """Also fills `report` with what a forced promotion would give up."""
+    """Returns a mirror's status, and fills `report` with what a forced promotion would give up."""
     catalog, shown = tools.context.catalog, pb.Mirror()
     if row.phase not in OUTGOING_PHASES:
-        progress = await tools.board.everywhere(row)
-        shown = progress.mirror
-        is_followed = row.peer_cluster_id and row.phase in FOLLOWING_PHASES
-        groups = followed_groups(catalog, row.number) if is_followed else ()
-        if unled := len(set(groups) - set(progress.group_ids)):
-            shown.notices.add(
-                message=f"{unled} partitions or shared groups are waiting for a leader"
-            )
-            shown.is_copying = True
-        if is_followed:
-            _add_position(row, shown)
-        is_solving = row.is_replacing and row.phase in COPYING_PHASES and report is None
-        room = 0 if is_solving else max(0, LISTED_MAX - len(shown.problems))
-        for problem in (problems := catalog.row_problems(row.number, room)):
-            shown.problems.add(subject=problem.subject, message=problem.message)
-        is_known = (is_followed or row.phase in COPYING_PHASES) and not shown.is_copying
-        if is_known and not (shown.problems or shown.parts) and MirrorRun(tools, row).has_no_copies:
-            shown.notices.add(message=NOTHING_MATCHES)
-        if report is not None:
-            report.complete_until_ms = 0 if shown.is_copying else progress.complete_until_ms
-            report.missing_records = shown.lag_records
-            report.parts.extend(part for part in shown.parts if part.lag_ms)
-            report.notes.extend([*shown.problems, *shown.notices][:LISTED_MAX])
-        if is_followed and not shown.is_copying and selection_of(row.config).includes_security:
-            _add_local_logins(catalog, row, shown)
-        if is_followed:
-            _add_retained_copies(catalog, row, shown)
-        if row.phase in FOLLOWING_PHASES and any(map(is_conflict, problems)):
-            shown.notices.add(
-                message=f"`quorumq mirror resume {row.name} {REPLACE_FLAG}` sets aside the topics"
-                " that are in the way, and deletes such definitions"
-            )
+        shown = await _describe_copying(tools, row, report)
     elif row.phase is MirrorPhase.HANDED_OVER:
         subject = await _handed_over_subject(catalog, row)
         shown.notices.add(
@@ -116,6 +84,46 @@ async def describe(
         shown.notices.extend(pb.MirrorPromotion.FromString(row.promotion).notes)
     elif row.promotion:
         shown.promotion.ParseFromString(row.promotion)
+    return shown
+
+
+async def _describe_copying(
+    tools: MirrorTools, row: StoredMirror, report: pb.MirrorPromotion | None
+) -> pb.Mirror:
+    """Returns the lag, problems and notices of a mirror that copies into this cluster."""
+    catalog = tools.context.catalog
+    progress = await tools.board.everywhere(row)
+    shown = progress.mirror
+    is_standby = row.peer_cluster_id and row.phase in FOLLOWING_PHASES
+    groups = tools.context.followed_groups(row.number) if is_standby else ()
+    if leaderless := len(set(groups) - set(progress.group_ids)):
+        shown.notices.add(
+            message=f"{leaderless} partitions or shared groups are waiting for a leader"
+        )
+        shown.is_copying = True
+    if is_standby:
+        _add_position(row, shown)
+    is_solving = row.is_replacing and row.phase in COPYING_PHASES and report is None
+    room = 0 if is_solving else max(0, LISTED_MAX - len(shown.problems))
+    for problem in (problems := catalog.row_problems(row.number, room)):
+        shown.problems.add(subject=problem.subject, message=problem.message)
+    is_known = (is_standby or row.phase in COPYING_PHASES) and not shown.is_copying
+    if is_known and not (shown.problems or shown.parts) and MirrorRun(tools, row).has_no_copies:
+        shown.notices.add(message=NOTHING_MATCHES)
+    if report is not None:
+        report.complete_until_ms = 0 if shown.is_copying else progress.complete_until_ms
+        report.missing_records = shown.lag_records
+        report.parts.extend(part for part in shown.parts if part.lag_ms)
+        report.notes.extend([*shown.problems, *shown.notices][:LISTED_MAX])
+    if is_standby and not shown.is_copying and selection_of(row.config).includes_security:
+        _add_local_logins(catalog, row, shown)
+    if is_standby:
+        _add_retained_copies(catalog, row, shown)
+    if row.phase in FOLLOWING_PHASES and any(map(is_conflict, problems)):
+        shown.notices.add(
+            message=f"`quorumq mirror resume {row.name} {REPLACE_FLAG}` sets aside the topics"
+            " that are in the way, and deletes such definitions"
+        )
     return shown
 
 
@@ -148,8 +156,8 @@ def _add_position(row: StoredMirror, shown: pb.Mirror) -> None:
 
 
 def _add_local_logins(catalog: TopicCatalog, row: StoredMirror, shown: pb.Mirror) -> None:
-    """A restore, or a mirror of an earlier release, may have left logins that the source has since
-    revoked. Those are among the oldest."""
+    """Names the users and tokens that the source lacks. A restore or an earlier mirror may have
+    left logins that the source has since revoked, and those are among the oldest."""
     users = heapq.nsmallest(_EXAMINED_PER_STEP, catalog.users.values(), lambda one: one.number)
     tokens = heapq.nsmallest(_EXAMINED_PER_STEP, catalog.tokens.values(), lambda one: one.number)
     lacking = [one.name for one in users if not catalog.is_copied(row.number, one)]

@@ -1,4 +1,8 @@
-"""Deletes the pages and the copies that a mirror no longer needs."""
+"""Deletes the catalog pages and the copies that a mirror no longer needs.
+
+The copy of a topic that the source has deleted is *set aside* until a given time. If it has no
+records, it is deleted earlier.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +12,8 @@ from contextlib import suppress
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.wrappers_pb2 import BoolValue
 
-from cluster.controller.commands import CatalogCommand, Done
 from node.base.background.timing import RETRY_S, SLOW_RETRY_S
-from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
 from node.messaging.mirrors.context import MirrorContext
@@ -56,18 +59,16 @@ class Tidier:
     async def _tidy(self, number: int) -> None:
         pause_s = SLOW_RETRY_S
         with suppress(RequestRefused):
-            await self._submit(TidyMirror(mirror=number))
+            await self._context.submit(TidyMirror(mirror=number))
             pause_s = RETRY_S / 10
         await asyncio.sleep(pause_s)
 
     async def _wait(self, run: MirrorRun, until_ms: int | None) -> None:
+        """Waits until that time, or until the number of set-aside topics changes."""
         count, wait_s = run.current.set_aside_topics, None
         if until_ms is not None:
             wait_s = min(max((until_ms - self._context.now_ms()) / 1000, SLOW_RETRY_S), _WAIT_S_MAX)
         await self._context.until(lambda: run.current.set_aside_topics != count, wait_s)
-
-    async def _submit(self, command: CatalogCommand) -> None:
-        await self._context.access.submit(lambda: command, Done, Deadline(HOLD_S))
 
     async def _delete_if_empty(self, place: _Place) -> None:
         """A copy that cannot be asked is kept for the whole time."""
@@ -77,7 +78,7 @@ class Tidier:
             router = self._context.router
             if not (await router.ask(group_id, self._is_empty, Empty(), Deadline(_ASK_S))).value:
                 return
-        await self._submit(DeleteTopic(topic_id=topic.topic_id))
+        await self._context.submit(DeleteTopic(topic_id=topic.topic_id))
 
     async def _is_empty_here(self, local: LocalReplica, _request: Empty) -> BoolValue:
         """Ignores the records that consumed retention was about to delete."""

@@ -14,10 +14,12 @@ from node.partition.imports import StateImport
 from node.partition.partition import Partition
 from node.partition.transaction_steps import end_transaction, remove_records
 
+_HOLE_NUMBERS = 5  # FinishCopy lists the fields of all holes in one sequence.
 _OUT_OF_STEP = c.CommandRefused(c.Reason.OPERATION_CONFLICT, "the copy is at another step")
 
 
 def begin(machine: Partition, index: int, command: c.BeginCopy) -> c.Outcome:
+    """Applies BeginCopy. If a copy is unfinished, it continues with the records that it has."""
     table = machine.mirror
     if not table.copy_index:
         table.copy_index, table.copy_offset = index, machine.next_offset
@@ -67,12 +69,15 @@ def _append(machine: Partition, index: int, append: c.Append) -> c.RecordsAppend
 
 
 def _finish(machine: Partition, command: c.FinishCopy) -> c.Outcome:
+    """Installs the staged state. Holes, sizes and remote segments describe this log, so those of
+    the source are not taken over."""
     try:
         state = machine.restored(machine.applied_index, machine.imports.segments(command.sha256))
     except (ValueError, LookupError, AssertionError, struct.error) as error:
         return c.CommandRefused(c.Reason.BAD_REQUEST, f"the state is unreadable: {error}"), ()
     holes = Holes()
-    for hole in map(Hole, *[iter(command.holes)] * 5):
+    for at in range(0, len(command.holes), _HOLE_NUMBERS):
+        hole = Hole(*command.holes[at : at + _HOLE_NUMBERS])
         # The index no longer has the sizes of the holes that this log had before.
         known_bytes = sum(one.stored_bytes for one in machine.holes.within(*hole[:2]))
         holes.add(hole._replace(stored_bytes=max(hole.stored_bytes, known_bytes)))

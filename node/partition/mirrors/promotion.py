@@ -39,7 +39,7 @@ def promote(machine: Partition, command: c.Promote) -> c.Outcome:
     machine.origins = origins
     origins.imported(machine.machine_version, machine.next_offset)
     machine.fence, machine.idle_marks = SlotMapFence(), IdleMarks()
-    for writer, change in list(machine.entries.writers.items()):  # New ones must look younger.
+    for writer, change in list(machine.entries.writers.items()):  # New ones must count as later.
         machine.entries.note_change(writer, change._replace(entry_index=0))
     machine.imports.complete()
     machine.mirror = MirrorTable(
@@ -52,3 +52,11 @@ def promote(machine: Partition, command: c.Promote) -> c.Outcome:
     # The tables index their rows by the ids, so they are built anew.
     machine.become(machine.restored(machine.applied_index, machine.whole_state()), stale)
     return c.Noted(), effects
+
+
+def has_decision(machine: Partition, ref: c.TransactionRef) -> bool:
+    """Returns whether a copy has the commit decision or the end of a transaction. A promotion, and
+    the restore of a standby's backup, commit it only if that holds for all its partitions."""
+    refused = machine.transactions.check(ref)
+    has_ended = refused is not None and refused.reason is c.Reason.TRANSACTION_NOT_OPEN
+    return has_ended or (ref.producer_id, ref.number) in machine.mirror.decisions

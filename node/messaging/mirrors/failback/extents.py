@@ -1,4 +1,8 @@
-"""Finds out which records of a local topic the source of a mirror does not have."""
+"""Finds out which records of a local topic the source of a mirror does not have.
+
+The *extent* of a partition is its range of offsets. A partition that was promoted from a copy is a
+*fork*: it remembers its original topic, and the offset below which the two are equal.
+"""
 
 from __future__ import annotations
 
@@ -97,6 +101,7 @@ class Extents:
     def _compared(
         self, topic: Topic, here: pb.TopicExtents, there: pb.TopicExtents, source_id: str
     ) -> str:
+        """Describes the offsets of a topic that its fork lacks, or may lack."""
         own, unsure = list[str](), list[str]()
         pairs = zip_longest(here.partitions, there.partitions, fillvalue=pb.PartitionExtent())
         for partition, (group_id, (local, fork)) in enumerate(
@@ -108,7 +113,7 @@ class Extents:
                 unsure.append(f"partition {partition} ({error})")
             elif is_fork and first < end and self._was_recovered(group_id, source_id):
                 unsure.append(f"{_offsets(first, end, partition)} (after a forced recovery)")
-            elif (first := max(first, fork.forked_offset * is_fork)) < end:
+            elif (first := max(first, fork.forked_offset if is_fork else 0)) < end:
                 own.append(_offsets(first, end, partition))
         lists = ("only this cluster has", own), ("the source may lack", unsure)
         return "; ".join(f"{text} {_listed(items)}" for text, items in lists if items)

@@ -1,7 +1,9 @@
-"""Carries out `replace_conflicts` for a quorumq source, on the controller's leader.
+"""Carries out `mirror resume --replace` for a quorumq source, on the controller's leader.
 
-The request is `Conflicts.REPLACE` in the mirror's row. Every step may be repeated, and the last one
-makes that number even, which restarts the followers and lists the source again.
+Local topics that conflict with the source, and copies that have diverged from it, move to the
+set-aside namespace. Conflicting definitions are deleted. The request is `Conflicts.REPLACE` in the
+mirror's row. Every step may be repeated, and the last one clears the request, which restarts the
+followers and lists the source again.
 """
 
 from __future__ import annotations
@@ -19,12 +21,7 @@ from node.messaging.mirrors.run import MirrorRun
 from node.messaging.mirrors.standby.link import SourceLink
 from node.store.metadata.mirrors import keys
 from node.store.metadata.mirrors.commands import NoteLeftovers, SetAside, SettleConflicts
-from node.store.metadata.mirrors.model import (
-    DIFFERS,
-    LEFTOVER,
-    Conflicts,
-    MirrorPhase,
-)
+from node.store.metadata.mirrors.model import DIFFERS, LEFTOVER, Conflicts, MirrorPhase
 from node.store.metadata.mirrors.tables import COPIED, PROBLEM, RowProblem
 from node.store.metadata.topics.model import Topic
 from node.v1 import mirror_feed_pb2 as pb
@@ -77,7 +74,7 @@ class Replacement:
             await self._submit(NoteLeftovers(mirror=self._mirror, keys=tuple(k for k, _ in page)))
 
     async def replace(self) -> None:
-        """The source must be listed and surveyed."""
+        """Removes all conflicts. The source must have been listed and surveyed."""
         for problems in self._catalog.row_problem_pages(self._mirror):
             await self._settle(problems)
         await self._set_copies_aside(are_all=False)
@@ -114,7 +111,7 @@ class Replacement:
         await self._submit(command)
 
     async def _set_copies_aside(self, *, are_all: bool) -> None:
-        """By default, these are the copies that have diverged from the source."""
+        """Sets aside all copies, or those that have diverged from the source."""
         catalog, diverged = self._catalog, dict[str, None]()
 
         async def check(place: tuple[Topic, int]) -> None:
@@ -125,8 +122,7 @@ class Replacement:
         copies = catalog.dedicated_copies(self._mirror)
         await for_each(((one, n) for one in copies for n in range(one.partitions)), check, _AT_ONCE)
         await self._set_aside(list(diverged))
-        pool = catalog.shared_groups()
-        for slot, group_id in enumerate(pool.group_ids if pool else ()):
+        for slot, group_id in enumerate(self._context.shared_group_ids):
             if are_all or await self._has_diverged(group_id, None, slot):
                 while numbers := catalog.shared_copies(self._mirror, slot, _TOPICS_PER_COMMAND):
                     topics = filter(None, map(catalog.topic, numbers))
@@ -136,16 +132,17 @@ class Replacement:
                 await self._set_salvaged_aside(slot)
 
     async def _set_salvaged_aside(self, slot: int) -> None:
-        """Only a salvage gives an instance a lineage, and only a recovery makes use of one."""
-        catalog, after = self._catalog, 0
-        while numbers := catalog.shared_copies(self._mirror, slot, _TOPICS_PER_COMMAND, after):
-            after, topics = numbers[-1], list(filter(None, map(catalog.topic, numbers)))
+        """Sets aside the salvaged instances of a recovered shared group. They are the only
+        instances that have a lineage of their own."""
+        for numbers in self._context.shared_copy_pages(self._mirror, slot, _TOPICS_PER_COMMAND):
+            topics = list(filter(None, map(self._catalog.topic, numbers)))
             extents = await ask_each(topics, lambda one: self._extents.of_group(one.group_ids[0]))
             pairs = zip(topics, extents, strict=True)
             await self._set_aside([topic.topic_id for topic, extent in pairs if extent.lineage])
 
     async def _has_diverged(self, group_id: int, topic: Topic | None, partition: int) -> bool:
-        """Takes no topic for a shared group."""
+        """Returns whether a copy has data that the source's log no longer has. `topic` is None for
+        a shared group."""
         extent = await self._extents.of_group(group_id, self._mirror)
         # After a recovery of this cluster's controller, a copy may turn out to be promoted.
         if extent.forked_topic_id or not (extent.lineage or extent.next_offset):

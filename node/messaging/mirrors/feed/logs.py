@@ -46,7 +46,8 @@ class LogFeed:
         self._transactions = transactions
 
     async def read(self, local: LocalReplica, pull: pb.Pull) -> pb.Pulled:
-        """Raises what `refused_of` converts."""
+        """Answers a pull, and waits for a new entry unless it is `at_once`. The caller converts its
+        errors with `refused_of`."""
         store, term, router = local.store, local.store.leader_term, self._context.router
         if local.group is not local.raft or len(pull.probed) > PROBED_MAX:
             raise bad_request("pull", "names an instance, or probes too many")
@@ -78,6 +79,8 @@ class LogFeed:
         raise NotLeader("leadership was lost meanwhile")
 
     def _describe(self, local: LocalReplica, pull: pb.Pull) -> pb.Pulled:
+        """Returns a result without entries. Its lineage identifies the history of the log, and ends
+        with a hyphen if the standby has more entries than this log."""
         machine, topic = local.store.machine, self._catalog.topic(local.topic)
         is_shorter = pull.after > machine.applied_index
         created_at_ms = topic.created_at_ms if topic else 0  # A recovered catalog may reuse ids.
@@ -147,7 +150,7 @@ class _Page:
 
     def _add_of_instance(self, index: int, number: int, data: bytes | memoryview) -> None:
         if (topic := self._catalog.topic(number)) is None:
-            self._doubt(number >= self._catalog.numbers.next_topic)
+            self._require_known(number >= self._catalog.numbers.next_topic)
         elif self._selection.has_topic(topic):
             self._add(index, data).topic_id = topic.topic_id
         else:  # The standby may have it under another name, and must then notice the omission.
@@ -156,6 +159,7 @@ class _Page:
             self._unselected[number].index = index
 
     def _add(self, index: int, data: bytes | memoryview) -> pb.PulledEntry:
+        """Adds an entry. One without data makes the standby copy the partition instead."""
         header, result = codec.header_of(data), self._result
         kind, added = header.WhichOneof("kind"), result.entries.add(index=index)
         if kind in _IMPORTS or codec.is_mirrored(data):
@@ -174,11 +178,12 @@ class _Page:
     def _is_awaited(self, place: command_pb2.LogPlace) -> bool:
         """A deleted topic counts until the standby has learned of the deletion."""
         if (topic := self._catalog.topic_by_id(place.topic_id)) is None:
-            self._doubt(number_of(place.topic_id) >= self._catalog.numbers.next_topic)
+            self._require_known(number_of(place.topic_id) >= self._catalog.numbers.next_topic)
             return True
-        self._doubt(place.partition >= topic.partitions)
+        self._require_known(place.partition >= topic.partitions)
         return self._selection.has_topic(topic)
 
-    def _doubt(self, may_be_new: bool) -> None:
+    def _require_known(self, may_be_new: bool) -> None:
+        """Raises _UnknownTopic if a newer catalog might have the topic or the partition."""
         if may_be_new and not self._covered_index:
             raise _UnknownTopic

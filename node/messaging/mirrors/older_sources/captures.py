@@ -37,9 +37,9 @@ class CapturePulls:
     def __init__(self, run: MirrorRun, source: Caller) -> None:
         self._run = run
         self._source = source
-        self._ordered: dict[tuple[str, int], _Copy] = {}
+        self._requested: dict[tuple[str, int], _Copy] = {}  # The follower was told to copy these.
         self._copied: dict[tuple[str, int], _Copy] = {}
-        self._unreported: set[tuple[str, int]] = set()
+        self._unreported: set[tuple[str, int]] = set()  # Their next pull needs no comparison.
         self._turns = asyncio.Semaphore(_AT_ONCE)
 
     async def answer(self, pull: pb.Pull) -> pb.Pulled:
@@ -47,8 +47,8 @@ class CapturePulls:
         place, now_ms = (pull.topic_id, pull.partition), self._run.context.now_ms
         if not pull.HasField("after"):
             # A copy is under way, and the follower has no position until that is complete.
-            if place in self._ordered or place not in self._unreported:
-                self._copied[place] = self._ordered.pop(place, _Copy(now_ms()))
+            if place in self._requested or place not in self._unreported:
+                self._copied[place] = self._requested.pop(place, _Copy(now_ms()))
             self._unreported.add(place)
             return await self._describe(pull)
         if place in self._unreported and not pull.final_version:
@@ -60,7 +60,7 @@ class CapturePulls:
             found = _Copy(now_ms(), await self._digest(pull))
             result = await self._describe(pull)
             if place not in self._copied or self._copied[place].digest != found.digest:
-                self._ordered[place], result.lacks_entries = found, True
+                self._requested[place], result.lacks_entries = found, True
                 return result
             self._copied[place], result.is_final = found, pull.final_version > 0
         if not result.is_final:  # The follower then shows the time since the check as its lag.
@@ -69,7 +69,7 @@ class CapturePulls:
         return result
 
     async def _describe(self, pull: pb.Pull) -> pb.Pulled:
-        topic = self._run.context.catalog.copied_topic(self._run.row.number, pull.topic_id)
+        topic = self._run.copy_of(pull.topic_id)
         if topic is None:
             raise SourceError("it has deleted the topic")
         request = DescribeTopicRequest(

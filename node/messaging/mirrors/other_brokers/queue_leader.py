@@ -1,4 +1,7 @@
-"""Stores what a drained message brings along and no client may write: its history at the source."""
+"""Stores the history that a drained message had at its source, which no client may write.
+
+The history says that the message is a dead letter, or which dedup id its producer gave it.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,6 @@ from cluster import features
 from node.base.records.batches import batch_of
 from node.base.records.ingest import ingest_steps
 from node.base.records.timestamps import APPEND_TIMED, mark_batch
-from node.base.rpc.call import HOLD_S, Deadline
 from node.base.work.steps import in_turns
 from node.delivery.dead_letters.letters import encoded
 from node.delivery.dead_letters.targets import address_of, partition_of_key
@@ -54,11 +56,11 @@ class DrainedQueueLeader:
             partition_epoch=topic.partition_epoch,
         )
         group_id = self._router.group_id(topic, partition_of_key(topic, record.key))
-        await self._router.ask(group_id, self._store, request, Deadline(HOLD_S))
+        await self._context.ask(group_id, self._store, request)
 
     async def remember(self, topic: Topic, partition: int, ids: command_pb2.RememberIds) -> None:
         group_id = self._router.group_id(topic, partition)
-        await self._router.ask(group_id, self._remember, ids, Deadline(HOLD_S))
+        await self._context.ask(group_id, self._remember, ids)
 
     async def _store_here(self, local: LocalReplica, request: pb.DrainedLetter) -> pb.MirrorWritten:
         if (topic := self._router.catalog.topic(local.topic)) is None:

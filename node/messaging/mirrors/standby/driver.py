@@ -1,11 +1,16 @@
-"""Copies the catalog of a quorumq source. The leaders of the partitions copy their own logs."""
+"""Drives a mirror of another quorumq cluster, which makes this cluster a *standby*.
+
+The driver copies only the catalog; the leader of each partition follows its own log. It *attaches*
+to the source, which registers the mirror there. In a planned promotion, the attachment also makes
+the source *hand over*: the copied topics become read-only there.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import suppress
-from typing import Any
+from typing import Any, NoReturn
 
 from cluster import features
 from node.base.background.timing import RETRY_S, every
@@ -18,6 +23,11 @@ from node.messaging.mirrors.failback.replacement import Replacement
 from node.messaging.mirrors.feed.catalog import KEYS_MAX
 from node.messaging.mirrors.older_sources import captures
 from node.messaging.mirrors.older_sources.catalog import ExportedCatalog, identify
+from node.messaging.mirrors.promotion_checks import (
+    PromotionWatch,
+    blocking_problems,
+    first_problem,
+)
 from node.messaging.mirrors.run import MirrorRun, PromotionStuck, SourceError
 from node.messaging.mirrors.standby.link import (
     CALL_S,
@@ -27,11 +37,6 @@ from node.messaging.mirrors.standby.link import (
     SourceRefused,
     outgoing_name,
     shown_peer,
-)
-from node.messaging.mirrors.standby.readiness import (
-    PromotionWatch,
-    blocking_problems,
-    first_problem,
 )
 from node.store.metadata.catalog_access import shown
 from node.store.metadata.catalog_codec import CATALOG_CODEC
@@ -129,31 +134,7 @@ class StandbyDriver:
         if run.whole.behind_since_ms is None:
             run.whole.behind_since_ms = run.context.now_ms()
         async with SourceLink(run, self._connect) as link:
-            replacement = Replacement(run, link, self._extents)
-            source = await _identified(run, link)
-            if source.cluster_id != shown_peer(run.row):
-                if not run.row.is_replacing:
-                    raise SourceError(
-                        f"the address leads to cluster {source.cluster_id}, which is not the source"
-                        f" but may be restored from its backup; {_REMEDY}"
-                    )
-                await replacement.change_source(await _stored_id(link, source))
-                await _restarted()
-            position = pb.StandbyPosition.FromString(run.current.position)
-            if source.machine_version < features.MIRRORS:
-                await _copy_older(run, link, position, replacement)
-                final_version = 1
-            else:
-                if run.row.peer_cluster_id.startswith(ONLY_SHOWN):  # It has been upgraded.
-                    cluster_id = await _stored_id(link, source)
-                    await run.context.change(run.row, peer_cluster_id=cluster_id)
-                    await _restarted()
-                final_version = await _copy_changes(run, link, position, replacement)
-            try:
-                await _drain(run, position, final_version)
-            except PromotionStuck:
-                await _identified(run, link)  # A source that is unreachable is waited for.
-                raise
+            await _CatalogCopier(run, link, self._extents).copy()
 
     async def lasting_problem(self, run: MirrorRun, patience: Deadline) -> str:
         """Returns why a planned promotion could not finish, or an empty string. An unreachable
@@ -174,6 +155,211 @@ class StandbyDriver:
             await asyncio.sleep(RETRY_S)
 
 
+class _CatalogCopier:
+    """Copies the source's catalog for one run. Its methods raise SourceError and RequestRefused.
+
+    It first lists all rows, and then asks for those that have changed. `_position` says how far it
+    has got, and is stored with the rows, so that another node can continue.
+    """
+
+    def __init__(self, run: MirrorRun, link: SourceLink, extents: Extents) -> None:
+        self._run = run
+        self._link = link
+        self._replacement = Replacement(run, link, extents)
+        self._position = pb.StandbyPosition()
+
+    async def copy(self) -> None:
+        """Copies until it is cancelled, or until a planned promotion has everything."""
+        run = self._run
+        source = await _identified(run, self._link)
+        if source.cluster_id != shown_peer(run.row):
+            if not run.row.is_replacing:
+                raise SourceError(
+                    f"the address leads to cluster {source.cluster_id}, which is not the source"
+                    f" but may be restored from its backup; {_REMEDY}"
+                )
+            await self._replacement.change_source(await _stored_id(self._link, source))
+            await _restarted()
+        self._position.ParseFromString(run.current.position)
+        if source.machine_version < features.MIRRORS:
+            await self._copy_older()
+            final_version = 1
+        else:
+            if run.row.peer_cluster_id.startswith(ONLY_SHOWN):  # It has been upgraded.
+                cluster_id = await _stored_id(self._link, source)
+                await run.context.change(run.row, peer_cluster_id=cluster_id)
+                await _restarted()
+            final_version = await self._copy_changes()
+        try:
+            await self._drain(final_version)
+        except PromotionStuck:
+            await _identified(run, self._link)  # A source that is unreachable is waited for.
+            raise
+
+    async def _copy_changes(self) -> int:
+        """Returns only in a planned promotion, with the version of the source's last catalog."""
+        run = self._run
+        if self._position.is_older:
+            self._position.CopyFrom(pb.StandbyPosition(changes=0))
+        if run.is_draining:
+            # With the previous revision, even a late request cannot undo the hand-over.
+            writable = _attachment(run)
+            writable.revision -= 1
+            if await self._attach(writable) is not None:
+                await self._catch_up()
+        attached = await self._attach(_attachment(run, hands_over=run.is_draining))
+        if attached is None:
+            if not run.row.is_replacing:
+                text = "a forced recovery of this cluster has lost changes of the mirror"
+                raise SourceError(f"{text}; {_REMEDY}")
+            await run.context.change(run.row)  # This is repeated until the revision has caught up.
+            await _restarted()
+        while True:
+            await self._copy_catalog()
+            if run.is_draining:
+                return attached.catalog_version
+
+    async def _attach(self, request: pb.AttachRequest) -> pb.AttachResponse | None:
+        """Returns None if the source has already seen a later revision of the mirror."""
+        try:
+            return await self._link.call_any(ATTACH, request)
+        except SourceRefused as refused:
+            if _OUTDATED not in str(refused):
+                raise
+            return None
+
+    async def _catch_up(self) -> None:
+        """Returns when every part has shown that it can be copied. Raises PromotionStuck."""
+        if self._run.context.catalog.counters.machine_version < features.ARRIVALS:
+            return  # Older nodes do not report that.
+        self._run.whole.notice = (
+            "the source accepts writes until this cluster has caught up with it"
+        )
+        await self._copy_catalog()
+        watch = PromotionWatch(self._run)
+        while not await watch.has_caught_up():
+            await asyncio.sleep(RETRY_S)
+            await self._copy_catalog()
+        self._run.whole.notice = ""
+
+    async def _copy_catalog(self) -> None:
+        """Returns when the source has no further change."""
+        while await self._copy_next():
+            pass
+        if self._position.needs_survey:
+            await self._replacement.survey()
+            self._position.needs_survey = False
+            await self._store_position()
+        if self._run.row.is_replacing:
+            await self._replacement.replace()
+            await _restarted()
+        self._run.whole.is_copying = False
+
+    async def _copy_next(self) -> bool:
+        """Applies the next changes, and continues any listing. Returns whether more is left."""
+        run = self._run
+        position = self._position
+        if not position.HasField("changes") or position.rescans != run.row.rescans:
+            self._begin_listing()
+        request = pb.ReadCatalogRequest(name=outgoing_name(run))
+        if position.HasField("changes"):
+            request.after_changes = position.changes
+        if position.HasField("scan_after"):
+            request.scan_after.CopyFrom(position.scan_after)
+        elif position.HasField("verified_key"):
+            request.keys.extend(_next_keys(run, position.verified_key))
+        elif not (run.is_draining or run.whole.is_copying) and run.whole.behind_since_ms is None:
+            request.wait_ms = _WAIT_MS
+        asked_at_ms = run.context.now_ms()
+        response = await self._link.call(READ_CATALOG, request, CALL_S + request.wait_ms / 1000)
+        heard_at_ms = run.context.now_ms()
+        run.whole.silence_ms = lambda: max(0, run.context.now_ms() - heard_at_ms - _WAIT_MS)
+        self._link.check_version(response.machine_version)
+        if _has_lost_changes(position, response) and not run.row.is_replacing:
+            text = (
+                "a forced recovery of the source's controller may have lost topics or other changes"
+            )
+            raise SourceError(f"{text}; {_REMEDY}")
+        position.changes, position.endpoints[:] = response.changes, response.endpoints
+        if response.lacks_changes:
+            self._begin_listing()
+        elif request.HasField("scan_after"):
+            _copy_scan(response, position)
+        elif request.keys:
+            position.verified_key = request.keys[-1]
+        else:
+            position.ClearField("verified_key")
+        is_listing = position.HasField("scan_after") or position.HasField("verified_key")
+        run.whole.is_copying = is_listing or position.needs_survey or run.row.is_replacing
+        if response.rows or position.SerializeToString() != run.current.position:
+            rows = [MirroredRow(key=r.key, row=r.row, topic_id=r.topic_id) for r in response.rows]
+            await run.copy_rows(
+                _ordered(rows), position.SerializeToString(), response.next_producer_id
+            )
+        has_more = is_listing or response.has_more
+        run.whole.problem = ""
+        run.whole.behind_since_ms = (run.whole.behind_since_ms or asked_at_ms) if has_more else None
+        return has_more
+
+    def _begin_listing(self) -> None:
+        """Starts to list all rows. Those that were copied before are then verified, because the
+        source may have deleted them."""
+        position = self._position
+        if position.HasField("changes"):
+            position.verified_key = ""
+        position.scan_after.CopyFrom(pb.ScanPosition())
+        position.scan_after.SetInParent()
+        position.rescans, position.needs_survey = self._run.row.rescans, True
+
+    async def _copy_older(self) -> None:
+        """Polls a source that has no feed of changes. Returns only in a planned promotion."""
+        run = self._run
+        run.whole.is_copying = not self._position.is_older
+        self._position.is_older = True
+        await self._store_position()  # The followers need it first.
+        exported, copied, last = ExportedCatalog(run, self._link), dict[str, bytes](), None
+        async for _ in every(captures.INTERVAL_S, at_once=True):
+            asked_at_ms = run.context.now_ms()
+            current = await exported.read()
+            if current is not last:
+                last = current
+                known, present = list[str](), {one.key: one.row for one in last.rows}
+                while page := _next_keys(run, known[-1] if known else ""):
+                    known += page
+                    await asyncio.sleep(0)
+                rows = [MirroredRow(key=key) for key in known if key not in present]
+                changed = (one for one in last.rows if copied.get(one.key) != one.row)
+                rows += [MirroredRow(key=r.key, row=r.row, topic_id=r.topic_id) for r in changed]
+                await run.copy_rows(_ordered(rows), None, last.next_producer_id)
+                copied = present
+            run.whole.problem, run.whole.behind_since_ms = "", asked_at_ms
+            if run.row.is_replacing:
+                await self._replacement.replace()
+                await _restarted()
+            run.whole.is_copying = False
+            if run.is_draining:
+                return
+            if (await _identified(run, self._link)).machine_version >= features.MIRRORS:
+                await run.context.change(run.row)
+                await _restarted()
+
+    async def _drain(self, final_version: int) -> None:
+        """Returns when every follower has the last entry of its log. Raises PromotionStuck."""
+        if self._position.final_revision != self._run.row.revision:
+            self._position.final_version, self._position.final_revision = (
+                final_version,
+                self._run.row.revision,
+            )
+            await self._store_position()
+        watch = PromotionWatch(self._run)
+        async for _ in every(RETRY_S, at_once=True):
+            if await watch.has_last_entries():
+                return
+
+    async def _store_position(self) -> None:
+        await self._run.copy_rows((), self._position.SerializeToString())
+
+
 def is_listed(position: pb.StandbyPosition) -> bool:
     """Returns whether the standby has seen every row of the source."""
     return position.HasField("changes") and not position.HasField("scan_after")
@@ -187,6 +373,7 @@ def with_own_records(problem: str, own_records: str) -> str:
 
 
 async def _identified(run: MirrorRun, link: SourceLink) -> ExportCatalogResponse:
+    """Returns the source's id and version. Raises SourceError if it cannot be mirrored."""
     source = await identify(link)
     if source.cluster_id == shown(run.context.catalog.cluster_id):
         raise SourceError("it is this cluster")
@@ -197,6 +384,7 @@ async def _identified(run: MirrorRun, link: SourceLink) -> ExportCatalogResponse
 
 
 async def _stored_id(link: SourceLink, source: ExportCatalogResponse) -> str:
+    """Returns the source's id as the mirror's row stores it; see `shown_peer`."""
     if source.machine_version < features.MIRRORS:
         return ONLY_SHOWN + source.cluster_id
     cluster_id = (await link.call_any(READ_CATALOG, pb.ReadCatalogRequest())).cluster_id
@@ -205,120 +393,9 @@ async def _stored_id(link: SourceLink, source: ExportCatalogResponse) -> str:
     return cluster_id
 
 
-async def _restarted() -> None:
+async def _restarted() -> NoReturn:
     """Waits until the coordinator replaces this task, since it has changed the mirror."""
-    await asyncio.Future[None]()
-
-
-async def _copy_changes(
-    run: MirrorRun, link: SourceLink, position: pb.StandbyPosition, replacement: Replacement
-) -> int:
-    """Returns only in a planned promotion, with the version of the source's last catalog."""
-    if position.is_older:
-        position.CopyFrom(pb.StandbyPosition(changes=0))
-    if run.is_draining and await _attach_writable(run, link):
-        await _catch_up(run, link, position, replacement)
-    try:
-        attached = await link.call_any(ATTACH, _attachment(run, hands_over=run.is_draining))
-    except SourceRefused as refused:
-        if _OUTDATED not in str(refused):
-            raise
-        if not run.row.is_replacing:
-            text = f"a forced recovery of this cluster has lost changes of the mirror; {_REMEDY}"
-            raise SourceError(text) from refused
-        await run.context.change(run.row)  # This is repeated until the revision has caught up.
-        await _restarted()
-    while True:
-        await _copy_catalog(run, link, position, replacement)
-        if run.is_draining:
-            return attached.catalog_version
-
-
-async def _attach_writable(run: MirrorRun, link: SourceLink) -> bool:
-    """Returns False if the source has already handed over. The request names the previous revision,
-    so that even a late one cannot undo that."""
-    request = _attachment(run)
-    request.revision -= 1
-    try:
-        await link.call_any(ATTACH, request)
-    except SourceRefused as refused:
-        if _OUTDATED not in str(refused):
-            raise
-        return False
-    return True
-
-
-async def _catch_up(
-    run: MirrorRun, link: SourceLink, position: pb.StandbyPosition, replacement: Replacement
-) -> None:
-    """Returns when every part has shown that it can be copied. Raises PromotionStuck."""
-    if run.context.catalog.counters.machine_version < features.ARRIVALS:
-        return  # Older nodes do not report that.
-    run.whole.notice = "the source accepts writes until this cluster has caught up with it"
-    await _copy_catalog(run, link, position, replacement)
-    watch = PromotionWatch(run)
-    while not await watch.has_caught_up():
-        await asyncio.sleep(RETRY_S)
-        await _copy_catalog(run, link, position, replacement)
-    run.whole.notice = ""
-
-
-async def _copy_catalog(
-    run: MirrorRun, link: SourceLink, position: pb.StandbyPosition, replacement: Replacement
-) -> None:
-    """Returns when the source has no further change."""
-    while await _copy_next(run, link, position):
-        pass
-    if position.needs_survey:
-        await replacement.survey()
-        position.needs_survey = False
-        await run.copy_rows((), position.SerializeToString())
-    if run.row.is_replacing:
-        await replacement.replace()
-        await _restarted()
-    run.whole.is_copying = False
-
-
-async def _copy_older(
-    run: MirrorRun, link: SourceLink, position: pb.StandbyPosition, replacement: Replacement
-) -> None:
-    """Compares all rows again and again. Returns only in a planned promotion."""
-    position.is_older, run.whole.is_copying = True, not position.is_older
-    await run.copy_rows((), position.SerializeToString())  # The followers need it first.
-    exported, copied, last = ExportedCatalog(run, link), dict[str, bytes](), None
-    async for _ in every(captures.INTERVAL_S, at_once=True):
-        asked_at_ms = run.context.now_ms()
-        if last is not (last := await exported.read()):
-            known, present = list[str](), {one.key: one.row for one in last.rows}
-            while page := _next_keys(run, known[-1] if known else ""):
-                known += page
-                await asyncio.sleep(0)
-            rows = [MirroredRow(key=key) for key in known if key not in present]
-            changed = (one for one in last.rows if copied.get(one.key) != one.row)
-            rows += [MirroredRow(key=r.key, row=r.row, topic_id=r.topic_id) for r in changed]
-            await run.copy_rows(_ordered(rows), None, last.next_producer_id)
-            copied = present
-        run.whole.problem, run.whole.behind_since_ms = "", asked_at_ms
-        if run.row.is_replacing:
-            await replacement.replace()
-            await _restarted()
-        run.whole.is_copying = False
-        if run.is_draining:
-            return
-        if (await _identified(run, link)).machine_version >= features.MIRRORS:
-            await run.context.change(run.row)
-            await _restarted()
-
-
-async def _drain(run: MirrorRun, position: pb.StandbyPosition, final_version: int) -> None:
-    """Returns when every follower has the last entry of its log. Raises PromotionStuck."""
-    if position.final_revision != run.row.revision:
-        position.final_version, position.final_revision = final_version, run.row.revision
-        await run.copy_rows((), position.SerializeToString())
-    watch = PromotionWatch(run)
-    async for _ in every(RETRY_S, at_once=True):
-        if await watch.has_last_entries():
-            return
+    await asyncio.Future[NoReturn]()
 
 
 async def _listing(
@@ -333,53 +410,12 @@ async def _listing(
         _copy_scan(response, request)
 
 
-def _item(key: str, row: object, obstacle: str = "") -> MirrorPlanItem:
+def _item(key: str, row: object, blocker: str = "") -> MirrorPlanItem:
     kind, name = keys.label_of(key, row)
-    item = MirrorPlanItem(kind=kind, name=name, obstacle=obstacle)
+    item = MirrorPlanItem(kind=kind, name=name, obstacle=blocker)
     if isinstance(row, Topic):
         item.detail = "shared" if row.is_shared else f"{row.partitions} partitions"
     return item
-
-
-async def _copy_next(run: MirrorRun, link: SourceLink, position: pb.StandbyPosition) -> bool:
-    """Applies the next changes, and continues any listing. Returns whether more is to be done."""
-    if not position.HasField("changes") or position.rescans != run.row.rescans:
-        _begin_listing(position, run)
-    request = pb.ReadCatalogRequest(name=outgoing_name(run))
-    if position.HasField("changes"):
-        request.after_changes = position.changes
-    if position.HasField("scan_after"):
-        request.scan_after.CopyFrom(position.scan_after)
-    elif position.HasField("verified_key"):
-        request.keys.extend(_next_keys(run, position.verified_key))
-    elif not (run.is_draining or run.whole.is_copying) and run.whole.behind_since_ms is None:
-        request.wait_ms = _WAIT_MS
-    asked_at_ms = run.context.now_ms()
-    response = await link.call(READ_CATALOG, request, CALL_S + request.wait_ms / 1000)
-    heard_at_ms = run.context.now_ms()
-    run.whole.silence_ms = lambda: max(0, run.context.now_ms() - heard_at_ms - _WAIT_MS)
-    link.check_version(response.machine_version)
-    if _has_lost_changes(position, response) and not run.row.is_replacing:
-        text = "a forced recovery of the source's controller may have lost topics or other changes"
-        raise SourceError(f"{text}; {_REMEDY}")
-    position.changes, position.endpoints[:] = response.changes, response.endpoints
-    if response.lacks_changes:
-        _begin_listing(position, run)
-    elif request.HasField("scan_after"):
-        _copy_scan(response, position)
-    elif request.keys:
-        position.verified_key = request.keys[-1]
-    else:
-        position.ClearField("verified_key")
-    is_listing = position.HasField("scan_after") or position.HasField("verified_key")
-    run.whole.is_copying = is_listing or position.needs_survey or run.row.is_replacing
-    if response.rows or position.SerializeToString() != run.current.position:
-        rows = [MirroredRow(key=r.key, row=r.row, topic_id=r.topic_id) for r in response.rows]
-        await run.copy_rows(_ordered(rows), position.SerializeToString(), response.next_producer_id)
-    has_more = is_listing or response.has_more
-    run.whole.problem = ""
-    run.whole.behind_since_ms = (run.whole.behind_since_ms or asked_at_ms) if has_more else None
-    return has_more
 
 
 def _has_lost_changes(position: pb.StandbyPosition, response: pb.ReadCatalogResponse) -> bool:
@@ -396,16 +432,8 @@ def _ordered(rows: list[MirroredRow]) -> list[MirroredRow]:
     return first + [row for row in rows if row.key not in last or last[row.key].row]
 
 
-def _begin_listing(position: pb.StandbyPosition, run: MirrorRun) -> None:
-    """Rows that were copied before are then verified, because the source may have deleted them."""
-    if position.HasField("changes"):
-        position.verified_key = ""
-    position.scan_after.CopyFrom(pb.ScanPosition())
-    position.scan_after.SetInParent()
-    position.rescans, position.needs_survey = run.row.rescans, True
-
-
 def _next_keys(run: MirrorRun, after: str) -> list[str]:
+    """Returns the next keys of the rows that have been copied or refused."""
     pages, number = run.context.catalog.mirror_pages, run.row.number
     names = (
         n for kind in (COPIED, PROBLEM) for n, _ in pages(number, kind, KEYS_MAX, after.encode())

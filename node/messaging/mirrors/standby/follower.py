@@ -1,4 +1,9 @@
-"""Repeats the log of a source's partition in the partition that this node leads."""
+"""Repeats the log of a source's partition in the partition that this node leads.
+
+A follower *pulls* the entries after the last one that is applied here, and proposes them again. If
+the source no longer has them, it copies a capture instead. The *lineage* of a log changes when a
+forced recovery may have rewritten it. A follower that sees another lineage stops.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +61,7 @@ class Following:
     run: MirrorRun
     link: SourceLink
     places: CopiedPlaces
-    final_version: int  # See Pull.
+    final_version: int  # of the source's catalog once it has handed over, otherwise 0
     latest: dict[int, Progress]  # by Raft group, also from earlier revisions
     count: int = 0
     behind: set[object] = field(default_factory=set)  # the followers with more to pull
@@ -136,6 +141,7 @@ class Follower:
         return await self._ask(self._request(at_once=True, bytes_max=1))
 
     async def _follow(self, writer: MirrorWriter) -> None:
+        """Pulls and applies entries. It is called again after it has returned or failed."""
         raise NotImplementedError
 
     def _position(self) -> pb.Pull:
@@ -160,6 +166,8 @@ class Follower:
         self._progress.behind_since_ms = until_ms
 
     def _request(self, *, at_once: bool, bytes_max: int = 0) -> pb.Pull:
+        """Returns the next pull, with this follower's share of the memory. Unless it is `at_once`,
+        the source answers only when it has a new entry."""
         following, request = self._following, self._position()
         sharing = len(following.behind) if self in following.behind else following.count
         share = min(_PULLED_BYTES // sharing, self._run.config.bytes_per_s or _PULL_BYTES_MAX)
@@ -173,11 +181,14 @@ class Follower:
         return self._checked(await self._link.pull(request), request.lineage)
 
     def _checked(self, result: pb.Pulled, lineage: str) -> pb.Pulled:
+        """Raises Diverged unless the source's log has this lineage. The source appends a hyphen to
+        its lineage if its log is shorter than the copy."""
         if self._link.checked(result).lineage != (lineage or result.lineage.rstrip("-")):
             raise Diverged
         return result
 
     async def _confirm(self, lineage: str) -> None:
+        """Raises Diverged if the source's lineage has changed meanwhile."""
         request = self._request(at_once=True)
         request.ClearField("after")
         request.lineage, request.final_version = lineage, 0
@@ -197,11 +208,14 @@ class Follower:
             self._show_complete(progress.complete_until_ms(now_ms))
         elif is_paused:
             self._show_complete(now_ms)
-        behind = self._following.behind
-        (behind.add if result.index < result.end_index else behind.discard)(self)
+        if result.index < result.end_index:
+            self._following.behind.add(self)
+        else:
+            self._following.behind.discard(self)
 
     async def _note_applied(self, result: pb.Pulled, outdated_since_ms: int | None = None) -> None:
-        """Takes the time of the result if the source may have got far ahead of it since."""
+        """Shows the progress after a result is applied. `outdated_since_ms` is the time of the
+        result, if the source may have got far ahead since."""
         progress, self._failures = self._progress, 0
         self._show_stored()
         progress.problem, progress.lag_records = "", self._lag_records(result)
@@ -225,11 +239,12 @@ class Follower:
         entry: pb.PulledEntry,
         changes: int,
     ) -> None:
-        """An instance may be unloaded during a wait, so it is looked up afterwards."""
+        """Proposes an entry of the source, once the entries that it depends on have arrived. An
+        instance may be unloaded during that wait, so `local_of` is called afterwards."""
         for place in entry.awaited:
             await self._await(writer, place, changes)
         data = entry.data
-        if entry.has_holes:
+        if entry.has_holes:  # A hole names log entries, whose indexes differ here.
             trim = codec.decode(data)
             assert isinstance(trim, Trim), f"{trim} has no holes"
             await writer.flush()
@@ -240,6 +255,7 @@ class Follower:
         await writer.send(local_of(), codec.mirrored(data, entry.index))
 
     async def _await(self, writer: MirrorWriter, place: command_pb2.LogPlace, changes: int) -> None:
+        """Raises NotYet unless the copy of another partition has reached an entry."""
         topic = await self._copy_of(place.topic_id, changes, place.partition)
         if topic is None:
             if is_listed(pb.StandbyPosition.FromString(self._run.current.position)):

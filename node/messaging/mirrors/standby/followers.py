@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Hashable, Mapping
+from collections.abc import Callable, Coroutine, Hashable
 from functools import partial
 from typing import Any
 
@@ -20,7 +20,7 @@ from node.store.metadata.mirrors.model import FOLLOWING_PHASES, StoredMirror
 from node.store.replica.shared_store import SharedStore
 from node.v1.mirror_feed_pb2 import StandbyPosition
 
-_Work = Mapping[Hashable, Callable[[], Coroutine[Any, Any, None]]]
+_Work = dict[Hashable, Callable[[], Coroutine[Any, Any, None]]]
 _REVIEWED_TASKS_PER_S = 10_000  # Each review visits all of them, so many need longer pauses.
 
 
@@ -71,16 +71,17 @@ class Followers:
         ]
 
     def _mirrors(self) -> _Work:
-        work: dict[Hashable, Callable[[], Coroutine[Any, Any, None]]] = {}
+        """Returns a task for each mirror of a quorumq source, and forgets the progress of
+        others."""
+        work: _Work = {}
         latest, self._latest = self._latest, {}
         for row in self._context.catalog.mirrors.values():
             if row.peer_cluster_id and row.phase in FOLLOWING_PHASES:
                 self._latest[row.number] = latest.get(row.number, {})
                 position = StandbyPosition.FromString(row.position)
-                final_version = position.final_version * (position.final_revision == row.revision)
-                work[row.number, row.revision, final_version] = partial(
-                    self._serve, row, final_version
-                )
+                is_final = position.final_revision == row.revision
+                version = position.final_version if is_final else 0
+                work[row.number, row.revision, version] = partial(self._serve, row, version)
         return work
 
     async def _serve(self, row: StoredMirror, final_version: int) -> None:
@@ -94,8 +95,9 @@ class Followers:
             )
 
     def _groups(self, following: Following) -> _Work:
+        """Returns a follower for each Raft group of the mirror that this node leads."""
         catalog, mirror = self._context.catalog, following.run.row.number
-        work: dict[Hashable, Callable[[], Coroutine[Any, Any, None]]] = {}
+        work: _Work = {}
         for local in self._context.router.led():
             key = local.group_id, local.store.leader_term
             topic = catalog.topic(local.topic) if local.group is local.raft else None

@@ -1,7 +1,11 @@
 """Repeats the log of a source's shared group in the shared group that this node leads.
 
 Each instance counts its own commands, so a repeated entry is skipped and a missing one is noticed.
-The group only has a cursor. Instances that the log cannot bring up to date are copied.
+The group itself stores only a *cursor*, its position in the source's log.
+
+A topic may have entries from before the cursor. Each new topic is therefore *checked* once, in the
+order of their numbers: if the source has counted more commands, the instance is copied. After a gap
+in the log, all topics are checked again.
 """
 
 from __future__ import annotations
@@ -33,7 +37,7 @@ _OUTDATED_MS = 1_000  # After so long, a result no longer shows where the source
 
 
 class SharedFollower(Follower):
-    """`_cursor` is ahead of the stored one by entries that are applied."""
+    """Follows one shared group. `_cursor` is stored only from time to time."""
 
     def __init__(self, following: Following, host: LocalReplica) -> None:
         assert isinstance(host.store, SharedStore)
@@ -55,6 +59,7 @@ class SharedFollower(Follower):
         return request
 
     def _unchecked(self, count_max: int) -> list[int]:
+        """Returns the numbers of the next topics to check. An empty result is cached."""
         slot, after = self._host.partition, self._cursor.checked_topic
         if self._checked_at == (place := (self._run.current.step, after)):
             return []
@@ -136,8 +141,9 @@ class SharedFollower(Follower):
             while not request.at_once and not pulled.done():
                 await changed.wait()
                 changed.clear()
-                if step != (step := self._run.current.step) and self._unchecked(1):
+                if step != self._run.current.step and self._unchecked(1):
                     break
+                step = self._run.current.step
             if not request.at_once and not pulled.done():
                 return None
             return self._checked(await pulled, request.lineage)
@@ -146,6 +152,7 @@ class SharedFollower(Follower):
             pulled.cancel()
 
     async def _move(self, writer: MirrorWriter, cursor: MoveCursor) -> None:
+        """Sets the cursor, and stores it unless only its index has advanced a little."""
         stored, self._cursor = self._stored_cursor(), cursor
         self._show_stored()
         is_near = cursor.index - stored.index < _CURSOR_ENTRIES
@@ -162,7 +169,7 @@ class SharedFollower(Follower):
         return local
 
     def _source_index(self, topic: Topic) -> int:
-        """Returns -1 during a copy."""
+        """Returns how many of the source's commands an instance has, or -1 during a copy."""
         if not self._store.command_count(topic.number):
             return 0
         table = self._local(topic, is_brief=True).store.machine.mirror
@@ -171,6 +178,7 @@ class SharedFollower(Follower):
         return -1 if table.copy_index else table.source_index
 
     async def _apply(self, writer: MirrorWriter, result: pb.Pulled) -> None:
+        """Repeats the entries, after copying the instances that they cannot bring up to date."""
         if not result.entries:
             return
         writer.check_room(self._host)
@@ -210,10 +218,10 @@ class SharedFollower(Follower):
             return
         topics = [one for one in map(self._context.catalog.topic, numbers) if one and one.is_shared]
         indexes = await self._source_indexes(topics)
-        if doubtful := [one for one in topics if cursor.checks_all or indexes[one.source_id] <= 0]:
+        if probed := [one for one in topics if cursor.checks_all or indexes[one.source_id] <= 0]:
             request = pb.Pull(partition=self._host.partition, lineage=cursor.lineage, at_once=True)
-            request.probed.extend(number_of(topic.source_id) for topic in doubtful)
-            pairs = zip(doubtful, (await self._ask(request)).probed_indexes, strict=True)
+            request.probed.extend(number_of(topic.source_id) for topic in probed)
+            pairs = zip(probed, (await self._ask(request)).probed_indexes, strict=True)
             await self._copy(
                 result, [one for one, index in pairs if index > indexes[one.source_id]]
             )

@@ -1,0 +1,137 @@
+"""Decides whether a promotion may begin and end.
+
+It must not delete data without a confirmation. A planned promotion that cannot finish is cancelled,
+because it would leave its source read-only.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from cluster import features
+from node.base.impact_text import described_loss
+from node.base.rpc.call import Deadline
+from node.messaging.mirrors.context import MirrorContext
+from node.messaging.mirrors.run import MirrorRun, PromotionStuck
+from node.messaging.policies.impact import refuse_data_loss
+from node.messaging.policies.service import identity_of
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.drained_queues import drained_subscriptions
+from node.store.metadata.mirrors.model import FOLLOWING_PHASES, StoredMirror
+from node.store.metadata.policies.matching import policies_of
+from node.v1.mirror_feed_pb2 import ProgressResponse
+from quorumq.v1.mirrors_pb2 import MirrorNote, MirrorPromotion
+from quorumq.v1.policies_pb2 import Policy, PolicyImpact
+
+_ESTIMATE_S = 4.0  # A partition without a leader must not delay a failover for long.
+_TOPICS_PER_PAGE = 256
+STUCK_MS = 30_000  # An election or a restart at either site takes less.
+
+
+async def promotion_impact(
+    context: MirrorContext, row: StoredMirror, expected: list[Policy] | None = None
+) -> PolicyImpact | None:
+    """Estimates what retention and expiry here would delete once the mirror ends, apart from the
+    effect of the `expected` policies. Returns None if it has ended, or if some nodes are too old to
+    answer."""
+    catalog, deadline = context.catalog, Deadline(_ESTIMATE_S)
+    if row.phase not in FOLLOWING_PHASES or catalog.counters.machine_version < features.ARRIVALS:
+        return None
+    if drained := drained_subscriptions(row.position):
+        return await context.arrivals.of_ended_drain(sorted(drained), deadline)
+    return await context.arrivals.of_copies(_copies(context, row), row.topics, deadline, expected)
+
+
+async def refuse_loss_of_last_copy(
+    context: MirrorContext, row: StoredMirror, *, is_forced: bool
+) -> None:
+    """Raises RequestRefused if a promotion would delete data that exists nowhere else.
+
+    After a planned promotion, the source still has the data unless it was drained. What the
+    source's own policies would have deleted too must not stop an automated failover.
+    """
+    if is_forced or drained_subscriptions(row.position):
+        expected = _copied_policies(context.catalog, row)
+        if impact := await promotion_impact(context, row, expected):
+            refuse_data_loss(impact, "this promotion")
+
+
+async def review_ended_drain(run: MirrorRun, report: MirrorPromotion) -> None:
+    """Covers the messages that have arrived during the promotion. Raises PromotionStuck."""
+    impact = await promotion_impact(run.context, run.current) if run.config.drain else None
+    if impact is None or not impact.may_delete_data:
+        return
+    text = f"unless the queues are used in time, the end of the drain {described_loss(impact)}"
+    if not report.allow_data_loss:
+        raise PromotionStuck(f"{text}; promote it again to confirm that")
+    report.notes.add(message=text)
+
+
+def _copied_policies(catalog: TopicCatalog, mirror: StoredMirror) -> list[Policy]:
+    return [
+        policy
+        for policy in policies_of(catalog).policies
+        if catalog.is_copied(mirror.number, catalog.object_by_name(*identity_of(policy)))
+    ]
+
+
+def _copies(context: MirrorContext, row: StoredMirror) -> Iterator[int]:
+    """Yields the numbers of the mirror's topics."""
+    yield from (topic.number for topic in context.catalog.dedicated_copies(row.number))
+    for slot in range(len(context.shared_group_ids)):
+        for numbers in context.shared_copy_pages(row.number, slot, _TOPICS_PER_PAGE):
+            yield from numbers
+
+
+class PromotionWatch:
+    """Waits for the Raft groups that the mirror has now. Its questions raise PromotionStuck once
+    the mirror has had problems for STUCK_MS."""
+
+    def __init__(self, run: MirrorRun) -> None:
+        self._run = run
+        self._groups = self._followed()
+        self._healthy_at_ms = run.context.now_ms()
+
+    async def has_caught_up(self) -> bool:
+        progress = await self._run.tools.board.everywhere(self._run.row)
+        problems = self._track_problems(progress)
+        return not problems and self._groups <= set(progress.current_group_ids)
+
+    async def has_last_entries(self) -> bool:
+        progress = await self._run.tools.board.everywhere(self._run.row)
+        if self._groups <= set(progress.final_group_ids) and not _row_problems(self._run):
+            return True  # The source is no longer needed, so it may have problems.
+        self._track_problems(progress)
+        return False
+
+    def _followed(self) -> set[int]:
+        return set(self._run.context.followed_groups(self._run.row.number))
+
+    def _track_problems(self, progress: ProgressResponse) -> list[MirrorNote]:
+        self._groups &= self._followed()
+        now_ms = self._run.context.now_ms()
+        problems = blocking_problems(self._run, progress)
+        if not problems:
+            self._healthy_at_ms = now_ms
+        elif now_ms - self._healthy_at_ms > STUCK_MS:
+            raise PromotionStuck(first_problem(problems))
+        return problems
+
+
+def blocking_problems(run: MirrorRun, progress: ProgressResponse) -> list[MirrorNote]:
+    """Returns what keeps a standby from getting all the data of its source."""
+    problems = [*_row_problems(run), *progress.mirror.problems]
+    groups = set(run.context.followed_groups(run.row.number))
+    if leaderless := len(groups - set(progress.group_ids)):
+        text = f"{leaderless} partitions or shared groups have no leader here"
+        problems.append(MirrorNote(message=text))
+    return problems
+
+
+def first_problem(problems: Sequence[MirrorNote]) -> str:
+    return f"{problems[0].subject}: {problems[0].message}".removeprefix(": ") if problems else ""
+
+
+def _row_problems(run: MirrorRun) -> list[MirrorNote]:
+    found = run.context.catalog.row_problems(run.row.number, 1)
+    return [MirrorNote(subject=one.subject, message=one.message) for one in found]
