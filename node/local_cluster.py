@@ -103,8 +103,8 @@ class LocalCluster:
         self._tell_peers()
 
     def _ports(self, count: int, name: str = _PORTS_FILE) -> list[int]:
-        """Those that were used in this folder before, and new ones: nodes that start again look for
-        each other where they were."""
+        """Returns the ports saved in this folder, and new ones, because restarted nodes expect each
+        other at their former addresses."""
         ports = self._saved_ports(name)
         if (missing := count - len(ports)) > 0:
             # The ports of nodes that do not run yet would pass for free.
@@ -153,15 +153,14 @@ class LocalCluster:
         return node
 
     def _tell_peers(self) -> None:
-        """When they start next: a node that begins anew finds its cluster through those there are
-        now."""
+        """Sets `peers` to the present nodes for the next start, so that a wiped node finds them."""
         peers = ",".join(f"{i}={node.peer_endpoint}" for i, node in self.nodes.items())
         for node in self.nodes.values():
             node.settings["peers"] = peers
 
     @property
     def servers(self) -> str:
-        """For `connect` and `--server`."""
+        """Returns the addresses for `connect` and `--server`."""
         return ",".join(node.client_endpoint for node in self.nodes.values())
 
     @property
@@ -227,8 +226,7 @@ class LocalCluster:
     async def wait_ready(
         self, node_ids: Iterable[int] | None = None, *, timeout_s: float = READY_TIMEOUT_S
     ) -> None:
-        """Until these nodes (None = all that run) say that they see a controller's leader and hold
-        no drain."""
+        """Waits until these nodes, or all running ones, report that they are ready."""
         waiting = list(self.running if node_ids is None else node_ids)
         try:
             async with asyncio.timeout(timeout_s):
@@ -239,7 +237,7 @@ class LocalCluster:
             raise type(error)(f"{str(error) or 'not ready in time'}\n{words}") from error
 
     def kill(self, node_id: int) -> None:
-        """SIGKILL; returns when the process is gone."""
+        """Sends SIGKILL, and waits until the process is gone."""
         self.nodes[node_id].kill()
 
     def kill_worker(self, node_id: int, worker: int) -> None:
@@ -247,16 +245,16 @@ class LocalCluster:
         self.nodes[node_id].kill_worker(worker)
 
     def pause(self, node_id: int) -> None:
-        """SIGSTOP."""
+        """Sends SIGSTOP."""
         self.nodes[node_id].pause()
 
     def resume(self, node_id: int) -> None:
-        """SIGCONT."""
+        """Sends SIGCONT."""
         self.nodes[node_id].resume()
 
     async def stop_node(self, node_id: int) -> int:
-        """SIGTERM, then the exit code of the graceful end. Raises TimeoutError, and has killed the
-        process then."""
+        """Sends SIGTERM and returns the exit code. Raises TimeoutError if the node had to be
+        killed."""
         return await self.nodes[node_id].stop(timeout_s=STOP_TIMEOUT_S)
 
     async def restart(
@@ -274,8 +272,7 @@ class LocalCluster:
         shutil.rmtree(node.data_dir, ignore_errors=False)
 
     def remove(self, node_id: int) -> None:
-        """The machine is gone for good: kill the process, delete its folder, know it no more. The
-        cluster is not told."""
+        """Kills a node, deletes its data and forgets it, without informing the cluster."""
         self.nodes[node_id].kill()
         self.wipe(node_id)
         del self.nodes[node_id]
@@ -291,7 +288,7 @@ class LocalCluster:
         return node_id
 
     async def stop(self) -> dict[int, int]:
-        """SIGTERM to all at once, then their exit codes. Raises TimeoutError."""
+        """Sends SIGTERM to all nodes, and returns their exit codes. Raises TimeoutError."""
         running = [self.nodes[node_id] for node_id in self.running]
         for node in running:
             node.terminate()

@@ -1,4 +1,4 @@
-"""One node process on this machine: its ports, its folder, its signals, its log file."""
+"""Runs one node as a process on this machine, and finds free ports for it."""
 
 from __future__ import annotations
 
@@ -37,9 +37,11 @@ class NodeEnded(Exception):
 
 
 def free_ports(count: int, *, span: int = 1) -> list[int]:
-    """Ports on loopback that nobody listens on, outside the range of which the kernel gives ports
-    to connections: a node that is down for a while finds its port free when it comes back. Each
-    is the first of `span` free ports in a row."""
+    """Returns free loopback ports, each the first of `span` free ones in a row.
+
+    They are below the kernel's ephemeral range, so no outgoing connection takes the port of a node
+    that is down.
+    """
     try:
         highest = int(_EPHEMERAL_RANGE.read_text().split()[0])
     except (OSError, ValueError):
@@ -98,7 +100,7 @@ def failover_url(nodes: Iterable[LocalNode]) -> str:
 
 
 class LocalNode:
-    """Defined by its settings, then started and ended any number of times."""
+    """Starts and stops a node with the given settings, any number of times."""
 
     def __init__(
         self,
@@ -156,8 +158,7 @@ class LocalNode:
     @property
     def redis_url(self) -> str:
         """Returns the URL without credentials, or "" if there is no Redis port."""
-        scheme = "rediss" if self.settings.get("tls_cert_file") else "redis"
-        return f"{scheme}://{self.redis_endpoint}" if self.redis_endpoint else ""
+        return self._url("redis_listen", "redis", "rediss")
 
     @property
     def amqp_url(self) -> str:
@@ -216,7 +217,7 @@ class LocalNode:
 
     @property
     def pid(self) -> int:
-        """Of the present or the last run."""
+        """Returns the process id of the present or the last run."""
         assert self._process is not None, f"node {self.node_id} was never started"
         return self._process.pid
 
@@ -296,12 +297,13 @@ class LocalNode:
             self._process.send_signal(number)
 
     async def stop(self, *, timeout_s: float) -> int:
-        """SIGTERM, then the exit code. Raises TimeoutError when it had to be killed."""
+        """Sends SIGTERM and returns the exit code. Raises TimeoutError if it had to be killed."""
         self.terminate()
         return await self.wait_ended(timeout_s=timeout_s)
 
     async def wait_ended(self, *, timeout_s: float) -> int:
-        """The exit code (-N = killed by signal N). Raises TimeoutError when it had to be killed."""
+        """Returns the exit code, or -N after signal N. Raises TimeoutError if it had to be
+        killed."""
         try:
             async with asyncio.timeout(timeout_s):
                 return await self._ended()
@@ -316,7 +318,7 @@ class LocalNode:
         return await exit_code(self._process)
 
     async def wait_ready(self) -> None:
-        """Until its health says that it serves. Raises NodeEnded if the process ends instead."""
+        """Waits until the health check succeeds. Raises NodeEnded if the process ends first."""
         assert self._process is not None, f"node {self.node_id} was never started"
         if not self.is_running:
             raise self._unexpected_end()
@@ -369,7 +371,7 @@ class LocalNode:
         return NodeEnded(f"node {self.node_id} ended with exit code {code}")
 
     def last_words(self) -> str:
-        """The last lines of its log of the present run."""
+        """Returns the last lines that the present run has logged."""
         try:
             with self.log_path.open("rb") as log:
                 log.seek(self._log_began)

@@ -33,6 +33,13 @@ from node.cli.framework import failures
 from node.local_cluster import LocalCluster
 from node.local_node import NodeEnded
 
+# `status` reports these attributes of each LocalNode.
+_STATUS_FIELDS = (
+    *("pid", "client_endpoint", "metrics_endpoint", "http_url", "sqs_url", "kafka_endpoint"),
+    *("amqp_url", "redis_url", "openwire_url", "stomp_endpoint", "stomp_websocket_url"),
+    *("mqtt_url", "mqtt_websocket_url"),
+)
+
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 @click.option("--nodes", type=click.IntRange(1, 15), default=3, show_default=True)
@@ -92,10 +99,10 @@ async def _run(cluster: LocalCluster, *, control: bool) -> None:
     async with cluster:
         if control:
             async with TaskGroup("control") as tasks:
-                obeying = tasks.start(_obey(cluster), name="commands")
-                ends: list[asyncio.Future[Any]] = [obeying, signalled]
+                serving = tasks.start(_serve_commands(cluster), name="commands")
+                ends: list[asyncio.Future[Any]] = [serving, signalled]
                 await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-                why = signalled.result().name if signalled.done() else obeying.result()
+                why = signalled.result().name if signalled.done() else serving.result()
                 tasks.cancel()
             print(json.dumps({"ok": True, "ends": why}), flush=True)
             return
@@ -142,7 +149,7 @@ def _welcome(cluster: LocalCluster) -> str:
     return "\n".join(lines)
 
 
-async def _obey(cluster: LocalCluster) -> str:
+async def _serve_commands(cluster: LocalCluster) -> str:
     """Returns why there are no more commands."""
     loop = asyncio.get_running_loop()
     reader = asyncio.StreamReader()
@@ -153,13 +160,13 @@ async def _obey(cluster: LocalCluster) -> str:
         if not line or line[0] == "close":
             return "close" if line else "end of input"
         try:
-            answer = {"ok": True, **await _one(cluster, line[0], line[1:])}
+            answer = {"ok": True, **await _execute(cluster, line[0], line[1:])}
         except (AssertionError, LookupError, NodeEnded, OSError, TimeoutError, ValueError) as error:
             answer = {"ok": False, "error": f"{type(error).__name__}: {error}"}
         print(json.dumps(answer), flush=True)
 
 
-async def _one(cluster: LocalCluster, verb: str, rest: list[str]) -> dict[str, Any]:
+async def _execute(cluster: LocalCluster, verb: str, rest: list[str]) -> dict[str, Any]:
     if verb == "status":
         return _status(cluster)
     if verb == "add":
@@ -181,20 +188,8 @@ async def _one(cluster: LocalCluster, verb: str, rest: list[str]) -> dict[str, A
 def _status(cluster: LocalCluster) -> dict[str, Any]:
     nodes = {
         str(node.node_id): {
-            "pid": node.pid,
+            **{name: getattr(node, name) for name in _STATUS_FIELDS},
             "running": node.is_running,
-            "client_endpoint": node.client_endpoint,
-            "metrics_endpoint": node.metrics_endpoint,
-            "http_url": node.http_url,
-            "sqs_url": node.sqs_url,
-            "kafka_endpoint": node.kafka_endpoint,
-            "amqp_url": node.amqp_url,
-            "redis_url": node.redis_url,
-            "openwire_url": node.openwire_url,
-            "stomp_endpoint": node.stomp_endpoint,
-            "stomp_websocket_url": node.stomp_websocket_url,
-            "mqtt_url": node.mqtt_url,
-            "mqtt_websocket_url": node.mqtt_websocket_url,
             "data_dir": str(node.data_dir),
             "log": str(node.log_path),
         }

@@ -1,7 +1,7 @@
-"""`quorumq`: the group of commands and what is common to all of them.
+"""Defines the `quorumq` command, and turns the outcome of a subcommand into an exit code.
 
-Commands are imported when they are called: `quorumq serve` has no use for the client, and `--help`
-none for gRPC.
+Subcommands are imported when they are called, because `quorumq serve` does not need the client, and
+`--help` does not need gRPC.
 """
 
 from __future__ import annotations
@@ -20,62 +20,48 @@ from node.cli.framework import failures, signals, standard_streams
 from node.cli.framework.global_options import add_global_options, global_options
 from node.cli.framework.groups import CommandGroup
 
+# Each command has a module below node.cli, and a line of help.
 COMMANDS = {
-    "serve": ("node.cli.nodes.serve", "Run a node."),
-    "dev": ("node.cli.nodes.dev", "Run a local development cluster."),
-    "tls": ("node.cli.security.tls", "Create a CA and issue certificates."),
-    "key": ("node.cli.security.keys", "Create and list encryption keys."),
-    "migrate": (
-        "node.cli.nodes.migrate",
-        "Convert a data folder written before the first release.",
-    ),
-    "salvage": (
-        "node.cli.nodes.salvage",
-        "Rebuild a damaged data directory from what is readable.",
-    ),
-    "topic": ("node.cli.resources.topics", "Create, list, describe, alter and delete topics."),
-    "produce": ("node.cli.messages.produce", "Produce the lines of a file or of standard input."),
-    "read": ("node.cli.messages.read", "Read records from a topic."),
-    "consume": ("node.cli.messages.consume", "Consume records from a subscription."),
-    "record": ("node.cli.messages.record", "Inspect and cancel records."),
-    "subscription": (
-        "node.cli.resources.subscriptions",
-        "Create, inspect and manage subscriptions.",
-    ),
-    "exchange": ("node.cli.resources.exchanges", "Manage exchanges and publish through them."),
-    "queue": ("node.cli.resources.queues", "Create, list, describe, purge and delete queues."),
-    "group": (
-        "node.cli.resources.consumer_groups",
-        "List, describe and seek Kafka consumer groups.",
-    ),
-    "binding": (
-        "node.cli.resources.bindings",
-        "Route from exchanges to queues and other exchanges.",
-    ),
-    "policy": ("node.cli.resources.policies", "Give settings to queues and topics by name."),
-    "schedule": ("node.cli.resources.schedules", "Publish a record later or repeatedly."),
-    "mqtt": ("node.cli.resources.mqtt", "Manage MQTT sessions, retained messages and mappings."),
-    "dlq": ("node.cli.messages.dlq", "List, summarize, redrive and purge dead letters."),
-    "events": ("node.cli.activity.events", "Show what removed messages or changed their limits."),
-    "trace": ("node.cli.messages.trace", "Show where a record is and what became of it."),
-    "top": ("node.cli.activity.top", "Show live throughput and backlog."),
-    "lag": ("node.cli.activity.lag", "Show the backlog of subscriptions."),
-    "lease": ("node.cli.activity.leases", "List and release leases."),
-    "session": ("node.cli.activity.consumer_sessions", "List and terminate consumer sessions."),
-    "connection": ("node.cli.activity.connections", "List, describe and close client connections."),
-    "transaction": ("node.cli.activity.transactions", "List, describe and abort transactions."),
-    "cluster": ("node.cli.nodes.cluster", "Inspect and administer the cluster."),
-    "backup": ("node.cli.backup.command", "Back up and restore a running cluster."),
-    "mirror": ("node.cli.mirrors.command", "Copy another cluster or broker, and take over."),
-    "import": ("node.cli.resources.imports", "Recreate the topology of a RabbitMQ cluster."),
-    "user": ("node.cli.security.users", "Create, list, disable and delete users."),
-    "token": ("node.cli.security.tokens", "Create, list and revoke API tokens."),
-    "acl": ("node.cli.security.acls", "Grant, revoke and list access rights."),
-    "quota": ("node.cli.security.quotas", "Limit principals and namespaces."),
-    "whoami": ("node.cli.security.whoami", "Show the caller's identity and rights."),
-    "context": ("node.cli.security.contexts", "Save and switch between clusters and credentials."),
-    "bench": ("node.cli.nodes.bench", "Measure the throughput and latency of a cluster."),
-    "completion": ("node.cli.completion", "Print a shell completion script."),
+    "serve": ("nodes.serve", "Run a node."),
+    "dev": ("nodes.dev", "Run a local development cluster."),
+    "tls": ("security.tls", "Create a CA and issue certificates."),
+    "key": ("security.keys", "Create and list encryption keys."),
+    "migrate": ("nodes.migrate", "Convert a data folder written before the first release."),
+    "salvage": ("nodes.salvage", "Rebuild a damaged data directory from what is readable."),
+    "topic": ("resources.topics", "Create, list, describe, alter and delete topics."),
+    "produce": ("messages.produce", "Produce the lines of a file or of standard input."),
+    "read": ("messages.read", "Read records from a topic."),
+    "consume": ("messages.consume", "Consume records from a subscription."),
+    "record": ("messages.record", "Inspect and cancel records."),
+    "subscription": ("resources.subscriptions", "Create, inspect and manage subscriptions."),
+    "exchange": ("resources.exchanges", "Manage exchanges and publish through them."),
+    "queue": ("resources.queues", "Create, list, describe, purge and delete queues."),
+    "group": ("resources.consumer_groups", "List, describe and seek Kafka consumer groups."),
+    "binding": ("resources.bindings", "Route from exchanges to queues and other exchanges."),
+    "policy": ("resources.policies", "Give settings to queues and topics by name."),
+    "schedule": ("resources.schedules", "Publish a record later or repeatedly."),
+    "mqtt": ("resources.mqtt", "Manage MQTT sessions, retained messages and mappings."),
+    "dlq": ("messages.dlq", "List, summarize, redrive and purge dead letters."),
+    "events": ("activity.events", "Show what removed messages or changed their limits."),
+    "trace": ("messages.trace", "Show where a record is and what became of it."),
+    "top": ("activity.top", "Show live throughput and backlog."),
+    "lag": ("activity.lag", "Show the backlog of subscriptions."),
+    "lease": ("activity.leases", "List and release leases."),
+    "session": ("activity.consumer_sessions", "List and terminate consumer sessions."),
+    "connection": ("activity.connections", "List, describe and close client connections."),
+    "transaction": ("activity.transactions", "List, describe and abort transactions."),
+    "cluster": ("nodes.cluster", "Inspect and administer the cluster."),
+    "backup": ("backup.command", "Back up and restore a running cluster."),
+    "mirror": ("mirrors.command", "Copy another cluster or broker, and take over."),
+    "import": ("resources.imports", "Recreate the topology of a RabbitMQ cluster."),
+    "user": ("security.users", "Create, list, disable and delete users."),
+    "token": ("security.tokens", "Create, list and revoke API tokens."),
+    "acl": ("security.acls", "Grant, revoke and list access rights."),
+    "quota": ("security.quotas", "Limit principals and namespaces."),
+    "whoami": ("security.whoami", "Show the caller's identity and rights."),
+    "context": ("security.contexts", "Save and switch between clusters and credentials."),
+    "bench": ("nodes.bench", "Measure the throughput and latency of a cluster."),
+    "completion": ("completion", "Print a shell completion script."),
 }
 # These commands connect to no cluster, so they would silently ignore the global options.
 _LOCAL_COMMANDS = ("serve", "dev", "tls", "key", "migrate", "salvage", "completion")
@@ -90,7 +76,7 @@ class LazyCommands(CommandGroup):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in COMMANDS:
             return None
-        command = importlib.import_module(COMMANDS[cmd_name][0]).command
+        command = importlib.import_module(f"node.cli.{COMMANDS[cmd_name][0]}").command
         assert isinstance(command, click.Command)
         if cmd_name not in _LOCAL_COMMANDS:
             from node.cli.framework.given_names import accept_given_names  # It imports gRPC.
@@ -133,7 +119,7 @@ def cli() -> None:
 
 
 def run(arguments: list[str] | None = None) -> int:
-    """The exit code; what went wrong has been said by then."""
+    """Runs a command line, prints any error, and returns the exit code."""
     # gRPC's own lines about connections that come and go would stand between ours. Its older way of
     # doing IO has the thread that polls read and write too, one thread switch a message less than
     # its event engine. All are read when gRPC is imported, which the commands do.
@@ -164,7 +150,7 @@ def run(arguments: list[str] | None = None) -> int:
 
 
 def _usage_error(error: click.ClickException) -> str:
-    """With what to do about it."""
+    """Returns the message with a pointer to the help."""
     context = error.ctx if isinstance(error, click.UsageError) else None
     if context is None:
         return error.format_message()
@@ -175,7 +161,7 @@ def main() -> None:
     signals.terminate_on_sigterm()
     standard_streams.prepare()
     code = run()
-    # What an error left in the buffer. Its exit code says more than that this is lost too.
+    # An error may have left output in the buffer. Its exit code outranks a failure to write that.
     with contextlib.suppress(standard_streams.OutputClosed, failures.CommandFailed):
         sys.stdout.flush()
     sys.exit(code)

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from node.cli.messages.record_json import parse_record
+from node.cli.messages.produce_input import parse_record
 from node.protocols.http.administration import unary_methods
 from tests.integration.http_client import HttpCaller, post_head, raw_connection
 from tests.integration.metrics import get, metrics

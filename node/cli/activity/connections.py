@@ -11,9 +11,17 @@ from node.cli.framework import failures
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.namespaces import listed_namespace_option
 from node.cli.framework.output import Output, as_dict, shown_bytes, shown_name
-from node.cli.framework.session import confirm, current_output, options, run, yes_option
+from node.cli.framework.session import (
+    change,
+    confirm,
+    current_output,
+    options,
+    query_if_supported,
+    run,
+    yes_option,
+)
 from quorumq import Client
-from quorumq.errors import FeatureNotEnabled, NotFound, QuorumqError
+from quorumq.errors import NotFound, QuorumqError
 from quorumq.v1 import connections_pb2 as pb
 
 TABLE_ROWS = 200
@@ -86,8 +94,7 @@ def list_connections(**given: Any) -> None:
     """
     output = current_output()
     found = run(lambda client: client.admin.list_connections(**_arguments(output, given)))
-    row = _row if output.form == "table" else as_dict
-    output.items([row(one) for one in found.connections], _COLUMNS)
+    output.messages(found.connections, _COLUMNS, _row)
     _warn_if_incomplete(len(found.connections), found)
 
 
@@ -124,7 +131,7 @@ def describe(connection_id: str) -> None:
     output.one(shown)
     if found.channels:
         print()
-        output.items([as_dict(one) for one in found.channels], _CHANNEL_COLUMNS, title="Channels")
+        output.messages(found.channels, _CHANNEL_COLUMNS, title="Channels")
     if found.consumers:
         print()
         columns = (*_CONSUMER_COLUMNS, *([("channel", "channel")] if found.channels else ()))
@@ -159,36 +166,31 @@ def close(connection_ids: tuple[str, ...], reason: str, yes: bool) -> None:
         if errors:
             raise errors[-1]
 
-    output = current_output()
-    row = _row if output.form == "table" else as_dict
     try:
-        run(work, changes=True)
+        change(work)
     finally:
         if closed:
             columns = (*_IDENTITY_COLUMNS, ("client", "client"), ("returned", "held_messages"))
-            output.items([row(one) for one in closed], columns)
+            current_output().messages(closed, columns, _row)
 
 
 def show_consumers_of(**source: str) -> None:
     """Adds the consumers of a queue or subscription to another command's tables."""
     output = current_output()
-
-    async def work(client: Client) -> pb.ListConsumersResponse:
-        try:
-            return await client.admin.list_consumers(limit=TABLE_ROWS, **source)
-        except FeatureNotEnabled:  # The node is older than this command.
-            return pb.ListConsumersResponse()
-
-    if output.form == "table" and ((found := run(work)).consumers or found.unlisted_nodes):
+    if output.form != "table":
+        return
+    found = query_if_supported(
+        lambda client: client.admin.list_consumers(limit=TABLE_ROWS, **source)
+    )
+    if found and (found.consumers or found.unlisted_nodes):
         print()
         _show_consumers(output, found, title="Consumers")
 
 
 def _show_consumers(output: Output, found: pb.ListConsumersResponse, title: str = "") -> None:
-    row = _consumer_row if output.form == "table" else as_dict
     selectors = [("selector", "selector")] * any(one.selector for one in found.consumers)
     columns = (*_CONSUMER_COLUMNS, *_IDENTITY_COLUMNS, ("client", "client"), *selectors)
-    output.items([row(one) for one in found.consumers], columns, title=title)
+    output.messages(found.consumers, columns, _consumer_row, title=title)
     _warn_if_incomplete(len(found.consumers), found)
 
 

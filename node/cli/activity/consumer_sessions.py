@@ -6,10 +6,8 @@ import click
 
 from node.cli.activity.connections import show_consumers_of
 from node.cli.framework.groups import CommandGroup
-from node.cli.framework.output import as_dict
-from node.cli.framework.session import current_output, run
+from node.cli.framework.session import change, current_output, run
 from node.cli.resources.subscriptions import queue_or_subscription_arguments, subscription_arguments
-from quorumq import Client
 
 _COLUMNS = (
     ("session", "session_id"),
@@ -44,7 +42,7 @@ def list_sessions(topic: str, subscription: str) -> None:
 
     rows = run(lambda client: client.admin.list_sessions(topic, subscription))
     used = [one for one in _OPTIONAL_COLUMNS if any(getattr(row, one[1]) for row in rows)]
-    current_output().items([as_dict(row) for row in rows], (*_COLUMNS, *used))
+    current_output().messages(rows, (*_COLUMNS, *used))
     show_consumers_of(topic=topic, subscription=subscription)
 
 
@@ -57,8 +55,5 @@ def kick(topic: str, subscription: str, session_id: str) -> None:
     This does not count as a failed attempt. The consumer is notified and may open a new session.
     Use `quorumq session list` to find SESSION_ID.
     """
-
-    async def work(client: Client) -> int:
-        return await client.admin.kick_session(topic, subscription, session_id)
-
-    current_output().one({"released_records": run(work, changes=True)})
+    released = change(lambda client: client.admin.kick_session(topic, subscription, session_id))
+    current_output().one({"released_records": released})

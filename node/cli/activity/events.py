@@ -1,9 +1,8 @@
-"""`quorumq events`."""
+"""Implements `quorumq events`."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
 from typing import Any
 
 import click
@@ -12,11 +11,9 @@ from node.cli.completion import complete_exchange, complete_queue, complete_topi
 from node.cli.framework.given_names import queue_place
 from node.cli.framework.listings import contains_option, limited
 from node.cli.framework.namespaces import listed_namespace_option
-from node.cli.framework.numbers import Milliseconds
+from node.cli.framework.numbers import Milliseconds, limit_option
 from node.cli.framework.output import as_dict, shown_name, shown_time
-from node.cli.framework.session import current_output, run
-from quorumq import Client
-from quorumq.errors import FeatureNotEnabled
+from node.cli.framework.session import current_output, query_if_supported, run
 from quorumq.v1 import events_pb2 as pb
 
 _RECENT_EVENTS = 5
@@ -41,13 +38,7 @@ _COLUMNS = (
 @click.option("--since", type=Milliseconds(1), help="Only within this time, such as 2h.")
 @listed_namespace_option
 @contains_option
-@click.option(
-    "--limit",
-    type=click.IntRange(1),
-    default=100,
-    show_default=True,
-    help="List at most this many.",
-)
+@limit_option("--limit", default=100, help="List at most this many.")
 def command(
     queue: str | None,
     namespace: str | None,
@@ -73,27 +64,19 @@ def command(
     filters |= {"namespace": namespace, "all_namespaces": not namespace, "name_contains": contains}
     given = {name: value for name, value in filters.items() if value is not None}
     found = run(lambda client: client.admin.list_events(limit=limit + 1, **given))
-    _show(limited(found, limit))
+    current_output().messages(limited(found, limit), _COLUMNS, _row)
 
 
 def show_events_of(**resource: str) -> None:
     """Adds the latest events of a resource to another command's tables."""
-
-    async def work(client: Client) -> list[pb.Event]:
-        try:
-            return await client.admin.list_events(limit=_RECENT_EVENTS, **resource)
-        except FeatureNotEnabled:  # The node is older than this command.
-            return []
-
-    if current_output().form == "table" and (found := run(work)):
+    if current_output().form != "table":
+        return
+    found = query_if_supported(
+        lambda client: client.admin.list_events(limit=_RECENT_EVENTS, **resource)
+    )
+    if found:
         print()
-        _show(found, title="Recent events")
-
-
-def _show(events: Sequence[pb.Event], title: str = "") -> None:
-    output = current_output()
-    rows = [_row(event) if output.form == "table" else as_dict(event) for event in events]
-    output.items(rows, _COLUMNS, title=title)
+        current_output().messages(found, _COLUMNS, _row, title="Recent events")
 
 
 def _row(event: pb.Event) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""`quorumq lag`."""
+"""Implements `quorumq lag`."""
 
 from __future__ import annotations
 
@@ -61,7 +61,8 @@ def command(topic: str, subscription: str) -> None:
 
 
 def summed(described: pb.DescribeSubscriptionResponse) -> dict[str, Any]:
-    """Of all partitions that answered; None where none did, since 0 would mean that all is done."""
+    """Sums the partitions that answered. If none did, a figure is None, because 0 would mean that
+    nothing waits."""
     known = [row for row in described.partitions if not row.HasField("error")]
     return {
         "subscription": described.subscription.name,

@@ -1,4 +1,4 @@
-"""`quorumq lease`."""
+"""Implements `quorumq lease`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import click
 
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.output import as_dict
-from node.cli.framework.session import current_output, parse_place, run
+from node.cli.framework.session import change, current_output, parse_place, run
 from node.cli.resources.subscriptions import queue_or_subscription_arguments, subscription_arguments
 from quorumq import Client
 from quorumq.v1 import admin_pb2 as pb
@@ -45,10 +45,7 @@ def list_leases(topic: str, subscription: str, partition: int | None, session_id
             topic, subscription, partition=partition, session_id=session_id
         )
 
-    leases = run(work)
-    output = current_output()
-    make = _row if output.form == "table" else as_dict
-    output.items([make(lease) for lease in leases], _COLUMNS)
+    current_output().messages(run(work), _COLUMNS, _row)
 
 
 @command.command("release")
@@ -68,11 +65,11 @@ def release(topic: str, subscription: str, leases: tuple[str, ...], session_id: 
     async def work(client: Client) -> int:
         return await client.admin.release_leases(topic, subscription, wanted, session_id=session_id)
 
-    current_output().one({"released_records": run(work, changes=True)})
+    current_output().one({"released_records": change(work)})
 
 
 def _row(lease: pb.LeaseInfo) -> dict[str, Any]:
-    """For the table: its records share their past."""
+    """Takes the counts from the first range, because all records of a lease have the same ones."""
     shown = [f"{r.first}-{r.last}" if r.last > r.first else f"{r.first}" for r in lease.ranges]
     if len(shown) > _RANGES_SHOWN_MAX:
         shown[_RANGES_SHOWN_MAX:] = [f"and {len(shown) - _RANGES_SHOWN_MAX} more ranges"]

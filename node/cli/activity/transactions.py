@@ -15,7 +15,7 @@ from node.cli.framework.groups import CommandGroup
 from node.cli.framework.namespaces import namespace_option
 from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import Output, as_dict
-from node.cli.framework.session import confirm, current_output, options, run, yes_option
+from node.cli.framework.session import change, confirm, current_output, options, run, yes_option
 from quorumq.v1 import transactions_pb2 as pb
 from quorumq.v1.admin_pb2 import PartitionTransaction, SubscriptionPartition
 
@@ -105,9 +105,7 @@ def abort(transaction: str | None, yes: bool, **target: Any) -> None:
     """
     name = _name(transaction, target["transactional_id"])
     confirm(yes, "aborting a transaction", f"Abort {name}?")
-    aborted = run(
-        lambda client: client.admin.abort_transaction(transaction, **target), changes=True
-    )
+    aborted = change(lambda client: client.admin.abort_transaction(transaction, **target))
     _show(aborted)
 
 

@@ -1,4 +1,4 @@
-"""What a person sees: a live line on a terminal, a plain line every two seconds elsewhere."""
+"""Shows the progress of the demo, as live bars on a terminal and as plain lines elsewhere."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from node.cli.demo.errors import DemoFailed, within
-from node.cli.demo.outage import Acknowledgements
+from node.cli.demo.publish import Acknowledgements
 from node.cli.demo.worker import PARTITIONS, SUBSCRIPTION, TOPIC
 from node.cli.demo.workers import Workers
 from node.local_cluster import LocalCluster

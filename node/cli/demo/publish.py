@@ -1,11 +1,14 @@
-"""Producers: each has its share of the modules, so a key has one producer and with it one order."""
+"""Publishes the source, and measures how a killed leader delays the acknowledgements.
+
+Each producer has its own modules, so the records of a key have one order.
+"""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from functools import partial
 
-from node.cli.demo.outage import Acknowledgements
 from node.cli.demo.source import Source
 from quorumq import Client, RecordFuture
 
@@ -13,6 +16,45 @@ PRODUCERS = 3
 _WATCH_EVERY = 64  # records: one of so many has its acknowledgement watched
 _PAUSE_EVERY = 256
 _BUFFER_BYTES = 1 << 20  # small, so that latency is the broker's and not that of a full buffer
+
+
+class Acknowledgements:
+    """Times a sample of the records. Times are in seconds on the event loop's clock."""
+
+    def __init__(self) -> None:
+        self.latencies_ms: list[float] = []
+        self.recovered = asyncio.Event()  # every partition that lost its leader has a new one
+        self._killed_at = 0.0
+        self._last: dict[int, float] = {}
+        self._gaps_s: dict[int, float] = {}  # longest since the kill, by partition concerned
+        self._silent: dict[int, None] = {}  # partitions concerned, until they are back
+
+    def add(self, partition: int, *, sent_at: float, now: float) -> None:
+        self.latencies_ms.append((now - sent_at) * 1000)
+        if partition in self._gaps_s:
+            gap = now - self._last[partition]
+            self._gaps_s[partition] = max(self._gaps_s[partition], gap)
+            if sent_at >= self._killed_at and partition in self._silent:
+                # Not an answer of the old leader that was still on its way.
+                del self._silent[partition]
+                if not self._silent:
+                    self.recovered.set()
+        self._last[partition] = now
+
+    def killed(self, partitions: Iterable[int], *, now: float) -> None:
+        """The leader of these partitions was killed just now."""
+        self._killed_at = now
+        for partition in partitions:
+            self._gaps_s[partition] = 0.0
+            self._silent[partition] = None
+            self._last[partition] = now
+
+    def longest_gap_ms(self) -> float:
+        return max(self._gaps_s.values(), default=0.0) * 1000
+
+    def percentile_ms(self, percent: float) -> float:
+        ordered = sorted(self.latencies_ms)
+        return ordered[min(len(ordered) - 1, int(len(ordered) * percent / 100))]
 
 
 class Published:
@@ -37,8 +79,8 @@ async def publish(
     published: Published,
     acknowledgements: Acknowledgements,
 ) -> None:
-    """Every PRODUCERS-th module beginning with number `share`; returns when all of its lines are
-    acknowledged. Raises the first failure."""
+    """Publishes every PRODUCERS-th module from number `share` on, and waits for all
+    acknowledgements. Raises the first failure."""
     loop = asyncio.get_running_loop()
 
     def on_stored(sent_at: float, future: RecordFuture) -> None:

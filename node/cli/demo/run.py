@@ -20,11 +20,9 @@ from node.cli.demo.display import Display, result_table
 from node.cli.demo.errors import DemoFailed, within
 from node.cli.demo.follow import Follower, OffsetsWrong
 from node.cli.demo.kills import REPLICATION_FACTOR, Kills
-from node.cli.demo.outage import Acknowledgements
-from node.cli.demo.publish import PRODUCERS, Published, publish
-from node.cli.demo.results import Results, all_is_good
+from node.cli.demo.publish import PRODUCERS, Acknowledgements, Published, publish
+from node.cli.demo.results import Results, all_is_good, compare
 from node.cli.demo.source import Source, read_standard_library
-from node.cli.demo.verify import compare
 from node.cli.demo.worker import PARTITIONS, SUBSCRIPTION, TOPIC
 from node.cli.demo.workers import WORKERS, Workers
 from node.local_cluster import LocalCluster

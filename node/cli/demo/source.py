@@ -1,5 +1,5 @@
-"""Every line of the Python standard library's source files, keyed by module, and a few records
-that no worker can process."""
+"""Reads the demo's input: every line of the Python standard library, keyed by module, and a few
+records that no worker can process."""
 
 from __future__ import annotations
 
@@ -19,8 +19,7 @@ _NOT_STANDARD = ("site-packages", "dist-packages", "__pycache__")
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """`modules`: lines in order by module name, with their line ends, so that the lines of a
-    module joined are its file."""
+    """Holds the lines of each module, with their line endings."""
 
     root: Path
     modules: dict[bytes, list[bytes]]

@@ -1,6 +1,6 @@
-"""What a worker did with each record, written down where it outlives the worker.
+"""Records what a worker of the demo did with each record.
 
-A byte for each offset in a mapped file: the kernel keeps it when the process is killed.
+Each offset has a byte in a mapped file, which survives when the process is killed.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from pathlib import Path
 
 
 class Tally:
-    """`finished` and `retried`: how often this worker acknowledged, or gave up, the record at an
-    offset, and how often it asked to have it again; by partition."""
+    """Counts by partition and offset how often this worker has finished a record, by acknowledging
+    or dead-lettering it, and how often it has retried one."""
 
     def __init__(self, path: Path, *, partitions: int, records: int) -> None:
-        """`records`: as many as a partition may have."""
+        """`records` is the largest number that a partition can have."""
         with path.open("a+b") as file:
             file.truncate(2 * partitions * records)
             self._mapped = mmap.mmap(file.fileno(), 0)
@@ -31,9 +31,12 @@ class Tally:
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """`processed`: records that some worker finished. `held_by_another`: how often a record came
-    to a worker although a live one had it, or was done with it. `again`: records that were finished
-    once more after the death of a worker that had not been able to say so."""
+    """Sums the tallies.
+
+    `processed` counts the records that some worker has finished. `held_by_another` counts
+    deliveries of a record that a live worker held or had finished. `again` counts records that the
+    killed worker had finished but not yet acknowledged.
+    """
 
     processed: int
     held_by_another: int
@@ -41,8 +44,8 @@ class Work:
 
 
 def judge(survivors: Sequence[Tally], killed: Iterable[Tally]) -> Work:
-    """A worker that lives finishes a record once, and asks once to have it again: so twice means
-    that it was given out twice."""
+    """A live worker finishes and retries a record at most once, so a count of two means a duplicate
+    delivery."""
     processed = held_by_another = again = 0
     dead = list(killed)
     for partition in range(len(survivors[0].finished)):

@@ -1,4 +1,4 @@
-"""The processes that share the work of the queue subscription, and what became of their work."""
+"""Starts, kills and stops the processes that consume the queue subscription of the demo."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ _STOP_S = 20.0
 
 
 class Workers:
-    """`async with`. Their tallies are in `folder`; `records`: as many as the topic will have."""
+    """Runs the workers within an `async with` block. Their tallies are in `folder`, and have room
+    for `records` records."""
 
     def __init__(self, servers: str, folder: Path, *, records: int) -> None:
         self.killed = ""
@@ -50,7 +51,7 @@ class Workers:
         return sum(tally.finished_count() for tally in self._tallies.values())
 
     async def kill_one(self) -> str:
-        """SIGKILL to the last one. Returns its name."""
+        """Kills the last worker, and returns its name."""
         self.killed, process = list(self._processes.items())[-1]
         process.kill()
         await process.wait()

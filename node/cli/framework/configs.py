@@ -1,5 +1,4 @@
-"""Settings on the command line: fields of TopicConfig and SubscriptionConfig, given as NAME=VALUE
-or by options of their own."""
+"""Parses the settings of topics, subscriptions and queues from options and NAME=VALUE pairs."""
 
 from __future__ import annotations
 
@@ -28,7 +27,7 @@ def config_option(config: type[Message]) -> Callable[[F], F]:
 def settings_given(
     config: type[Message], more: tuple[str, ...], given: dict[str, Any], *, option: str = "--config"
 ) -> dict[str, Any]:
-    """By whichever option, each once. Raises click.BadParameter."""
+    """Merges the pairs in `more` with the options in `given`. Raises click.BadParameter."""
     pairs: list[tuple[str, str]] = parse_pairs(more, option=option)
     pairs += [(name, str(value)) for name, value in given.items() if value is not None]
     values: dict[str, int | str] = {}
@@ -50,7 +49,7 @@ reset_option = click.option(
 def changes_given(
     config: type[Message], more: tuple[str, ...], given: dict[str, Any], reset: tuple[str, ...]
 ) -> dict[str, Any]:
-    """The same for settings that exist: those in `reset` go back to their defaults. Raises
+    """Does the same for an alteration, which also resets the settings in `reset`. Raises
     click.UsageError."""
     wanted = settings_given(config, more, given)
     for name in reset:

@@ -6,19 +6,15 @@ from typing import TypeVar
 
 import click
 
-from node.cli.framework import failures
+from node.cli.framework import failures, numbers
 
 T = TypeVar("T")
 
 contains_option = click.option(
     "--contains", default="", help="List only names that contain this text, ignoring case."
 )
-limit_option = click.option(
-    "--limit",
-    type=click.IntRange(1),
-    default=100_000,
-    show_default=True,
-    help="List at most this many, and warn if there are more.",
+limit_option = numbers.limit_option(
+    "--limit", default=100_000, help="List at most this many, and warn if there are more."
 )
 
 

@@ -1,8 +1,7 @@
-"""Results as a table for people, one JSON document, or a JSON line an item.
+"""Prints results as a table, as one JSON document, or as one JSON line per item.
 
-JSON has the field names of the public contract, numbers as numbers, enums by name without their
-prefix. Bytes are text where they are UTF-8; where not, the field is called `..._base64`. Numbers
-that JSON does not have are text: "NaN", "Infinity".
+JSON has the field names of the protos, and enums by name without their prefix. Bytes that are not
+UTF-8 go into a field `..._base64`. NaN and infinities are strings.
 """
 
 from __future__ import annotations
@@ -28,6 +27,7 @@ from quorumq.records import Header, Record
 from quorumq.v1 import records_pb2
 
 T = TypeVar("T")
+M = TypeVar("M", bound=Message)
 
 # The key, in the `meta` of the command's context, of a function that looks up hashed names.
 FIND_HASHED_NAME = "quorumq.find_hashed_name"
@@ -43,7 +43,7 @@ _FOLDED_ROWS_MAX = 500  # rich takes 2 ms for a row of ten columns.
 
 
 def as_dict(message: Message) -> dict[str, Any]:
-    """Fields without presence always, the others when set."""
+    """Returns all fields, except those with presence that are not set."""
     out: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
         if field.has_presence and not message.HasField(field.name):
@@ -67,7 +67,7 @@ def _plain(field: Any, value: Any) -> Any:
 
 
 def enum_name(enum: EnumDescriptor, number: int) -> str:
-    """Without the prefix that protobuf wants: NODE_STATE_ACTIVE is ACTIVE."""
+    """Returns the name without its prefix, such as ACTIVE for NODE_STATE_ACTIVE."""
     known = enum.values_by_number.get(number)
     if known is None:
         return str(number)
@@ -117,7 +117,7 @@ _FOR_PEOPLE = json.JSONEncoder(ensure_ascii=False, indent=2)
 
 
 def json_line(item: Mapping[str, Any]) -> str:
-    """Without its end."""
+    """Encodes an item on one line, without a line ending."""
     return _ON_ONE_LINE.encode(_for_json(item))
 
 
@@ -150,6 +150,18 @@ class Output:
     def __init__(self, form: str) -> None:
         self.form = form
 
+    def messages(
+        self,
+        messages: Iterable[M],
+        columns: Sequence[tuple[str, str]],
+        row: Callable[[M], Mapping[str, Any]] = as_dict,
+        *,
+        title: str = "",
+    ) -> None:
+        """Prints a list of messages. JSON has all their fields, and a table what `row` returns."""
+        convert = row if self.form == "table" else as_dict
+        self.items([convert(one) for one in messages], columns, title=title)
+
     def items(
         self,
         items: Sequence[Mapping[str, Any]],
@@ -157,7 +169,7 @@ class Output:
         *,
         title: str = "",
     ) -> None:
-        """`columns` of the table: (heading, key of the item)."""
+        """Prints a list. Each column is a heading and the key of the items' value."""
         if self.form == "json":
             self._json(list(items))
         elif self.form == "jsonl":
@@ -171,7 +183,7 @@ class Output:
             )
 
     def one(self, item: Mapping[str, Any]) -> None:
-        """A single thing: in the table, a line a field."""
+        """Prints a single item. A table has one line per field."""
         if self.form == "json":
             self._json(item)
         elif self.form == "jsonl":
@@ -191,10 +203,10 @@ class Output:
 
 
 class ItemPrinter(Generic[T]):
-    """Items as they come, flushed by the batch. `json` is one array over all of them."""
+    """Prints items as they arrive. With `json`, all of them form one array."""
 
     def __init__(self, form: str, line: Callable[[T], bytes]) -> None:
-        """`line` makes an item's, without its end."""
+        """`line` encodes an item, without a line ending."""
         self._form = form
         self._line = line
         self._printed = 0
@@ -281,7 +293,7 @@ def shown_name(text: str) -> str:
 
 
 def shown(value: object) -> str:
-    """Without anything that would break the line, or that a terminal would take as a command."""
+    """Returns text for a cell, without line breaks or terminal control characters."""
     if value is None or value == "" or value == []:
         return "-"
     if isinstance(value, bool):
@@ -305,7 +317,7 @@ def _shown_data(data: bytes) -> str:
 
 
 def _printable(text: str) -> str:
-    """In quotes as JSON has them, if need be."""
+    """Quotes and escapes the text as JSON does, if it has unprintable characters."""
     if text.isprintable():
         return text
     quoted = json.dumps(text, ensure_ascii=False)  # leaves some control characters as they are

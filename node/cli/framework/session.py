@@ -6,7 +6,7 @@ import asyncio
 import signal
 import sys
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -18,7 +18,7 @@ from node.cli.framework.global_options import GlobalOptions
 from node.cli.framework.output import Output, shown_name
 from node.cli.framework.target import ClusterTarget, resolve, with_flags
 from quorumq import Client
-from quorumq.errors import ACCESS_ERRORS, QuorumqError, TlsMismatch, Unavailable
+from quorumq.errors import ACCESS_ERRORS, FeatureNotEnabled, QuorumqError, TlsMismatch, Unavailable
 
 T = TypeVar("T")
 
@@ -87,6 +87,22 @@ def run(
         raise failed(error, changes=changes) from error
     except ValueError as error:  # an endpoint or a name that the library refuses itself
         raise failures.CommandFailed("USAGE", with_flags(str(error))) from error
+
+
+def change(work: Callable[[Client], Awaitable[T]]) -> T:
+    """Runs work that modifies the cluster."""
+    return run(work, changes=True)
+
+
+def query_if_supported(query: Callable[[Client], Awaitable[T]]) -> T | None:
+    """Returns None if the node is of a release that lacks the call."""
+
+    async def work(client: Client) -> T | None:
+        with suppress(FeatureNotEnabled):
+            return await query(client)
+        return None
+
+    return run(work)
 
 
 @contextmanager

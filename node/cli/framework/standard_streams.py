@@ -1,7 +1,7 @@
-"""Standard output, of which a failed write is told apart from all other errors of the system.
+"""Replaces standard output, so that a failed write differs from any other OSError.
 
-click and rich have rules of their own for a BrokenPipeError, and end with code 1 without a word.
-What is raised here is none, and goes past them.
+click and rich catch BrokenPipeError and exit silently with code 1. They do not catch the exceptions
+that are raised here.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class OutputClosed(Exception):
 
 
 def prepare() -> None:
-    """Of this process, before it opens anything else."""
+    """Sets up the three streams. Call it before the process opens any other file."""
     # A closed stream's number would go to the next file or socket, and that would get our output.
     if sys.stdin is None:
         sys.stdin = open(os.devnull)  # noqa: SIM115
@@ -48,8 +48,8 @@ def _escaped(error: UnicodeError) -> tuple[str | bytes, int]:
 
 
 class _Output(io.FileIO):
-    """Raises OutputClosed, CommandFailed; once, then it takes everything and drops it: what is in
-    buffers is written again on the way out."""
+    """Raises OutputClosed or CommandFailed once. It then discards its input, because the buffers
+    are flushed again at exit."""
 
     def write(self, data: Any, /) -> int:
         try:

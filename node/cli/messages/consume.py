@@ -1,4 +1,4 @@
-"""`quorumq consume`: records of a subscription, printed or given to a command each."""
+"""Implements `quorumq consume`, which prints each record or runs a command for it."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import click
 
 from cluster.tasks import TaskGroup
 from node.cli.framework import failures
-from node.cli.framework.numbers import Seconds
-from node.cli.framework.session import current_settings, failed, run
+from node.cli.framework.numbers import Seconds, limit_option
+from node.cli.framework.session import change, current_settings, failed
 from node.cli.messages.read import MESSAGE_BYTES_MAX, VALUE, Printer
 from node.cli.messages.record_process import execute, execute_and_diagnose, may_overflow_arguments
 from node.cli.resources.subscriptions import queue_or_subscription_arguments
@@ -22,7 +22,7 @@ from quorumq.v1 import admin_pb2 as pb
 
 RETRY = 75  # EX_TEMPFAIL of sysexits.h
 _CANNOT_EXECUTE = 126  # A shell also returns this for "Argument list too long".
-_CAN_NOT_RUN = (_CANNOT_EXECUTE, 127)  # what a shell says of a command that is not there
+_CANNOT_RUN = (_CANNOT_EXECUTE, 127)  # what a shell says of a command that is not there
 _SIGNALLED = range(129, 193)  # A shell reports signal N as 128 + N.
 _RECORDS_AT_ONCE = 500
 _STUCK_S = 30.0  # a consumer notices after 20 that its node hangs, and asks another one
@@ -39,11 +39,10 @@ _PROCESSING_MS_MAX = 7 * 86_400_000  # `timeout` limits a command that must not 
     help="auto: acknowledge each printed record. none: release all records on exit.",
 )
 @click.option("--exec", "executed", metavar="COMMAND", help="Shell command to run for each record.")
-@click.option(
+@limit_option(
     "--concurrency",
-    type=click.IntRange(1, 1_000),
+    most=1_000,
     default=1,
-    show_default=True,
     help="Maximum number of concurrent commands. Records with the same key run one at a time.",
 )
 @click.option("--count", type=click.IntRange(1), help="Exit after this many records.")
@@ -117,17 +116,17 @@ def command(
         )
         async with consumer:
             asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, consumer.stop)
-            ending = Ending(client, consumer, idle_s=idle_s, timeout_s=settings.timeout_s)
+            idle = IdleWatch(client, consumer, idle_s=idle_s, timeout_s=settings.timeout_s)
             if executed is not None:
-                await Commands(client, consumer, executed, count, ending=ending).run(concurrency)
+                await Commands(client, consumer, executed, count, idle=idle).run(concurrency)
             else:
                 printer = Printer(VALUE if value_only else settings.output)
                 try:
-                    await _print(consumer, printer, acks=ack == "auto", count=count, ending=ending)
+                    await _print(consumer, printer, acks=ack == "auto", count=count, idle=idle)
                 finally:
                     printer.end()
 
-    run(work, changes=True)
+    change(work)
 
 
 def _check_exec(executed: str | None, ack: str) -> None:
@@ -138,7 +137,7 @@ def _check_exec(executed: str | None, ack: str) -> None:
 
 
 @dataclass(eq=False)
-class Ending:
+class IdleWatch:
     """Decides when an idle consumer stops. If `idle_s` is None, it never does."""
 
     client: Client
@@ -150,9 +149,12 @@ class Ending:
     def record_came(self) -> None:
         self._stuck_s = 0.0
 
-    async def is_idle(self) -> bool:
-        """No record came for `idle_s`. False if one should have: the node that this consumer is
-        connected to may hang. Raises CommandFailed if records may be left."""
+    async def confirm_idle(self) -> bool:
+        """Asks the cluster why no record has arrived for `idle_s`, and returns whether to stop.
+
+        It returns False while records wait, because the node of this consumer may hang. Raises
+        CommandFailed if that lasts, or if a partition does not answer.
+        """
         await self.settle()
         topic, subscription = self.consumer.topic, self.consumer.subscription
         described = await self.client.admin.describe_subscription(topic, subscription)
@@ -198,7 +200,7 @@ class Ending:
         return False
 
     async def settle(self) -> None:
-        """Returns when the nodes know what is done. Raises CommandFailed."""
+        """Waits until the nodes have confirmed all settlements. Raises CommandFailed."""
         try:
             async with asyncio.timeout(self.timeout_s):
                 await self.consumer.flush()
@@ -209,9 +211,9 @@ class Ending:
 
 
 async def _print(
-    consumer: Consumer, printer: Printer, *, acks: bool, count: int | None, ending: Ending
+    consumer: Consumer, printer: Printer, *, acks: bool, count: int | None, idle: IdleWatch
 ) -> None:
-    timeout_ms = None if ending.idle_s is None else int(ending.idle_s * 1000)
+    timeout_ms = None if idle.idle_s is None else int(idle.idle_s * 1000)
     left = count
     while left is None or left > 0:
         try:
@@ -221,17 +223,17 @@ async def _print(
             _report(consumer, error)
             continue
         if not records:
-            if consumer.stopped or await ending.is_idle():
+            if consumer.stopped or await idle.confirm_idle():
                 break
             continue
-        ending.record_came()
+        idle.record_came()
         printer.print(records)
         left = None if left is None else left - len(records)
         if acks:
             _expect_only(consumer, left)
             for record in records:
                 record.ack()
-    await ending.settle()
+    await idle.settle()
 
 
 def _expect_only(consumer: Consumer, unsettled: int | None) -> None:
@@ -259,7 +261,7 @@ class Commands:
     consumer: Consumer
     command: str
     count: int | None
-    ending: Ending
+    idle: IdleWatch
     _begun: int = 0
     _running: int = 0
     _changed: asyncio.Event = field(default_factory=asyncio.Event)
@@ -274,7 +276,7 @@ class Commands:
             tasks.cancel()
         if self._failure is not None:
             raise self._failure
-        await self.ending.settle()
+        await self.idle.settle()
 
     async def _handle(self, record: ConsumedRecord) -> None:
         self._begun += 1
@@ -303,7 +305,7 @@ class Commands:
                 " which may be too large to pass as an argument; this counts as a failed attempt"
             )
             record.retry(reason=f"exit code {exit_code}")
-        elif exit_code in _CAN_NOT_RUN:
+        elif exit_code in _CANNOT_RUN:
             text = f"the shell can not run {self.command!r}: exit code {exit_code}"
             self._end(record, "USAGE", text)
         elif exit_code == RETRY or exit_code < 0 or exit_code in _SIGNALLED:
@@ -360,20 +362,20 @@ class Commands:
             failures.tell(type(error).__name__, str(error))
 
     async def _stop_when_idle(self) -> None:
-        while self.ending.idle_s is not None:
+        while self.idle.idle_s is not None:
             self._changed.clear()
             try:
-                async with asyncio.timeout(None if self._running else self.ending.idle_s):
+                async with asyncio.timeout(None if self._running else self.idle.idle_s):
                     await self._changed.wait()
-                self.ending.record_came()
+                self.idle.record_came()
             except TimeoutError:
-                if await self._is_over():
+                if await self._confirm_end():
                     self.consumer.stop()
                     return
 
-    async def _is_over(self) -> bool:
+    async def _confirm_end(self) -> bool:
         try:
-            return await self.ending.is_idle() and not self._running
+            return await self.idle.confirm_idle() and not self._running
         except QuorumqError as error:
             self._failure = failed(error, changes=False)
         except failures.CommandFailed as failure:

@@ -16,9 +16,8 @@ from node.cli.framework import failures, typed_pairs
 from node.cli.framework.namespaces import namespace_option
 from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import enum_name
-from node.cli.framework.session import current_output, failed, pairs_option, run
-from node.cli.messages.lines import lines
-from node.cli.messages.text_encoding import encoding_option
+from node.cli.framework.session import change, current_output, failed, pairs_option
+from node.cli.messages.lines import encoding_option, lines
 from quorumq import Client, QuorumqError
 from quorumq.errors import from_message
 from quorumq.records import encoded_header
@@ -74,7 +73,7 @@ def publish(exchange: str, file: str, namespace: str, mandatory: bool, **given: 
         await publisher.run(lines(file, input_format, encoding))
         return publisher
 
-    done = run(work, changes=True)
+    done = change(work)
     queues = dict(sorted(done.by_queue.items()))
     summary = {"messages": done.published, "unrouted": done.unrouted, "queues": queues}
     if done.refused_copies:

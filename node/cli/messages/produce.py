@@ -7,6 +7,7 @@ import contextlib
 import os
 import sys
 import time
+from collections import deque
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from functools import partial
@@ -20,23 +21,21 @@ from node.cli.framework import failures
 from node.cli.framework.numbers import FiniteRange, Milliseconds
 from node.cli.framework.output import shown_bytes
 from node.cli.framework.session import (
+    change,
     current_output,
     current_settings,
     failed,
     options,
     pairs_option,
     parse_pairs,
-    run,
 )
-from node.cli.messages.lines import lines
+from node.cli.messages.lines import encoding_option, lines
 from node.cli.messages.produce_input import (
     JsonLineSender,
     ProduceSettings,
     TextLineSender,
     parse_separator,
 )
-from node.cli.messages.read_ahead import ReadAhead
-from node.cli.messages.text_encoding import encoding_option
 from quorumq import Client, Producer, RecordFuture, RecordOptions
 from quorumq.batching import Batch
 from quorumq.errors import BufferFull, QuorumqError, from_message
@@ -47,10 +46,13 @@ _PROGRESS_S = 0.5
 _LAST_ANSWERS_S = 1.0  # for what is under way when a line has failed
 _AHEAD_S = 0.002  # how far ahead of its rate a producer may be: timers are not exact
 
+BYTES_MIN = 512 << 10
+_RECENT_S = 2.0
+_RECORD_OVERHEAD_BYTES = 16
+
 
 class Sent:
-    """Lines that were sent, and which of them are stored. Those of a batch are, or are not, as a
-    whole."""
+    """Tracks which of the sent lines are stored. A batch is stored entirely or not at all."""
 
     def __init__(self) -> None:
         self.records = self.value_bytes = self.duplicates = 0
@@ -86,7 +88,7 @@ class Sent:
         raise self.failure
 
     def ended_by(self, error: QuorumqError | failures.CommandFailed) -> failures.CommandFailed:
-        """With where to go on. Nothing is under way any more."""
+        """Returns the failure with the line at which to continue. No batch may be in flight."""
         error = self.failure or error
         failure = failed(error, changes=True) if isinstance(error, QuorumqError) else error
         missing = {b: before for b, before in self._open.items() if not b.is_stored}
@@ -228,9 +230,7 @@ def command(
     )
     timeout_ms = int(current_settings().timeout_s * 1000)
 
-    sent, seconds = run(
-        lambda client: _produce(client, topic, file, wanted, timeout_ms), changes=True
-    )
+    sent, seconds = change(lambda client: _produce(client, topic, file, wanted, timeout_ms))
     shown = {
         "topic": topic,
         "records": sent.records,
@@ -332,3 +332,43 @@ def _progress(sent: Sent, seconds: float) -> None:
     rate = sent.records / max(seconds, 0.001)
     text = f"{sent.records:,} records, {shown_bytes(sent.value_bytes)}, {rate:,.0f} a second"
     print(f"\r{text:<60}", end="", file=sys.stderr, flush=True)
+
+
+class ReadAhead:
+    """Allows BYTES_MIN of pending records, plus as much as was answered in the last two seconds.
+
+    A record's timeout starts when it is buffered. Filling the producer's whole buffer at once
+    would therefore time out against a slow cluster or a quota, although the transfer progresses.
+    """
+
+    def __init__(self) -> None:
+        self._pending: dict[Batch, int] = {}
+        self._answered: deque[tuple[float, int]] = deque()
+        self._room_bytes = BYTES_MIN
+        self._changed = asyncio.Event()
+        self._time = asyncio.get_running_loop().time
+
+    @property
+    def is_full(self) -> bool:
+        return self._room_bytes <= 0 and bool(self._pending)
+
+    def add(self, batch: Batch, value_bytes: int) -> None:
+        size = value_bytes + _RECORD_OVERHEAD_BYTES
+        if batch not in self._pending:
+            self._pending[batch] = 0
+            batch.waiters.append(partial(self._resolved, batch))
+        self._pending[batch] += size
+        self._room_bytes -= size
+
+    async def wait_for_room(self) -> None:
+        while self.is_full:
+            self._changed.clear()
+            await self._changed.wait()
+
+    def _resolved(self, batch: Batch) -> None:
+        size, now = self._pending.pop(batch), self._time()
+        self._answered.append((now, size))
+        self._room_bytes += 2 * size  # It is no longer pending, and counts as answered.
+        while self._answered[0][0] < now - _RECENT_S:
+            self._room_bytes -= self._answered.popleft()[1]
+        self._changed.set()

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import time
+import zlib
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import datetime
 from functools import partial
 from typing import Any
@@ -14,13 +16,17 @@ import click
 from node.base.config.values import ValueRefused, parse_duration_ms
 from node.cli.completion import complete_topic
 from node.cli.framework import failures
-from node.cli.framework.jms_bodies import readable_value
 from node.cli.framework.output import ItemPrinter, json_line, record_dict, shown
 from node.cli.framework.session import current_settings, failed, run
+from node.protocols.activemq.openwire.errors import MalformedFrame
+from node.protocols.activemq.openwire.primitive_maps import read_body
 from quorumq import Client, ConsumedRecord, Record, Start, Time
 from quorumq.errors import Corrupt, RecordTooLarge
 
 MESSAGE_BYTES_MAX = 18 << 20  # the largest record there may be
+
+_BODY_BYTES_MAX = 256 << 10
+_ID_HEADERS = ("message-id", "JMSMessageID")
 
 
 def parse_start(ctx: click.Context, param: click.Parameter, value: str) -> Start:
@@ -53,8 +59,8 @@ def parse_start(ctx: click.Context, param: click.Parameter, value: str) -> Start
 
 @contextmanager
 def one_start_for_all(partitions: Sequence[int]) -> Iterator[None]:
-    """Each partition has offsets of its own, so an offset that is right for one may be beyond the
-    end of another. Raises CommandFailed, which then says what to do."""
+    """Adds advice to OFFSET_OUT_OF_RANGE, because an offset that suits one partition may be beyond
+    the end of another."""
     try:
         yield
     except failures.CommandFailed as error:
@@ -167,3 +173,30 @@ def _json_line(record: Record | ConsumedRecord) -> bytes:
 
 
 _LINES = {VALUE: _value_line, "table": _table_line}
+
+
+def readable_value(record: Record | ConsumedRecord) -> bytes | str | None:
+    """Returns the body of a JMS map or stream message as JSON, and any other value unchanged.
+
+    The client library does not report the type of a JMS message. A record therefore counts as a
+    map or stream if it has a JMS message id, and all of its value parses as one.
+    """
+    value = record.value
+    is_jms = any(h.name in _ID_HEADERS and str(h.value).startswith("ID:") for h in record.headers)
+    if not (is_jms and value and len(value) <= _BODY_BYTES_MAX):
+        return value
+    body = value
+    with suppress(zlib.error):
+        inflater = zlib.decompressobj()
+        inflated = inflater.decompress(value, _BODY_BYTES_MAX)
+        body = inflated if inflater.eof else value
+    # Zeros alone would parse as an empty map or as nulls, but are more likely a number.
+    for is_map in (True, False) if any(body) else ():
+        with suppress(MalformedFrame):
+            text = json.dumps(read_body(body, is_map=is_map), ensure_ascii=False, default=_hex)
+            return text.encode(errors="backslashreplace").decode()
+    return value
+
+
+def _hex(data: bytes) -> str:
+    return f"0x{data.hex()}"

@@ -1,4 +1,4 @@
-"""`quorumq record`."""
+"""Implements `quorumq record`."""
 
 from __future__ import annotations
 
@@ -10,11 +10,10 @@ import click
 from node.cli.completion import complete_topic
 from node.cli.framework import failures
 from node.cli.framework.groups import CommandGroup
-from node.cli.framework.jms_bodies import readable_value
 from node.cli.framework.numbers import limit_option
 from node.cli.framework.output import as_dict, record_dict, shown_time
-from node.cli.framework.session import current_output, parse_place, run
-from node.cli.messages.read import start_option
+from node.cli.framework.session import change, current_output, parse_place, run
+from node.cli.messages.read import readable_value, start_option
 from node.cli.resources.subscriptions import queue_or_subscription_arguments, subscription_arguments
 from quorumq import Client
 from quorumq.v1 import admin_pb2 as pb
@@ -163,7 +162,7 @@ def cancel(
     async def work(client: Client) -> list[pb.CancelResult]:
         return await client.admin.cancel_records(topic, subscription, wanted, dedup_ids=dedup_ids)
 
-    results = run(work, changes=True)
-    current_output().items([as_dict(row) for row in results], _CANCEL_COLUMNS)
+    results = change(work)
+    current_output().messages(results, _CANCEL_COLUMNS)
     is_missing = any(row.outcome == SETTLEMENT_OUTCOME_NOT_FOUND for row in results)
     return failures.NOT_FOUND if is_missing else failures.OK

@@ -1,4 +1,4 @@
-"""`quorumq cluster`."""
+"""Implements `quorumq cluster`."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from node.cli.framework.groups import CommandGroup
 from node.cli.framework.output import Output, as_dict, enum_name, shown, shown_bytes, table
 from node.cli.framework.quantities import shown_duration
 from node.cli.framework.session import (
+    change,
     confirm,
     current_output,
     current_target,
@@ -189,8 +190,7 @@ def operations(running: bool) -> None:
     """List operations, newest first."""
 
     found = run(lambda client: client.admin.list_operations(running_only=running))
-    rows = [as_dict(operation) for operation in found]
-    current_output().items(rows, _OPERATION_COLUMNS)
+    current_output().messages(found, _OPERATION_COLUMNS)
 
 
 @command.command("cancel")
@@ -202,8 +202,8 @@ def cancel(operation_id: str) -> None:
 
 
 async def _seen(client: Client, target: ClusterTarget) -> pb.GetClusterResponse:
-    """As the controller's leader sees it. A node that sees no leader may be cut off itself: so the
-    others are asked, and its own view is shown only if none of them sees one."""
+    """Returns the view of the controller's leader. A node that knows no leader may be cut off, so
+    its own view is used only if no other node knows one either."""
     cluster = await client.admin.get_cluster()
     if cluster.HasField("controller"):
         return cluster
@@ -221,7 +221,7 @@ async def _seen(client: Client, target: ClusterTarget) -> pb.GetClusterResponse:
 
 
 async def _seen_through(target: ClusterTarget, endpoint: str) -> pb.GetClusterResponse | None:
-    """None if nobody answers there."""
+    """Returns the view through one node, or None if it does not answer."""
     try:
         async with target.connect(endpoint=endpoint, timeout_s=_OTHERS_TIMEOUT_MS / 1000) as client:
             client.admin.timeout_ms = _OTHERS_TIMEOUT_MS
@@ -451,7 +451,7 @@ def remove_node(node_id: int, force: bool, yes: bool, wait: bool) -> None:
                 raise
             return error.message
 
-    begun = run(remove, changes=True)
+    begun = change(remove)
     if isinstance(begun, str):
         print(begun, file=sys.stderr)
         confirm(yes, "forcing a removal", f"Remove node {node_id} all the same?")
@@ -555,7 +555,7 @@ def recover(
             rows.append({"partition": number, "leader": leader.node_id})
         return rows
 
-    rows = run(work, changes=True)
+    rows = change(work)
     if not rows:
         failures.warn(f"nothing to recover: all partitions of {topic} have a leader")
     output = current_output()
@@ -595,7 +595,7 @@ def _recover_all(lost_nodes: tuple[int, ...], *, dry_run: bool, yes: bool) -> No
         # A node may have come back while the question was open.
         if run(preview).lost != plan.lost:
             raise failures.CommandFailed("OPERATION_CONFLICT", "the nodes have changed: try again")
-    run(lambda client: recovery.carry_out(client, plan), changes=True)
+    change(lambda client: recovery.carry_out(client, plan))
     recovery.show_plan(output, plan, is_done=True)
     recovery.check_outcome(plan)
 
@@ -623,4 +623,4 @@ def transfer_leader(
     async def work(client: Client) -> errors_pb2.Leader:
         return await client.admin.transfer_leader(topic or "", partition or 0, to_node_id=to_node)
 
-    current_output().one(as_dict(run(work, changes=True)))
+    current_output().one(as_dict(change(work)))

@@ -1,4 +1,4 @@
-"""Operations of the cluster, begun and watched by commands."""
+"""Starts long-running operations of the cluster, and shows their progress."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import click
 from cluster.tasks import TaskGroup
 from node.cli.framework import failures
 from node.cli.framework.output import as_dict, enum_name, shown, shown_name, shown_time
-from node.cli.framework.session import current_output, run
+from node.cli.framework.session import change, current_output
 from node.cli.nodes.transfers import describe_catch_ups
 from quorumq import Client, QuorumqError
 from quorumq.errors import ConnectionLost, RequestTimeout, Unavailable
@@ -30,26 +30,26 @@ wait_option = click.option(
 
 
 def operate(start: Callable[[Client], Awaitable[pb.Operation]], *, wait: bool) -> None:
-    """Begin an operation and watch it to its end; --timeout is for each request, not for all of it.
-    Raises CommandFailed when it did not end well."""
+    """Starts an operation, and with `wait` follows it to its end. --timeout applies to each
+    request. Raises CommandFailed if it fails or is cancelled."""
 
     async def work(client: Client) -> pb.Operation:
         last = await start(client)
         if not wait:
             return last
         print(f"operation {last.operation_id}", file=sys.stderr)
-        said = ""
+        last_line = ""
         async with TaskGroup("operation") as tasks:
             tasks.start(_print_progress(client, last), name="progress")
-            async for operation in _news(client, last.operation_id):
-                last, told = operation, _told(operation)
-                if told != said:
-                    print(shown_name(told), file=sys.stderr)
-                said = told
+            async for operation in _updates(client, last.operation_id):
+                last, line = operation, _status_line(operation)
+                if line != last_line:
+                    print(shown_name(line), file=sys.stderr)
+                last_line = line
             tasks.cancel()
         return last
 
-    operation = run(work, changes=True)
+    operation = change(work)
     show_operation(operation)
     if operation.state == pb.OPERATION_STATE_FAILED:
         reason = errors_pb2.Reason.Name(operation.error.reason).removeprefix("REASON_")
@@ -66,13 +66,13 @@ async def _print_progress(client: Client, operation: pb.Operation) -> None:
             if line := describe_catch_ups(await client.admin.get_cluster()):
                 print(line, file=sys.stderr)
         except (Unavailable, ConnectionLost, RequestTimeout):
-            continue  # `_news` reports the outage.
+            continue  # `_updates` reports the outage.
         except QuorumqError:
             return  # The caller may lack the right to describe the cluster.
 
 
-async def _news(client: Client, operation_id: str) -> AsyncIterator[pb.Operation]:
-    """An outage ends neither the operation nor the waiting."""
+async def _updates(client: Client, operation_id: str) -> AsyncIterator[pb.Operation]:
+    """Yields each state of the operation, and keeps waiting through outages."""
     client.admin.timeout_ms = min(client.admin.timeout_ms, _SILENCE_MS_MAX)
     while True:
         try:
@@ -98,7 +98,7 @@ def show_operation(operation: pb.Operation) -> None:
     output.one(shown_operation)
 
 
-def _told(operation: pb.Operation) -> str:
+def _status_line(operation: pb.Operation) -> str:
     state = enum_name(pb.OperationState.DESCRIPTOR, operation.state).lower()
     steps = f" {shown(operation.steps_done)}/{shown(operation.steps_total)}"
     progress = f": {operation.progress}" if operation.progress else ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from node.cli.framework.session import confirm, current_output, run, yes_option
+from node.cli.framework.session import change, confirm, current_output, yes_option
 from node.log.tiering.status import KEEPS_ALL_RECORDS
 from quorumq.v1 import admin_pb2 as pb
 
@@ -20,7 +20,7 @@ def own_command(yes: bool) -> None:
     """
     question = "Take the remote store? Any other copy of this cluster will lose remote records."
     confirm(yes, "taking the remote store", question)
-    changed = run(lambda client: client.admin.own_remote_store(), changes=True)
+    changed = change(lambda client: client.admin.own_remote_store())
     row = {"ownership": "taken" if changed else "unchanged"}
     current_output().items([row], (("ownership", "ownership"),))
 

@@ -7,8 +7,8 @@ import sys
 import click
 
 from node.cli.framework import failures
-from node.cli.framework.output import as_dict, shown_bytes
-from node.cli.framework.session import confirm, current_output, run, yes_option
+from node.cli.framework.output import shown_bytes
+from node.cli.framework.session import change, confirm, current_output, run, yes_option
 from quorumq.v1 import admin_pb2 as pb
 
 _COLUMNS = (("deleted", "path"), ("size", "size_bytes"))
@@ -38,12 +38,11 @@ def delete_command(node_id: int, yes: bool) -> None:
     """
     if not yes:
         cluster = run(lambda client: client.admin.get_cluster())
-        for aside in (
-            a for node in cluster.nodes if node.node_id == node_id for a in node.set_aside
-        ):
-            print(f"{aside.path}: {shown_bytes(aside.size_bytes)}", file=sys.stderr)
+        for node in cluster.nodes:
+            for aside in node.set_aside if node.node_id == node_id else ():
+                print(f"{aside.path}: {shown_bytes(aside.size_bytes)}", file=sys.stderr)
     confirm(yes, "deleting data", f"Delete the data that node {node_id} has set aside?")
-    deleted = run(lambda client: client.admin.delete_set_aside(node_id), changes=True)
+    deleted = change(lambda client: client.admin.delete_set_aside(node_id))
     if not deleted:
         failures.warn(f"node {node_id} has set nothing aside")
-    current_output().items([as_dict(one) for one in deleted], _COLUMNS)
+    current_output().messages(deleted, _COLUMNS)

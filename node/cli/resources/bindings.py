@@ -1,4 +1,4 @@
-"""`quorumq binding`."""
+"""Implements `quorumq binding`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from node.cli.framework import failures, typed_pairs
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
 from node.cli.framework.output import as_dict, header_dict
-from node.cli.framework.session import current_output, options, pairs_option, run
+from node.cli.framework.session import change, current_output, options, pairs_option, run
 from quorumq.records import decoded_header
 
 _COLUMNS = (
@@ -54,7 +54,7 @@ def command() -> None:
 def create(source: str, **given: Any) -> None:
     """Route matching messages of the exchange SOURCE. Succeeds if the binding already exists."""
     wanted = _binding(given)
-    added = run(lambda client: client.routing.bind(source, **wanted), changes=True)
+    added = change(lambda client: client.routing.bind(source, **wanted))
     current_output().one({"added": added})
 
 
@@ -80,7 +80,7 @@ def list_bindings(**given: Any) -> None:
 def delete(source: str, **given: Any) -> None:
     """Remove the binding that `create` added with the same arguments."""
     wanted = _binding(given)
-    if not run(lambda client: client.routing.unbind(source, **wanted), changes=True):
+    if not change(lambda client: client.routing.unbind(source, **wanted)):
         raise failures.CommandFailed(
             "BINDING_NOT_FOUND", "there is no such binding; see `quorumq binding list`"
         )

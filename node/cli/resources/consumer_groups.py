@@ -1,4 +1,4 @@
-"""`quorumq group`."""
+"""Implements `quorumq group`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from node.cli.completion import complete_group, complete_topic
 from node.cli.framework import failures
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.output import as_dict, shown_name
-from node.cli.framework.session import current_output, run
+from node.cli.framework.session import change, current_output, run
 from node.cli.messages.read import one_start_for_all, parse_start
 from node.cli.resources.subscriptions import SeekCommand, only_partitions, partition_dict
 from quorumq import Client, Start
@@ -70,7 +70,7 @@ def list_groups(contains: str) -> None:
     found = run(
         lambda client: client.admin.list_consumer_groups(name_contains=contains, with_lag=True)
     )
-    current_output().items([as_dict(group) for group in found], _LIST_COLUMNS)
+    current_output().messages(found, _LIST_COLUMNS)
 
 
 @command.command("describe")
@@ -122,7 +122,7 @@ def seek(group: str, start: Start, topic: str | None, partitions: tuple[int, ...
         return rows
 
     with one_start_for_all(partitions):
-        current_output().items(run(work, changes=True), _MOVED_COLUMNS)
+        current_output().items(change(work), _MOVED_COLUMNS)
 
 
 def _member_row(member: pb.ConsumerGroupMember) -> dict[str, Any]:

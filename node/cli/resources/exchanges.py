@@ -1,4 +1,4 @@
-"""`quorumq exchange`."""
+"""Implements `quorumq exchange`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from node.cli.framework import failures
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
 from node.cli.framework.output import as_dict
-from node.cli.framework.session import confirm, current_output, run, yes_option
+from node.cli.framework.session import change, confirm, current_output, run, yes_option
 from node.cli.messages.exchange_publish import publish
 from node.cli.resources.effective_settings import EffectiveSettings, describe_with_settings
 from quorumq.routing import EXCHANGE_TYPES
@@ -82,7 +82,7 @@ def command() -> None:
 )
 def create(name: str, **given: Any) -> None:
     """Create an exchange. Succeeds if an exchange with the same settings already exists."""
-    declared = run(lambda client: client.routing.declare_exchange(name, **given), changes=True)
+    declared = change(lambda client: client.routing.declare_exchange(name, **given))
     _show(declared.exchange, EffectiveSettings())
 
 
@@ -92,8 +92,7 @@ def create(name: str, **given: Any) -> None:
 def list_exchanges(**given: Any) -> None:
     """List exchanges, including those that every namespace has."""
     found = run(lambda client: client.routing.list_exchanges(**given))
-    output = current_output()
-    output.items([_row(one) if output.form == "table" else as_dict(one) for one in found], _COLUMNS)
+    current_output().messages(found, _COLUMNS, _row)
 
 
 @command.command("describe")
@@ -118,7 +117,7 @@ def delete(name: str, yes: bool, **given: Any) -> None:
     """Delete an exchange with its bindings. Queues keep their messages."""
     confirm(yes, "deleting an exchange", f"Delete exchange {name} and its bindings?")
 
-    if not run(lambda client: client.routing.delete_exchange(name, **given), changes=True):
+    if not change(lambda client: client.routing.delete_exchange(name, **given)):
         raise failures.CommandFailed(
             "EXCHANGE_NOT_FOUND", f"there is no exchange {name} in {given['namespace']}"
         )

@@ -1,8 +1,9 @@
-"""`quorumq import`."""
+"""Implements `quorumq import`."""
 
 from __future__ import annotations
 
 import sys
+from collections import defaultdict
 from functools import partial
 from typing import BinaryIO
 
@@ -10,9 +11,8 @@ import click
 
 from node.cli.framework import failures
 from node.cli.framework.groups import CommandGroup
-from node.cli.framework.output import shown
+from node.cli.framework.output import Output, shown, table
 from node.cli.framework.session import confirm, current_output, run, yes_option
-from node.cli.resources.import_report import print_report
 from node.protocols.rabbitmq_import.applying import TopologyImporter
 from node.protocols.rabbitmq_import.definitions import (
     FILE_BYTES_MAX,
@@ -20,7 +20,9 @@ from node.protocols.rabbitmq_import.definitions import (
     InvalidDefinitions,
 )
 from node.protocols.rabbitmq_import.plan import ImportPlan
-from node.protocols.rabbitmq_import.report import ImportReport
+from node.protocols.rabbitmq_import.report import ImportFinding, ImportReport
+
+_NAMES_SHOWN = 10
 
 
 @click.group("import", cls=CommandGroup)
@@ -92,3 +94,37 @@ def _allows_data_loss(plan: ImportPlan, *, yes: bool) -> bool:
     if trial.losses:
         confirm(yes, "deleting data", "Import the definitions and delete this data?")
     return yes or bool(trial.losses)
+
+
+def print_report(report: ImportReport, output: Output, *, is_dry_run: bool) -> None:
+    if output.form != "table":
+        output.one({"dry_run": is_dry_run, **report.as_json()})
+        return
+    for vhost, namespace in report.namespaces.items():
+        print(f"virtual host {shown(vhost)} is the namespace {namespace}")
+    counts = report.counts().items()
+    rows = [[kind, *map(shown, row.values())] for kind, row in counts if any(row.values())]
+    done = ("to create", "to update") if is_dry_run else ("created", "updated")
+    table(rows, ["", *done, "unchanged", "not imported"])
+    _print_findings(report, "missing", "Not carried over:")
+    _print_findings(report, "note", "Notes:")
+    if is_dry_run:
+        print("This was a dry run. Nothing was changed.")
+
+
+def _print_findings(report: ImportReport, level: str, heading: str) -> None:
+    groups: dict[tuple[str, str], list[ImportFinding]] = defaultdict(list)
+    for finding in report.findings:
+        if finding.level == level:
+            groups[finding.problem, finding.advice].append(finding)
+    if groups:
+        print(heading)
+    for (problem, advice), found in groups.items():
+        for one in found[:_NAMES_SHOWN]:
+            place = f" in {shown(one.vhost)}" if one.vhost else ""
+            print(f"  {one.kind} {shown(one.name)}{place}")
+        if len(found) > _NAMES_SHOWN:
+            print(f"  and {len(found) - _NAMES_SHOWN:,} more, which -o json lists")
+        print(f"      {shown(f'{problem} {advice}'.strip())}")
+    if groups:
+        print()

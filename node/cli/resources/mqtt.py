@@ -9,12 +9,12 @@ from typing import Any
 import click
 
 from node.cli.completion import complete_exchange, complete_topic
-from node.cli.framework import failures
+from node.cli.framework import failures, numbers
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.listings import limit_option, limited
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
-from node.cli.framework.output import Output, as_dict
-from node.cli.framework.session import confirm, current_output, options, run
+from node.cli.framework.output import as_dict
+from node.cli.framework.session import change, confirm, current_output, options, run, yes_option
 from quorumq.mqtt import MQTT_DIRECTIONS
 from quorumq.v1 import mqtt_pb2 as pb
 
@@ -61,7 +61,6 @@ _target = options(
     click.option("--exchange", shell_complete=complete_exchange, help="The exchange to map to."),
     namespace_option,
 )
-_yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 _if_exists_option = click.option("--if-exists", is_flag=True, help="Succeed if there is none.")
 
 
@@ -73,22 +72,18 @@ def command() -> None:
 @command.command("sessions")
 @namespace_option
 @click.option("--prefix", default="", help="List only client ids with this prefix.")
-@click.option(
-    "--limit",
-    type=click.IntRange(1),
-    default=1_000,  # Unlike a listing of names, this one loads each session.
-    show_default=True,
-    help="List at most this many, and warn if there are more.",
+# Unlike a listing of names, this one loads each session.
+@numbers.limit_option(
+    "--limit", default=1_000, help="List at most this many, and warn if there are more."
 )
 def list_sessions(namespace: str, prefix: str, limit: int) -> None:
     """List the persistent sessions, with their backlogs and subscriptions."""
-    output = current_output()
     found = run(
         lambda client: client.mqtt.list_sessions(
             namespace=namespace, prefix=prefix, limit=limit + 1
         )
     )
-    output.items([_shown_session(one, output) for one in limited(found, limit)], _SESSION_COLUMNS)
+    current_output().messages(limited(found, limit), _SESSION_COLUMNS, _session_row)
 
 
 @command.command("session")
@@ -98,10 +93,10 @@ def describe_session(client_id: str, namespace: str) -> None:
     """Show one persistent session with all its subscriptions."""
     output = current_output()
     session = run(lambda client: client.mqtt.describe_session(client_id, namespace=namespace))
-    row = _shown_session(session, output)
     if output.form != "table":
-        output.one(row)
+        output.one(as_dict(session))
         return
+    row = _session_row(session)
     output.one({name: row[name] for name in row if name not in ("subscriptions", "filters")})
     output.items(row["subscriptions"], _SUBSCRIPTION_COLUMNS)
 
@@ -109,14 +104,12 @@ def describe_session(client_id: str, namespace: str) -> None:
 @command.command("delete-session")
 @click.argument("client_id")
 @namespace_option
-@_yes_option
+@yes_option
 @_if_exists_option
 def delete_session(client_id: str, namespace: str, yes: bool, if_exists: bool) -> None:
     """Delete a session with its backlog and subscriptions, and disconnect its client."""
     confirm(yes, "deleting a session", f"Delete the session of {client_id!r} and its backlog?")
-    existed = run(
-        lambda client: client.mqtt.delete_session(client_id, namespace=namespace), changes=True
-    )
+    existed = change(lambda client: client.mqtt.delete_session(client_id, namespace=namespace))
     if not existed and not if_exists:
         text = f"there is no persistent session of {client_id!r}"
         raise failures.CommandFailed("SUBSCRIPTION_NOT_FOUND", text)
@@ -142,14 +135,12 @@ def list_retained(topic_filter: str, namespace: str, limit: int) -> None:
 @command.command("delete-retained")
 @_filter_argument
 @namespace_option
-@_yes_option
+@yes_option
 def delete_retained(topic_filter: str, namespace: str, yes: bool) -> None:
     """Delete the retained message of a topic, or all that a filter matches."""
     question = f"Delete the retained messages that match {topic_filter!r}?"
     confirm(yes, "deleting retained messages", question)
-    count = run(
-        lambda client: client.mqtt.delete_retained(topic_filter, namespace=namespace), changes=True
-    )
+    count = change(lambda client: client.mqtt.delete_retained(topic_filter, namespace=namespace))
     current_output().one({"topic_filter": topic_filter, "deleted_count": count})
 
 
@@ -174,11 +165,11 @@ def delete_retained(topic_filter: str, namespace: str, yes: bool) -> None:
 def set_mapping(topic_filter: str, **given: Any) -> None:
     """Connect the MQTT topics that FILTER matches to a topic or an exchange."""
     _check_target(given)
-    mapping = run(lambda client: client.mqtt.set_mapping(topic_filter, **given), changes=True)
+    mapping = change(lambda client: client.mqtt.set_mapping(topic_filter, **given))
     output = current_output()
-    row = _shown_mapping(mapping, output)
-    is_table = output.form == "table"
-    output.one({name: row.get(name) for _, name in _MAPPING_COLUMNS} if is_table else row)
+    row = _mapping_row(mapping)
+    shown = {name: row.get(name) for _, name in _MAPPING_COLUMNS}
+    output.one(shown if output.form == "table" else as_dict(mapping))
 
 
 @command.command("unmap")
@@ -188,7 +179,7 @@ def set_mapping(topic_filter: str, **given: Any) -> None:
 def delete_mapping(topic_filter: str, if_exists: bool, **given: Any) -> None:
     """Delete a mapping. The messages that have crossed it stay."""
     _check_target(given)
-    existed = run(lambda client: client.mqtt.delete_mapping(topic_filter, **given), changes=True)
+    existed = change(lambda client: client.mqtt.delete_mapping(topic_filter, **given))
     if not existed and not if_exists:
         text = f"{topic_filter!r} is not mapped to {given['topic'] or given['exchange']}"
         raise failures.CommandFailed("MAPPING_NOT_FOUND", text)
@@ -199,9 +190,8 @@ def delete_mapping(topic_filter: str, if_exists: bool, **given: Any) -> None:
 @listed_namespace_option
 def list_mappings(namespace: str | None) -> None:
     """List the mappings."""
-    output = current_output()
     found = run(lambda client: client.mqtt.list_mappings(namespace=namespace))
-    output.items([_shown_mapping(one, output) for one in found], _MAPPING_COLUMNS)
+    current_output().messages(found, _MAPPING_COLUMNS, _mapping_row)
 
 
 def _check_target(given: dict[str, Any]) -> None:
@@ -211,10 +201,8 @@ def _check_target(given: dict[str, Any]) -> None:
         given["namespace"] = ""  # A topic's full name may choose another one.
 
 
-def _shown_session(session: pb.MqttSession, output: Output) -> dict[str, Any]:
+def _session_row(session: pb.MqttSession) -> dict[str, Any]:
     row = as_dict(session)
-    if output.form != "table":
-        return row
     filters = [one.topic_filter for one in session.subscriptions]
     if more := session.subscription_count - len(filters):
         filters.append(f"{more:,} more")
@@ -235,13 +223,9 @@ def _shown_retained(message: pb.RetainedMessage) -> dict[str, Any]:
     return row
 
 
-def _shown_mapping(mapping: pb.MqttMapping, output: Output) -> dict[str, Any]:
+def _mapping_row(mapping: pb.MqttMapping) -> dict[str, Any]:
     row = as_dict(mapping)
-    if output.form == "table":
-        row["direction"] = row["direction"].lower()
-        row["target"] = f"topic {mapping.topic.partition('/')[2]}"
-        if mapping.exchange:
-            row["target"] = (
-                f"exchange {mapping.exchange}" + " (deleted)" * mapping.is_target_missing
-            )
-    return row
+    target = f"topic {mapping.topic.partition('/')[2]}"
+    if mapping.exchange:
+        target = f"exchange {mapping.exchange}" + " (deleted)" * mapping.is_target_missing
+    return row | {"direction": row["direction"].lower(), "target": target}

@@ -1,4 +1,4 @@
-"""`quorumq policy`."""
+"""Implements `quorumq policy`."""
 
 from __future__ import annotations
 
@@ -18,11 +18,10 @@ from node.cli.framework.impacts import print_losses
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
 from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import Output, as_dict, shown
-from node.cli.framework.session import confirm, current_output, options, run, yes_option
+from node.cli.framework.session import change, confirm, current_output, options, run, yes_option
 from node.cli.resources.effective_settings import readable_settings
 from node.cli.resources.queues import limit_options
 from node.cli.resources.topics import retention_options
-from quorumq import Client
 from quorumq.policies import POLICY_TARGETS
 from quorumq.v1 import policies_pb2 as pb
 
@@ -134,9 +133,8 @@ def set_policy(dead_letter_queue: str | None, dry_run: bool, yes: bool, **given:
 def list_policies(namespace: str | None) -> None:
     """List policies and operator policies."""
     found = run(lambda client: client.policies.list_policies(namespace=namespace))
-    output = current_output()
     columns = _COLUMNS + (("scope", "scope"),) * any(map(_scope, found))
-    output.items([_row(one) if output.form == "table" else as_dict(one) for one in found], columns)
+    current_output().messages(found, columns, _row)
 
 
 @command.command("describe")
@@ -169,11 +167,7 @@ def delete(dry_run: bool, yes: bool, **named: Any) -> None:
 
 def _change(call: Callable[..., Awaitable[R]], *, dry_run: bool, yes: bool) -> R:
     """Returns the result of a validation, after making the change unless it is a dry run."""
-
-    def validate(client: Client) -> Awaitable[R]:
-        return call(client, validate_only=True)
-
-    checked = run(validate)
+    checked = run(lambda client: call(client, validate_only=True))
     impact = checked.impact
     for warning in impact.warnings:
         failures.warn(shown(warning))
@@ -186,7 +180,7 @@ def _change(call: Callable[..., Awaitable[R]], *, dry_run: bool, yes: bool) -> R
         loss = described_loss(impact)
         confirm(yes, f"this change {loss}. Making it", f"This change {loss}. Continue?")
     # A change that was harmless a moment ago is checked again.
-    run(lambda client: call(client, allow_data_loss=yes or impact.may_delete_data), changes=True)
+    change(lambda client: call(client, allow_data_loss=yes or impact.may_delete_data))
     return checked
 
 

@@ -1,4 +1,4 @@
-"""`quorumq queue`."""
+"""Implements `quorumq queue`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from node.cli.framework.listings import contains_option, limit_option, limited
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
 from node.cli.framework.numbers import ByteSize, Milliseconds
 from node.cli.framework.output import as_dict
-from node.cli.framework.session import confirm, current_output, options, run, yes_option
+from node.cli.framework.session import change, confirm, current_output, options, run, yes_option
 from node.cli.resources.effective_settings import EffectiveSettings, describe_with_settings
 from node.cli.resources.list_figures import SIZE_COLUMN, ListFigures, sort_option
 from node.cli.resources.topics import READ_ONLY_COLUMNS, placement_option, warn_if_placed_otherwise
@@ -180,7 +180,7 @@ def create(
     if policy or no_policy:
         overrides = pb.QueueConfig(**settings_given(pb.QueueConfig, policy, {}, option="--policy"))
 
-    declared = run(
+    declared = change(
         lambda client: client.routing.declare_queue(
             name,
             namespace=namespace,
@@ -189,8 +189,7 @@ def create(
             partitions=partitions,
             replication_factor=replication_factor,
             placement=placement,
-        ),
-        changes=True,
+        )
     )
     _show(declared.queue, EffectiveSettings())
     warn_if_placed_otherwise(placement, declared.queue.shared)
@@ -266,7 +265,7 @@ def purge(name: str, yes: bool, **given: Any) -> None:
     confirm(yes, "purging a queue", f"Discard the ready messages of queue {name}?")
 
     with _suggesting_force():
-        purged = run(lambda client: client.routing.purge_queue(name, **given), changes=True)
+        purged = change(lambda client: client.routing.purge_queue(name, **given))
     current_output().one({"purged_messages": purged})
 
 
@@ -282,7 +281,7 @@ def delete(name: str, yes: bool, **given: Any) -> None:
     confirm(yes, "deleting a queue", f"Delete queue {name} and all its messages?")
 
     with _suggesting_force():
-        deleted = run(lambda client: client.routing.delete_queue(name, **given), changes=True)
+        deleted = change(lambda client: client.routing.delete_queue(name, **given))
     if not deleted.existed:
         raise failures.CommandFailed(
             "SUBSCRIPTION_NOT_FOUND", f"there is no queue {name} in {given['namespace']}"

@@ -15,7 +15,7 @@ from node.cli.framework.namespaces import listed_namespace_option, namespace_opt
 from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import Output, as_dict
 from node.cli.framework.quantities import shown_duration
-from node.cli.framework.session import current_output, options, pairs_option, run
+from node.cli.framework.session import change, current_output, options, pairs_option, run
 from quorumq.v1 import schedules_pb2 as pb
 
 _NUMBER_MAX = 2**53 - 1
@@ -105,7 +105,7 @@ def create(value: str, key: str | None, **given: Any) -> None:
     given["headers"] = typed_pairs.parse_typed_pairs(given["headers"], option="--header")
     given["key"] = None if key is None else os.fsencode(key)
     data = sys.stdin.buffer.read(_INPUT_BYTES_MAX) if value == "-" else os.fsencode(value)
-    created = run(lambda client: client.schedules.create_schedule(data, **given), changes=True)
+    created = change(lambda client: client.schedules.create_schedule(data, **given))
     output = current_output()
     shown = _shown(created.schedule, output)
     if output.form == "table":
@@ -132,9 +132,8 @@ def list_schedules(**given: Any) -> None:
 @click.option("--if-exists", is_flag=True, help="Succeed if there is no such schedule.")
 def cancel(schedule_id: str, namespace: str, if_exists: bool) -> None:
     """End a schedule. The records that it has published stay."""
-    existed = run(
-        lambda client: client.schedules.cancel_schedule(schedule_id, namespace=namespace),
-        changes=True,
+    existed = change(
+        lambda client: client.schedules.cancel_schedule(schedule_id, namespace=namespace)
     )
     if not existed and not if_exists:
         text = f"namespace {namespace} has no unfinished schedule {schedule_id!r}"

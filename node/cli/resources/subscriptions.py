@@ -1,4 +1,4 @@
-"""`quorumq subscription`."""
+"""Implements `quorumq subscription`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from node.cli.framework.groups import CommandGroup
 from node.cli.framework.listings import contains_option, limit_option, limited
 from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import as_dict, shown_time
-from node.cli.framework.session import confirm, current_output, options, run, yes_option
+from node.cli.framework.session import change, confirm, current_output, options, run, yes_option
 from node.cli.messages.read import one_start_for_all, parse_start, partitions_option, start_option
 from node.cli.resources.effective_settings import describe_with_settings
 from node.cli.resources.list_figures import BACKLOG_COLUMN, ListFigures, sort_option
@@ -137,7 +137,7 @@ def create(
         await _check_dead_letter_topic(client, wanted)
         return created
 
-    current_output().one(_subscription_dict(run(work, changes=True)))
+    current_output().one(_subscription_dict(change(work)))
 
 
 @command.command("list")
@@ -201,7 +201,7 @@ def alter(
         await _check_dead_letter_topic(client, wanted)
         return altered
 
-    current_output().one(_subscription_dict(run(work, changes=True)))
+    current_output().one(_subscription_dict(change(work)))
 
 
 class SeekCommand(click.Command):
@@ -226,7 +226,7 @@ def seek(topic: str, subscription: str, start: Start, partitions: tuple[int, ...
     """
     where = dict.fromkeys(partitions, start) if partitions else start
     with one_start_for_all(partitions):
-        moved = run(lambda client: client.admin.seek(topic, subscription, where), changes=True)
+        moved = change(lambda client: client.admin.seek(topic, subscription, where))
     rows = [{"partition": partition, "position": moved[partition]} for partition in sorted(moved)]
     columns = (("partition", "partition"), ("position", "position"))
     current_output().items(rows, columns)
@@ -258,7 +258,7 @@ def purge(
             topic, subscription, partitions, keep_sessions=keep_sessions
         )
 
-    current_output().one({"purged_records": run(work, changes=True)})
+    current_output().one({"purged_records": change(work)})
 
 
 @command.command("delete")
@@ -268,7 +268,7 @@ def delete(topic: str, subscription: str, yes: bool) -> None:
     """Delete a subscription. Its records remain in the topic."""
     confirm(yes, "deleting a subscription", f"Delete subscription {subscription} of {topic}?")
 
-    run(lambda client: client.admin.delete_subscription(topic, subscription), changes=True)
+    change(lambda client: client.admin.delete_subscription(topic, subscription))
 
 
 async def _check_dead_letter_topic(client: Client, wanted: dict[str, Any]) -> None:

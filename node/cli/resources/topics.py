@@ -1,4 +1,4 @@
-"""`quorumq topic`."""
+"""Implements `quorumq topic`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from node.cli.framework.groups import CommandGroup
 from node.cli.framework.listings import contains_option, limit_option, limited
 from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import as_dict, shown_bytes, shown_name, shown_time, table
-from node.cli.framework.session import confirm, current_output, options, run, yes_option
+from node.cli.framework.session import change, confirm, current_output, options, run, yes_option
 from node.cli.resources.effective_settings import describe_with_settings
 from node.cli.resources.list_figures import BACKLOG_COLUMN, SIZE_COLUMN, ListFigures, sort_option
 from node.store.metadata.topics.model import SHARED_TOPIC, is_short_name
@@ -102,11 +102,7 @@ def command() -> None:
 def create(name: str, more: tuple[str, ...], **given: Any) -> None:
     """Create a topic. Succeeds if an identical topic already exists."""
     wanted = settings_given(pb.TopicConfig, more, given)
-
-    async def work(client: Client) -> pb.TopicInfo:
-        return await client.admin.create_topic(name, config=pb.TopicConfig(**wanted))
-
-    topic = run(work, changes=True)
+    topic = change(lambda client: client.admin.create_topic(name, config=pb.TopicConfig(**wanted)))
     current_output().one(_topic_dict(topic))
     warn_if_placed_otherwise(given["placement"], topic.config.placement == pb.PLACEMENT_SHARED)
     factor = topic.config.replication_factor
@@ -221,11 +217,11 @@ def _print_partitions(partitions: Sequence[pb.PartitionDescription]) -> None:
 def alter(name: str, more: tuple[str, ...], reset: tuple[str, ...], **given: Any) -> None:
     """Change the settings of a topic, or add partitions."""
     wanted = changes_given(pb.TopicConfig, more, given, reset)
-
-    async def work(client: Client) -> pb.AlterTopicResponse:
-        return await client.admin.alter_topic(name, reset=reset, **wanted)
-
-    altered, effective = describe_with_settings(work, changes=True, topic=name)
+    altered, effective = describe_with_settings(
+        lambda client: client.admin.alter_topic(name, reset=reset, **wanted),
+        changes=True,
+        topic=name,
+    )
     shown = _topic_dict(altered.topic)
     if altered.HasField("operation_id"):
         shown["operation_id"] = altered.operation_id
@@ -255,7 +251,7 @@ def activate(name: str) -> None:
     A topic that was set aside or restored under another name then sends its dead letters, including
     those that it has held back, and wildcards match it.
     """
-    topic = run(lambda client: client.admin.activate_topic(name), changes=True)
+    topic = change(lambda client: client.admin.activate_topic(name))
     current_output().one(_topic_dict(topic))
 
 
@@ -269,7 +265,7 @@ def delete(name: str, yes: bool) -> None:
         question = "Delete the shared queues and streams that have lost all of their replicas?"
     confirm(yes, "deleting a topic", question)
 
-    run(lambda client: client.admin.delete_topic(name), changes=True)
+    change(lambda client: client.admin.delete_topic(name))
 
 
 @command.command("purge")
@@ -301,7 +297,7 @@ def purge(name: str, partition: int | None, before: int | None, yes: bool) -> No
             return await admin.delete_records(name, {partition: ends[partition].offset})
         return await admin.delete_records(name, {partition: before})
 
-    deleted = run(work, changes=True)
+    deleted = change(work)
     shown = [{"partition": at.partition, "earliest_offset": at.offset} for at in deleted.earliest]
     output = current_output()
     if output.form == "table":

@@ -1,4 +1,4 @@
-"""`quorumq acl`."""
+"""Implements `quorumq acl`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from node.cli.completion import complete_subscription, complete_topic, complete_
 from node.cli.framework import failures
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.output import Output, as_dict
-from node.cli.framework.session import current_output, options, run
+from node.cli.framework.session import change, current_output, options, run
 from quorumq.security import ACTIONS, AclAction
 from quorumq.v1 import security_pb2 as pb
 
@@ -82,10 +82,7 @@ def grant(principal: str, actions: tuple[AclAction, ...], **given: Any) -> None:
     and admin includes all other actions. read, create, delete, alter, alter_configs,
     describe_configs, idempotent_write and cluster_action are Kafka's narrower operations.
     """
-    on = _resource(**given)
-    _warn_of_mistakes(given["topic"], given["mqtt_topic"])
-    added = run(lambda client: client.security.grant(principal, actions, **on), changes=True)
-    current_output().one({"added": added})
+    _add_entries(principal, actions, given, deny=False)
 
 
 @command.command("deny")
@@ -96,9 +93,15 @@ def deny(principal: str, actions: tuple[AclAction, ...], **given: Any) -> None:
     Denying admin denies every action. An entry on the cluster overrides only grants on the cluster,
     so use --topic '*/*' for all topics. Streams that are denied end. root is never denied anything.
     """
-    on = _resource(**given) | {"deny": True}
+    _add_entries(principal, actions, given, deny=True)
+
+
+def _add_entries(
+    principal: str, actions: tuple[AclAction, ...], given: dict[str, Any], *, deny: bool
+) -> None:
+    on = _resource(**given) | {"deny": deny}
     _warn_of_mistakes(given["topic"], given["mqtt_topic"])
-    added = run(lambda client: client.security.grant(principal, actions, **on), changes=True)
+    added = change(lambda client: client.security.grant(principal, actions, **on))
     current_output().one({"added": added})
 
 
@@ -111,7 +114,7 @@ def revoke(principal: str, actions: tuple[AclAction, ...], deny: bool, **given: 
     Streams that depended on them end. Broader entries, such as one for the namespace, still apply.
     """
     on = _resource(**given) | {"deny": deny}
-    removed = run(lambda client: client.security.revoke(principal, actions, **on), changes=True)
+    removed = change(lambda client: client.security.revoke(principal, actions, **on))
     if removed < len(set(actions)):
         advice = "" if deny else ". Deny entries are removed only with --deny"
         failures.warn(

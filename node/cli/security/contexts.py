@@ -1,4 +1,4 @@
-"""`quorumq context`."""
+"""Implements `quorumq context`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`quorumq quota`."""
+"""Implements `quorumq quota`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from node.cli.completion import complete_user
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.numbers import ByteSize
 from node.cli.framework.output import Output, as_dict, shown_bytes
-from node.cli.framework.session import current_output, options, run
+from node.cli.framework.session import change, current_output, options, run
 
 _COLUMNS = (
     ("principal", "principal"),
@@ -82,7 +82,7 @@ def set_quota(principal: str, namespace: str, **limits: int | None) -> None:
     if all(limit is None for limit in limits.values()):
         raise click.UsageError("give at least one limit")
     wanted: dict[str, Any] = {**owner, **limits}
-    quota = run(lambda client: client.security.set_quota(**wanted), changes=True)
+    quota = change(lambda client: client.security.set_quota(**wanted))
     output = current_output()
     output.one(_for(output, as_dict(quota)))
 
@@ -92,7 +92,7 @@ def set_quota(principal: str, namespace: str, **limits: int | None) -> None:
 def remove(principal: str, namespace: str) -> None:
     """Remove all limits of a principal or a namespace."""
     owner = _owner(principal, namespace)
-    run(lambda client: client.security.remove_quota(**owner), changes=True)
+    change(lambda client: client.security.remove_quota(**owner))
 
 
 @command.command("list")

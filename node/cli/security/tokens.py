@@ -1,4 +1,4 @@
-"""`quorumq token`."""
+"""Implements `quorumq token`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from node.cli.framework.context_file import write_private
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import as_dict, shown_time
-from node.cli.framework.session import current_output, run
+from node.cli.framework.session import change, current_output, run
 from quorumq import Client, QuorumqError
 from quorumq.v1 import security_pb2 as pb
 
@@ -80,7 +80,7 @@ def create(
             raise
         return {**_row(created.token), "secret_file": str(secret_file)}
 
-    current_output().one(run(work, changes=True))
+    current_output().one(change(work))
 
 
 @command.command("list")
@@ -95,7 +95,7 @@ def list_tokens(owner: str) -> None:
 @click.argument("token_id")
 def revoke(token_id: str) -> None:
     """Revoke a token or an access key by its id, and end the calls that use it."""
-    run(lambda client: client.security.revoke_token(token_id), changes=True)
+    change(lambda client: client.security.revoke_token(token_id))
 
 
 def _row(token: pb.TokenInfo) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""`quorumq user`."""
+"""Implements `quorumq user`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from node.cli.completion import complete_user
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.output import as_dict, shown_time
 from node.cli.framework.secret_input import new_password
-from node.cli.framework.session import confirm, current_output, run, yes_option
+from node.cli.framework.session import change, confirm, current_output, run, yes_option
 from quorumq.v1 import security_pb2 as pb
 
 _COLUMNS = (
@@ -47,7 +47,7 @@ def create(name: str, ask_password: bool, file: str | None) -> None:
     if ask_password and file is not None:
         raise click.UsageError("give either --ask-password or --new-password-file")
     password = new_password(file) if ask_password or file is not None else None
-    user = run(lambda client: client.security.create_user(name, password=password), changes=True)
+    user = change(lambda client: client.security.create_user(name, password=password))
     current_output().one(_row(user))
 
 
@@ -93,13 +93,13 @@ def delete(name: str, yes: bool) -> None:
     """Delete a user with its tokens, ACL entries, quota and MQTT sessions."""
     question = f"Delete user {name} with its tokens, ACL entries, quota and MQTT sessions?"
     confirm(yes, "deleting a user", question)
-    sessions = run(lambda client: client.security.delete_user(name), changes=True)
+    sessions = change(lambda client: client.security.delete_user(name))
     if sessions:
         current_output().one({"name": name, "deleted_mqtt_sessions": sessions})
 
 
 def _alter(name: str, **changes: Any) -> None:
-    user = run(lambda client: client.security.alter_user(name, **changes), changes=True)
+    user = change(lambda client: client.security.alter_user(name, **changes))
     current_output().one(_row(user))
 
 

@@ -1,4 +1,4 @@
-"""`quorumq whoami`."""
+"""Implements `quorumq whoami`."""
 
 from __future__ import annotations
 

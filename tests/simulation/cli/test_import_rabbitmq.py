@@ -10,7 +10,7 @@ import pytest
 
 from cluster import features
 from node.cli.framework.output import Output
-from node.cli.resources.import_report import print_report
+from node.cli.resources.imports import print_report
 from node.messaging.policies import service
 from node.protocols.amqp import methods as m
 from node.protocols.rabbitmq_import import applying

@@ -8,10 +8,8 @@ from pathlib import Path
 import pytest
 
 from node.cli.framework.failures import CommandFailed
-from node.cli.messages.lines import LINE_BYTES_MAX, lines
-from node.cli.messages.produce_input import parse_separator
-from node.cli.messages.record_json import parse_record
-from node.cli.messages.text_encoding import as_utf8
+from node.cli.messages.lines import LINE_BYTES_MAX, as_utf8, lines
+from node.cli.messages.produce_input import parse_record, parse_separator
 
 WIDE = ["utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"]
 TEXT = ["key\tcafé", "", "key\t上😀\u2028end"]

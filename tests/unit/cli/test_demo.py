@@ -9,11 +9,10 @@ from typing import Any
 import pytest
 
 from node.cli.demo.follow import Follower, OffsetsWrong
-from node.cli.demo.outage import Acknowledgements
-from node.cli.demo.results import Results, all_is_good
+from node.cli.demo.publish import Acknowledgements
+from node.cli.demo.results import Results, Verdict, all_is_good, compare
 from node.cli.demo.source import POISON, POISON_KEY, Source
 from node.cli.demo.tally import Tally, Work, judge
-from node.cli.demo.verify import Verdict, compare
 from node.cli.demo.worker import PARTITIONS, process
 from quorumq.records import Record
 

@@ -4,7 +4,7 @@ import zlib
 
 import pytest
 
-from node.cli.framework.jms_bodies import readable_value
+from node.cli.messages.read import readable_value
 from node.protocols.activemq.openwire.primitive_maps import write_map
 from quorumq import Header, Record
 

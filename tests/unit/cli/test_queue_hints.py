@@ -20,7 +20,7 @@ def test_force_is_suggested_only_where_it_helps(monkeypatch, verb, refusal, has_
     def run(*_, changes):
         raise failed(from_message(refusal.error), changes=changes)
 
-    monkeypatch.setattr(queues, "run", run)
+    monkeypatch.setattr(queues, "change", run)
     failure = CliRunner().invoke(queues.command, [verb, "q", "--yes"]).exception
     assert failure.exit_code == failures.REFUSED
     assert ("--force" in failure.message) == has_hint
