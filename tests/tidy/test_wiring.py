@@ -1,4 +1,4 @@
-"""Services receive their collaborators in their constructors.
+"""Services receive their collaborators in their constructors, and the API proposes nothing.
 
 An attribute that is assigned from outside can make a lower layer call a higher one, which the
 import rules cannot see.
@@ -6,7 +6,7 @@ import rules cannot see.
 
 import ast
 
-from tests.tidy.source import product_sources, snippet
+from tests.tidy.source import Source, product_sources, snippet, within
 
 COMPOSITION_ROOT = ("node.server.broker", "node.server.node", "node.server.services")
 LATE_VALUES = ("cluster_id",)  # A node learns this only when it has found its cluster.
@@ -47,3 +47,27 @@ def test_the_rule_can_fail() -> None:
     for text in ("self._a.gate = g", "b = a.gate = g", "a.gate, b = g", "setattr(a, 'gate', g)"):
         assert len(late_assignments(snippet(text).tree)) == 1, text
     assert late_assignments(snippet("self._a = a = A(gate=b.gate)").tree) == []
+
+
+def proposals(source: Source) -> list[str]:
+    """Returns the places that call, import or pass on a function that proposes to a Raft group."""
+    found = []
+    for item in source.nodes_if_it_mentions("propose"):
+        match item:
+            case ast.Attribute(attr=name) | ast.Name(id=name) | ast.alias(name=name):
+                if "propose" in name.split("_"):
+                    found.append(f"{source.path}:{item.lineno}: {name}")
+    return found
+
+
+def test_the_api_and_the_adapters_leave_proposals_to_the_layers_below() -> None:
+    """A proposal needs the leadership, a stamp and retries, which the owner of the state handles.
+    The API sends partition operations through the router, and catalog commands to CatalogAccess."""
+    upper = (one for one in product_sources() if within(one.module, ("node.api", "node.protocols")))
+    assert [place for source in upper for place in proposals(source)] == []
+
+
+def test_a_proposal_is_recognized() -> None:
+    for text in ("local.group.propose(data)", "propose_all(local)", "from a import propose as p"):
+        assert len(proposals(snippet(text))) == 1, text
+    assert proposals(snippet("proposed = assign_replicas()")) == []

@@ -150,6 +150,6 @@ class SubscriptionSums:
     def families(self) -> Iterator[Metric]:
         for name, meaning in (_GAUGES | _CAUSE_GAUGES).items():
             # Incomplete sums would mislead, so none are reported.
-            series = {} if self.is_overfull else self._series[name]
+            series: dict[Labels, float] = {} if self.is_overfull else self._series[name]
             cause = ["cause"] if name in _CAUSE_GAUGES else []
             yield gauge(f"subscription_{name}", meaning, series, "topic", "subscription", *cause)

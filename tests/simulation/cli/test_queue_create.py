@@ -10,7 +10,7 @@ from tests.conformance.delivery_backends import with_backend
 def test_the_options_choose_the_partitions_of_the_topic(monkeypatch):
     topics = []
 
-    def run(work, *, changes):
+    def change(work):
         responses = []
 
         async def scenario(backend):
@@ -24,7 +24,7 @@ def test_the_options_choose_the_partitions_of_the_topic(monkeypatch):
         with_backend.run(scenario)
         return responses[0]
 
-    monkeypatch.setattr(queues, "change", run)
+    monkeypatch.setattr(queues, "change", change)
     monkeypatch.setattr(queues, "_show", lambda *_: None)
     arguments = ["create", "orders", "--partitions", "3", "--replication-factor", "1"]
     arguments += ["--dead-letter-exchange", "", "--dead-letter-routing-key", "ActiveMQ.DLQ"]

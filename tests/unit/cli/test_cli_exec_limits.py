@@ -8,7 +8,7 @@ from typing import Literal
 import pytest
 
 from node.cli.framework.failures import CommandFailed
-from node.cli.messages.consume import Commands, Ending
+from node.cli.messages.consume import Commands, IdleWatch
 from quorumq.testing import MemoryBroker
 
 
@@ -24,8 +24,8 @@ async def consume(
         for key, value in records:
             await client.send("t", value, key=key, headers=[("a=b", b"\0" * 140_000)])
         async with client.consumer("t", "q", window_records=1) as consumer:
-            ending = Ending(client, consumer, idle_s=None, timeout_s=10.0)
-            await Commands(client, consumer, command, len(records), ending=ending).run(1)
+            idle = IdleWatch(client, consumer, idle_s=None, timeout_s=10.0)
+            await Commands(client, consumer, command, len(records), idle=idle).run(1)
 
 
 async def test_every_key_reaches_the_command(tmp_path: Path) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from node.cli.messages.consume import Commands, Ending
+from node.cli.messages.consume import Commands, IdleWatch
 from quorumq.testing import MemoryBroker
 
 
@@ -30,6 +30,6 @@ async def test_what_is_given_up_for_good_is_told(
         )
         await client.send("t", b"")
         async with client.consumer("t", "q") as consumer:
-            ending = Ending(client, consumer, idle_s=None, timeout_s=10.0)
-            await Commands(client, consumer, "exit 1", 1, ending=ending).run(1)
+            idle = IdleWatch(client, consumer, idle_s=None, timeout_s=10.0)
+            await Commands(client, consumer, "exit 1", 1, idle=idle).run(1)
     assert capsys.readouterr().err == told

@@ -17,10 +17,10 @@ IN_USE = deletion_refusal(pb.DeleteQueueRequest(if_unused=True), pb.QueueInfo(co
 @pytest.mark.parametrize("verb", ["delete", "purge"])
 @pytest.mark.parametrize(("refusal", "has_hint"), [(QueueLocked("q"), True), (IN_USE, False)])
 def test_force_is_suggested_only_where_it_helps(monkeypatch, verb, refusal, has_hint):
-    def run(*_, changes):
-        raise failed(from_message(refusal.error), changes=changes)
+    def change(_work):
+        raise failed(from_message(refusal.error), changes=True)
 
-    monkeypatch.setattr(queues, "change", run)
+    monkeypatch.setattr(queues, "change", change)
     failure = CliRunner().invoke(queues.command, [verb, "q", "--yes"]).exception
     assert failure.exit_code == failures.REFUSED
     assert ("--force" in failure.message) == has_hint
