@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import filterfalse
@@ -39,11 +40,11 @@ _DROP_SCANS = 4  # So many calls of `due_drop` cover all positions.
 class _Findings:
     """Spares a partition the searches for work while their result cannot change."""
 
-    drop_inputs: tuple[int, ...] = ()
-    fruitless_drop_scans: int = 0
-    slowest_stream: str = ""
+    drop_inputs: tuple[int, ...] = ()  # what the scans for deleted subscriptions depend on
+    empty_drop_scans: int = 0  # in a row, since those inputs changed
+    slowest_stream: str = ""  # the subscription that held back the last trim
     has_proposed: bool = False
-    quiet_state: tuple[int, ...] = ()
+    quiet_state: tuple[int, ...] = ()  # the result of `_state` at the last check
     quiet_until: float = 0.0  # Before this loop time, nothing becomes due in that state.
 
 
@@ -64,7 +65,7 @@ class LeaderMaintenance:
         self._replicas = replicas
         self._catalog = catalog
         self._is_deleted = catalog.is_deleted
-        self._findings: dict[int, _Findings] = {}  # by group
+        self._findings = defaultdict[int, _Findings](_Findings)  # by group
         self._damaged = damaged
         self._interval_s = interval_ms / 1000
 
@@ -133,7 +134,7 @@ class LeaderMaintenance:
         self._propose(local, store.due_expiry(self._is_nameless))
         self._drop(local)
         found = self._findings[local.group_id]
-        is_done = found.fruitless_drop_scans >= _DROP_SCANS and not found.has_proposed
+        is_done = found.empty_drop_scans >= _DROP_SCANS and not found.has_proposed
         quiet_ms = store.time_to_expiry_ms() if is_done and not may_trim else 0
         found.quiet_state, found.has_proposed = self._state(local), False
         found.quiet_until = asyncio.get_running_loop().time() + quiet_ms / 1000
@@ -163,9 +164,9 @@ class LeaderMaintenance:
             return inf
         self.check(local)
         found = self._findings[local.group_id]
-        while 0 < found.fruitless_drop_scans < _DROP_SCANS:  # Any deletion would restart them.
+        while 0 < found.empty_drop_scans < _DROP_SCANS:  # Any deletion would restart them.
             self._drop(local)
-        if found.fruitless_drop_scans < _DROP_SCANS:
+        if found.empty_drop_scans < _DROP_SCANS:
             return 0
         if local.store.is_trim_partial or local.store.is_correcting:
             return 0
@@ -188,18 +189,18 @@ class LeaderMaintenance:
         return store.leader_term, store.machine.applied_index, changes, is_current
 
     def _drop(self, local: LocalReplica) -> None:
-        """Looks for the state of deleted subscriptions, unless nothing has been deleted or added
+        """Drops the state of deleted subscriptions, unless nothing has been deleted or added
         since the last full scan."""
-        store, found = local.store, self._findings.setdefault(local.group_id, _Findings())
+        store, found = local.store, self._findings[local.group_id]
         sizes = store.machine.positions.count, store.machine.origins.count
         deletions = self._catalog.deleted_subscription_count
         inputs = store.leader_term, deletions, len(store.machine.queues), *sizes
         if inputs != found.drop_inputs:
-            found.drop_inputs, found.fruitless_drop_scans = inputs, 0
-        if found.fruitless_drop_scans < _DROP_SCANS:
+            found.drop_inputs, found.empty_drop_scans = inputs, 0
+        if found.empty_drop_scans < _DROP_SCANS:
             command = store.due_drop(self._is_deleted)
             scans = 1 if any(sizes) else _DROP_SCANS  # Every call covers all queues.
-            found.fruitless_drop_scans = 0 if command else found.fruitless_drop_scans + scans
+            found.empty_drop_scans = 0 if command else found.empty_drop_scans + scans
             self._propose(local, command)
 
     def _trim(self, local: LocalReplica, settings: TopicSettings) -> None:
@@ -220,7 +221,7 @@ class LeaderMaintenance:
     def _consumed_by(self, local: LocalReplica) -> Sequence[str]:
         """Returns the subscriptions, including any that began before this node learned of them.
         A stream that still needs the first record stands for all, because none can be trimmed."""
-        machine, found = local.store.machine, self._findings.setdefault(local.group_id, _Findings())
+        machine, found = local.store.machine, self._findings[local.group_id]
         slowest = found.slowest_stream
         is_known = slowest and not self._is_deleted(slowest)
         if is_known and machine.done_below(slowest) <= machine.first_offset:
@@ -235,7 +236,7 @@ class LeaderMaintenance:
         """Proposes without waiting. If the command is lost, it is due again at the next check."""
         if command is None:
             return
-        self._findings.setdefault(local.group_id, _Findings()).has_proposed = True
+        self._findings[local.group_id].has_proposed = True
         try:
             future = local.group.propose(codec.encode(command), expected_term=local.group.term)
         except RaftRefused as error:

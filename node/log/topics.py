@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from copy import deepcopy
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import filterfalse
 
 from cluster import features
@@ -56,20 +56,13 @@ from node.store.metadata.topics.topic_settings import (
 from quorumq.v1 import admin_pb2 as pb
 
 
+@dataclass(eq=False)
 class AdminTopics:
-    def __init__(
-        self,
-        cluster: Cluster,
-        router: PartitionRouter,
-        access: CatalogAccess,
-        growth: GrowthDriver,
-        tiering: TieringChecks,
-    ) -> None:
-        self.tiering = tiering
-        self._growth = growth
-        self._cluster = cluster
-        self._router = router
-        self._access = access
+    cluster: Cluster
+    router: PartitionRouter
+    access: CatalogAccess
+    growth: GrowthDriver
+    tiering: TieringChecks
 
     # --- create ----------------------------------------------------------------------------------
 
@@ -90,9 +83,9 @@ class AdminTopics:
         name, config = full_name(request.name), request.config
         refuse_unknown_fields(config, "config")
         _refuse_violations(violations(config, feature_level_max=self._feature_level))
-        await self._access.current(deadline)
+        await self.access.current(deadline)
         await self._ensure_version(config)
-        catalog = self._access.catalog
+        catalog = self.access.catalog
         topic, created_id = catalog.topic_by_name(name), ""
         if topic is None:
             await self.tiering.check_limits(None, config, "config")
@@ -106,7 +99,7 @@ class AdminTopics:
                 )
         existed = topic.topic_id != created_id
         if existed:
-            _refuse_other_settings(topic, config, topic_factor(self._access.catalog, topic))
+            _refuse_other_settings(topic, config, topic_factor(self.access.catalog, topic))
         if not request.validate_only:
             await self._await_leaders(topic, Deadline(min(HOLD_S, deadline.left_s())))
         return pb.CreateTopicResponse(topic=topic_info(topic), already_existed=existed)
@@ -114,16 +107,16 @@ class AdminTopics:
     async def _ensure_version(self, config: pb.TopicConfig) -> None:
         """Older nodes would ignore these settings. Raises RequestRefused."""
         if config.retention_keeps_backlog:
-            await self._router.ensure_cluster_version(features.KEPT_BACKLOG)
+            await self.router.ensure_cluster_version(features.KEPT_BACKLOG)
         if config.compaction:
-            await self._router.ensure_cluster_version(features.COMPACTION)
+            await self.router.ensure_cluster_version(features.COMPACTION)
         if config.placement == pb.PLACEMENT_SHARED:
-            await self._router.ensure_cluster_version(features.SHARED_GROUPS)
+            await self.router.ensure_cluster_version(features.SHARED_GROUPS)
 
     async def _create(self, make: Callable[[], t.CreateTopic], deadline: Deadline) -> str:
         """Returns the new topic's id, or "" if it exists. The caller then compares the settings."""
         with ignoring("ALREADY_EXISTS"):
-            reply = await self._access.command(make, t.TopicCreated, deadline)
+            reply = await self.access.command(make, t.TopicCreated, deadline)
             return "" if reply.already_existed else reply.topic_id
         return ""
 
@@ -138,11 +131,11 @@ class AdminTopics:
         """`queue` is the one for which the topic is created. Raises RequestRefused."""
         partitions = config.partitions if config.HasField("partitions") else 1
         subject = queue or named_subject(name, ResourceKind.TOPIC)
-        catalog = self._access.catalog
+        catalog = self.access.catalog
         if is_placed_shared(catalog, config, subject, by_default=prefers_shared):
             factor, final = shared_factors(catalog)
             settings = stored_settings(config, self._feature_level, final if final > factor else 0)
-            return shared_creation(self._cluster, catalog, name, factor, settings)
+            return shared_creation(self.cluster, catalog, name, factor, settings)
         by_policy = policy_factor(catalog, subject)
         factor = max(config.replication_factor, by_policy) or self._replication_factor(config)
         pending = 0 if by_policy else _pending_default(config, factor)
@@ -152,12 +145,12 @@ class AdminTopics:
             partitions=partitions,
             replication_factor=factor,
             settings=stored_settings(config, self._feature_level, pending),
-            assignment=assign_replicas(self._cluster, partitions, factor, rotation),
+            assignment=assign_replicas(self.cluster, partitions, factor, rotation),
         )
 
     def _preview(self, command: t.CreateTopic) -> pb.TopicInfo:
         """Raises RequestRefused QUOTA."""
-        full = full_limit(self._access.catalog, command)
+        full = full_limit(self.access.catalog, command)
         if full is not None:
             raise RequestRefused(
                 "QUOTA", f"the cluster can have {full[1]} {full[0]} at most", limit=full
@@ -179,18 +172,18 @@ class AdminTopics:
 
     @property
     def _feature_level(self) -> int:
-        return feature_level_of(self._access.catalog)
+        return feature_level_of(self.access.catalog)
 
     def _replication_factor(self, config: pb.TopicConfig) -> int:
         if config.HasField("replication_factor"):
             return config.replication_factor
-        return default_factor(self._access.catalog)
+        return default_factor(self.access.catalog)
 
     async def _await_leaders(self, topic: Topic, deadline: Deadline) -> None:
         """Returns when every partition has a leader, or at the deadline."""
         with suppress(RequestRefused):
             for group_id in topic.group_ids:
-                await self._router.hold(group_id, deadline)
+                await self.router.hold(group_id, deadline)
 
     # --- alter -----------------------------------------------------------------------------------
 
@@ -198,18 +191,18 @@ class AdminTopics:
         deadline = Deadline.of(call)
         refuse_unknown_fields(request.config, "config")
         name, topic_id = _managed_name(request.name), _topic_id(request)
-        await self._access.current(deadline)
+        await self.access.current(deadline)
         await self._ensure_version(request.config)
         topic, command, partitions = self._alteration(name, topic_id, request)
         await self.tiering.check_change(topic, command.settings, deadline)
         if partitions > topic.partitions:
-            await self._growth.check(
+            await self.growth.check(
                 replace(topic, replication_factor=command.replication_factor), partitions
             )
         if _needs_own_group(topic, command, partitions, request):
-            check_dedication(self._access.catalog, topic)
+            check_dedication(self.access.catalog, topic)
             if not request.validate_only:
-                await dedicate(self._access, topic, deadline)
+                await dedicate(self.access, topic, deadline)
                 request = deepcopy(request)
                 request.config.ClearField("placement")  # It may be SHARED, from a description.
             topic = replace(topic, is_shared=False)
@@ -217,25 +210,25 @@ class AdminTopics:
             return pb.AlterTopicResponse(topic=_altered(topic, command, partitions))
         if request.activate:
             await self._activate(topic, deadline)
-        reply = await self._access.command(
+        reply = await self.access.command(
             lambda: self._alteration(name, topic.topic_id, request)[1], t.TopicAltered, deadline
         )
         if partitions > topic.partitions:
-            await self._growth.grow(topic, partitions, deadline)
-        topic = self._access.replicated_topic_here(name, topic_id)
+            await self.growth.grow(topic, partitions, deadline)
+        topic = self.access.replicated_topic_here(name, topic_id)
         return pb.AlterTopicResponse(
             topic=topic_info(topic), operation_id=reply.operation_id or self._moving(topic)
         )
 
     async def _activate(self, topic: Topic, deadline: Deadline) -> None:
-        await self._router.ensure_cluster_version(features.CONFINED_COPIES)
+        await self.router.ensure_cluster_version(features.CONFINED_COPIES)
         command = t.ActivateTopic(topic_id=topic.topic_id)
-        await self._access.command(lambda: command, c.Done, deadline)
+        await self.access.command(lambda: command, c.Done, deadline)
 
     def _moving(self, topic: Topic) -> str | None:
         """Returns the running operation that changes the topic's replication, which an earlier
         attempt may have started."""
-        for row in self._access.catalog.running_operations():
+        for row in self.access.catalog.running_operations():
             if row.kind == OperationKind.ALTER_REPLICATION and row.owner == topic.number:
                 return row.operation_id
         return None
@@ -248,7 +241,7 @@ class AdminTopics:
         topic, command, partitions = self._alteration(name, topic_id, request)
         await self.tiering.check_change(topic, command.settings, deadline)
         if _needs_own_group(topic, command, partitions, request) and not request.validate_only:
-            await dedicate(self._access, topic, deadline)
+            await dedicate(self.access, topic, deadline)
 
     def alter_command(
         self, name: str, topic_id: str | None, request: pb.AlterTopicRequest
@@ -260,7 +253,7 @@ class AdminTopics:
         if topic.is_shared and _needs_own_group(topic, command, partitions, request):
             if not request.validate_only:
                 _refuse_violations([("config.placement", "must become DEDICATED first")])
-            check_dedication(self._access.catalog, topic)
+            check_dedication(self.access.catalog, topic)
         return topic, command
 
     def _alteration(
@@ -268,7 +261,7 @@ class AdminTopics:
     ) -> tuple[Topic, t.AlterTopic, int]:
         """Also returns the wanted number of partitions. Raises RequestRefused TOPIC_NOT_FOUND,
         TOPIC_REPLACED, BAD_CONFIG, BAD_REQUEST, NOT_ENOUGH_NODES."""
-        topic = self._access.replicated_topic_here(name, topic_id)
+        topic = self.access.replicated_topic_here(name, topic_id)
         old = pb.TopicConfig.FromString(topic.settings)
         old.partitions, old.replication_factor = topic.partitions, topic.replication_factor
         new = merged(old, request.config, request.update_mask)
@@ -292,15 +285,15 @@ class AdminTopics:
             wrong.append(("config.feature_level", f"may only rise, from {level}"))
         _refuse_violations(wrong)
         if new.partitions > topic.partitions:
-            for row in self._access.catalog.subscriptions_of(topic.number):
+            for row in self.access.catalog.subscriptions_of(topic.number):
                 subscription = pb.SubscriptionConfig.FromString(row.settings)
                 refuse_lifetime(effective_config(subscription), "config.partitions")
         factor = self._replication_factor(new)
-        active = self._access.catalog.active_machine_count()
+        active = self.access.catalog.active_machine_count()
         if factor > max(active, topic.replication_factor):
             raise RequestRefused("NOT_ENOUGH_NODES", f"{factor} replicas on {active} active nodes")
         is_chosen = "replication_factor" in named
-        if is_chosen and factor < (least := topic_factor(self._access.catalog, topic)):
+        if is_chosen and factor < (least := topic_factor(self.access.catalog, topic)):
             _refuse_violations([("config.replication_factor", f"a policy requires {least}")])
         pending = _pending_default(new, factor) if is_chosen else pending_factor(topic)
         keeps_settings = topic.mirror and list(named) == ["replication_factor"]  # the source's
@@ -322,26 +315,26 @@ class AdminTopics:
         only what was in the lost partitions."""
         deadline = Deadline.of(call)
         name, topic_id = _managed_name(request.name), _topic_id(request)
-        await self._access.current(deadline)
-        catalog = self._access.catalog
+        await self.access.current(deadline)
+        catalog = self.access.catalog
         is_gone = catalog.topic_by_name(name) is None
         if is_gone and topic_id is not None and catalog.was_deleted(topic_id):
             return pb.DeleteTopicResponse(topic_id=topic_id)
         # Decided once: a second try must not delete a topic that took the name meanwhile.
-        topic = self._access.replicated_topic_here(name, topic_id)
+        topic = self.access.replicated_topic_here(name, topic_id)
         if topic.is_internal and all(map(self._has_replica, topic.group_ids)):
             text = f"{name} can be deleted only after all replicas of a partition were removed"
             raise RequestRefused("OPERATION_CONFLICT", text)
         if topic.name == SHARED_TOPIC:
             lost = list(filterfalse(self._has_replica, topic.group_ids))
-            await replace_lost_groups(self._cluster, self._access, lost, deadline)
+            await replace_lost_groups(self.cluster, self.access, lost, deadline)
             return pb.DeleteTopicResponse(topic_id=topic.topic_id)
         command = t.DeleteTopic(topic_id=topic.topic_id)
-        await self._access.command(lambda: command, c.Done, deadline)
+        await self.access.command(lambda: command, c.Done, deadline)
         return pb.DeleteTopicResponse(topic_id=command.topic_id)
 
     def _has_replica(self, group_id: int) -> bool:
-        catalog = self._access.catalog
+        catalog = self.access.catalog
         group = catalog.group(group_id)
         # A replacement that the controller has planned is empty until a leader adds it.
         return group is not None and any(
@@ -411,8 +404,7 @@ def _pending_default(config: pb.TopicConfig, factor: int) -> int:
 def stored_settings(config: pb.TopicConfig, feature_level: int, pending: int) -> bytes:
     """Returns what the catalog keeps: the fields that were given, the pending replication factor,
     and the feature level, so that it does not rise with the software."""
-    kept = pb.TopicConfig()
-    kept.CopyFrom(config)
+    kept = deepcopy(config)
     kept.ClearField("partitions")
     kept.ClearField("placement")
     kept.ClearField("replication_factor")

@@ -97,7 +97,7 @@ def _origins(listener: str) -> Any:
         " `https://app.example.com,https://*.example.net`. `*` allows all pages and needs"
         " `auth_mode=required`. Programs other than browsers need no entry."
     )
-    return _setting((), parse_origin_patterns, meaning, shown="none")
+    return _list(parse_origin_patterns, meaning)
 
 
 def _bytes(default: int, meaning: str, *, least: int = 0) -> Any:
@@ -110,6 +110,18 @@ def _number(default: int, meaning: str, *, least: int = 1) -> Any:
 
 def _duration(default_ms: int, meaning: str, *, least: int = 1) -> Any:
     return _setting(default_ms, parse_duration_ms(least), meaning)
+
+
+def _list(parse: Callable[[object], Any], meaning: str, *, shown: str = "none") -> Any:
+    return _setting((), parse, meaning, shown=shown)
+
+
+def _switch(default: bool, meaning: str) -> Any:
+    return _setting(default, _parse_switch, meaning)
+
+
+def _keyword(default: str, meaning: str, *, shown: str = "") -> Any:
+    return _setting(default, _parse_keyword, meaning, shown=shown)
 
 
 def _file(meaning: str, *, shown: str = "none") -> Any:
@@ -211,13 +223,11 @@ class Settings:
 
     # --- HTTP API and console
     http_listen: str = _listen("Listen address for the HTTP API and the console.")
-    http_allowed_hosts: tuple[str, ...] = _setting(
-        (),
+    http_allowed_hosts: tuple[str, ...] = _list(
         parse_host_patterns,
         "Host names under which the HTTP port may be reached, besides IP addresses, `localhost` and"
         " the hosts in `advertise` and `http_listen`: `mq.example.com,*.example.net`. `*` allows"
         " all names and needs `auth_mode=required`.",
-        shown="none",
     )
     http_connections_max: int = _connections("HTTP", _REPLACES_IDLE, 1_024)
     http_idle_ms: int = _duration(
@@ -263,9 +273,8 @@ class Settings:
         "Time after which a Kafka connection is closed if it has no request in progress.",
         least=100,
     )
-    kafka_auto_create_topics: bool = _setting(
+    kafka_auto_create_topics: bool = _switch(
         True,
-        _parse_switch,
         "Create a missing topic when a Kafka client that has the right to create it asks for it.",
     )
     kafka_default_partitions: int = _number(
@@ -276,8 +285,7 @@ class Settings:
     amqp_listen: str = _listen("Listen address for AMQP 0-9-1 clients.")
     amqp_advertise: str = _listed_address("amqp", "AMQP")
     amqp_connections_max: int = _connections("AMQP", _REPLACES_ANONYMOUS)
-    amqp_virtual_hosts: tuple[str, ...] = _setting(
-        (),
+    amqp_virtual_hosts: tuple[str, ...] = _list(
         parse_names,
         "Virtual hosts that AMQP clients may open, such as `/,shop`. Others are refused.",
         shown="any",
@@ -287,8 +295,7 @@ class Settings:
     redis_listen: str = _listen("Listen address for Redis Streams clients.")
     redis_advertise: str = _listed_address("redis", "Redis")
     redis_connections_max: int = _connections("Redis", _REPLACES_ANONYMOUS)
-    redis_databases: tuple[str, ...] = _setting(
-        (),
+    redis_databases: tuple[str, ...] = _list(
         parse_names,
         "Namespaces of the Redis databases from 0 on, such as `default,shop`. Any later database N"
         " is the namespace `dbN`. Set it alike on all nodes.",
@@ -341,12 +348,10 @@ class Settings:
     mqtt_websocket_origins: tuple[str, ...] = _origins("mqtt_websocket")
 
     # --- proxies
-    proxy_protocol_networks: tuple[str, ...] = _setting(
-        (),
+    proxy_protocol_networks: tuple[str, ...] = _list(
         parse_networks,
         "Networks whose connections must begin with a PROXY protocol header, version 1 or 2, such"
         " as `10.0.1.0/24,10.0.2.7`. Other clients connect directly.",
-        shown="none",
     )
     proxy_protocol_listeners: tuple[str, ...] = _setting(
         CLIENT_LISTENERS,
@@ -355,21 +360,17 @@ class Settings:
         " `redis`, `openwire`, `stomp`, `stomp_websocket`, `mqtt`, `mqtt_websocket`.",
         shown="all",
     )
-    proxy_protocol_optional: bool = _setting(
+    proxy_protocol_optional: bool = _switch(
         False,
-        _parse_switch,
         "Also accept connections without a header from `proxy_protocol_networks`.",
     )
-    trusted_proxies: tuple[str, ...] = _setting(
-        (),
+    trusted_proxies: tuple[str, ...] = _list(
         parse_networks,
         "Networks of HTTP proxies whose `trusted_proxy_header` names the client of an HTTP, SQS or"
         " gRPC request.",
-        shown="none",
     )
-    trusted_proxy_header: str = _setting(
+    trusted_proxy_header: str = _keyword(
         "x-forwarded-for",
-        _parse_keyword,
         "Header that `trusted_proxies` append to: `x-forwarded-for` or `forwarded`.",
     )
 
@@ -385,9 +386,8 @@ class Settings:
     tls_ca_file: Path | None = _file(  # noqa: RUF009
         "PEM file with the CAs that sign node and client certificates."
     )
-    tls_mode: str = _setting(
+    tls_mode: str = _keyword(
         "",
-        _parse_keyword,
         "`required` accepts only TLS. `preferred` also accepts plaintext. `allowed` accepts both,"
         " and connects to other nodes in plaintext.",
         shown="`required`, if `tls_cert_file` is set",
@@ -407,9 +407,8 @@ class Settings:
     )
 
     # --- authentication
-    auth_mode: str = _setting(
+    auth_mode: str = _keyword(
         "disabled",
-        _parse_keyword,
         "`required` rejects callers without credentials. `permissive` verifies credentials and"
         " applies ACLs, but gives callers without credentials full access. `disabled` ignores"
         " credentials.",
@@ -418,9 +417,8 @@ class Settings:
         "File with a token of at least 32 characters that authenticates as `root`, which has all"
         " rights. Changes apply without a restart."
     )
-    auth_hide_names: bool = _setting(
+    auth_hide_names: bool = _switch(
         False,
-        _parse_switch,
         "Keep reply addresses and JMS advisories from revealing the names of other users. Some"
         " clients then need further rights.",
     )
@@ -445,7 +443,7 @@ class Settings:
     oidc_groups_claim: str = _text("groups", "Claim that lists the groups `group:<value>`.")
 
     # --- logs
-    log_format: str = _setting("json", _parse_keyword, "Log format: `json` or `console`.")
+    log_format: str = _keyword("json", "Log format: `json` or `console`.")
     log_level: str = _setting(
         "info", _parse_log_level, "Minimum log level: `debug`, `info`, `warning` or `error`."
     )

@@ -171,19 +171,16 @@ def read_fields(record: pb.Record) -> JmsFields:
     names = details.header_names
     message_id = properties.pop(names["JMSMessageID"], None)
     fields = JmsFields(
-        message_id if type(message_id) is str else _text(message_id),
-        None,
-        None,
-        None,
-        details.destination,
-        _group_id(record.key if record.HasField("key") else None),
-        details.group_sequence,
-        details.priority,
-        details.is_persistent,
-        record.timestamp_ms,
-        _expiration(record),
-        properties,
-        details.adapter_data,
+        message_id=message_id if type(message_id) is str else _text(message_id),
+        destination=details.destination,
+        group_id=_group_id(record.key if record.HasField("key") else None),
+        group_sequence=details.group_sequence,
+        priority=details.priority,
+        is_persistent=details.is_persistent,
+        timestamp_ms=record.timestamp_ms,
+        expires_at_ms=_expiration(record),
+        properties=properties,
+        adapter_data=details.adapter_data,
     )
     if properties or details.hidden_properties:
         fields.correlation_id = _text(properties.pop(names["JMSCorrelationID"], None))

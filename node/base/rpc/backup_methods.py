@@ -6,26 +6,29 @@ from node.v1 import backup_pb2 as pb
 from quorumq.channel import Kind, M, Method, N, method
 
 
-def _method(request: type[M], response: type[N]) -> Method[M, N]:
-    path = "/node.v1.BackupService/" + request.__name__.removesuffix("Request")
+def unary_method(
+    request: type[M], response: type[N], service: str = "BackupService"
+) -> Method[M, N]:
+    """Declares a repeatable call that is named after its request."""
+    path = f"/node.v1.{service}/" + request.__name__.removesuffix("Request")
     return method(path, Kind.UNARY, request, response, repeatable=True)
 
 
-EXPORT_CATALOG = _method(pb.ExportCatalogRequest, pb.ExportCatalogResponse)
-CAPTURE_PARTITION = _method(pb.CapturePartitionRequest, pb.CapturePartitionResponse)
-EXPORT_STATE = _method(pb.ExportStateRequest, pb.ExportStateResponse)
-EXPORT_RECORDS = _method(pb.ExportRecordsRequest, pb.ExportRecordsResponse)
-INSPECT_PARTITION = _method(pb.InspectPartitionRequest, pb.InspectPartitionResponse)
-HOLD_COMMITS = _method(pb.HoldCommitsRequest, pb.HoldCommitsResponse)
-BEGIN_RESTORE = _method(pb.BeginRestoreRequest, pb.BeginRestoreResponse)
-IMPORT_CATALOG = _method(pb.ImportCatalogRequest, pb.ImportCatalogResponse)
-IMPORT_PARTITION = _method(pb.ImportPartitionRequest, pb.ImportPartitionResponse)
-END_RESTORE = _method(pb.EndRestoreRequest, pb.EndRestoreResponse)
-LIST_SHARED_TOPICS = _method(pb.ListSharedTopicsRequest, pb.ListSharedTopicsResponse)
-EXPORT_TOPICS = _method(pb.ExportTopicsRequest, pb.ExportTopicsResponse)
-EXPORT_INSTANCES = _method(pb.ExportInstancesRequest, pb.ExportInstancesResponse)
-LIST_TRANSFERS = _method(pb.ListTransfersRequest, pb.ListTransfersResponse)
-BEGIN_SHARED_RESTORE = _method(pb.BeginSharedRestoreRequest, pb.BeginSharedRestoreResponse)
-IMPORT_INSTANCES = _method(pb.ImportInstancesRequest, pb.ImportInstancesResponse)
-END_SHARED_RESTORE = _method(pb.EndSharedRestoreRequest, pb.EndSharedRestoreResponse)
-ESTIMATE_RESTORE = _method(pb.EstimateRestoreRequest, pb.EstimateRestoreResponse)
+EXPORT_CATALOG = unary_method(pb.ExportCatalogRequest, pb.ExportCatalogResponse)
+CAPTURE_PARTITION = unary_method(pb.CapturePartitionRequest, pb.CapturePartitionResponse)
+EXPORT_STATE = unary_method(pb.ExportStateRequest, pb.ExportStateResponse)
+EXPORT_RECORDS = unary_method(pb.ExportRecordsRequest, pb.ExportRecordsResponse)
+INSPECT_PARTITION = unary_method(pb.InspectPartitionRequest, pb.InspectPartitionResponse)
+HOLD_COMMITS = unary_method(pb.HoldCommitsRequest, pb.HoldCommitsResponse)
+BEGIN_RESTORE = unary_method(pb.BeginRestoreRequest, pb.BeginRestoreResponse)
+IMPORT_CATALOG = unary_method(pb.ImportCatalogRequest, pb.ImportCatalogResponse)
+IMPORT_PARTITION = unary_method(pb.ImportPartitionRequest, pb.ImportPartitionResponse)
+END_RESTORE = unary_method(pb.EndRestoreRequest, pb.EndRestoreResponse)
+LIST_SHARED_TOPICS = unary_method(pb.ListSharedTopicsRequest, pb.ListSharedTopicsResponse)
+EXPORT_TOPICS = unary_method(pb.ExportTopicsRequest, pb.ExportTopicsResponse)
+EXPORT_INSTANCES = unary_method(pb.ExportInstancesRequest, pb.ExportInstancesResponse)
+LIST_TRANSFERS = unary_method(pb.ListTransfersRequest, pb.ListTransfersResponse)
+BEGIN_SHARED_RESTORE = unary_method(pb.BeginSharedRestoreRequest, pb.BeginSharedRestoreResponse)
+IMPORT_INSTANCES = unary_method(pb.ImportInstancesRequest, pb.ImportInstancesResponse)
+END_SHARED_RESTORE = unary_method(pb.EndSharedRestoreRequest, pb.EndSharedRestoreResponse)
+ESTIMATE_RESTORE = unary_method(pb.EstimateRestoreRequest, pb.EstimateRestoreResponse)

@@ -16,13 +16,12 @@ M = TypeVar("M", bound=Message)
 def refuse_unknown_fields(message: Message, field: str) -> None:
     """A setting of a newer contract must not be ignored. Raises RequestRefused
     FEATURE_NOT_ENABLED."""
-    fields = UnknownFieldSet(message)
-    unknown = [fields[i].field_number for i in range(len(fields))]
-    if unknown:
+    if unknown := UnknownFieldSet(message):
+        number = unknown[0].field_number
         raise RequestRefused(
             "FEATURE_NOT_ENABLED",
-            f"field {unknown[0]} of {message.DESCRIPTOR.name} is not known to this node",
-            feature=f"{field}.{unknown[0]}",
+            f"field {number} of {message.DESCRIPTOR.name} is not known to this node",
+            feature=f"{field}.{number}",
         )
 
 

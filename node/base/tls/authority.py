@@ -83,9 +83,8 @@ class CertificateAuthority(KeyPair):
         user, colon, client_id = user.partition(":")
         if colon and not client_id:
             raise ValueError("an MQTT client id must follow the colon")
-        names = [x509.UniformResourceIdentifier(MQTT_CLIENT_URI_PREFIX + quote(client_id))] * bool(
-            colon
-        )
+        uri = x509.UniformResourceIdentifier(MQTT_CLIENT_URI_PREFIX + quote(client_id))
+        names = [uri] if colon else []
         if not 0 < len(user.encode()) <= _COMMON_NAME_BYTES_MAX:
             raise ValueError(f"a certificate's user name has 1 to {_COMMON_NAME_BYTES_MAX} bytes")
         return self._issue(user, lifetime, [ExtendedKeyUsageOID.CLIENT_AUTH], names)

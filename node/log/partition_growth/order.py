@@ -117,8 +117,9 @@ class QueueHold:
         self._released_at: int | None = None
         self._asked_at: int | None = None
 
-    def is_held(self) -> bool:
-        """While the queue is held, this starts an inquiry unless one is under way."""
+    def poll(self) -> bool:
+        """Returns whether the queue is held. If so, it starts an inquiry unless one is under
+        way."""
         if self._released_at != self._queue.seeks and self._asked_at is None:
             self._asked_at = self._queue.seeks
             self._order.inquire(self._local, self._queue.subscription_id, self._answered)

@@ -72,6 +72,7 @@ def _sharing_refusal(
         text = "shared placement needs a newer version of quorumq on all nodes"
         feature = f"machine_version_{features.SHARED_GROUPS}"
         return RequestRefused("FEATURE_NOT_ENABLED", text, feature=feature)
+    current, final = shared_factors(catalog)
     if config.partitions > 1:
         why = "a shared topic has one partition"
     elif config.compaction:
@@ -80,10 +81,10 @@ def _sharing_refusal(
         why = "a shared topic cannot be tiered"
     elif not (wanted := max(config.replication_factor, by_policy)):
         return None
-    elif wanted != (factors := shared_factors(catalog))[0]:
-        why = f"a shared topic has {factors[0]} replicas, but this one needs {wanted}"
-    elif wanted == by_policy or wanted == factors[1] or config.placement == pb.PLACEMENT_SHARED:
+    elif wanted != current:
+        why = f"a shared topic has {current} replicas, but this one needs {wanted}"
+    elif wanted in (by_policy, final) or config.placement == pb.PLACEMENT_SHARED:
         return None
     else:  # Its creator did not agree to the replicas that it would get later.
-        why = f"a shared topic will have {factors[1]} replicas"
+        why = f"a shared topic will have {final} replicas"
     return bad_config("config.placement", why)

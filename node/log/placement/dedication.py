@@ -114,9 +114,8 @@ class PolicyMoves:
         while True:
             self._woken.clear()
             factor, nodes = shared_factors(catalog)[1], catalog.active_machine_count()
-            if covered != (
-                state := (catalog.policy_changes, factor, nodes, self._read_only_mirrors())
-            ):
+            state = catalog.policy_changes, factor, nodes, self._read_only_mirrors()
+            if state != covered:
                 try:
                     await self._move_due(factor, nodes)
                 except RequestRefused as refused:

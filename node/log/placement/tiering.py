@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from cluster import features
 from node.base.rpc.call import Deadline
 from node.log.read.offsets import Offsets
@@ -15,18 +17,18 @@ from quorumq.v1.policies_pb2 import PolicySettings
 _Settings = pb.TopicConfig | PolicySettings
 
 
+@dataclass(eq=False)
 class TieringChecks:
     """Takes this node's `remote_store` for that of all nodes. Its methods raise RequestRefused."""
 
-    def __init__(self, router: PartitionRouter, offsets: Offsets, *, has_store: bool) -> None:
-        self._router = router
-        self._offsets = offsets
-        self._has_store = has_store
+    router: PartitionRouter
+    offsets: Offsets
+    has_store: bool
 
     async def require_store(self, field: str) -> None:
-        if not self._has_store:
+        if not self.has_store:
             raise bad_config(field, "tiered storage needs the setting remote_store on all nodes")
-        await self._router.ensure_cluster_version(features.TIERING)
+        await self.router.ensure_cluster_version(features.TIERING)
 
     async def check_limits(self, old: _Settings | None, new: _Settings, message: str) -> None:
         """Accepts unchanged limits, which a restore may have brought to nodes without a store."""
@@ -46,11 +48,11 @@ class TieringChecks:
 
     async def ends(self, topic: Topic, deadline: Deadline) -> list[pb.PartitionOffset]:
         """Returns the first local offset of each partition that has remote records."""
-        if not self._has_store or topic.is_shared:
+        if not self.has_store or topic.is_shared:
             return []
         queries = [pb.OffsetQuery(partition=number) for number in range(topic.partitions)]
         return [
             pb.PartitionOffset(partition=one.partition, offset=one.local_offset)
-            for one in await self._offsets.resolve(topic, queries, deadline)
+            for one in await self.offsets.resolve(topic, queries, deadline)
             if one.local_offset
         ]

@@ -34,8 +34,9 @@ class ReadBudget:
         self.holding: dict[BudgetShare, None] = {}
         # Readers whose clients have received nothing yet alternate with the others. Otherwise many
         # clients that never read would delay all readers for minutes.
-        self._waiting: tuple[dict[BudgetShare, None], ...] = ({}, {})
-        self._last_served = 0
+        # The key is `BudgetShare.has_received`.
+        self._waiting: dict[bool, dict[BudgetShare, None]] = {False: {}, True: {}}
+        self._last_served = False
         self._admitted: BudgetShare | None = None  # the share whose turn it is
         self._admitted_before: BudgetShare | None = None  # the admitted share at the last check
         self._timer: asyncio.TimerHandle | None = None
@@ -43,11 +44,11 @@ class ReadBudget:
     def of_user(self, user: str) -> ReadBudget:
         return self._of_users.setdefault(user, ReadBudget(user_part(self.bytes_max)))
 
-    def admits(self, share: BudgetShare) -> bool:
+    def try_admit(self, share: BudgetShare) -> bool:
         """Returns whether it is the share's turn, and otherwise queues it."""
         if share is self._admitted:
             return True
-        is_waited_for = self._admitted is not None or any(self._waiting)
+        is_waited_for = self._admitted is not None or any(self._waiting.values())
         if self.bytes - self.excess_bytes < self.bytes_max and not is_waited_for:
             return True
         self._waiting[share.has_received].setdefault(share)
@@ -57,7 +58,7 @@ class ReadBudget:
 
     def leave(self, share: BudgetShare) -> None:
         """Removes the share from the queue, or ends its turn."""
-        for waiting in self._waiting:
+        for waiting in self._waiting.values():
             waiting.pop(share, None)
         if share is self._admitted:
             self._admitted = None
@@ -66,11 +67,11 @@ class ReadBudget:
     def admit_next(self) -> None:
         if self._admitted is not None or self.bytes - self.excess_bytes >= self.bytes_max:
             return
-        for kind in (1 - self._last_served, self._last_served):
-            if waiting := self._waiting[kind]:
+        for has_received in (not self._last_served, self._last_served):
+            if waiting := self._waiting[has_received]:
                 share = self._admitted = next(iter(waiting))
                 del waiting[share]
-                self._last_served = kind
+                self._last_served = has_received
                 share.wake()
                 return
 
@@ -80,7 +81,7 @@ class ReadBudget:
         if self._admitted is not None and self._admitted is self._admitted_before:
             self.leave(self._admitted)  # Its client is not even receiving heartbeats.
         self._admitted_before = self._admitted
-        if any(self._waiting):
+        if any(self._waiting.values()):
             loop = asyncio.get_running_loop()
             for share in list(self.holding):
                 if loop.time() - share.reader.progress_at >= STALLED_S:
@@ -116,12 +117,12 @@ class BudgetShare:
         """Returns a share for data that the reader buffers before sending it."""
         return BudgetShare(self._budget, wake=wake, reader=self, user=self._user)
 
-    def has_room(self) -> bool:
+    def request_room(self) -> bool:
         """Returns whether it may hold more. If not, it waits for `wake` until it calls `leave`."""
-        if self._user_budget is not None and not self._user_budget.admits(self):
+        if self._user_budget is not None and not self._user_budget.try_admit(self):
             self._budget.leave(self)
             return False
-        return self._budget.admits(self)
+        return self._budget.try_admit(self)
 
     def leave(self) -> None:
         """Gives up its turn, or its place in the queue."""

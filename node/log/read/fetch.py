@@ -103,6 +103,8 @@ class _Target(NamedTuple):
 
 
 class _Confirmation(NamedTuple):
+    """Holds the ends that a partition's leader has reported, until the loop time `expires_at`."""
+
     leadership: Leadership | None
     stable_offset: int
     end_offset: int
@@ -187,13 +189,14 @@ class FetchService:
             one.local = local_voter(self._router, one.group_id)
 
     async def _locate(self, partitions: Sequence[FetchedPartition]) -> None:
+        """Finds the local replica and the bounds of each partition, or refuses it."""
         unsure, remote = [], 0
         for one in partitions:
             one.local = local = local_voter(self._router, one.group_id)
             remote += local is None
             if local is None and remote > REMOTE_PARTITIONS_MAX:
                 one.refused = RequestRefused("NOT_LEADER", "this node has no replica")
-            elif local is not None and self._knows_end(one, local):
+            elif local is not None and self._use_known_end(one, local):
                 self._update(one, local)
             else:
                 unsure.append(one)
@@ -204,8 +207,10 @@ class FetchService:
                 comes_last=lambda one: self._router.is_leaderless(one.group_id),
             )
 
-    def _knows_end(self, one: FetchedPartition, local: LocalReplica) -> bool:
-        """Even a leader asks about an offset beyond its end, because it may have been deposed."""
+    def _use_known_end(self, one: FetchedPartition, local: LocalReplica) -> bool:
+        """Returns whether the leader need not be asked, and then gives a follower's fetch the ends
+        that it has confirmed. Even a leader asks about an offset beyond its end, because it may
+        have been deposed."""
         if one.offset > local.store.machine.visible_end:
             return False
         if self._router.led_here(one.group_id) is not None:
@@ -288,6 +293,8 @@ class FetchService:
         deadline: Deadline,
         woken: asyncio.Event,
     ) -> None:
+        """Waits until `missing` more bytes are readable, or the remote store or another node has
+        records."""
         # The bytes ever stored, the readable end, and whether that is the partition's end.
         counted: dict[FetchedPartition, tuple[int, int, bool]] = {}
 

@@ -135,17 +135,14 @@ class PositionService:
         return await self._router.with_partition(topic, highest, deadline), found
 
 
+def commit_of(subscription_id: str, position: pb.CommitPosition) -> PositionCommit:
+    generation = position.generation if position.HasField("generation") else None
+    return PositionCommit(subscription_id, position.position, generation, position.metadata)
+
+
 async def _commit_here(local: LocalReplica, request: pb.CommitRequest) -> pb.CommitResponse:
     """Stores the positions. This is idempotent, because the last position wins."""
-    commits = tuple(
-        PositionCommit(
-            subscription_id=request.subscription_id,
-            position=commit.position,
-            generation=commit.generation if commit.HasField("generation") else None,
-            metadata=commit.metadata,
-        )
-        for commit in request.positions
-    )
+    commits = tuple(commit_of(request.subscription_id, one) for one in request.positions)
     done_below = local.store.machine.done_below(request.subscription_id)
     if any(commit.position < done_below for commit in commits):
         local.moves_back()
@@ -185,8 +182,8 @@ def _check_position(field: str, position: pb.CommitPosition) -> None:
 
 
 def _check_unique(field: str, partitions: Iterable[int]) -> None:
-    seen: dict[int, None] = {}
+    seen: set[int] = set()
     for number, partition in enumerate(partitions):
         if partition in seen:
             raise bad_request(f"{field}[{number}]", f"partition {partition} is named twice")
-        seen[partition] = None
+        seen.add(partition)

@@ -88,7 +88,7 @@ class RelaySource:
     async def _receive_all(self, stream: ResponseStream[wire.ReadResponse]) -> None:
         responses = aiter(stream)
         while True:
-            while self._share.bytes > _BUFFERED_BYTES_MAX or not self._share.has_room():
+            while self._share.bytes > _BUFFERED_BYTES_MAX or not self._share.request_room():
                 await self._until_taken()  # Flow control pauses the other node meanwhile.
             self._share.leave()  # The next response may take long, so others get the turn.
             try:

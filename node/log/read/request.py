@@ -44,10 +44,8 @@ def check_limits(request: pb.ReadRequest) -> ReceiveLimits:
     check_number("max_records", request.max_records)
     check_number("max_bytes", request.max_bytes)
     check_time_by(request.by)
-    return ReceiveLimits(
-        message_bytes_max=check_message_bytes(request.max_message_bytes),
-        accepts_zstd=accepts_zstd(request.accept_codecs),
-    )
+    bytes_max = check_message_bytes(request.max_message_bytes)
+    return ReceiveLimits(bytes_max, accepts_zstd(request.accept_codecs))
 
 
 def check_message_bytes(value: int) -> int:

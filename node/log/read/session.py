@@ -104,6 +104,16 @@ class HeldCursors:
         return True
 
 
+@dataclass(slots=True)
+class _Allowance:
+    """Tracks what remains of a Read's `max_records` and `max_bytes`. None means no limit."""
+
+    records: int | None
+    size: int | None
+    has_sent: bool = False  # The first delivery may exceed `size`.
+    is_spent: bool = False
+
+
 class ReadSession:
     """Produces the responses of one Read. Call `responses` only once.
 
@@ -139,9 +149,7 @@ class ReadSession:
         self._local: dict[int, LocalSource] = {}  # by partition
         self._ready: dict[Source, None] = {}
         self._notices: dict[int, wire.ReadResponse] = {}  # by partition; these are sent first
-        self._records_left = request.max_records or None
-        self._bytes_left = request.max_bytes or None
-        self._has_sent = self._is_full = False
+        self._allowance = _Allowance(request.max_records or None, request.max_bytes or None)
         # Partitions whose start may be beyond the end, until their leaders have answered.
         self._unchecked: dict[int, None] = {}
         self._has_begun = False
@@ -169,7 +177,7 @@ class ReadSession:
             while self._unchecked and self._failure is None and loop.time() < refuse_until:
                 await self._wait(refuse_until)
             self._has_begun = True
-            while not self._is_full:
+            while not self._allowance.is_spent:
                 if self._failure is not None:
                     raise self._failure
                 if self._node.draining.is_set():
@@ -431,7 +439,7 @@ class ReadSession:
             self._share.leave()
             return None
         first = next(iter(self._ready))
-        if isinstance(first, RelaySource) or self._share.has_room():
+        if isinstance(first, RelaySource) or self._share.request_room():
             return first
         return next((source for source in self._ready if isinstance(source, RelaySource)), None)
 
@@ -465,7 +473,7 @@ class ReadSession:
 
     def _send(self, response: wire.ReadResponse) -> list[wire.ReadResponse]:
         """Returns as much of the response as the Read's limits allow, and counts it."""
-        if self._is_full:
+        if self._allowance.is_spent:
             return []
         event = response.WhichOneof("event")
         if event == "delivery":
@@ -490,21 +498,21 @@ class ReadSession:
             cursor.next_offset = max(cursor.next_offset, delivery.next_offset)
             return [response] if self._is_forwarded else []
         base_offset, size = delivery.base_offset, len(delivery.batch)
-        if self._records_left is not None:
+        if self._allowance.records is not None:
             offsets = delivered_offsets(delivery)
-            if (count := len(offsets)) > self._records_left:
-                end = offsets[self._records_left]
+            if (count := len(offsets)) > self._allowance.records:
+                end = offsets[self._allowance.records]
                 cut = cut_delivery(delivery, first=base_offset, end=end, limits=self._limits)
                 return [sent for piece in cut for sent in self._send(piece)]
-            self._records_left -= count
-            self._is_full = self._records_left == 0
-        if self._bytes_left is not None:
-            if size > self._bytes_left and self._has_sent:
-                self._is_full = True
+            self._allowance.records -= count
+            self._allowance.is_spent = self._allowance.records == 0
+        if self._allowance.size is not None:
+            if size > self._allowance.size and self._allowance.has_sent:
+                self._allowance.is_spent = True
                 return []
-            self._bytes_left -= size
-            self._is_full |= self._bytes_left <= 0
-        self._has_sent = True
+            self._allowance.size -= size
+            self._allowance.is_spent |= self._allowance.size <= 0
+        self._allowance.has_sent = True
         self._turn_bytes += size
         cursor.next_offset = max(cursor.next_offset, delivery.next_offset)
         return [response]

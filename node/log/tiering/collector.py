@@ -46,7 +46,7 @@ GRACE_S = 20.0  # Replicas that have yet to apply a trim may read its objects fo
 LATE_S = 900.0
 DEFAULT_GRACE_MS = 86_400_000
 _PAUSE_PER_OBJECT_S = 0.01  # Listing a large folder is expensive.
-_DOOMED_MAX = 10_000  # More are left to a later sweep.
+_DELETIONS_MAX = 10_000  # More are left to a later sweep.
 _DELETES_AT_ONCE, _DELETES_PER_ROUND = 3, 48
 _TOMBSTONES_AT_ONCE = 2  # They share their threads with the uploads.
 _TOMBSTONES_PER_SWEEP = 2_000
@@ -57,7 +57,7 @@ _SALVAGED_TOPICS = "default/salvaged-"
 _LISTING, _DELETING = "listing", "deleting"
 
 
-class _Doomed(NamedTuple):
+class _Deletion(NamedTuple):
     at: float  # loop time
     name: str
     epoch: int  # of the owner that found it unused, or _ABANDONED
@@ -105,14 +105,14 @@ class ObjectCollector:
         self._led = led
         self._damaged = damaged
         # These have loop times by group.
-        self._due: dict[int, float] = {}
-        self._due_again: dict[int, float] = {}
-        self._expires: dict[int, float] = {}
+        self._due: dict[int, float] = {}  # the sweep after an event
+        self._due_again: dict[int, float] = {}  # the second sweep, for late puts
+        self._expires: dict[int, float] = {}  # the sweep at the end of a grace period
         self._kept_until: dict[int, float] = {}  # Deleted groups need no listing before then.
-        self._paused_until: dict[int, float] = {}
-        self._doomed: list[_Doomed] = []  # a heap
-        self._doomed_names: set[tuple[str, int]] = set()
-        self._has_sweeps, self._has_doomed = asyncio.Event(), asyncio.Event()
+        self._paused_until: dict[int, float] = {}  # the earliest next sweep
+        self._deletions: list[_Deletion] = []  # a heap
+        self._scheduled_names: set[tuple[str, int]] = set()
+        self._has_sweeps, self._has_deletions = asyncio.Event(), asyncio.Event()
 
     def request_sweep(self, group_id: int) -> None:
         now = _now()
@@ -123,8 +123,8 @@ class ObjectCollector:
 
     def abandon(self, name: str) -> None:
         """Deletes an object that was never proposed or was refused, even if it arrives late."""
-        self._doom(name, SWEEP_DELAY_S, _ABANDONED)
-        heapq.heappush(self._doomed, _Doomed(_now() + LATE_S, name, _ABANDONED))
+        self._schedule_deletion(name, SWEEP_DELAY_S, _ABANDONED)
+        heapq.heappush(self._deletions, _Deletion(_now() + LATE_S, name, _ABANDONED))
 
     # --- finding unused objects ------------------------------------------------------------------
 
@@ -263,7 +263,7 @@ class ObjectCollector:
             plan.unmarked = []
         elif plan.unmarked:
             plan.wait_ms = min(plan.wait_ms, grace_ms)
-        is_complete = self._doom_found(group_id, plan.expired, epoch)
+        is_complete = self._schedule_expired(group_id, plan.expired, epoch)
 
         async def mark(name: str) -> None:
             await self._ownership.require_recent()
@@ -276,35 +276,39 @@ class ObjectCollector:
             return _now() + SWEEP_PAUSE_S
         return _now() + time.real_wait_ms(plan.wait_ms) / 1000
 
-    def _doom_found(self, group_id: int, expired: Iterable[str], epoch: int) -> bool:
+    def _schedule_expired(self, group_id: int, expired: Iterable[str], epoch: int) -> bool:
         """Returns whether there was room for all."""
         for name in expired:
-            if len(self._doomed_names) >= _DOOMED_MAX:
+            if len(self._scheduled_names) >= _DELETIONS_MAX:
                 self._paused_until[group_id] = _now() + GRACE_S + SWEEP_PAUSE_S
                 return False
-            self._doom(name, GRACE_S, epoch)
+            self._schedule_deletion(name, GRACE_S, epoch)
         return True
 
     # --- deleting them ---------------------------------------------------------------------------
 
-    def _doom(self, name: str, delay_s: float, epoch: int) -> None:
-        if (name, epoch) not in self._doomed_names:
-            self._doomed_names.add((name, epoch))
-            heapq.heappush(self._doomed, _Doomed(_now() + delay_s, name, epoch))
-        self._has_doomed.set()
+    def _schedule_deletion(self, name: str, delay_s: float, epoch: int) -> None:
+        if (name, epoch) not in self._scheduled_names:
+            self._scheduled_names.add((name, epoch))
+            heapq.heappush(self._deletions, _Deletion(_now() + delay_s, name, epoch))
+        self._has_deletions.set()
 
     async def delete(self) -> NoReturn:
         """An object never comes into use again, so this goes on after a change of leaders."""
         failures = 0
         while True:
-            self._has_doomed.clear()
-            due: list[_Doomed] = []
-            while self._doomed and self._doomed[0].at <= _now() and len(due) < _DELETES_PER_ROUND:
-                due.append(heapq.heappop(self._doomed))
+            self._has_deletions.clear()
+            due: list[_Deletion] = []
+            while (
+                self._deletions
+                and self._deletions[0].at <= _now()
+                and len(due) < _DELETES_PER_ROUND
+            ):
+                due.append(heapq.heappop(self._deletions))
             if not due:
-                await _wait(self._has_doomed, self._doomed[0].at if self._doomed else inf)
+                await _wait(self._has_deletions, self._deletions[0].at if self._deletions else inf)
                 continue
-            self._doomed_names.difference_update((one.name, one.epoch) for one in due)
+            self._scheduled_names.difference_update((one.name, one.epoch) for one in due)
             errors: list[Exception] = []
             try:
                 due = await self._permitted(due)
@@ -318,7 +322,7 @@ class ObjectCollector:
                 failures = 0
                 self._problems.clear(_DELETING)
 
-    async def _permitted(self, due: list[_Doomed]) -> list[_Doomed]:
+    async def _permitted(self, due: list[_Deletion]) -> list[_Deletion]:
         """Leaves out what was found under an ownership that has ended since."""
         epochs = [_ABANDONED]
         if any(one.epoch != _ABANDONED for one in due):
@@ -327,12 +331,12 @@ class ObjectCollector:
                 epochs.append(self._ownership.epoch)
         return [one for one in due if one.epoch in epochs]
 
-    async def _delete(self, errors: list[Exception], doomed: _Doomed) -> None:
-        _, name, epoch = doomed
+    async def _delete(self, errors: list[Exception], deletion: _Deletion) -> None:
+        _, name, epoch = deletion
         local = self._replicas.get(names.group_of(name) or 0)
         if local is not None and local.store.remote is not None and local.store.remote.held:
             # The capture of a backup or a mirror may still read it.
-            self._doom(name, GRACE_S, epoch)
+            self._schedule_deletion(name, GRACE_S, epoch)
             return
         if not errors:
             try:
@@ -343,7 +347,7 @@ class ObjectCollector:
                 if names.upload_of(name):
                     self.deleted_objects += 1
                 return
-        self._doom(name, 0.0, epoch)
+        self._schedule_deletion(name, 0.0, epoch)
 
 
 def _plan(

@@ -66,37 +66,27 @@ def _fills_segment(led: LedPartition) -> bool:
         return True
 
 
+@dataclass(eq=False)
 class Uploader:
     """Serves all partitions of a node. They take turns, segment by segment."""
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        store: RemoteStore,
-        agreement: StoreAgreement,
-        ownership: StoreOwnership,
-        collector: ObjectCollector,
-        problems: StoreProblems,
-        *,
-        is_tiered: Callable[[LocalReplica], bool],
-        repair: Callable[[LocalReplica, StorageError], Awaitable[bool]],
-        interval_s: float,
-    ) -> None:
+    cluster: Cluster
+    store: RemoteStore
+    agreement: StoreAgreement
+    ownership: StoreOwnership
+    collector: ObjectCollector
+    problems: StoreProblems
+    is_tiered: Callable[[LocalReplica], bool]
+    repair: Callable[[LocalReplica, StorageError], Awaitable[bool]]
+    interval_s: float
+
+    def __post_init__(self) -> None:
         self.offloaded_objects = self.offloaded_bytes = self.failures = 0
-        self._cluster = cluster
-        self._store = store
-        self._agreement = agreement
-        self._ownership = ownership
-        self._collector = collector
-        self._problems = problems
-        self._is_tiered = is_tiered
-        self._repair = repair
-        self._interval_s = interval_s
         self._memory = asyncio.Semaphore(SEGMENTS_IN_MEMORY_MAX)
 
     def has_work(self, led: LedPartition) -> bool:
         try:
-            return not self._ownership.refusal and self._draft(led) is not None
+            return not self.ownership.refusal and self._draft(led) is not None
         except CorruptRow:
             return True  # `run` has it repaired.
 
@@ -109,11 +99,11 @@ class Uploader:
             await self._upload_with_retries(led)
             if led.offloaded_bytes - before < _BULK_BYTES:
                 return
-            await poll_until(partial(_fills_segment, led), RETRY_S, Deadline(self._interval_s))
+            await poll_until(partial(_fills_segment, led), RETRY_S, Deadline(self.interval_s))
 
     async def _upload_with_retries(self, led: LedPartition) -> None:
         group_id, failures = led.local.group_id, 0
-        with self._cluster.host.transfers.track(TransferKind.UPLOAD, group_id) as transfer:
+        with self.cluster.host.transfers.track(TransferKind.UPLOAD, group_id) as transfer:
             try:
                 while self.has_work(led):
                     before, done = led.offloaded_bytes, transfer.done_bytes
@@ -126,25 +116,25 @@ class Uploader:
                         problem = f"group {group_id} does not commit its uploads"
                     if problem and led.is_current:
                         self.failures += 1
-                        self._problems.report(led, f"records cannot be offloaded: {problem}")
+                        self.problems.report(led, f"records cannot be offloaded: {problem}")
                     await asyncio.sleep(retry_pause_s(failures))
             finally:
-                self._problems.clear(led)
+                self.problems.clear(led)
 
     async def _attempt(self, led: LedPartition, transfer: Transfer, has_failed: bool) -> str | None:
         """Returns None after a success, or else the problem, which is empty if it is harmless."""
         try:
             transfer.total_bytes = transfer.done_bytes + led.excess_bytes()
-            if has_failed or not self._agreement.is_in_use:
+            if has_failed or not self.agreement.is_in_use:
                 await self._prepare(led)
-            await self._ownership.require_recent()
+            await self.ownership.require_recent()
             await self._upload_backlog(led, transfer)
         except (StoreFailed, ControllerUnavailable) as error:
             return str(error)
         except NotOwner:
             return ""
         except (CorruptEntry, CorruptRow) as error:
-            is_repaired = not led.is_current or await self._repair(led.local, error)
+            is_repaired = not led.is_current or await self.repair(led.local, error)
             return "" if is_repaired else f"group {led.local.group_id}: {error}"
         except _NOT_PROPOSED:
             return ""
@@ -155,8 +145,8 @@ class Uploader:
         async with self._memory:
             led.require_current()
             try:
-                await self._ownership.require_recent()
-                await self._agreement.prepare(led.local.raft)
+                await self.ownership.require_recent()
+                await self.agreement.prepare(led.local.raft)
             except StoreFailed:
                 await asyncio.sleep(SLOW_RETRY_S / 4)
                 raise
@@ -194,7 +184,7 @@ class Uploader:
         if not led.is_current or not (local_bytes or local_ms):
             return None
         is_copy = store.machine.mirror.role == Role.COPY  # It has the version of its source.
-        versioned = self._cluster.catalog.counters if is_copy else store.machine
+        versioned = self.cluster.catalog.counters if is_copy else store.machine
         if versioned.machine_version < features.TIERING:
             return None
         draft = due_segment(store, local_bytes=local_bytes, local_ms=local_ms, after=after)
@@ -211,16 +201,16 @@ class Uploader:
             await self._pace(led, transfer, draft.size - size)
             await asyncio.sleep(0)
             led.require_current()
-        folder = group_folder(self._cluster.catalog.cluster_id, led.local.group_id)
+        folder = group_folder(self.cluster.catalog.cluster_id, led.local.group_id)
         upload = Upload(draft.next_offset, led.term)
-        bits = self._cluster.platform.random.randrange(0, 1 << 64)
+        bits = self.cluster.platform.random.randrange(0, 1 << 64)
         built = draft.finish(segment_name(folder, draft.base_offset, upload, bits))
         return None if built is None else _Outgoing(*built)
 
     async def _pace(self, led: LedPartition, transfer: Transfer, size: int) -> None:
         """Advances in slices, since a block can take many seconds under a low limit."""
         while size > 0 and led.is_current:
-            part = min(size, self._cluster.host.transfers.slice_bytes or size)
+            part = min(size, self.cluster.host.transfers.slice_bytes or size)
             await transfer.pace(part, unless=lambda: not led.is_current)
             transfer.advance(part)
             size -= part
@@ -231,8 +221,8 @@ class Uploader:
         segment, may_commit = outgoing.segment, False
         try:
             await self._put(outgoing)
-            await self._agreement.confirm(led.local.raft, segment.name)
-            await self._ownership.note_use()
+            await self.agreement.confirm(led.local.raft, segment.name)
+            await self.ownership.note_use()
             if earlier:
                 await asyncio.wait(earlier)
                 earlier.pop().result()
@@ -244,22 +234,22 @@ class Uploader:
                 raise
         finally:
             if not may_commit:
-                self._collector.abandon(segment.name)
-        self._problems.clear(led)
-        self._ownership.note_change()
+                self.collector.abandon(segment.name)
+        self.problems.clear(led)
+        self.ownership.note_change()
         self.offloaded_objects += 1
         self.offloaded_bytes += segment.object_bytes
         led.note_offload(segment.object_bytes)
 
     async def _put(self, outgoing: _Outgoing) -> None:
         assert outgoing.data is not None
-        put = partial(self._store.put, outgoing.segment.name, outgoing.data)
+        put = partial(self.store.put, outgoing.segment.name, outgoing.data)
         await retry(put, Deadline(_PUT_RETRY_S), on=StoreFailed, pause_s=WRITE_PAUSE_S)
         self._release(outgoing)
 
     async def _propose(self, led: LedPartition, segment: RemoteSegment) -> None:
         """The collector relies on an object being proposed only in the term that it names."""
         led.require_current()
-        if not self._is_tiered(led.local):  # Remote records would hold up a compaction.
+        if not self.is_tiered(led.local):  # Remote records would hold up a compaction.
             raise RequestRefused("OPERATION_CONFLICT", "the topic is no longer tiered")
         await propose(led.local, Offload(UNSTAMPED, segment))

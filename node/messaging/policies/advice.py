@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from node.delivery.dead_letters.targets import QueueAddress, TargetFinder
@@ -59,21 +60,17 @@ class Destination(NamedTuple):
     warning: str = ""
 
 
+@dataclass(eq=False)
 class DeadLetterDestinations:
     """Follows the dead-letter exchanges of one namespace, under the policies after a change."""
 
-    def __init__(
-        self,
-        catalog: TopicCatalog,
-        namespace: str,
-        policies: PolicySet,
-        is_queue: Callable[[str], object],
-    ) -> None:
-        self._catalog = catalog
-        self._namespace = namespace
-        self._policies = policies
-        self._is_queue = is_queue
-        self._finder = TargetFinder(catalog)
+    catalog: TopicCatalog
+    namespace: str
+    policies: PolicySet
+    is_queue: Callable[[str], object]
+
+    def __post_init__(self) -> None:
+        self._finder = TargetFinder(self.catalog)
         self._known: dict[tuple[str, str | None], Destination] = {}
 
     def of(self, exchange: str, key: str | None) -> Destination:
@@ -83,8 +80,8 @@ class DeadLetterDestinations:
 
     def topic_warning(self, name: str) -> str:
         """Returns why a dead-letter topic may not keep dead letters, or an empty string."""
-        topic = self._catalog.topic_by_name(full_name(name))
-        if topic is None or (row := owning_queue(self._catalog, topic)) is None:
+        topic = self.catalog.topic_by_name(full_name(name))
+        if topic is None or (row := owning_queue(self.catalog, topic)) is None:
             return ""
         limits = self._limits_of(QueueAddress(topic.name, row.name))
         return (
@@ -94,13 +91,13 @@ class DeadLetterDestinations:
     def _follow(self, exchange: str, key: str | None) -> Destination:
         is_named = exchange == DEFAULT_EXCHANGE and key
         target = f"the dead-letter {f'queue {key!r}' if is_named else f'exchange {exchange!r}'}"
-        if self._catalog.exchange(self._namespace, exchange) is None or (
-            is_named and not self._is_queue(f"{self._namespace}/{escape(key or '')}")
+        if self.catalog.exchange(self.namespace, exchange) is None or (
+            is_named and not self.is_queue(f"{self.namespace}/{escape(key or '')}")
         ):
             return Destination(
                 set(), f"{target} does not exist, so dead letters would be discarded"
             )
-        if not (queues := self._finder.queues_behind(self._namespace, exchange, key)):
+        if not (queues := self._finder.queues_behind(self.namespace, exchange, key)):
             return Destination(set(), f"{target} has no queue, so dead letters would be discarded")
         for queue in queues:
             if limits := self._limits_of(queue):
@@ -111,11 +108,11 @@ class DeadLetterDestinations:
         return Destination(set(queues))
 
     def _limits_of(self, queue: QueueAddress) -> str:
-        topic = self._catalog.topic_by_name(queue.topic)
-        row = topic and self._catalog.subscription_by_name(topic.number, queue.subscription)
+        topic = self.catalog.topic_by_name(queue.topic)
+        row = topic and self.catalog.subscription_by_name(topic.number, queue.subscription)
         if not row or row.kind is not SubscriptionKind.QUEUE:
             return ""
         values = subscription_values(
-            self._catalog, row, self._policies.matching(queue_subject(self._catalog, row))
+            self.catalog, row, self.policies.matching(queue_subject(self.catalog, row))
         )
         return ", ".join(name for name in _REMOVING_FIELDS if name in values)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import cache, partial
 from math import inf
-from typing import Any
+from typing import Any, NamedTuple
 
 from node.base.impact_text import described_loss
 from node.base.rpc.call import Deadline
@@ -57,6 +57,14 @@ _LENGTHS = ("length_max", "length_bytes_max")
 _SUMS = ("deleted_messages", "deleted_bytes", "dead_lettered_messages")
 
 
+class _Question(NamedTuple):
+    """Asks the leader of one partition what a resource would lose there."""
+
+    resource: pb.ResourceImpact
+    group_id: int
+    request: PartitionImpactRequest
+
+
 @dataclass(slots=True)
 class Estimate:
     """Collects the results for one change, and the questions for the leaders of partitions."""
@@ -67,9 +75,7 @@ class Estimate:
     is_passive: bool  # The topics are hidden or read-only.
     impact: pb.PolicyImpact = field(default_factory=pb.PolicyImpact)
     resources: list[pb.ResourceImpact] = field(default_factory=list)
-    questions: list[tuple[pb.ResourceImpact, int, PartitionImpactRequest]] = field(
-        default_factory=list
-    )
+    questions: list[_Question] = field(default_factory=list)
     warnings: dict[str, None] = field(default_factory=dict)
     skipped: dict[str, None] = field(default_factory=dict)  # These displace no warning of a loss.
     # The dead letters of these resources go to a queue with limits.
@@ -81,7 +87,7 @@ class Estimate:
         asked.is_passive = self.is_passive
         if asked.limits.ByteSize() or asked.drops_dead_letters or asked.counts_deadlines:
             self.resources.append(resource)
-            self.questions += ((resource, group_id, asked) for group_id in topic.group_ids)
+            self.questions += (_Question(resource, group_id, asked) for group_id in topic.group_ids)
 
     def endanger(self, resource: pb.ResourceImpact, warning: str) -> None:
         """Notes why the resource's dead letters may be lost, unless the warning is empty."""
@@ -199,8 +205,8 @@ class ImpactEstimator:
         """Stops at the deadline or after many questions, each of which loads an instance. The
         other topics then count as incomplete, unless no policy there can remove anything."""
         catalog = self._catalog
-        left, questions_max = catalog.shared.count_in(namespace), len(estimate.questions)
-        questions_max += SHARED_QUESTIONS_MAX
+        left = catalog.shared.count_in(namespace)
+        questions_max = len(estimate.questions) + SHARED_QUESTIONS_MAX
         names = partial(catalog.shared.names, f"{namespace}/")
         async for name in Scan(names, str, "", MATCHED_PER_TURN, 0):
             if len(estimate.questions) >= questions_max or not deadline.left_s():
@@ -232,8 +238,10 @@ class ImpactEstimator:
             if subject and wants_tiering and after.keys().isdisjoint(TIERING_FIELDS):
                 estimate.untiered.append(subject.name)
         estimate.impact.changed_topics += before != after
-        limited = ({name: value for name, value in one.items() if value} for one in (before, after))
-        limits = pb.PolicySettings(**_lowered(next(limited), next(limited), RETENTION_FIELDS))
+        # A retention of 0 is no limit.
+        old_limits = {name: value for name, value in before.items() if value}
+        new_limits = {name: value for name, value in after.items() if value}
+        limits = pb.PolicySettings(**_lowered(old_limits, new_limits, RETENTION_FIELDS))
         asked = PartitionImpactRequest(limits=limits)
         asked.counts_deadlines = estimate.before is None and not owning_queue(self._catalog, topic)
         estimate.ask(pb.ResourceImpact(topic=topic.name), topic, asked)
@@ -294,11 +302,9 @@ class ImpactEstimator:
         described = await self._queues.describe_exclusive(namespace)
         async for target, info in PacedItems(described, MATCHED_PER_TURN):
             subject = target.subject(self._catalog, info.config)
-            old, new = (
-                exclusive_values(info.config, policies.matching(subject))
-                for policies in (former, estimate.after)
-            )
             matched = estimate.after.matching(subject)
+            old = exclusive_values(info.config, former.matching(subject))
+            new = exclusive_values(info.config, matched)
             if matched != former.matching(subject):
                 estimate.warn_of_skipped(exclusive_warnings(matched))
             source = address_of(self._catalog, namespace, target.name)
@@ -312,8 +318,8 @@ class ImpactEstimator:
         questions, router = estimate.questions, self._router
         answers = await ask_all(
             questions,
-            lambda one: router.ask(one[1], self._losses, one[2], deadline),
-            comes_last=lambda one: router.is_leaderless(one[1]),
+            lambda one: router.ask(one.group_id, self._losses, one.request, deadline),
+            comes_last=lambda one: router.is_leaderless(one.group_id),
         )
         async for (resource, group_id, _), answer in PacedItems(
             zip(questions, answers, strict=True), 1_000

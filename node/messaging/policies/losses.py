@@ -10,7 +10,6 @@ from node.base.work.steps import slices
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.scheduling.delay import wall_times_ms
 from node.partition.mqtt_session import OFFLINE
-from node.partition.offset_bits import run_bits
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Row, Waiting, below
 from node.store.metadata.catalog import TopicCatalog
@@ -214,7 +213,7 @@ def _losses(
 def _unleased_below(store: PartitionStore, queue: Queue, end: int) -> int:
     """Leaves out delayed records, whose time to live has not begun."""
     waiting = sum(
-        (row.bits & run_bits(0, min(end - row.base_offset, row.bits.bit_length()))).bit_count()
+        below(row, end).bit_count()
         for row in queue.waiting.values()
         if row.base_offset < end and (not row.due_at_ms or row.history.delivery_count)
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
 
 from cluster import features
@@ -22,29 +23,24 @@ from node.store.metadata.topics.names import escape
 from quorumq.v1 import policies_pb2 as pb
 
 
+@dataclass(eq=False)
 class PolicyService:
     """Takes requests whose namespaces are filled in. Its methods raise RequestRefused.
 
     `spread` returns when all nodes route by this node's version of the catalog.
     """
 
-    def __init__(
-        self,
-        router: PartitionRouter,
-        objects: CatalogObjects,
-        estimator: ImpactEstimator,
-        spread: Callable[[], Awaitable[object]],
-        tiering: TieringChecks,
-    ) -> None:
-        self._tiering = tiering
-        self._router = router
-        self._catalog = router.catalog
-        self._objects = objects
-        self._estimator = estimator
-        self._spread = spread
+    router: PartitionRouter
+    objects: CatalogObjects
+    estimator: ImpactEstimator
+    spread: Callable[[], Awaitable[object]]
+    tiering: TieringChecks
+
+    def __post_init__(self) -> None:
+        self._catalog = self.router.catalog
 
     async def current(self, deadline: Deadline) -> PolicySet:
-        await self._objects.refresh(deadline)
+        await self.objects.refresh(deadline)
         return policies_of(self._catalog)
 
     async def set(self, request: pb.SetPolicyRequest, deadline: Deadline) -> pb.SetPolicyResponse:
@@ -52,12 +48,12 @@ class PolicyService:
         policy.target = policy.target or pb.POLICY_TARGET_ALL
         clear_scope(policy)
         check_policy(policy)
-        await self._router.ensure_cluster_version(features.POLICIES)
-        await self._objects.refresh(deadline)
+        await self.router.ensure_cluster_version(features.POLICIES)
+        await self.objects.refresh(deadline)
         row = self._row_of(policy)
         former = stored_policy(row.kind, row.name, row.value) if row else None
         old = former.settings if former else None
-        await self._tiering.check_limits(old, policy.settings, "policy.settings")
+        await self.tiering.check_limits(old, policy.settings, "policy.settings")
         self._refuse_if_full(policy)
         response = pb.SetPolicyResponse(
             policy=policy,
@@ -65,8 +61,8 @@ class PolicyService:
             impact=await self._checked_impact(request, policy, [policy], deadline),
         )
         if not request.validate_only:
-            await self._objects.write(partial(self._put, policy), deadline)
-            await self._spread()
+            await self.objects.write(partial(self._put, policy), deadline)
+            await self.spread()
         return response
 
     async def delete(
@@ -76,14 +72,14 @@ class PolicyService:
             namespace=request.namespace, name=request.name, is_operator=request.is_operator
         )
         check_policy(named)
-        if not await self._objects.refresh(deadline):
+        if not await self.objects.refresh(deadline):
             raise RequestRefused("NO_LEADER", "the controller does not answer")
         if self._row_of(named) is None:
             return pb.DeletePolicyResponse()
         impact = await self._checked_impact(request, named, [], deadline)
         if not request.validate_only:
-            await self._objects.delete(partial(self._row_of, named), deadline)
-            await self._spread()
+            await self.objects.delete(partial(self._row_of, named), deadline)
+            await self.spread()
         return pb.DeletePolicyResponse(existed=True, impact=impact)
 
     async def _checked_impact(
@@ -99,7 +95,7 @@ class PolicyService:
         kept = (one for one in before.policies if identity_of(one) != identity_of(replaced))
         after = PolicySet([*kept, *added], before)
         # Half of the time is left for the change itself.
-        impact = await self._estimator.estimate(
+        impact = await self.estimator.estimate(
             replaced.namespace, before, after, Deadline(deadline.left_s() / 2)
         )
         if not request.validate_only:

@@ -66,11 +66,11 @@ class QueueHandle(Protocol):
 
 def deletion_refusal(request: pb.DeleteQueueRequest, info: pb.QueueInfo) -> RequestRefused | None:
     """Returns OPERATION_CONFLICT if the counts violate a condition of the request."""
-    for condition, is_failed, text in (
-        ("if_unused", request.if_unused and info.consumers, "in use"),
-        ("if_empty", request.if_empty and info.ready_messages, "not empty"),
-    ):
-        if is_failed:
-            message = f"queue {request.name!r} is {text}"
-            return RequestRefused("OPERATION_CONFLICT", message, violations=[(condition, text)])
-    return None
+    if request.if_unused and info.consumers:
+        condition, text = "if_unused", "in use"
+    elif request.if_empty and info.ready_messages:
+        condition, text = "if_empty", "not empty"
+    else:
+        return None
+    message = f"queue {request.name!r} is {text}"
+    return RequestRefused("OPERATION_CONFLICT", message, violations=[(condition, text)])

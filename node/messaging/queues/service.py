@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
@@ -28,6 +29,7 @@ _DECLARATIONS_MAX = 5  # if other callers create or delete the queue meanwhile
 _LIST_COUNTS_S = 2.0
 
 
+@dataclass(eq=False)
 class NamedQueues:
     """Is the only class that tells the two kinds apart. Its methods raise RequestRefused.
 
@@ -35,25 +37,19 @@ class NamedQueues:
     its protocol has exclusive queues.
     """
 
-    def __init__(
-        self,
-        catalog: TopicCatalog,
-        replicated: ReplicatedServices,
-        transient: TransientQueues,
-        inspector: TransientInspector,
-        refused: RefusedCopies,
-    ) -> None:
-        self.declarations = replicated.declarations
-        self.transient = transient
-        self._catalog = catalog
-        self._replicated = replicated
-        self._inspector = inspector
-        self._refused = refused
+    catalog: TopicCatalog
+    replicated: ReplicatedServices
+    transient: TransientQueues
+    inspector: TransientInspector
+    refused: RefusedCopies
+
+    def __post_init__(self) -> None:
+        self.declarations = self.replicated.declarations
 
     def known(self, key: str) -> QueueHandle | None:
         """Returns the queue that this node's catalog has."""
         if (row := self.declarations.directory.get(key)) is not None:
-            return ReplicatedQueue(row, self._replicated)
+            return ReplicatedQueue(row, self.replicated)
         target = self.transient.directory.get(key)
         return None if target is None else self._exclusive(target)
 
@@ -73,7 +69,7 @@ class NamedQueues:
         if (queue := await self._owned(key, owner, call)) is not None:
             return queue
         if (row := await self.declarations.find(key, call, fresh=fresh)) is not None:
-            return ReplicatedQueue(row, self._replicated)
+            return ReplicatedQueue(row, self.replicated)
         return await self._owned(key, owner, call)  # The miss has updated this node's catalog.
 
     async def hold(
@@ -119,10 +115,10 @@ class NamedQueues:
                     raise QueueLocked(name)
                 continue
             if is_new:  # This wait can be long, and must not count as the queue's idle time.
-                await self._replicated.spread()
+                await self.replicated.spread()
             if (info := await queue.confirm(spec, call)) is not None:
                 if not is_new:
-                    await self._replicated.spread()
+                    await self.replicated.spread()
                 return pb.DeclareQueueResponse(queue=info, already_existed=not is_new)
         raise RequestRefused("OPERATION_CONFLICT", f"queue {key} was deleted", retriable=True)
 
@@ -149,7 +145,7 @@ class NamedQueues:
         """Returns the messages that would end with an exclusive queue, if there is one."""
         if (target := self.transient.directory.get(key)) is None:
             return None
-        (info,) = await self._inspector.describe([target])
+        (info,) = await self.inspector.describe([target])
         return info.ready_messages + info.delayed_messages + info.unacknowledged_messages
 
     async def describe_all(
@@ -165,7 +161,7 @@ class NamedQueues:
                 if isinstance(answer, pb.QueueInfo):
                     infos[place] = answer
         exclusive = [queue for queue in queues if isinstance(queue, ExclusiveQueue)]
-        infos += await self._inspector.describe([queue.target for queue in exclusive])
+        infos += await self.inspector.describe([queue.target for queue in exclusive])
         await self.add_refusals([*replicated, *exclusive], infos, call)
         return sorted(infos, key=lambda info: (info.namespace, info.name))
 
@@ -174,13 +170,13 @@ class NamedQueues:
     ) -> Sequence[tuple[TransientTarget, pb.QueueInfo]]:
         """Asks each node once about its exclusive queues in the namespace."""
         targets = [t for t in self.transient.directory.all() if namespace_of(t.key) == namespace]
-        return list(zip(targets, await self._inspector.describe(targets), strict=True))
+        return list(zip(targets, await self.inspector.describe(targets), strict=True))
 
     async def add_refusals(
         self, queues: Sequence[QueueHandle], infos: Sequence[pb.QueueInfo], call: Call
     ) -> None:
         """Completes the description of each queue. It asks every node, so it is for operators."""
-        found = await self._refused.describe({q.storage_id for q in queues}, Deadline.of(call))
+        found = await self.refused.describe({q.storage_id for q in queues}, Deadline.of(call))
         for queue, info in zip(queues, infos, strict=True):
             if queue.storage_id in found:
                 info.MergeFrom(found[queue.storage_id])
@@ -200,12 +196,12 @@ class NamedQueues:
         """Yields the keys of the queues that keep an exchange, until something else keeps it."""
         pending, seen = [name], {name}
         while pending:
-            exchange = self._catalog.exchange(namespace, pending.pop())
+            exchange = self.catalog.exchange(namespace, pending.pop())
             if exchange is None:
                 continue
             if not exchange.is_auto_delete:
                 return
-            for binding in tuple(self._catalog.bindings_from(namespace, exchange.name).values()):
+            for binding in tuple(self.catalog.bindings_from(namespace, exchange.name).values()):
                 if binding.queue_key:
                     yield binding.queue_key
                 elif binding.destination not in seen:
@@ -217,7 +213,7 @@ class NamedQueues:
     ) -> QueueHandle | None:
         """Returns None if another caller has taken the key."""
         if owner is None:
-            return await self._replicated.create(key, name, spec, call)
+            return await self.replicated.create(key, name, spec, call)
         assert spec.config is not None, "an exclusive queue has typed settings"
         queue = await self.transient.create(key, name, spec.config, owner, Deadline.of(call))
         return None if queue is None else self._exclusive(queue.target, queue)
@@ -229,4 +225,4 @@ class NamedQueues:
     def _exclusive(
         self, target: TransientTarget, owned: InMemoryQueue | None = None
     ) -> ExclusiveQueue:
-        return ExclusiveQueue(target, owned, self.transient, self._inspector)
+        return ExclusiveQueue(target, owned, self.transient, self.inspector)

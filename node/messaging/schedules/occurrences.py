@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
+
 from node.base.records.batches import batch_of
 from node.base.records.ingest import ingest
 from node.base.rpc.errors import RequestRefused, bad_request
@@ -22,8 +24,7 @@ def stored_record(record: pb.Record) -> bytes:
     for field in ("dedup_id", "deliver_at_ms", "expires_at_ms"):
         if getattr(record, field):
             raise bad_request(f"record.{field}", "cannot be the same for every occurrence")
-    kept = pb.Record()
-    kept.CopyFrom(record)
+    kept = deepcopy(record)
     # The record may itself be an occurrence of another schedule.
     del kept.headers[:]
     added = ID_HEADER, NUMBER_HEADER, DUE_HEADER

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from copy import deepcopy
+from dataclasses import dataclass
 
 from node.base.counters import NodeCounters
 from node.base.records.batches import batch_of
@@ -24,7 +25,7 @@ from node.messaging.transactions.service import TransactionService
 from node.partition.coordinator import rows
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.objects.schedule_sessions import schedule_session
-from node.v1.schedules_pb2 import ScheduleProgress, StoredSchedule
+from node.v1.schedules_pb2 import ScheduleProgress
 from quorumq.v1 import transactions_pb2 as pb
 from quorumq.v1.errors_pb2 import REASON_NO_LEADER, Error
 from quorumq.v1.records_pb2 import RecordBatch
@@ -40,42 +41,33 @@ _CONCLUDED_AT_ONCE = 64
 _CLOCK_SKEW_MS = 10_000  # The node that runs the rounds may be this far ahead.
 
 
+@dataclass(eq=False)
 class RoundRunner:
     """Holds no state, so rounds of the same schedule may overlap on different nodes."""
 
-    def __init__(
-        self,
-        service: ScheduleService,
-        access: CatalogAccess,
-        transactions: TransactionService,
-        *,
-        admit: Admit,
-        wall_ms: Callable[[], int],
-        counters: NodeCounters,
-    ) -> None:
-        self._service = service
-        self._access = access
-        self._transactions = transactions
-        self._admit = admit
-        self._wall_ms = wall_ms
-        self._counters = counters
+    service: ScheduleService
+    access: CatalogAccess
+    transactions: TransactionService
+    admit: Admit
+    wall_ms: Callable[[], int]
+    counters: NodeCounters
 
     async def run(self, schedule: Schedule) -> bool:
         """Returns False if the schedule is blocked or still pending. Raises RequestRefused."""
         # A node that is cut off from the controller must not publish for a cancelled schedule.
-        await self._access.current(Deadline(_STEP_S))
-        if not self._service.is_current(schedule) or self._service.directory.is_read_only(schedule):
+        await self.access.current(Deadline(_STEP_S))
+        if not self.service.is_current(schedule) or self.service.directory.is_read_only(schedule):
             return True
         if schedule.is_pending:
-            is_abandoned = abs(self._wall_ms() - schedule.planned_at_ms) > PENDING_MS_MAX
-            return await self._service.resolve(schedule, Deadline(_STEP_S), aborts=is_abandoned)
+            is_abandoned = abs(self.wall_ms() - schedule.planned_at_ms) > PENDING_MS_MAX
+            return await self.service.resolve(schedule, Deadline(_STEP_S), aborts=is_abandoned)
         before = schedule.stored.progress
         try:
             progress = await self._advance(schedule)
         except Exception as failure:  # One schedule must not stop the others.
             progress = self._blocked(before, refused_of(failure).error)
         if progress != before and await self._record(schedule, progress):
-            counters = self._counters
+            counters = self.counters
             counters.schedule_occurrences += progress.published_count - before.published_count
             counters.schedule_skipped_occurrences += progress.skipped_count - before.skipped_count
         return not progress.blocked_at_ms
@@ -83,11 +75,11 @@ class RoundRunner:
     async def conclude_handed_over(self, deadline: Deadline) -> None:
         """Records what interrupted rounds have stored in the topics that a standby takes over, so
         that it does not repeat those occurrences. Raises RequestRefused."""
-        directory, due_ms = self._service.directory, self._wall_ms() + _CLOCK_SKEW_MS
+        directory, due_ms = self.service.directory, self.wall_ms() + _CLOCK_SKEW_MS
 
         async def conclude(key: str) -> None:
             while (schedule := directory.get(key)) and directory.is_read_only(schedule):
-                topic = self._access.catalog.topic_by_id(schedule.row.topic_id)
+                topic = self.access.catalog.topic_by_id(schedule.row.topic_id)
                 if topic is None or topic.mirror or await self._conclude(schedule, deadline):
                     return
 
@@ -99,19 +91,19 @@ class RoundRunner:
         """Returns False if the schedule has changed meanwhile."""
         if schedule.is_pending:
             with ignoring("READ_ONLY"):  # An aborted one cannot be deleted, and is not copied.
-                await self._service.resolve(schedule, deadline, aborts=True)
+                await self.service.resolve(schedule, deadline, aborts=True)
             return True
         stored = deepcopy(schedule.stored)
         step = pb.TransactRequest(number=stored.progress.transaction, end=pb.TRANSACTION_END_ABORT)
         caller = Caller(schedule_session(schedule.row), PRINCIPAL)
-        response = await self._transactions.steps.transact(caller, step, (), deadline)
+        response = await self.transactions.steps.transact(caller, step, (), deadline)
         if response.state not in rows.COMMITS:
             return True
         timeline = Timeline(stored.timing, stored.progress)
         for _ in range(stored.progress.batch_count):
             timeline.take()
         stored.progress.CopyFrom(self._plan_next(schedule, timeline, has_published=True))
-        return await self._service.update(schedule, stored, deadline)
+        return await self.service.update(schedule, stored, deadline)
 
     async def _advance(self, schedule: Schedule) -> ScheduleProgress:
         """Ends the schedule's transaction, and returns the progress that follows from that."""
@@ -122,19 +114,19 @@ class RoundRunner:
             [occurrence(stored, *advanced.take()) for _ in range(stored.progress.batch_count)]
         )
         step = pb.TransactRequest(number=stored.progress.transaction)
-        now_ms = self._wall_ms()
+        now_ms = self.wall_ms()
         skips = not stored.progress.has_skipped and unchanged.has_missed(now_ms)
         if skips or is_corrected(schedule.planned_at_ms, now_ms):
             # An earlier round may have committed it, which the answer to an abort reveals.
             step.end = pb.TRANSACTION_END_ABORT
         else:
-            self._admit(schedule, len(batch))
+            self.admit(schedule, len(batch))
             step.end = pb.TRANSACTION_END_COMMIT
             records = step.records.add(topic=schedule.topic, topic_id=schedule.row.topic_id)
             records.batch.CopyFrom(RecordBatch.FromString(batch))
         caller = Caller(schedule_session(schedule.row), PRINCIPAL)
         try:
-            response = await self._transactions.steps.transact(caller, step, (), Deadline(_STEP_S))
+            response = await self.transactions.steps.transact(caller, step, (), Deadline(_STEP_S))
         except RequestRefused as refused:
             return await self._after_failure(caller, stored.progress, refused)
         is_committed = response.state in rows.COMMITS
@@ -155,7 +147,7 @@ class RoundRunner:
             return progress
         progress = self._blocked(before, refused.error)
         if refused.reason == "OUTCOME_UNKNOWN" and not refused.error.retriable:
-            inspector = self._transactions.inspector
+            inspector = self.transactions.inspector
             row = (await inspector.one(caller.key, "", lambda _: True, Deadline(_STEP_S))).row
             if any(commit.number > before.transaction for commit in row.commits):
                 # A forced recovery has set the catalog back. Nothing says which occurrences the
@@ -166,11 +158,11 @@ class RoundRunner:
     def _plan_next(
         self, schedule: Schedule, timeline: Timeline, *, has_published: bool
     ) -> ScheduleProgress:
-        now_ms, progress = self._wall_ms(), timeline.progress
+        now_ms, progress = self.wall_ms(), timeline.progress
         timeline.plan(now_ms)
         has_skipped = progress.skipped_count > schedule.stored.progress.skipped_count
         progress.has_skipped = has_skipped and not (has_published or timeline.has_missed(now_ms))
-        topic = self._access.catalog.topic_by_id(schedule.row.topic_id)
+        topic = self.access.catalog.topic_by_id(schedule.row.topic_id)
         count_max = batch_count_max(schedule.stored, topic) if topic else 1
         progress.batch_count = max(1, timeline.count_due(now_ms, count_max))
         progress.transaction += 1
@@ -178,31 +170,28 @@ class RoundRunner:
 
     def _blocked(self, before: ScheduleProgress, error: Error) -> ScheduleProgress:
         """Keeps the first error of each reason, so that a repeated refusal needs no write."""
-        progress = ScheduleProgress()
-        progress.CopyFrom(before)
+        progress = deepcopy(before)
         if progress.blocked.reason != error.reason:
             message = error.message.encode()[:_ERROR_BYTES_MAX].decode(errors="ignore")
             progress.blocked.CopyFrom(Error(reason=error.reason, message=message))
             if error.HasField("limit"):
                 progress.blocked.limit.CopyFrom(error.limit)
-        progress.blocked_at_ms = progress.blocked_at_ms or self._wall_ms()
+        progress.blocked_at_ms = progress.blocked_at_ms or self.wall_ms()
         progress.has_skipped = False
         return progress
 
     async def _record(self, schedule: Schedule, progress: ScheduleProgress) -> bool:
-        stored = StoredSchedule()
-        stored.CopyFrom(schedule.stored)
+        stored = deepcopy(schedule.stored)
         stored.progress.CopyFrom(progress)
         if not next_at_ms(progress):
             stored.record = b""
             if not stored.digest:  # No repeat of its creation can refer to it.
-                return await self._service.remove(schedule, Deadline(_STEP_S))
-        return await self._service.update(schedule, stored, Deadline(_STEP_S))
+                return await self.service.remove(schedule, Deadline(_STEP_S))
+        return await self.service.update(schedule, stored, Deadline(_STEP_S))
 
 
 def _cause_of(aborted: Error) -> Error:
-    cause = Error()
-    cause.CopyFrom(aborted)
+    cause = deepcopy(aborted)
     cause.reason = aborted.cause or REASON_NO_LEADER
     cause.message = aborted.message.removeprefix("the transaction was aborted: ")
     return cause

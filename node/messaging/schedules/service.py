@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterable
+from copy import deepcopy
+from dataclasses import dataclass
 
 from cluster import features
 from cluster.api import RandomSource
@@ -39,24 +41,19 @@ def schedule_key(namespace: str, schedule_id: str) -> str:
     return f"{namespace}/{escape(schedule_id)}"
 
 
+@dataclass(eq=False)
 class ScheduleService:
     """Its methods raise RequestRefused, with FEATURE_NOT_ENABLED while a node is too old."""
 
-    def __init__(
-        self,
-        router: PartitionRouter,
-        objects: CatalogObjects,
-        transactions: TransactionService,
-        random: RandomSource,
-        wall_ms: Callable[[], int],
-    ) -> None:
-        self.directory = ScheduleDirectory(router.catalog)
-        self.queues = QueueDirectory(router.catalog)
-        self._router = router
-        self._objects = objects
-        self._transactions = transactions
-        self._random = random
-        self._wall_ms = wall_ms
+    router: PartitionRouter
+    objects: CatalogObjects
+    transactions: TransactionService
+    random: RandomSource
+    wall_ms: Callable[[], int]
+
+    def __post_init__(self) -> None:
+        self.directory = ScheduleDirectory(self.router.catalog)
+        self.queues = QueueDirectory(self.router.catalog)
         # By principal: before this version of the catalog, no limit can have been reached.
         self._has_room_until: dict[str | None, int] = {}
 
@@ -73,7 +70,7 @@ class ScheduleService:
         """Returns the schedule, and whether it existed. The request has its namespace and a full
         topic name. `check` sees the topic that stores the occurrences, and may refuse it. With
         `awaited_session`, a new schedule is pending."""
-        if self._router.catalog.counters.machine_version < features.ACTIVEMQ_CRON:
+        if self.router.catalog.counters.machine_version < features.ACTIVEMQ_CRON:
             request.timing.cron = request.timing.cron.removeprefix(ACTIVEMQ_PREFIX)
         stored = self._new(request, creator, awaited_session)
         key = schedule_key(request.namespace, stored.schedule_id)
@@ -98,8 +95,8 @@ class ScheduleService:
             )
 
         version = features.PENDING_SCHEDULES if awaited_session else features.SCHEDULES
-        await self._router.ensure_cluster_version(version)
-        while (row := await self._objects.write(make, deadline)) is None:
+        await self.router.ensure_cluster_version(version)
+        while (row := await self.objects.write(make, deadline)) is None:
             if await self._is_repeat(found[-1], stored, deadline):
                 return found[-1], True
         if (created := self.directory.decode(row)) is None:
@@ -108,8 +105,8 @@ class ScheduleService:
 
     async def unfinished(self, deadline: Deadline) -> Iterable[Schedule]:
         """Uses this node's catalog as it is if the controller does not answer."""
-        await self._router.ensure_cluster_version(features.SCHEDULES)
-        await self._objects.refresh(deadline)
+        await self.router.ensure_cluster_version(features.SCHEDULES)
+        await self.objects.refresh(deadline)
         return (
             one for one in self.directory.all().values() if one.next_at_ms and not one.is_pending
         )
@@ -126,8 +123,8 @@ class ScheduleService:
             was_running = schedule.next_at_ms > 0
             return schedule.row
 
-        await self._router.ensure_cluster_version(features.SCHEDULES)
-        return await self._objects.delete(find, deadline) and was_running
+        await self.router.ensure_cluster_version(features.SCHEDULES)
+        return await self.objects.delete(find, deadline) and was_running
 
     async def remove(self, schedule: Schedule, deadline: Deadline) -> bool:
         """Deletes this revision of a schedule. Returns False if it has been replaced already."""
@@ -135,7 +132,7 @@ class ScheduleService:
         def find() -> StoredObject | None:
             return schedule.row if self.is_current(schedule) else None
 
-        return await self._objects.delete(find, deadline)
+        return await self.objects.delete(find, deadline)
 
     async def update(self, schedule: Schedule, stored: StoredSchedule, deadline: Deadline) -> bool:
         """Replaces this revision of a schedule. Returns False if it has been replaced already."""
@@ -143,13 +140,13 @@ class ScheduleService:
         def make(request_id: int) -> PutObject | None:
             return schedule.replaced_by(stored, request_id) if self.is_current(schedule) else None
 
-        return await self._objects.write(make, deadline) is not None
+        return await self.objects.write(make, deadline) is not None
 
     async def resolve(self, schedule: Schedule, deadline: Deadline, *, aborts: bool) -> bool:
         """Concludes a pending schedule. Returns False if its transaction may still commit, which
         `aborts` prevents."""
         key = schedule.stored.awaited_session
-        is_committed = await outcome_of(self._transactions, key, deadline, aborts=aborts)
+        is_committed = await outcome_of(self.transactions, key, deadline, aborts=aborts)
         if is_committed is not None:
             await self.conclude(schedule, deadline, is_committed=is_committed)
         return is_committed is not None
@@ -157,15 +154,14 @@ class ScheduleService:
     async def conclude(self, schedule: Schedule, deadline: Deadline, *, is_committed: bool) -> None:
         """Puts a pending schedule into effect or deletes it, unless that has been done."""
         if is_committed:
-            stored = StoredSchedule()
-            stored.CopyFrom(schedule.stored)
+            stored = deepcopy(schedule.stored)
             stored.awaited_session = ""
             await self.update(schedule, stored, deadline)
         else:
             await self.remove(schedule, deadline)
 
     def is_current(self, schedule: Schedule) -> bool:
-        row = self._router.catalog.object_by_name(SCHEDULE_KIND, schedule.row.name)
+        row = self.router.catalog.object_by_name(SCHEDULE_KIND, schedule.row.name)
         return row is not None and row.revision == schedule.row.revision
 
     async def _is_repeat(self, old: Schedule, new: StoredSchedule, deadline: Deadline) -> bool:
@@ -189,7 +185,7 @@ class ScheduleService:
         if not request.HasField("record"):
             raise bad_request("record", "is required")
         stored = StoredSchedule(
-            schedule_id=request.schedule_id or f"{self._random.randrange(0, 1 << 128):032x}",
+            schedule_id=request.schedule_id or f"{self.random.randrange(0, 1 << 128):032x}",
             queue=request.queue,
             timing=request.timing,
             record=stored_record(request.record),
@@ -199,7 +195,7 @@ class ScheduleService:
             stored.digest = hashlib.sha256(f"{request.topic} ".encode() + contents).digest()
         stored.creator.CopyFrom(creator)
         stored.awaited_session = awaited_session
-        stored.progress.CopyFrom(first_progress(request.timing, self._wall_ms()))
+        stored.progress.CopyFrom(first_progress(request.timing, self.wall_ms()))
         if (excess := stored.ByteSize() + _PROGRESS_BYTES_MAX - OBJECT_BYTES_MAX) > 0:
             text = f"with its names and its creator's groups, it has {excess} bytes too many"
             raise RequestRefused("RECORD_TOO_LARGE", f"the schedule is too large: {text}")
@@ -207,7 +203,7 @@ class ScheduleService:
 
     def _target(self, request: pb.CreateScheduleRequest) -> tuple[Topic, str]:
         """Returns the topic, and the id of the subscription if the target is a queue."""
-        catalog = self._router.catalog
+        catalog = self.router.catalog
         if request.HasField("topic"):
             return require_topic(catalog, full_name(request.topic), None), ""
         if (queue := self.queues.get(f"{request.namespace}/{escape(request.queue)}")) is None:
@@ -217,7 +213,7 @@ class ScheduleService:
 
     def _check_room(self, stored: StoredSchedule, principal: str | None) -> None:
         """Simultaneous calls can exceed these limits, but not those on all catalog objects."""
-        version = self._router.catalog.version
+        version = self.router.catalog.version
         if version < self._has_room_until.get(principal, 0):
             return
         spare = SCHEDULES_MAX

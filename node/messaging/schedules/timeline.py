@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
+
 from node.base.rpc.errors import bad_request, check_within
 from node.messaging.schedules.cron import next_match_ms
 from node.v1.schedules_pb2 import ScheduleProgress, ScheduleSeries
@@ -60,8 +62,7 @@ class Timeline:
 
     def __init__(self, timing: ScheduleTiming, progress: ScheduleProgress) -> None:
         self._timing = timing
-        self.progress = ScheduleProgress()
-        self.progress.CopyFrom(progress)
+        self.progress = deepcopy(progress)
         self._searches = 0  # for matches of the cron expression
 
     def take(self) -> tuple[int, int]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from cluster.api import ControllerUnavailable, RandomSource
@@ -30,23 +31,18 @@ class Caller(NamedTuple):
     overrides_owner: bool = False
 
 
+@dataclass(eq=False)
 class Coordinators:
     """Every command may be repeated, so a change of leader only delays it."""
 
-    def __init__(
-        self,
-        router: PartitionRouter,
-        placement: CoordinatorPlacement,
-        driver: CoordinatorDriver,
-        producer_ids: ProducerIds,
-        random: RandomSource,
-    ) -> None:
-        self.placement = placement
-        self._router = router
-        self._driver = driver
-        self._producer_ids = producer_ids
-        self._random = random
-        self._operation = router.offer(
+    router: PartitionRouter
+    placement: CoordinatorPlacement
+    driver: CoordinatorDriver
+    producer_ids: ProducerIds
+    random: RandomSource
+
+    def __post_init__(self) -> None:
+        self._operation = self.router.offer(
             "transaction.coordinate",
             self._serve,
             changes=True,
@@ -60,7 +56,7 @@ class Coordinators:
             key=caller.key,
             principal=caller.principal,
             overrides_owner=caller.overrides_owner,
-            attempt=self._random.randrange(1, 1 << 64),
+            attempt=self.random.randrange(1, 1 << 64),
         )
 
     async def ask(
@@ -68,7 +64,7 @@ class Coordinators:
     ) -> own.CoordinatorReply:
         """Asks the key's coordinator, or the given one. Raises RequestRefused."""
         group_id = group_id or await self.placement.group_of(command.key, deadline)
-        reply = await self._router.ask(group_id, self._operation, command, deadline)
+        reply = await self.router.ask(group_id, self._operation, command, deadline)
         if reply.HasField("error"):
             raise RequestRefused.from_error(reply.error)
         return reply
@@ -79,7 +75,7 @@ class Coordinators:
         deadline = Deadline(_WAIT_S)
         while True:
             reply = await self._apply(local, command)
-            ending = self._driver.ending(local, command.key)
+            ending = self.driver.ending(local, command.key)
             if reply.verdict == rows.NEEDS_ID:
                 command.spare_producer_id = await self._new_producer_id()
             elif reply.verdict != rows.WAIT:
@@ -110,12 +106,12 @@ class Coordinators:
         if is_final and not (command.HasField("join") and reply and not reply.HasField("error")):
             await local.group.read_index()
             reply = self._preview(local, command)
-        return await self._driver.propose(local, command) if reply is None else reply
+        return await self.driver.propose(local, command) if reply is None else reply
 
     def _preview(
         self, local: LocalReplica, command: own.CoordinatorCommand
     ) -> own.CoordinatorReply | None:
-        if self._driver.is_changing(command.key):
+        if self.driver.is_changing(command.key):
             return None
         stamp = local.store.stamp()
         table = local.store.machine.coordinator
@@ -123,7 +119,7 @@ class Coordinators:
 
     async def _new_producer_id(self) -> int:
         try:
-            return await self._producer_ids.next(timeout_ms=int(_WAIT_S * 1000))
+            return await self.producer_ids.next(timeout_ms=int(_WAIT_S * 1000))
         except ControllerUnavailable as error:
             raise LeaderNotReady(str(error)) from error
 

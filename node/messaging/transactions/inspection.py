@@ -11,6 +11,7 @@ import logging
 import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from node.base.background.timing import every
@@ -182,6 +183,7 @@ class TransactionInspector:
         return response
 
 
+@dataclass(eq=False)
 class OrphanSweeper:
     """Checks the transactions that have stayed open from one sweep to the next.
 
@@ -192,21 +194,18 @@ class OrphanSweeper:
     hold back the partition's readers for ever.
     """
 
-    def __init__(
-        self, router: PartitionRouter, inspector: TransactionInspector, participants: Participants
-    ) -> None:
-        self._router = router
-        self._inspector = inspector
-        self._participants = participants
+    router: PartitionRouter
+    inspector: TransactionInspector
+    participants: Participants
 
     async def run(self) -> None:
         earlier: dict[tuple[int, TransactionRef], None] = {}
         async for _ in every(SWEEP_EVERY_S):
             present = {
                 (local.group_id, one.ref): None
-                for local in self._router.led()
+                for local in self.router.led()
                 for one in local.store.machine.transactions.open.values()
-                if not self._router.catalog.is_filled(local.topic)
+                if not self.router.catalog.is_filled(local.topic)
             }
             if old := [one for one in present if one in earlier]:
                 with suppress(RequestRefused):
@@ -214,17 +213,17 @@ class OrphanSweeper:
             earlier = present
 
     async def _sweep(self, old: list[tuple[int, TransactionRef]]) -> None:
-        found, missing = await self._inspector.find(own.FindRowsRequest(), Deadline(HOLD_S))
+        found, missing = await self.inspector.find(own.FindRowsRequest(), Deadline(HOLD_S))
         if missing:
             return
         known = {(one.row.transaction.producer_id, one.row.transaction.number) for one in found}
         for group_id, ref in old:
-            local = self._router.led_here(group_id)
+            local = self.router.led_here(group_id)
             is_open = local is not None and local.store.machine.transactions.get(ref) is not None
             if is_open and (ref.producer_id, ref.number) not in known:
                 name = transaction_id(ref.producer_id, ref.number)
                 logger.warning("group %d: aborting %s, which no coordinator knows", group_id, name)
-                await self._participants.end(group_id, ref, Deadline(HOLD_S), commit=False)
+                await self.participants.end(group_id, ref, Deadline(HOLD_S), commit=False)
 
 
 def _first(found: list[own.CoordinatorRow], query: own.FindRowsRequest) -> list[own.CoordinatorRow]:

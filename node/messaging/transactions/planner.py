@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 
 from cluster.api import RandomSource
 from node.base.records.batches import RECORD_OVERHEAD_BYTES, batch_of
@@ -13,13 +14,12 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, refused_of
 from node.base.work.steps import in_turns
 from node.delivery.transaction_inputs import acks_by_partition
-from node.log.read.positions import PositionService
+from node.log.read.positions import PositionService, commit_of
 from node.messaging.queues.refused_copies import RefusedCopies
 from node.messaging.routing.copies import COPY_BYTES, RoutedMessage, deleted_while_cut_off
 from node.messaging.routing.refusals import is_valid
 from node.messaging.routing.router import Route
 from node.messaging.transactions.work import PlannedBatch, StepWork
-from node.partition.commands import PositionCommit
 from node.partition.coordinator.rows import TRANSACTION_BYTES_MAX
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter
@@ -36,22 +36,15 @@ _MESSAGES_PER_TURN = 1_000
 _Refusals = dict[int, list[tuple[Topic, RequestRefused]]]  # by the place of the message
 
 
+@dataclass(eq=False)
 class StepPlanner:
     """Changes nothing. Its methods raise RequestRefused or BatchRefused."""
 
-    def __init__(
-        self,
-        router: PartitionRouter,
-        access: CatalogAccess,
-        positions: PositionService,
-        refused: RefusedCopies,
-        random: RandomSource,
-    ) -> None:
-        self._router = router
-        self._access = access
-        self._positions = positions
-        self._refused = refused
-        self._random = random
+    router: PartitionRouter
+    access: CatalogAccess
+    positions: PositionService
+    refused: RefusedCopies
+    random: RandomSource
 
     async def plan(
         self,
@@ -63,7 +56,7 @@ class StepPlanner:
     ) -> StepWork:
         """`messages` stand for the step's `publishes`, which the caller has routed. With
         `drops_refused`, one that the settings of all its bound queues refuse is not an error."""
-        work = StepWork(self._random)
+        work = StepWork(self.random)
         for number, records in enumerate(step.records):
             if number:
                 await asyncio.sleep(0)
@@ -85,10 +78,10 @@ class StepPlanner:
 
     async def replan(self, stale: Sequence[PlannedBatch], deadline: Deadline) -> StepWork:
         """Divides batches again whose topics have gained partitions."""
-        work = StepWork(self._random)
+        work = StepWork(self.random)
         for batch in stale:
             try:
-                topic = await self._router.next_epoch(batch.topic, deadline)
+                topic = await self.router.next_epoch(batch.topic, deadline)
             except RequestRefused as refused:
                 if batch.is_copy and refused.reason == "TOPIC_NOT_FOUND":
                     continue
@@ -101,11 +94,11 @@ class StepPlanner:
     ) -> None:
         if not records.HasField("batch"):
             raise bad_request(f"{field}.batch", "is required")
-        topic = await self._router.topic(records.topic, records.topic_id or None, deadline)
+        topic = await self.router.topic(records.topic, records.topic_id or None, deadline)
         data = records.batch.SerializeToString()
         if records.HasField("partition"):
-            topic = await self._router.with_partition(topic, records.partition, deadline)
-            self._router.group_id(topic, records.partition)
+            topic = await self.router.with_partition(topic, records.partition, deadline)
+            self.router.group_id(topic, records.partition)
             work.add(PlannedBatch(topic, records.partition, data, is_keyed=False))
         else:
             await work.split(topic, data)
@@ -113,30 +106,27 @@ class StepPlanner:
     async def _add_acks(
         self, work: StepWork, acks: messaging.AckRequest, deadline: Deadline
     ) -> None:
-        topic = await self._router.topic(acks.topic, acks.topic_id or None, deadline)
-        subscription = await self._access.known_subscription(
+        topic = await self.router.topic(acks.topic, acks.topic_id or None, deadline)
+        subscription = await self.access.known_subscription(
             topic, acks.subscription, acks.subscription_id or None, deadline
         )
         try:
-            found = acks_by_partition(self._router, topic, subscription, acks.settlements)
+            found = acks_by_partition(self.router, topic, subscription, acks.settlements)
         except RequestRefused as refused:
             if refused.reason != "PARTITION_NOT_FOUND":
                 raise
-            topic = await self._router.latest(topic)
-            found = acks_by_partition(self._router, topic, subscription, acks.settlements)
+            topic = await self.router.latest(topic)
+            found = acks_by_partition(self.router, topic, subscription, acks.settlements)
         for partition, of_queue in found.items():
-            work.of(self._router.group_id(topic, partition)).acks.append(of_queue)
+            work.of(self.router.group_id(topic, partition)).acks.append(of_queue)
 
     async def _add_positions(
         self, work: StepWork, request: messaging.CommitRequest, deadline: Deadline
     ) -> None:
-        topic, subscription = await self._positions.check_commit(request, deadline)
+        topic, subscription = await self.positions.check_commit(request, deadline)
         for one in request.positions:
-            generation = one.generation if one.HasField("generation") else None
-            commit = PositionCommit(
-                subscription.subscription_id, one.position, generation, one.metadata
-            )
-            work.of(self._router.group_id(topic, one.partition)).positions.append(commit)
+            commit = commit_of(subscription.subscription_id, one)
+            work.of(self.router.group_id(topic, one.partition)).positions.append(commit)
 
     async def _add_messages(self, work: StepWork, messages: Sequence[RoutedMessage]) -> _Refusals:
         # This has the places and records, by topic id and by the partition that a route names.
@@ -164,7 +154,7 @@ class StepPlanner:
         refusals: _Refusals = {}
         shared: dict[tuple[bytes, ...], bytes] = {}  # Queues with the same copies share batches.
         for (topic_id, partition), of_topic in copies.items():
-            if (topic := self._router.catalog.topic_by_id(topic_id)) is None:
+            if (topic := self.router.catalog.topic_by_id(topic_id)) is None:
                 if is_copy:
                     continue
                 raise deleted_while_cut_off()
@@ -192,7 +182,7 @@ class StepPlanner:
             if route.exchange.name == DEFAULT_EXCHANGE:
                 raise by_topic[0][1]
             for topic, refused in by_topic:
-                self._refused.add(topic.topic_id, topic.name, refused)
+                self.refused.add(topic.topic_id, topic.name, refused)
             is_lost = len(by_topic) > route.extra_copies
             if is_lost and not (drops_refused and is_valid(data + route.field)):
                 raise by_topic[0][1]

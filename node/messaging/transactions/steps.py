@@ -57,33 +57,22 @@ class _Attempt:
     failure: RequestRefused | None = None
 
 
+@dataclass(eq=False)
 class StepRunner:
     """Serves one node. A step continues when its caller leaves, so that a repeat finds it done."""
 
-    def __init__(
-        self,
-        *,
-        router: PartitionRouter,
-        coordinators: Coordinators,
-        participants: Participants,
-        attempts: RunningAttempts,
-        planner: StepPlanner,
-        produce: ProduceService,
-        transient: TransientCopies,
-        unroutable: UnroutableMessages,
-        counters: NodeCounters,
-        tasks: TaskGroup,
-    ) -> None:
-        self._router = router
-        self._coordinators = coordinators
-        self._participants = participants
-        self._attempts = attempts
-        self._planner = planner
-        self._produce = produce
-        self._transient = transient
-        self._unroutable = unroutable
-        self._counters = counters
-        self._tasks = tasks
+    router: PartitionRouter
+    coordinators: Coordinators
+    participants: Participants
+    attempts: RunningAttempts
+    planner: StepPlanner
+    produce: ProduceService
+    transient: TransientCopies
+    unroutable: UnroutableMessages
+    counters: NodeCounters
+    tasks: TaskGroup
+
+    def __post_init__(self) -> None:
         self._budget = Budget(bytes_max=RUNNING_BYTES_MAX, requests_max=RUNNING_STEPS_MAX)
         self._is_stopping = False
 
@@ -99,21 +88,21 @@ class StepRunner:
     ) -> pb.TransactResponse:
         """Runs a valid and authorized step; `StepPlanner.plan` explains the arguments. Raises
         RequestRefused as Transact describes."""
-        command = self._coordinators.command(caller)
+        command = self.coordinators.command(caller)
         command.client.number = step.number
         if step.HasField("producer"):
             command.client.producer.producer_id = step.producer.producer_id
             command.client.producer.epoch = step.producer.epoch
         if step.end == pb.TRANSACTION_END_ABORT:
             command.abort.message = "its client aborted it"
-            return _response((await self._coordinators.ask(command, deadline)).transaction)
-        work = await self._planner.plan(step, messages, deadline, drops_refused=drops_refused)
+            return _response((await self.coordinators.ask(command, deadline)).transaction)
+        work = await self.planner.plan(step, messages, deadline, drops_refused=drops_refused)
         for batch in planned:
             work.add(batch)
         commits = step.end == pb.TRANSACTION_END_COMMIT
         # A backup reads schedules from the catalog, so even one command must wait for its hold.
         has_schedules = may_be_awaited(caller.key)
-        version = self._router.catalog.counters.machine_version
+        version = self.router.catalog.counters.machine_version
         command.always_obeys_holds = has_schedules and version >= features.HELD_SCHEDULES
         begin = own.BeginStep(
             step=step.step,
@@ -123,12 +112,12 @@ class StepRunner:
             commits=commits,
             is_empty=not (work.partitions or work.transient),
             is_delegated=commits and not step.step and work.is_one_command and not has_schedules,
-            node_id=self._router.node_id,
+            node_id=self.router.node_id,
         )
         command.begin_step.CopyFrom(begin)
         self._admit(work)
         self._count(messages)
-        task = self._tasks.start(self._run(command, work, deadline), name="transaction step")
+        task = self.tasks.start(self._run(command, work, deadline), name="transaction step")
         self._budget.take(work.size)
         size = work.size
         task.add_done_callback(lambda _task: self._budget.give(size))
@@ -149,21 +138,21 @@ class StepRunner:
             raise draining()
         if not self._budget.fits(work.size):
             raise no_room("this node runs as many steps of transactions as it may")
-        self._transient.check_room(work.transient)
+        self.transient.check_room(work.transient)
 
     def _count(self, messages: Sequence[RoutedMessage]) -> None:
         for route, _, _ in messages:
             if not route.is_routed:
-                self._unroutable.at_exchange(route.exchange, route.key)
+                self.unroutable.at_exchange(route.exchange, route.key)
             elif not route.targets:  # A message for an exclusive queue counts when it is sent.
-                self._counters.routed_messages += 1
+                self.counters.routed_messages += 1
 
     async def _run(
         self, command: own.CoordinatorCommand, work: StepWork, deadline: Deadline
     ) -> own.CoordinatedTransaction | errors.Error:
         try:
-            with self._attempts.running(command.attempt):
-                reply = await self._coordinators.ask(command, deadline)
+            with self.attempts.running(command.attempt):
+                reply = await self.coordinators.ask(command, deadline)
                 if reply.verdict == rows.RUN:
                     patience = Deadline(max(HOLD_S, deadline.left_s()))
                     return await self._execute(command, reply.transaction, work, patience)
@@ -182,7 +171,7 @@ class StepRunner:
         numbers = itertools.count(command.begin_step.step << 32)
         attempt = _Attempt(command, ref_of(command.key, transaction), deadline, numbers)
         try:
-            await self._transient.prepare(command, work.transient, deadline)
+            await self.transient.prepare(command, work.transient, deadline)
             await self._write_all(attempt, work)
         except Exception as error:
             attempt.failure = attempt.failure or refused_of(error)
@@ -195,7 +184,7 @@ class StepRunner:
         try:
             if attempt.has_committed:
                 report.finish.number, report.finish.is_committed = transaction.number, True
-                self._tasks.start(self._report_commit(report), name="report commit")
+                self.tasks.start(self._report_commit(report), name="report commit")
                 transaction.state = rows.COMMITTED
             else:
                 if attempt.failure is None:
@@ -209,7 +198,7 @@ class StepRunner:
                 transaction.abort_message = outcome.abort_message
             await self._conclude(command, transaction)
         finally:
-            self._transient.watch(command)
+            self.transient.watch(command)
         return _result(transaction, attempt.failure)
 
     async def _conclude(
@@ -217,7 +206,7 @@ class StepRunner:
     ) -> None:
         if transaction.state != rows.OPEN:
             is_committed = transaction.state in rows.COMMITS
-            await self._transient.release(command, is_committed=is_committed)
+            await self.transient.release(command, is_committed=is_committed)
 
     async def _report(
         self, report: own.CoordinatorCommand, deadline: Deadline
@@ -225,7 +214,7 @@ class StepRunner:
         """The step has had effects, so no failure here has a known outcome."""
         while True:
             try:
-                return (await self._coordinators.ask(report, deadline)).transaction
+                return (await self.coordinators.ask(report, deadline)).transaction
             except RequestRefused as refused:
                 is_retriable = refused.error.retriable
                 if not is_retriable or not deadline.left_s():
@@ -249,14 +238,14 @@ class StepRunner:
         while True:
             for phase in work.phases():
                 await ask_all(
-                    list(phase), partial(write, phase), comes_last=self._router.is_leaderless
+                    list(phase), partial(write, phase), comes_last=self.router.is_leaderless
                 )
             if attempt.failure is not None or not attempt.stale:
                 return
-            work, attempt.stale = await self._planner.replan(attempt.stale, attempt.deadline), []
+            work, attempt.stale = await self.planner.replan(attempt.stale, attempt.deadline), []
             begin = attempt.command.begin_step
             begin.participants[:], begin.is_delegated = work.partitions, False
-            reply = await self._coordinators.ask(attempt.command, attempt.deadline)
+            reply = await self.coordinators.ask(attempt.command, attempt.deadline)
             if reply.verdict != rows.RUN:
                 return  # The transaction has been aborted, as the report will find.
 
@@ -265,7 +254,7 @@ class StepRunner:
         for acks, positions in work.inputs():
             if attempt.failure is not None:
                 return
-            await self._participants.stage(
+            await self.participants.stage(
                 group_id, attempt.ref, acks, positions, attempt.deadline, commits=commits
             )
             attempt.has_committed = commits
@@ -286,7 +275,7 @@ class StepRunner:
         if batch.write is not None:
             await batch.write(attempt.ref, next(attempt.batch_numbers), attempt.deadline, commits)
             return
-        await self._produce.append_transactional(
+        await self.produce.append_transactional(
             batch.topic,
             batch.partition,
             batch.data,

@@ -2,14 +2,119 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import takewhile
+from typing import NamedTuple
 
 from node.partition.cleanup.consumed import ConsumedBatches
-from node.partition.cleanup.delayed_batches import DelayedBatches, ScanBatches
 from node.partition.cleanup.retention import FindBatch, first_offset_by_bytes, first_offset_by_time
 from node.partition.commands import Stamp, Trim
 from node.partition.machine import PartitionMachine
-from node.partition.offset_bits import BLOCK_OFFSETS, runs
+from node.partition.offset_bits import BLOCK_OFFSETS, by_block, runs
+
+# One step stops after this much work, in index rows. A delayed batch costs one more row for every
+# _DUE_TIMES_PER_ROW records.
+ROWS_PER_STEP = 1_000
+_DUE_TIMES_PER_ROW = 32
+
+
+class BatchDue(NamedTuple):
+    """A batch and the latest due time of its records, or 0 if none is delayed."""
+
+    base_offset: int
+    next_offset: int
+    due_at_ms: int
+
+
+# Iterates over the batches from the one that contains an offset, or else from the next one.
+ScanBatches = Callable[[int], Iterator[BatchDue]]
+
+
+@dataclass(slots=True)
+class _Block:
+    """The kept offsets of one block, and the earliest and latest due time among their batches."""
+
+    bits: int
+    due_at_ms: int
+    last_due_at_ms: int = 0
+
+
+class DelayedBatches:
+    """Tracks the kept batches below `scanned_end`; retention by age must not pass that offset.
+
+    A batch's age counts from its latest due time. Due times do not rise with offsets, so the leader
+    scans the record index as batches become old by append time, and remembers the exceptions. The
+    batches around them are removed as holes. A new leader rebuilds this state from the index.
+    """
+
+    def __init__(self) -> None:
+        self.scanned_end = 0
+        self._blocks: dict[int, _Block] = {}
+        self._cutoff_ms = 0
+        self._rows_left = 0
+
+    def advance(self, scan: ScanBatches, first_offset: int, end: int, cutoff_ms: int) -> None:
+        """Scans one step towards `end`, keeping the batches due at or after `cutoff_ms`."""
+        if cutoff_ms < self._cutoff_ms:  # a longer retention may keep batches that were passed
+            self.scanned_end, self._blocks = 0, {}
+        self._cutoff_ms, self._rows_left = cutoff_ms, ROWS_PER_STEP
+        self.scanned_end = max(self.scanned_end, first_offset)
+        if self.scanned_end < end:
+            self._scan_ahead(scan, end)
+        for number, block in list(self._blocks.items()):
+            stop = min(self.scanned_end, (number + 1) * BLOCK_OFFSETS)
+            if stop <= first_offset or block.last_due_at_ms < cutoff_ms:
+                del self._blocks[number]
+            elif block.due_at_ms < cutoff_ms and self._rows_left > 0:
+                self._rescan(scan, max(first_offset, number * BLOCK_OFFSETS), stop)
+
+    def needed(self, machine: PartitionMachine, first_offset: int) -> dict[int, int]:
+        """Returns the kept offsets from `first_offset` on, as bits by block number.
+
+        Records that every queue has settled are left out, so that a purge frees their space.
+        """
+        needed = {}
+        for number, block in self._blocks.items():
+            skipped = min(BLOCK_OFFSETS, max(0, first_offset - number * BLOCK_OFFSETS))
+            bits = block.bits >> skipped << skipped
+            settled = bits if len(machine.queues) else 0
+            for queue in machine.queues:
+                settled &= queue.settled.block(number)
+                if not settled:
+                    break
+            if bits != settled:
+                needed[number] = bits ^ settled
+        return needed
+
+    def _scan_ahead(self, scan: ScanBatches, end: int) -> None:
+        for batch in takewhile(lambda batch: batch.base_offset < end, scan(self.scanned_end)):
+            if self._rows_left <= 0:
+                return
+            self._check(batch, batch.base_offset, batch.next_offset)
+            self.scanned_end = batch.next_offset
+        self.scanned_end = max(self.scanned_end, end)
+
+    def _rescan(self, scan: ScanBatches, first: int, end: int) -> None:
+        """Rebuilds one block. That moves it behind the others, so rescans take turns."""
+        # Read first: a damaged row must not leave the block's records unprotected.
+        batches = list(takewhile(lambda batch: batch.base_offset < end, scan(first)))
+        del self._blocks[first // BLOCK_OFFSETS]
+        for batch in batches:
+            self._check(batch, max(first, batch.base_offset), min(end, batch.next_offset))
+
+    def _check(self, batch: BatchDue, first: int, end: int) -> None:
+        """Keeps the given range of the batch unless its due time is before the cutoff."""
+        self._rows_left -= 1
+        if not batch.due_at_ms:
+            return
+        self._rows_left -= (batch.next_offset - batch.base_offset) // _DUE_TIMES_PER_ROW
+        if batch.due_at_ms >= self._cutoff_ms:
+            for number, bits in by_block(first, end):
+                block = self._blocks.setdefault(number, _Block(0, batch.due_at_ms))
+                block.bits |= bits
+                block.due_at_ms = min(block.due_at_ms, batch.due_at_ms)
+                block.last_due_at_ms = max(block.last_due_at_ms, batch.due_at_ms)
 
 
 class DueTrims:

@@ -16,7 +16,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from cluster.interfaces import CorruptRow, EngineReader
-from node.partition.cleanup.delayed_batches import BatchDue
+from node.partition.cleanup.due_trims import BatchDue
 from node.partition.cleanup.holes import Hole, Holes
 from node.partition.cleanup.retention import BatchPlace
 from node.partition.commands import RemoteBlock, RemoteSegment

@@ -6,7 +6,7 @@ import struct
 
 from node.base.records.ingest import FEATURES
 from node.base.records.sparse import batch_without, columns_without, kept_places
-from node.partition.cleanup.delayed_batches import BatchDue
+from node.partition.cleanup.due_trims import BatchDue
 from node.partition.cleanup.retention import BatchPlace
 from node.partition.commands import RecordsAppended
 from node.partition.machine import PartitionMachine

@@ -33,8 +33,7 @@ from cluster.interfaces import (
 from node.base.counters import NodeCounters
 from node.partition.accounts.account import Cause
 from node.partition.buckets import SUBSCRIPTION_BUCKETS
-from node.partition.cleanup.delayed_batches import BatchDue
-from node.partition.cleanup.due_trims import DueTrims
+from node.partition.cleanup.due_trims import BatchDue, DueTrims
 from node.partition.cleanup.holes import Hole
 from node.partition.cleanup.retention import BatchPlace, first_offset_by_bytes
 from node.partition.commands import (

@@ -89,9 +89,9 @@ class LeasePlanner(LeaderPart):
             return False
         settings = self._settings()
         has_groups = settings.message_groups or self._scheduler.groups.are_seen
-        self._scheduler.holds_groups = has_groups and self._hold.is_held()
+        self._scheduler.holds_groups = has_groups and self._hold.poll()
         is_ordered = settings.ordered_by_key or settings.single_active_consumer
-        self._scheduler.is_held = is_held = is_ordered and self._hold.is_held()
+        self._scheduler.is_held = is_held = is_ordered and self._hold.poll()
         return is_held
 
     async def refresh_hold(self) -> None:

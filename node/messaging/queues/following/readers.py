@@ -10,6 +10,7 @@ import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing
+from dataclasses import dataclass
 from itertools import zip_longest
 from typing import NamedTuple
 
@@ -73,6 +74,7 @@ class TopicReader:
         self.positions = (*positions[:partition], next_offset, *positions[partition + 1 :])
 
 
+@dataclass(eq=False)
 class TopicReaders:
     """Serves all cursors of a node, and checks no rights.
 
@@ -80,17 +82,12 @@ class TopicReaders:
     a reader of its own later, which merges with the first as soon as both are at the same place.
     """
 
-    def __init__(
-        self,
-        reading: ReadService,
-        catalog: TopicTables,
-        wall_ms: Callable[[], int],
-        tasks: TaskGroup,
-    ) -> None:
-        self.wall_ms = wall_ms
-        self._reading = reading
-        self._catalog = catalog
-        self._tasks = tasks
+    reading: ReadService
+    catalog: TopicTables
+    wall_ms: Callable[[], int]
+    tasks: TaskGroup
+
+    def __post_init__(self) -> None:
         self._readers: dict[str, dict[TopicReader, None]] = {}  # by topic id
         self._busy: OrderedDict[TopicCursor, None] = OrderedDict()
         self._is_turn_due = False
@@ -100,7 +97,7 @@ class TopicReaders:
         if (reader := self._reader_at(topic, positions, besides=None)) is None:
             reader = TopicReader(topic, positions)
             try:
-                reader.task = self._tasks.start(self._run(reader), name=f"reader of {topic.name}")
+                reader.task = self.tasks.start(self._run(reader), name=f"reader of {topic.name}")
             except TaskGroupClosing:
                 return
             self._readers.setdefault(topic.topic_id, {})[reader] = None
@@ -151,7 +148,7 @@ class TopicReaders:
             try:
                 # A Read that starts with cursors of several users counts toward no share.
                 users = {cursor.restricted_user for cursor in reader.cursors}
-                with self._reading.streams.taken(users.pop() if len(users) == 1 else ""):
+                with self.reading.streams.taken(users.pop() if len(users) == 1 else ""):
                     await self._read(reader)
                 throttled_s = 0.0
             except RequestRefused as refused:
@@ -166,7 +163,7 @@ class TopicReaders:
 
     async def _read(self, reader: TopicReader) -> None:
         """Returns when the Read has to be opened again, or nobody follows it."""
-        topic = self._catalog.topic_by_id(reader.topic.topic_id) or reader.topic
+        topic = self.catalog.topic_by_id(reader.topic.topic_id) or reader.topic
         reader.positions += (0,) * (topic.partitions - len(reader.positions))
         request = pb.ReadRequest(
             topic=topic.name,
@@ -181,7 +178,7 @@ class TopicReaders:
             partition_epoch=topic.partition_epoch,
         )
         # It never waits long enough to count as stalled.
-        responses = self._reading.read(request, BrokerCall(), evict=lambda _task: None)
+        responses = self.reading.read(request, BrokerCall(), evict=lambda _task: None)
         async with aclosing(responses):
             async for response in responses:
                 match response.WhichOneof("event"):

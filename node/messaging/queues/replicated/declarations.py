@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from copy import deepcopy
 from functools import partial
 
 from google.protobuf.field_mask_pb2 import FieldMask
@@ -277,8 +278,7 @@ class QueueDeclarations:
 def _new_subscription(
     topic: str, name: str, spec: QueueSpec, is_new_topic: bool
 ) -> t.CreateSubscription:
-    config = pb.SubscriptionConfig()
-    config.CopyFrom(spec.subscription_config)
+    config = deepcopy(spec.subscription_config)
     config.kind = pb.SUBSCRIPTION_KIND_QUEUE
     settings.check(config, topic=topic)
     if spec.start.HasField("offset"):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
 
@@ -313,8 +314,7 @@ def total_counts(parts: Sequence[pb.QueueInfo]) -> pb.QueueInfo:
 
 
 def _refuse_other(queue: NamedQueue, asked: pb.QueueConfig) -> None:
-    current = pb.QueueConfig()
-    current.CopyFrom(config_of(queue.subscription_config))
+    current = deepcopy(config_of(queue.subscription_config))
     if not queue.subscription_config.HasField("declared"):
         current.durable = asked.durable  # Its creator had no such choice.
     refuse_other_config(queue.name, asked=asked, current=current)

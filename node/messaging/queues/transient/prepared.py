@@ -54,7 +54,7 @@ class PreparedCopies:
         self._spill = spill
         self._is_gone = is_gone
         self._open: dict[bytes, _PreparedTransaction] = {}
-        self._transaction_counts: dict[InMemoryQueue, int] = {}
+        self._transaction_counts: dict[InMemoryQueue, int] = {}  # of those with copies for it
         cluster.calls.serve(END, self._serve_end)
 
     def __contains__(self, transaction: bytes) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Container
+from dataclasses import dataclass
 from typing import NoReturn
 
 from cluster.api import Cluster
@@ -26,6 +27,7 @@ _DELETIONS_AT_ONCE = 64
 _DELETIONS_PER_ROUND = 200
 
 
+@dataclass(eq=False)
 class TransientReaper:
     """Removes this node's objects whose tokens it does not hold, also those of earlier runs.
 
@@ -33,19 +35,13 @@ class TransientReaper:
     leader judges that, because a node that is cut off finds all others silent.
     """
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        directory: TransientDirectory,
-        held_tokens: Container[bytes],
-        close_lost: Callable[[], None],
-        on_lost: Callable[[TransientTarget], None],
-    ) -> None:
-        self._cluster = cluster
-        self._directory = directory
-        self._held_tokens = held_tokens
-        self._close_lost = close_lost
-        self._on_lost = on_lost
+    cluster: Cluster
+    directory: TransientDirectory
+    held_tokens: Container[bytes]
+    close_lost: Callable[[], None]
+    on_lost: Callable[[TransientTarget], None]
+
+    def __post_init__(self) -> None:
         self._closed: dict[str, asyncio.Future[None]] = {}  # by key
         self._has_closed = asyncio.Event()
 
@@ -61,7 +57,7 @@ class TransientReaper:
 
     def is_dead(self, node_id: int) -> bool:
         """Returns whether the node is no member, or has been silent for too long to count."""
-        cluster = self._cluster
+        cluster = self.cluster
         is_member = cluster.catalog.member(node_id) is not None
         return not is_member or not expires_in_ms(OWNER_SILENCE_MS, cluster.silence_ms(node_id))
 
@@ -69,7 +65,7 @@ class TransientReaper:
         while True:
             await self._has_closed.wait()
             keys = list(self._closed)[:_DELETIONS_PER_ROUND]
-            targets = [self._directory.get(key) for key in keys]
+            targets = [self.directory.get(key) for key in keys]
             await self._delete([target for target in targets if target], self._is_orphan)
             for key in keys:
                 self._closed.pop(key).set_result(None)
@@ -78,15 +74,15 @@ class TransientReaper:
 
     async def delete_orphans(self) -> None:
         async for _ in every(_SCAN_EVERY_S):
-            self._close_lost()
-            targets = [one for one in self._directory.all() if one.key not in self._closed]
+            self.close_lost()
+            targets = [one for one in self.directory.all() if one.key not in self._closed]
             await self._delete(targets, self._is_orphan)
 
     async def delete_abandoned(self) -> None:
         """Runs on the controller's leader."""
         suspects: set[int] = set()
         async for _ in every(_SCAN_EVERY_S):
-            targets = self._directory.all()
+            targets = self.directory.all()
             dead = set(filter(self.is_dead, {target.node_id for target in targets}))
             # A leader that was cut off itself until a moment ago needs time to hear the others.
             gone, suspects = dead & suspects, dead
@@ -99,14 +95,14 @@ class TransientReaper:
         self, targets: list[TransientTarget], is_due: Callable[[TransientTarget], bool]
     ) -> None:
         async def delete(target: TransientTarget) -> None:
-            if is_due(target) and self._directory.has(target):
+            if is_due(target) and self.directory.has(target):
                 command = DeleteObject(kind=QUEUE_KIND, name=target.key, revision=target.revision)
-                await self._cluster.controller.propose(command, timeout_ms=_PROPOSAL_MS)
+                await self.cluster.controller.propose(command, timeout_ms=_PROPOSAL_MS)
                 if target.key not in self._closed:
-                    self._on_lost(target)
+                    self.on_lost(target)
 
         if due := {target.key: target for target in targets if is_due(target)}:
             await reap("exclusive queue", due, delete, at_once=_DELETIONS_AT_ONCE)
 
     def _is_orphan(self, target: TransientTarget) -> bool:
-        return target.node_id == self._cluster.node_id and target.token not in self._held_tokens
+        return target.node_id == self.cluster.node_id and target.token not in self.held_tokens

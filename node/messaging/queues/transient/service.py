@@ -337,7 +337,8 @@ class TransientQueues:
         self.counters.transient_lost_queues += len(lost)
         for queue, owner in lost:
             if not owner.is_closed:
-                owner.on_lost(f"exclusive queue '{queue.name}' was deleted: {_why_lost(owner)}")
+                text = f"exclusive queue '{queue.name}' was deleted: its node was silent"
+                owner.on_lost(text + (", or its client has reconnected" if owner.claimant else ""))
             queue.close()
 
     def _enqueue(self, token: bytes, data: bytes, transaction: bytes) -> RequestRefused | None:
@@ -362,10 +363,6 @@ class TransientQueues:
 
     async def _serve_probe(self, request: pb.TransientProbeRequest) -> pb.TransientProbeResponse:
         return pb.TransientProbeResponse(is_held=request.token in self._held)
-
-
-def _why_lost(owner: QueueOwner) -> str:
-    return "its node was silent" + (", or its client has reconnected" if owner.claimant else "")
 
 
 def _owner_closed() -> RequestRefused:

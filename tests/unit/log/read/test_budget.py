@@ -19,17 +19,17 @@ def test_who_does_not_use_its_turn_holds_up_nobody() -> None:
             BudgetShare(budget, wake=lambda name=name: woken.append(name), drop=lambda: None)
             for name in ("first", "stuck", "last")
         )
-        assert first.has_room()
+        assert first.request_room()
         first.hold(100)
-        assert not stuck.has_room()
-        assert not last.has_room()
+        assert not stuck.request_room()
+        assert not last.request_room()
         first.release()
         assert woken == ["stuck"]
         await asyncio.sleep(3.0)
         assert woken == ["stuck", "last"]
-        assert last.has_room()
+        assert last.request_room()
         last.hold(100)
-        assert not stuck.has_room(), "it waits again"
+        assert not stuck.request_room(), "it waits again"
         last.close()
         assert woken == ["stuck", "last", "stuck"]
 
@@ -46,13 +46,13 @@ def test_a_user_that_waits_for_its_own_budget_loses_only_its_own_stalled_readers
             for user in ("greedy", "greedy", "modest")
         )
         (buffer := stalled.part(lambda: None)).hold(500)
-        assert not waiting.has_room()
-        assert other.has_room()
+        assert not waiting.request_room()
+        assert other.request_room()
         other.hold(5)
         await asyncio.sleep(STALLED_S + 2)
         assert dropped == ["greedy"]
         buffer.close()
-        assert waiting.has_room()
+        assert waiting.request_room()
         assert (budget.bytes, budget.excess_bytes) == (5, 0)
 
     run_simulation(scenario, seed=1)

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from node.base.records.ingest import FEATURES
-from node.partition.cleanup import consumed, delayed_batches, holes
+from node.partition.cleanup import consumed, due_trims, holes
 from node.partition.commands import Append, OpenQueue, SeekQueue
 from node.v1.command_pb2 import Columns
 from tests.tiers import tiered
@@ -48,7 +48,7 @@ def retained(node: Node, retention_ms: int = RETENTION_MS, retention_bytes: int 
 def test_exactly_the_batches_within_retention_of_their_due_time_stay(
     node: Node, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(delayed_batches, "ROWS_PER_STEP", 20)
+    monkeypatch.setattr(due_trims, "ROWS_PER_STEP", 20)
     random, due_at_ms = Random(seed), {}
     for step in range(60):
         node.clock.wall += random.choice((1, 200, 900))
@@ -101,7 +101,7 @@ def test_batches_long_past_their_due_time_go_in_one_step(
         append(node, 4_096, delay_ms=3_000)
     node.clock.wall += 2_000
     assert len(retained(node)) == 10
-    monkeypatch.setattr(delayed_batches, "ROWS_PER_STEP", 20)
+    monkeypatch.setattr(due_trims, "ROWS_PER_STEP", 20)
     node.clock.wall += 3_000
     trim = node.store.due_trim(retention_ms=RETENTION_MS, retention_bytes=0)
     assert trim is not None
