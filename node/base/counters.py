@@ -1,10 +1,8 @@
-"""What a node counts while it works: plain numbers, cheap enough for every request.
+"""Holds a node's metrics as plain numbers, which are cheap enough to update in every request.
 
-Services increment them, and node/server/observability/exposition.py reads them for each scrape.
-An increment is one
-attribute store, an observation one bisection over a dozen bounds, both far below a microsecond.
-Only the event loop writes, except a flush histogram, which the storage writer alone writes: readers
-may see a count without its sum, which is no matter for a graph.
+Services increment them, and server/observability reads them for each scrape. Only the event loop
+writes, except for the flush histogram, which the storage writer alone writes. A reader may then see
+a count without its sum, which does not matter for a graph.
 """
 
 from __future__ import annotations
@@ -50,11 +48,11 @@ _LOOP_PROBE_S = 0.01
 # Waking up that often would be a quarter of an idle node's work. The short interval therefore
 # applies only for a while after one in which the loop has used this share of a core.
 _IDLE_PROBE_S, _BUSY_SHARE, _BUSY_FOR_S = 0.05, 0.2, 1.0
-_TOLD_GAP_S = 1.0  # in less than that, others lead what was led here
+_WARNING_GAP_S = 1.0  # By then, other nodes have taken over the leaderships.
 
 
 class Histogram:
-    """Counts by upper bound; `counts` has one more for what is above the last one."""
+    """Counts values by upper bound. The last of the `counts` is for values above all bounds."""
 
     __slots__ = ("bounds", "counts", "max", "sum")
 
@@ -103,8 +101,8 @@ def _counter(meaning: str) -> Any:
 
 @dataclass(slots=True)
 class NodeCounters:
-    """One for each node. A number with a meaning rises for ever and is the counter
-    `quorumq_<its name>_total`, explained by these words."""
+    """Holds the metrics of one node. A field that is declared with `_counter` only rises, and is
+    exported as `quorumq_<name>_total` with that help text."""
 
     produce_requests: int = _counter(
         "Batches that partition leaders on this node acknowledged, repeated ones included."
@@ -319,9 +317,11 @@ class NodeCounters:
 
 
 async def watch_loop(counters: NodeCounters) -> None:
-    """For ever: how much later than it should this task gets its turn. Everything on the node waits
-    so long meanwhile. A gap shows up to one interval shorter than it was. The loop was busy in it
-    as far as its thread did not wait for a core, which other processes had."""
+    """Measures stalls of the event loop, by how late a periodic timer fires.
+
+    A stall appears up to one interval shorter than it was. The loop counts as busy during a stall,
+    except for the time in which its thread waited for a core.
+    """
     loop = asyncio.get_running_loop()
     with _core_waits() as waited_s:
         before_s, busy_until = waited_s(), 0.0
@@ -333,7 +333,7 @@ async def watch_loop(counters: NodeCounters) -> None:
                 busy_until = loop.time() + _BUSY_FOR_S
             gap_s, now_s = max(0.0, loop.time() - due), waited_s()
             counters.loop_gap_seconds.observe(gap_s)
-            if gap_s > _TOLD_GAP_S:
+            if gap_s > _WARNING_GAP_S:
                 text = "this node stood still for %.1f s: it lacked a processor, memory or its disk"
                 logger.warning(text, gap_s)
             busy_s = gap_s - (now_s - before_s)
@@ -343,8 +343,8 @@ async def watch_loop(counters: NodeCounters) -> None:
 
 @contextmanager
 def _core_waits() -> Iterator[Callable[[], float]]:
-    """How many seconds this thread was ready to run and had no core, so far; always 0 where the
-    kernel does not tell."""
+    """Yields a function that returns the seconds for which this thread has waited for a core. It
+    always returns 0 if the kernel does not report them."""
     try:
         descriptor = os.open("/proc/thread-self/schedstat", os.O_RDONLY)
     except OSError:

@@ -7,7 +7,8 @@ from collections import OrderedDict, deque
 
 
 class Progress:
-    """Numbers pieces of work, which may end in any order."""
+    """Numbers pieces of work, which may end in any order. Each waiter has the number of the latest
+    piece at its arrival, and resumes when no piece up to that number is open."""
 
     __slots__ = ("_last", "_open", "_waiters")
 

@@ -1,7 +1,6 @@
-"""Why a node did not start or had to stop: one line for a person, one exit code for a script.
+"""Defines the errors that keep a node from starting or force it to stop.
 
-Raised by whatever finds out (storage, founding, the server); `quorumq serve` prints the line and
-exits with the code.
+`quorumq serve` prints the message, and exits with the error's code.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ EXIT_CONFIG = 2
 
 
 class StartupError(Exception):
-    """The message is one line that says what to do about it where that is not plain."""
+    """Reports a failure in one line, which includes the remedy unless that is obvious."""
 
     exit_code = EXIT_FAILED
     reason = "FAILED"
@@ -78,21 +77,21 @@ class MigrationRequired(StartupError):
 
 
 class NoDiskRoom(StartupError):
-    """Not even the room to start in."""
+    """The disk lacks the space that a start needs."""
 
     exit_code = 13
     reason = "NO_DISK_ROOM"
 
 
 class DataFolderInUse(StartupError):
-    """Another process has it open."""
+    """Another process has opened the data folder."""
 
     exit_code = 14
     reason = "DATA_FOLDER_IN_USE"
 
 
 class DataFolderUnusable(StartupError):
-    """Missing rights, a read-only file system, a file in its place."""
+    """Permissions are missing, the file system is read-only, or the path is not a folder."""
 
     exit_code = 15
     reason = "DATA_FOLDER_UNUSABLE"
@@ -106,7 +105,7 @@ class StorageFailed(StartupError):
 
 
 class WrongVersion(StartupError):
-    """The cluster went over to what another version of the software brought."""
+    """The cluster uses a machine version that this software does not support."""
 
     exit_code = 17
     reason = "WRONG_VERSION"

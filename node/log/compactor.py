@@ -1,4 +1,9 @@
-"""Decides when the partitions that this node leads are compacted, and runs one pass at a time."""
+"""Decides when the partitions that this node leads are compacted, and runs one pass at a time.
+
+A *pass* reads a partition and removes the records that have a newer one of the same key. It is due
+if there are unscanned records, if tombstones have expired, or if a queue has settled records that
+an earlier pass had to keep for it.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 The leader searches for due work, so that applying a command only has to validate and execute it.
 The search is level-triggered: a new leader finds whatever its predecessor left undone.
+
+An *instance* is a partition that lives in a shared Raft group. It is unloaded while idle, so this
+module also reports when it will have work again.
 """
 
 from __future__ import annotations

@@ -56,6 +56,7 @@ async def await_accounts(router: PartitionRouter, local: LocalReplica) -> None:
 
 
 def _is_marked(catalog: TopicCatalog, row: Subscription) -> bool:
+    """Returns whether the queue's catalog object says that it is still being opened."""
     if (stored := catalog.queue_object_of(row.subscription_id)) is not None:
         with suppress(DecodeError):  # Only a restore can store an unchecked value.
             return QueueDefinition.FromString(stored.value).is_opening

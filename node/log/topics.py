@@ -1,4 +1,9 @@
-"""Creates, alters and deletes topics."""
+"""Creates, alters and deletes topics.
+
+A topic is *dedicated* if each partition has its own Raft group, or *shared* if its only partition
+lives in a group with many others. A topic that wants more replicas than the cluster has nodes
+stores that *pending* factor, and gets it when nodes are added.
+"""
 
 from __future__ import annotations
 
@@ -58,6 +63,8 @@ from quorumq.v1 import admin_pb2 as pb
 
 @dataclass(eq=False)
 class AdminTopics:
+    """Validates requests, and turns them into catalog commands. Raises RequestRefused."""
+
     cluster: Cluster
     router: PartitionRouter
     access: CatalogAccess

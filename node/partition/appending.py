@@ -1,4 +1,8 @@
-"""Applies appends: detects repeats, assigns offsets and leases the new records."""
+"""Applies appends: detects repeats, assigns offsets and leases the new records.
+
+A repeat is recognized by its producer's sequence, by a dedup id, or by the origin and number of a
+dead letter. It gets a reply, but is not stored again.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +34,11 @@ _NO_IDS = c.CommandRefused(c.Reason.QUOTA, "a Redis client has used up the parti
 
 
 def append_batch(machine: Partition, index: int, append: c.Append) -> c.Outcome:
+    """Returns the reply, and the effect that indexes the stored records, if there are any.
+
+    In a partition that serves Redis, it also advances the entry ids. An id is the append time in
+    its upper 64 bits and the offset in its lower ones, unless a client has chosen a higher id.
+    """
     base_offset, entries = machine.next_offset, machine.entries
     if entries.last_id > _CROWDED_ID and not append.entries:
         return _NO_IDS, ()

@@ -1,4 +1,8 @@
-"""Applies the commands of queue and stream subscriptions."""
+"""Applies the commands of queue and stream subscriptions.
+
+The tables of queues and positions make the changes. These functions also count skipped and removed
+records in the subscriptions' accounts.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Remembers which dead letters of other queues are stored here, so that none is stored twice."""
+"""Remembers which dead letters of other queues are stored here, so that none is stored twice.
+
+An *origin* is one partition of the queue that has given up the records. It numbers its dead letters
+in ascending order, and repeats them until it learns that they are stored.
+"""
 
 from __future__ import annotations
 

@@ -70,6 +70,7 @@ class GroupRowTable(BucketTable[_Place, bytes]):
             self.groups.setdefault(key, {})[number] = value
 
     def _put(self, key: str, number: int, value: bytes) -> None:
+        """Stores a row, or deletes it if the value is empty."""
         # The low bits of the hash have chosen the partition.
         first = zlib.crc32(key.encode()) >> 8
         bucket = self._change((first + number // _ROWS_PER_RUN) % _BUCKETS)

@@ -3,6 +3,9 @@
 The same entries give the same state, replies and effects on every replica. A command that cannot be
 carried out returns `CommandRefused` and changes only the clocks. A failed assertion is a bug in the
 broker, and stops the replica.
+
+The commands of a mirror have a `MirroredStamp`. While a partition is a mirror's *copy*, it repeats
+the entries of its source in order, and refuses the commands of clients.
 """
 
 from __future__ import annotations

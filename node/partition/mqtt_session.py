@@ -145,10 +145,14 @@ class MqttSessionTable(SingleSegmentTable):
             limit_ms = self.offline_ms_max(opening.offline_ms_max)
             is_over = opening.clean_start or now_ms - self.state.offline_since_ms >= limit_ms
         state = self._change()
-        state.is_resumed, state.phase = state.phase != UNUSED, ENDED if is_over else CONNECTED
-        state.epoch, state.sequence, state.node_id = epoch, 0, opening.node_id
+        state.is_resumed = state.phase != UNUSED
+        state.phase = ENDED if is_over else CONNECTED
+        state.epoch = epoch
+        state.sequence = 0
+        state.node_id = opening.node_id
         state.user, state.expiry_s = opening.user, opening.expiry_s
-        state.subscription_id, state.owner = queue.subscription_id, state.owner or opening.owner
+        state.subscription_id = queue.subscription_id
+        state.owner = state.owner or opening.owner
         _release_withdrawn(state, queue)
         return Noted()
 
@@ -232,7 +236,8 @@ class MqttSessionTable(SingleSegmentTable):
 
 
 def _disconnect(state: pb.MqttSessionState, now_ms: int) -> None:
-    state.phase, state.offline_since_ms = OFFLINE if state.expiry_s else ENDED, now_ms
+    state.phase = OFFLINE if state.expiry_s else ENDED
+    state.offline_since_ms = now_ms
 
 
 def _receive(state: pb.MqttSessionState, packet_ids: Sequence[int]) -> None:
@@ -248,7 +253,8 @@ def _without(packet_ids: Iterable[int], removed: Iterable[int]) -> list[int]:
 def _release_withdrawn(state: pb.MqttSessionState, queue: Queue) -> None:
     """Stops holding records that retention or an operator has removed or moved. They get a PUBREL,
     since the client would otherwise take the next message with that packet id for a repeat."""
-    is_moved, state.seeks = queue.seeks != state.seeks, queue.seeks
+    is_moved = queue.seeks != state.seeks
+    state.seeks = queue.seeks
     if gone := [one for one in state.held if is_moved or queue.settled.holds_all(one, 1)]:
         state.held[:] = _without(state.held, gone)
         packet_ids = [held_packet_id(state, offset) for offset in gone]

@@ -185,7 +185,9 @@ class Transactions:
     ) -> None:
         """Adds a stored batch. Its `number`, if it has one, identifies repeats."""
         self._rows -= known.row_count
-        first, end, runs = reply.base_offset, reply.base_offset + reply.record_count, known.runs
+        first = reply.base_offset
+        end = reply.base_offset + reply.record_count
+        runs = known.runs
         if not runs:
             self.writing[known.ref.producer_id, known.ref.number] = known
         elif (last := _RUN.unpack_from(runs, len(runs) - _RUN.size))[1] == first:

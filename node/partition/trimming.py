@@ -18,7 +18,8 @@ from node.partition.partition import Partition
 
 
 def trim(machine: Partition, command: c.Trim, cause: Cause | None = None) -> c.Outcome:
-    """Keeps pending dead letters, even those given up after the leader proposed the trim."""
+    """Removes the command's holes and then the records below its first offset, and counts what each
+    subscription loses. It keeps pending dead letters, even those given up after the proposal."""
     records, former_first = machine.count_records(), machine.first_offset
     end = max([command.first_offset, *(hole.next_offset for hole in command.holes)])
     deletion = Deletion(machine, end, machine.queues)
@@ -60,6 +61,7 @@ def trim(machine: Partition, command: c.Trim, cause: Cause | None = None) -> c.O
 
 
 def _cause_of(machine: Partition, command: c.Trim) -> Cause:
+    """Returns the cause under which the accounts count the records of a trim."""
     if command.is_purge:
         return Cause.RETENTION if is_mirrors_own(command) else Cause.PURGE
     departed = machine.redrives.departed

@@ -71,5 +71,6 @@ class SharedRounds(Generic[T, R]):
 
 
 def _abandon(caller: _Caller[T, R]) -> None:
+    """Answers with no result, which makes the caller call `serve` by itself."""
     if not caller[1].done():
         caller[1].set_result(())

@@ -39,7 +39,7 @@ _ORIGIN_PATTERN = re.compile(
 
 
 class ValueRefused(Exception):
-    """What is wrong with a value, without the setting's name."""
+    """Reports what is wrong with a value. The caller adds the name of the setting."""
 
 
 def parse_text(value: object) -> str:
@@ -121,7 +121,7 @@ def _bounded(number: int, least: int) -> int:
 
 
 def parse_endpoint(value: object) -> str:
-    """`host:port`, `[v6]:port`; empty stays empty."""
+    """Parses `host:port` or `[v6]:port`. An empty value is allowed."""
     text = parse_text(value).strip()
     if not text:
         return ""
@@ -176,7 +176,7 @@ def port_of(endpoint: str) -> int:
 
 
 def parse_peers(value: object) -> dict[int, str]:
-    """`1=host:port,2=host:port`, or a table of the file or a mapping. Ids rise in the result."""
+    """Parses `1=host:port,2=host:port` or a mapping, and sorts the result by node id."""
     pairs: list[tuple[object, object]]
     if isinstance(value, str):
         parts = [part.strip() for part in value.split(",") if part.strip()]
@@ -199,7 +199,7 @@ def parse_peers(value: object) -> dict[int, str]:
 
 
 def show(value: object, name: str) -> str:
-    """A default as people write it: sizes with their unit."""
+    """Formats a default for people, with a unit if it is a size."""
     if isinstance(value, int) and "bytes" in name:
         for unit in ("TiB", "GiB", "MiB", "KiB"):
             if value and value % _UNIT_BYTES[unit.lower()] == 0:

@@ -1,4 +1,4 @@
-"""The `filter` of a subscription: which records it wants, by their keys and headers.
+"""Compiles the `filter` of a subscription, which selects records by their keys and headers.
 
     headers.type == "order" && (key.startsWith("eu-") || headers["retry-count"] > 3)
 
@@ -71,7 +71,7 @@ _TOKEN = re.compile(
 
 
 class FilterError(ValueError):
-    """`position`: of the character where it goes wrong, from 1."""
+    """Reports an invalid filter. `position` is that of the offending character, from 1."""
 
     def __init__(self, position: int, description: str) -> None:
         super().__init__(f"at character {position}: {description}")
@@ -147,7 +147,7 @@ def _respelled(found: _NegatedComparison) -> str:
     return f"({operand} {'||' if if_true else '&&'} !{operand})"
 
 
-# --- what is found out of a record ---------------------------------------------------------------
+# --- evaluation ----------------------------------------------------------------------------------
 
 
 class _Fields:
@@ -203,7 +203,7 @@ def _search(value: bytes, text: bytes) -> Steps[bool]:
 
 
 def _is_equal(left: Value, right: Value) -> bool:
-    """Python's True is 1, CEL's is not."""
+    """Compares as CEL does, where true does not equal 1."""
     return left == right and isinstance(left, bool) == isinstance(right, bool)
 
 
@@ -217,6 +217,8 @@ def _compared(sign: str, left: Value, right: Value) -> bool | None:
 
 
 def _all(tests: Sequence[Test]) -> Test:
+    """Returns the three-valued AND of the tests."""
+
     def test(record: _Fields) -> bool | None:
         result: bool | None = True
         for one in tests:
@@ -240,15 +242,17 @@ def _any(tests: Sequence[Test]) -> Test:
     return _not(_all([_not(test) for test in tests])) if len(tests) > 1 else tests[0]
 
 
-def _of(getter: Getter, tell: Callable[[Value], bool | None]) -> Test:
+def _of(getter: Getter, predicate: Callable[[Value], bool | None]) -> Test:
+    """Returns a test of one field, which is neither true nor false if the field is absent."""
+
     def test(record: _Fields) -> bool | None:
         value = getter(record)
-        return None if value is _ABSENT else tell(value)  # type: ignore[arg-type]
+        return None if value is _ABSENT else predicate(value)  # type: ignore[arg-type]
 
     return test
 
 
-# --- the text ------------------------------------------------------------------------------------
+# --- parsing -------------------------------------------------------------------------------------
 
 
 class _Token(NamedTuple):
@@ -274,7 +278,8 @@ class _Parser:
                 start = end + len(expression[end:]) - len(expression[end:].lstrip(whitespace))
                 what = "a text that does not end" if expression[start] in "\"'" else "no part of it"
                 raise FilterError(start + 1, f"{expression[start]!r} is {what}")
-            kind, end = found.lastgroup or "", found.end()
+            kind = found.lastgroup or ""
+            end = found.end()
             self._tokens.append(_Token(kind, found[kind], found.start(kind) + 1))
 
     def parse(self) -> Test:
@@ -416,6 +421,7 @@ class _Parser:
         return self._tokens[self._at]
 
     def _takes(self, text: str) -> bool:
+        """Consumes the next token if it has this text, and returns whether it did."""
         is_next = self._next.text == text  # texts have their quotes
         self._at += is_next
         return is_next
@@ -431,6 +437,7 @@ class _Parser:
 
 
 def _unescaped(token: _Token, found: re.Match[str]) -> str:
+    """Returns the character that an escape sequence stands for."""
     if found[1] not in _ESCAPES:
         raise FilterError(token.position + 1 + found.start(), f"{found[0]} stands for nothing")
     return _ESCAPES[found[1]]

@@ -55,7 +55,9 @@ class GlobSet:
         del self._compiled[pattern]
 
     def matching(self, name: str) -> Steps[list[str]]:
-        found, data, spent_us = [], name.encode("latin-1"), 0
+        found = []
+        data = name.encode("latin-1")
+        spent_us = 0
         for pattern in list(self._compiled):
             if (compiled := self._compiled.get(pattern)) and compiled.fullmatch(data):
                 found.append(pattern)

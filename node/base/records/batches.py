@@ -1,6 +1,7 @@
-"""Taking a batch apart: by partition, by command, or to what a reader takes (contract "Records").
+"""Builds batches, and splits them by partition, by command, or to fit a reader's limits.
 
-The records stay opaque bytes. A batch that needs no cut is never rebuilt.
+The records stay opaque bytes, and a batch that needs no cut is never rebuilt. A record's *place* is
+its offset relative to the start of its batch.
 """
 
 from __future__ import annotations
@@ -30,14 +31,14 @@ from quorumq.v1 import records_pb2
 
 # Tag and length around a record, and its key hash and offset delta: at most so many bytes.
 RECORD_OVERHEAD_BYTES = 16
-# Of a request without partition. Each is looked at, and has a result of its own: 2 µs for either.
+# This limits a request without a partition. Routing a record and reporting it cost 2 µs each.
 SPLIT_RECORDS_MAX = 10_000
 _STEP_RECORDS = 256
 
 
 @dataclass(frozen=True, slots=True)
 class PartitionShare:
-    """What of a request goes to one partition. `places`: where its records stood in the request."""
+    """Holds the records of a request that go to one partition, and their places in the request."""
 
     partition: int
     batch: bytes | memoryview
@@ -46,8 +47,8 @@ class PartitionShare:
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """Records `first` to `last` of a batch, counted from 0. `batch` None: this one record is larger
-    than the reader takes."""
+    """Holds the records from place `first` to `last`. `batch` is None for a single record that
+    exceeds the reader's limit."""
 
     first: int
     last: int
@@ -73,10 +74,12 @@ def split_by_partition(
     keyless_partition: int,
     uncompressed_bytes_max: int,
 ) -> Steps[list[PartitionShare]]:
-    """Where the records of a request without partition belong: by key, else by dedup_id, else
-    `keyless_partition`, which the caller draws once per request. Shares come in order of partition,
-    each keeps the request's order. Raises BatchRefused when the batch cannot be parsed, or has more
-    records than one request may have to be split."""
+    """Assigns the records of a request that names no partition.
+
+    A record goes by its key, or else by its dedup id, or else to `keyless_partition`. The shares
+    are sorted by partition, and each keeps the order of the request. Raises BatchRefused if the
+    batch is malformed or has more than SPLIT_RECORDS_MAX records.
+    """
     opened = parse(wire.OpaqueRecordBatch, batch)
     check_layout(opened)
     _expand(opened, uncompressed_bytes_max)
@@ -122,7 +125,7 @@ def split_by_partition(
 def divide(batch: bytes | memoryview, parts: Sequence[range]) -> Steps[list[bytes]]:
     """Returns an uncompressed batch for each of the ranges, which cover the batch in order."""
     opened = open_batch(batch, BYTES_LIMIT)
-    # It speaks of the whole batch, so only the last part brings it: the others may be lost.
+    # The state covers the whole batch, so it must not be stored before the last part.
     state, opened.producer_state = opened.producer_state, b""
     found = []
     for places in parts[:-1]:
@@ -133,8 +136,7 @@ def divide(batch: bytes | memoryview, parts: Sequence[range]) -> Steps[list[byte
 
 
 def cut(batch: bytes, *, first: int, last: int, uncompressed_bytes_max: int) -> bytes:
-    """The batch of records `first` to `last`, counted from 0, both included; its base offset is
-    that of the first one. Not compressed."""
+    """Returns an uncompressed batch of the places from `first` to `last`, both included."""
     opened = open_batch(batch, uncompressed_bytes_max)
     return select_records(opened, _indexes(opened, first, last))
 
@@ -160,8 +162,8 @@ class BatchCutter:
 
 
 def records_of(batch: bytes, *, uncompressed_bytes_max: int = BYTES_LIMIT) -> Sequence[bytes]:
-    """Each record by itself, as it was produced, up to the last one that the batch still has.
-    The places of those that compaction has cut out are empty."""
+    """Returns the serialized records by place, up to the last one that the batch still has. Those
+    that compaction has removed are empty."""
     opened = open_batch(batch, uncompressed_bytes_max)
     if not opened.offset_deltas:
         return opened.records.records
@@ -174,7 +176,7 @@ def records_of(batch: bytes, *, uncompressed_bytes_max: int = BYTES_LIMIT) -> Se
 def pieces(
     batch: bytes, *, first: int, last: int, bytes_max: int, uncompressed_bytes_max: int
 ) -> list[Piece]:
-    """Records `first` to `last` in batches of at most `bytes_max`, as few as possible."""
+    """Divides the places from `first` to `last` into the fewest batches within `bytes_max`."""
     opened = open_batch(batch, uncompressed_bytes_max)
     records, indexes = opened.records.records, _indexes(opened, first, last)
     places = opened.offset_deltas or range(len(records))
@@ -205,8 +207,8 @@ def pieces(
 def first_created(
     batch: bytes, time_ms: int, *, append_time_ms: int, uncompressed_bytes_max: int
 ) -> int | None:
-    """Place of the first record created at `time_ms` or later, None if there is none. A record
-    without timestamp was created when it was appended."""
+    """Returns the place of the first record created at or after `time_ms`, if there is one. A
+    record without a timestamp counts as created when it was appended."""
     opened = open_batch(batch, uncompressed_bytes_max)
     for index, record in enumerate(opened.records.records):
         fields = records_pb2.Record.FromString(record)
@@ -223,7 +225,7 @@ def _indexes(opened: wire.OpaqueRecordBatch, first: int, last: int) -> range:
 
 
 def open_batch(batch: bytes | memoryview, uncompressed_bytes_max: int) -> wire.OpaqueRecordBatch:
-    """The batch with its records apart; a compressed body becomes a plain one."""
+    """Parses a batch as far as the bytes of each record, and decompresses it if necessary."""
     opened = parse(wire.OpaqueRecordBatch, batch)
     _expand(opened, uncompressed_bytes_max)
     return opened
@@ -247,7 +249,7 @@ def _expand(opened: wire.OpaqueRecordBatch, uncompressed_bytes_max: int) -> None
 
 
 def select_records(opened: wire.OpaqueRecordBatch, places: Sequence[int]) -> bytes:
-    """A batch of these records. Columns that there are are kept, offset deltas start at 0."""
+    """Returns a batch of these records, with their key hashes and with deltas from 0."""
     records = opened.records.records
     selected = wire.OpaqueRecordBatch(
         format=opened.format,

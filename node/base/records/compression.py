@@ -1,4 +1,4 @@
-"""Compressed batches for readers that take none."""
+"""Decompresses batches for readers that accept no compression."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ COMPRESSED = FEATURES["compression"]
 
 
 def decompressed(batch: bytes) -> bytes:
-    """The same batch without compression. What was compressed is the list of records as it stands
-    in a batch, so nothing is parsed: of 100,000 records that would take 40 ms, and this takes 1."""
+    """Returns the batch without compression. The compressed body is an encoded record list, so it
+    is inserted unparsed. That takes 1 ms instead of 40 ms for 100,000 records."""
     opened = parse(wire.OpaqueRecordBatch, batch)
     if not opened.HasField("compressed"):
         return batch

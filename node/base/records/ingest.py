@@ -5,6 +5,10 @@ a feature needs it: all records are parsed as one merged message (see proto/node
 whose unknown fields are whatever a plain record does not have. Measured for 100-byte records with
 key and timestamp: 65 ns per record; parsing into records and comparing sizes took 108 ns, touching
 one field of each record in Python 158 ns.
+
+The *envelope* is all of a batch but its records. Here, `text` is an encoded record list, its
+*merged* view has each field of all records in one list, and its *opaque* view has the bytes of each
+record. A large batch is checked in *runs* of records, between which the caller may pause.
 """
 
 from __future__ import annotations
@@ -57,8 +61,8 @@ FEATURES = {
     "producer_state": 1 << 8,
     "compression": 1 << 9,
 }
-# What each feature_level of a topic added, from level 1 on. A level that is out stays as it is. The
-# rest is refused by name (contract, first paragraph).
+# This lists the features that each level of a topic adds, from level 1 on. A released level never
+# changes.
 FEATURE_LEVELS = (
     ("subject", "dedup_id", "producer_state", "compression"),
     ("priority", "delay", "ttl"),
@@ -66,7 +70,7 @@ FEATURE_LEVELS = (
 
 
 def features_at(feature_level: int) -> int:
-    """The bits that records of a topic of that level may have."""
+    """Returns the feature bits that a topic of this level allows."""
     return sum(FEATURES[name] for added in FEATURE_LEVELS[:feature_level] for name in added)
 
 
@@ -110,7 +114,7 @@ Ingested = tuple[Append, Sequence[bytes]]
 
 
 class BatchRefused(Exception):
-    """Certainly not stored. `feature`: what is not supported, see quorumq.v1.Error."""
+    """Reports a batch that was not stored. `feature` names an unsupported feature, if any."""
 
     def __init__(self, reason: Reason, message: str, *, feature: str = "") -> None:
         super().__init__(f"{reason}: {message}")
@@ -121,9 +125,11 @@ class BatchRefused(Exception):
 
 @dataclass(frozen=True, slots=True)
 class BatchLimits:
-    """The topic's. Bytes are those of a serialised Record, and of all of a batch together, before
-    compression. `features` are the bits that its feature_level has. `checks_headers`: False for
-    records that a node took before, which may have more by now: the broker's own."""
+    """Holds the limits of a topic. Sizes are those of serialized records before compression.
+
+    `features` has the bits of its feature level. `checks_headers` is False for records that a node
+    has accepted before, since the broker may have added headers of its own.
+    """
 
     record_bytes_max: int = 1_048_576
     batch_bytes_max: int = 1_048_576
@@ -231,6 +237,7 @@ def _counted_runs(text: bytes | memoryview, record_count: int) -> Steps[list[Run
 
 
 def _walking(steps: Steps[T]) -> Steps[T]:
+    """Runs steps that scan encoded fields, and turns their DecodeError into BatchRefused."""
     try:
         return (yield from steps)
     except DecodeError as error:
@@ -375,8 +382,8 @@ def _schedule_features(
 
 
 def decompress(compressed: bytes, uncompressed_bytes: int, bytes_max: int) -> bytes:
-    """The RecordList in a compressed body, whose records have at most `bytes_max` together. Never
-    allocates more than was announced, and that is checked first. Raises BatchRefused."""
+    """Returns the encoded record list of a compressed body. It checks the announced size against
+    `bytes_max` first, and never allocates more. Raises BatchRefused."""
     if uncompressed_bytes > bytes_max + _FRAMING_BYTES_MAX:
         raise _too_large(
             f"the batch has {uncompressed_bytes} bytes decompressed, {bytes_max} are allowed",
@@ -430,7 +437,7 @@ def _not_enabled(feature: str, message: str) -> BatchRefused:
 
 
 def _required(feature: str, limits: BatchLimits) -> int:
-    """The feature's bit, if the topic has it."""
+    """Returns the bit of a feature, or raises BatchRefused if the topic lacks it."""
     bit = FEATURES[feature]
     if not limits.features & bit:
         raise _not_enabled(feature, f"{feature} is not enabled for this topic")
@@ -440,7 +447,7 @@ def _required(feature: str, limits: BatchLimits) -> int:
 def _check_envelope(
     batch: wire.MergedRecordBatch, limits: BatchLimits, *, has_producer: bool
 ) -> int:
-    """Everything but the records. Returns the features that the envelope declares or shows."""
+    """Checks all but the records, and returns the features that the envelope declares or uses."""
     if batch.format != 0:
         raise _not_enabled(f"format_{batch.format}", f"batch format {batch.format} is not known")
     features = batch.features
@@ -466,9 +473,11 @@ def _check_envelope(
 
 
 def refuse_unknown(message: Message, where: str, text_bytes: int) -> None:
-    """What this node does not know it must not store as if it did. `text_bytes`: of what the
-    message was parsed from. The library takes 1 µs and 100 bytes for each unknown field, of which
-    there may be millions. So how much is unknown is found out first, from the size without it."""
+    """Raises BatchRefused if the message has a field with a value that this node does not know.
+
+    `text_bytes` is the size of the data from which it was parsed. Listing the unknown fields costs
+    1 µs and 100 bytes each, and there may be millions, so their total size is checked first.
+    """
     if text_bytes > UNKNOWN_BYTES_MAX:
         data = message.SerializeToString()
         if len(data) > UNKNOWN_BYTES_MAX:
@@ -526,8 +535,8 @@ def _check_keys(opaque: Opaque, first_place: int) -> None:
 def _check_headers(
     content: wire.MergedRecords, opaque: Opaque, text: bytes | memoryview
 ) -> Steps[None]:
-    """Of all records at once. They are written anew first: then each header has one name or none,
-    and one with two cannot make up for one without. To ask each in Python takes twice as long."""
+    """Checks the headers of all records at once, which is twice as fast as a loop. They are encoded
+    again first, so that a header with two names cannot hide one without a name."""
     count = len(content.headers)
     if count > HEADERS_MAX:
         for record in opaque().records:
@@ -556,14 +565,14 @@ def _check_headers(
                 )
 
 
-# Of a batch in which one has a priority, a delay or a time to live: 0.5 µs for each.
+# This limits a batch with priorities, delays or TTLs, whose columns cost 0.5 µs per record.
 SCHEDULED_RECORDS_MAX = 50_000
 _ZEROS = wire.Schedule(**{name: 0 for name, _, _ in _SCHEDULE}).SerializeToString()
 
 
 def _columns(parts: Sequence[Opaque], count: int) -> Steps[bytes]:
-    """When each record is to be delivered, 0 where it does not say. Parses none by itself, which
-    would take 3 µs: see wire.Schedule."""
+    """Returns the priorities, delays and expiries as columns, with 0 where a record has none. It
+    parses no record by itself, which would take 3 µs each; see wire.Schedule."""
     if count > SCHEDULED_RECORDS_MAX:
         raise _too_large(
             f"{count} records in a batch with priorities, delays or times to live,"

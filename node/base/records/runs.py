@@ -37,7 +37,9 @@ class Run(NamedTuple):
 
 def envelope_and_records(batch: memoryview) -> Steps[tuple[bytes, memoryview]]:
     """Returns the RecordBatch without its uncompressed records, and their RecordList."""
-    kept, body, kept_bytes = bytearray(), None, 0
+    kept = bytearray()
+    body = None
+    kept_bytes = 0
     for place, (number, begin, value, end) in enumerate(fields_of(batch), 1):
         if number in (_RECORDS, _COMPRESSED):
             if body is not None:

@@ -48,7 +48,7 @@ def field_head(number: int, size: int) -> bytes:
 
 
 def _varint(data: memoryview, at: int) -> tuple[int, int]:
-    """The number, and where it ends."""
+    """Returns the varint at a position, and the position after it."""
     number = shift = 0
     while at < len(data) and shift < 64:
         byte = data[at]

@@ -1,4 +1,4 @@
-"""What answers a call, what it sees of the call, and how long it may take.
+"""Defines the handler of an RPC, the context that it gets, and its deadline.
 
 A handler's function is the same behind gRPC (protocols/grpc), between nodes (peer_channel.py) and
 in the simulator:
@@ -17,8 +17,8 @@ from typing import Any, Protocol, TypeVar
 
 from quorumq.channel import CallFailed, Method
 
-# Before the caller's own deadline: then it reads the node's answer and not its own timeout. Of a
-# short one only a share, or nothing would be left to work in.
+# A node answers this long before the deadline, so that the caller gets its error instead of a
+# timeout. A short deadline loses only a share of its length.
 MARGIN_S_MAX = 0.05
 MARGIN_SHARE = 0.2
 # gRPC sends a timeout in few digits, and rounds up: 12 s arrive as 12.1 s, and 120 s as 121 s.
@@ -35,7 +35,8 @@ StatusOf = Callable[[Exception], CallFailed]
 
 @dataclass(frozen=True, slots=True)
 class Handler:
-    """What answers one method. `function` is of the shape that the method's kind asks for.
+    """Pairs a method with the function that serves it, whose signature depends on the method's
+    kind.
 
     `screen` is given the call before its request is received, and may raise RequestRefused.
     """
@@ -51,7 +52,7 @@ class Call(Protocol):
     restricted_user: str  # The call counts toward this user's shares, unless it is empty.
 
     def time_remaining(self) -> float | None:
-        """Seconds until the caller's deadline; None = it has none."""
+        """Returns the seconds until the caller's deadline, or None if it has none."""
 
     def client_host(self) -> str:
         """Returns the caller's address, or an empty string if it is unknown."""
@@ -61,7 +62,7 @@ class Call(Protocol):
 
 
 class Deadline:
-    """When a request has to be answered, in the loop's time."""
+    """Holds the loop time by which a request must be answered."""
 
     __slots__ = ("at",)
 
@@ -70,8 +71,8 @@ class Deadline:
 
     @classmethod
     def of(cls, call: Call, *, wait_ms: int = 0) -> Deadline:
-        """Of the caller, with a margin to answer in; HOLD_S if it has none, besides the `wait_ms`
-        that it asks for."""
+        """Returns the caller's deadline, less a margin for the answer. A call without one gets
+        HOLD_S, plus the `wait_ms` that it asks for."""
         remaining = call.time_remaining()
         if remaining is None:
             return cls(HOLD_S + wait_ms / 1000)

@@ -1,4 +1,4 @@
-"""The same question to many partitions, a bounded number at a time."""
+"""Runs a request for each of many items, such as partitions, with bounded concurrency."""
 
 from __future__ import annotations
 
@@ -21,8 +21,11 @@ async def ask_all(
     comes_last: Callable[[T], bool] = lambda _item: False,
     at_once: int = AT_ONCE_MAX,
 ) -> list[R | RequestRefused]:
-    """One answer an item, in order. A refusal is an answer too; other errors are raised.
-    `comes_last`: who may take all the time there is, so that the others have their answers."""
+    """Returns the answer or the RequestRefused of each item, in order. Other errors are raised.
+
+    `comes_last` selects the items that may block until the deadline. They are started last, so that
+    they do not delay the others.
+    """
     answers: list[R | RequestRefused | None] = [None] * len(items)
     numbered = iter(sorted(enumerate(items), key=lambda pair: comes_last(pair[1])))
 
@@ -36,12 +39,12 @@ async def ask_all(
     async with TaskGroup("ask-all") as tasks:
         for number in range(1, min(at_once, len(items))):
             tasks.start(work(numbered), name=str(number))
-        await work(numbered)  # mostly there is one item, and a task costs more than it does
+        await work(numbered)  # A single item, which is the usual case, needs no task.
     return [answer for answer in answers if answer is not None]
 
 
 async def ask_each(items: Sequence[T], ask: Callable[[T], Awaitable[R]]) -> list[R]:
-    """The same where all have to answer. Raises the first refusal, once everybody was asked."""
+    """Works like `ask_all`, but raises the first refusal once all items have been asked."""
     answers: list[R] = []
     for answer in await ask_all(items, ask):
         if isinstance(answer, RequestRefused):

@@ -1,5 +1,7 @@
-"""Methods between nodes, and those of the public ones whose batch a node only carries: their
-messages are the opaque twins of proto/node/v1/wire.proto."""
+"""Defines the RPCs that carry batches, both the public ones and those between nodes.
+
+They use the messages of proto/node/v1/wire.proto, in which a batch is opaque bytes.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,7 @@ _INTERNAL = "/node.v1.Internal/"
 
 
 def _received(path: str, kind: Kind, request: type[Any], response: type[Any]) -> Method[Any, Any]:
-    """Of requests that are sent as messages and taken as ReceivedProduce."""
+    """Declares a method whose requests are decoded as ReceivedProduce."""
     decode = received_call if kind is Kind.UNARY else received_message
     return replace(method(path, kind, request, response), decode_request=decode)
 
@@ -34,7 +36,7 @@ READ = method(_MESSAGING + "Read", Kind.SERVER_STREAM, pb.ReadRequest, wire.Read
 CONSUME = method(_MESSAGING + "Consume", Kind.BIDI_STREAM, pb.ConsumeRequest, wire.ConsumeResponse)
 PULL = method(_MESSAGING + "Pull", Kind.UNARY, pb.PullRequest, wire.PullResponse)
 
-# What comes by these is answered by this node itself or not at all, never sent on: no loops.
+# A node never forwards these requests again, so they cannot loop.
 FORWARDED_PRODUCE = _received(
     _INTERNAL + "ProduceStream",
     Kind.BIDI_STREAM,

@@ -1,5 +1,7 @@
-"""Lists in pages. A page token says after which key the next page begins, so that what is created
-or deleted between two pages neither repeats nor hides another item.
+"""Divides listings into pages.
+
+A page token holds the last key of its page, so an item that is created or deleted between two pages
+neither repeats nor hides another.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ T = TypeVar("T")
 PAGE_SIZE = 100
 PAGE_SIZE_MAX = 1_000
 _VERSION = b"1"  # of the token's form
-_TOKEN_BYTES_MAX = 4_000  # names have fewer, and of a longer number Python makes no int
+_TOKEN_BYTES_MAX = 4_000  # Names are shorter, and Python refuses to parse a longer number.
 
 
 def page_size(asked: int) -> int:
@@ -26,8 +28,7 @@ def page_size(asked: int) -> int:
 
 
 def after_of(token: str) -> str | None:
-    """The key that the page before ended with; None = from the beginning. Raises RequestRefused
-    BAD_REQUEST for what is no token of this service."""
+    """Returns the last key of the previous page, or None for the first. Raises BAD_REQUEST."""
     if not token:
         return None
     try:
@@ -49,7 +50,7 @@ def token_of(key: str) -> str:
 def page(
     items: Sequence[T], key: Callable[[T], str], *, size: int, token: str
 ) -> tuple[list[T], str]:
-    """Of items in rising order of keys: those of the page, and the token of the next one."""
+    """Takes items sorted by key, and returns one page and the token of the next."""
     size, after = page_size(size), after_of(token)
     rest = items if after is None else [item for item in items if key(item) > after]
     chosen = list(rest[:size])

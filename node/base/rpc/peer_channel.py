@@ -1,7 +1,7 @@
-"""A Channel to another node's services, and how such calls are served. All streams between two
-nodes share a connection (cluster/multiplexer.py).
+"""Implements both ends of the streaming RPCs that nodes forward to each other.
 
-Only what nodes send on to each other goes here; clients are served over gRPC (protocols/grpc).
+All streams between two nodes share a connection (cluster/multiplexer.py). Clients are served over
+gRPC instead (protocols/grpc).
 """
 
 from __future__ import annotations
@@ -23,11 +23,10 @@ from quorumq.channel import CallFailed, Channel, Kind, Method, Q, R, RequestStre
 
 NodeChannels = Callable[[int], Channel]  # by node id
 
-# Streams that other nodes open here: one for each that sends on what is produced, and one for each
-# Read of a client there that needs partitions from here. More are refused.
+# This limits the streams of all other nodes, which open them to forward produce requests and Reads.
 STREAMS_MAX = 10_000
 
-# Kinds of messages: there, and back.
+# These are the kinds of messages from the caller, and from the server.
 _METHOD, _REQUEST, _NO_MORE_REQUESTS = 0, 1, 2
 _RESPONSE, _NO_MORE_RESPONSES, _FAILED = 3, 4, 5
 _DETAILS = "grpc-status-details-bin"
@@ -165,7 +164,7 @@ class PeerStream(Generic[Q, R]):
 
 
 class PeerServices:
-    """What cluster.peer_server.PeerServer calls for each stream that another node opens."""
+    """Serves each stream that another node opens. cluster.peer_server.PeerServer calls it."""
 
     def __init__(self, handlers: Mapping[str, Handler], *, status_of: StatusOf) -> None:
         self._handlers = handlers

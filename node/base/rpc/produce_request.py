@@ -1,8 +1,8 @@
-"""A produce request as it arrived: the batch is a slice of the bytes received, never a copy.
+"""Decodes produce requests without copying large batches.
 
-The protobuf library copies a batch twice, into the message and out of it. Of a large one that costs
-more than all else that a node does with it, and its size in memory until the call ends. So large
-requests are taken apart here, and the library parses what is left; small ones it parses whole.
+The protobuf library copies a batch twice, into the message and out of it. For a large batch, that
+costs more than all other work on it, and holds its memory until the call ends. Such a batch is
+therefore sliced from the received bytes, and the library parses only the rest.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from node.v1 import forward_pb2 as forward
 from node.v1 import wire_pb2 as wire
 
 _SLICED_BYTES_MIN = 32 << 10
-# Beside the batch of a large request. It has no ten fields, and a name is its longest one. A loop
-# over the millions that fit into a message would hold up everything else on the node.
+# These limit a large request apart from its batch. A valid one has fewer than ten fields, and a
+# loop over millions of them would block the event loop.
 _FIELDS_MAX = 64
 _REST_BYTES_MAX = _SLICED_BYTES_MIN
 _BATCH = 4  # field of ProduceRequest
@@ -25,7 +25,8 @@ _PRODUCE = 1  # field of ProduceStreamRequest and ForwardedProduce
 
 
 class ReceivedProduce(NamedTuple):
-    """`request` has no batch. `batch`: None = it had none. `leader_term`: see ForwardedProduce."""
+    """Holds a request and its batch, if it has one. Callers must not use `request.batch`.
+    ForwardedProduce explains `leader_term`."""
 
     request: wire.ProduceRequest
     batch: bytes | memoryview | None
@@ -33,7 +34,7 @@ class ReceivedProduce(NamedTuple):
 
 
 def received_call(data: bytes) -> ReceivedProduce:
-    """Of a unary call. Raises DecodeError."""
+    """Decodes the request of a unary call. Raises DecodeError."""
     if len(data) < _SLICED_BYTES_MIN:
         request = wire.ProduceRequest.FromString(data)
         return ReceivedProduce(request, request.batch if request.HasField("batch") else None)
@@ -41,7 +42,7 @@ def received_call(data: bytes) -> ReceivedProduce:
 
 
 def received_message(data: bytes) -> ReceivedProduce:
-    """Of a stream, a client's or another node's. Raises DecodeError."""
+    """Decodes a message of a client's or another node's stream. Raises DecodeError."""
     if len(data) < _SLICED_BYTES_MIN:
         message = forward.ForwardedProduce.FromString(data)
         request = message.produce
@@ -57,8 +58,10 @@ def _sliced(data: memoryview, leader_term: int = 0) -> ReceivedProduce:
 
 
 def _without(data: memoryview, wanted: int) -> tuple[memoryview, bytes]:
-    """The message field of that number, empty if it is absent, and all others."""
-    found, rest, rest_bytes = memoryview(b""), [], 0
+    """Returns the value of one field, which is empty if it is absent, and the other fields."""
+    found = memoryview(b"")
+    rest = []
+    rest_bytes = 0
     for number, begin, value, end in fields_of(data):
         if number != wanted:
             rest.append(data[begin:end])

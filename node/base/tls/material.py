@@ -69,7 +69,9 @@ class TlsMaterial:
         self._check_handshake()
 
     def _check_certificate(self, node_id: int) -> None:
-        path, certificate, now = self._files.certificate, self.certificate, datetime.now(UTC)
+        path = self._files.certificate
+        certificate = self.certificate
+        now = datetime.now(UTC)
         named = node_id_of(certificate)
         if named is None:
             raise TlsFileError(

@@ -53,7 +53,7 @@ def reporting(steps: Steps[T], result: asyncio.Future[T]) -> Steps[None]:
 
 
 def pass_over(size: int) -> Steps[None]:
-    """Precedes or follows work on each byte of a value, unless that is short."""
+    """Yields the cost of one pass over this many bytes, unless they are few."""
     if size >= STEP_BYTES:
         yield size // _BYTES_PER_US
 
@@ -72,7 +72,7 @@ def mapped(function: Callable[[T], R], items: Iterable[T], item_us: int) -> Step
 def weighed(
     function: Callable[[T], R], items: Iterable[T], cost_us: Callable[[T], int]
 ) -> Steps[list[R]]:
-    """Does the same for items whose cost differs."""
+    """Works like `mapped` for items whose cost differs."""
     results, spent_us = [], 0
     for item in items:
         results.append(function(item))
@@ -87,7 +87,7 @@ def slices(items: S, size: int = STEP_BYTES) -> Iterator[S]:
 
 
 def append_parts(body: bytearray, parts: Iterable[bytes]) -> Steps[None]:
-    """Joining the parts at the end would be one long step."""
+    """Appends the parts in steps, since joining them at the end would be one long step."""
     paused_at = len(body)
     for part in parts:
         body += part

@@ -33,6 +33,7 @@ _DROPS = {
 
 
 def drop_event(resource: EventResource, cause: Cause, limits: Limits) -> StoredEvent | None:
+    """Returns the event for messages that a resource drops, or None if the cause needs none."""
     if (drop := _DROPS.get(cause)) is None:
         return None
     values = limits.describe(drop.settings)
@@ -44,7 +45,8 @@ def drop_event(resource: EventResource, cause: Cause, limits: Limits) -> StoredE
 def partition_drop(
     catalog: TopicCatalog, group_id: int, subscription_id: str, cause: Cause
 ) -> StoredEvent | None:
-    """Takes the arguments of `Attention.on_removal`. A copy only repeats what its source did."""
+    """Returns the event for records that a subscription has lost, or the whole partition if the id
+    is empty. A mirror's copy has no events, because it only repeats what its source did."""
     place = catalog.place_of(group_id)
     topic = None if place is None else catalog.topic_by_name(place[0])
     if topic is None or topic.is_internal or catalog.is_passive(topic.number):

@@ -1,4 +1,8 @@
-"""Gives the services of a node one place to report what they have removed."""
+"""Gives the services of a node one place to report what they have removed.
+
+A single action, such as a deletion, is reported as an event. Dropped messages are only counted in
+*tallies*, which become events shortly afterwards, so that a flood of drops stays cheap.
+"""
 
 from __future__ import annotations
 

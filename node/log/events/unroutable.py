@@ -27,7 +27,8 @@ class _Tally:
 
 
 class UnroutableMessages:
-    """Does little per message. It calls `on_first` when `take` has something to return."""
+    """Counts messages by exchange or MQTT namespace, and samples their keys. It calls `on_first`
+    when `take` has something to return."""
 
     def __init__(self, counters: NodeCounters, on_first: Callable[[], None]) -> None:
         self._counters = counters

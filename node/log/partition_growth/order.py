@@ -2,6 +2,9 @@
 
 A key that moved has its earlier records below the boundary offset of an older partition. Nothing
 here is stored: the answer follows from the subscription's positions, so it also holds after a seek.
+
+A *growth* is one addition of partitions. An *inquiry* asks the leaders of the older partitions
+whether a subscription has reached their boundaries.
 """
 
 from __future__ import annotations

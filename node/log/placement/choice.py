@@ -1,4 +1,8 @@
-"""Decides whether a new topic is shared, and places the shared groups."""
+"""Decides whether a new topic is shared, and places the shared groups.
+
+A *shared* topic has one partition, which lives in one of a few Raft groups that many topics share.
+It therefore has the replication factor of those groups.
+"""
 
 from __future__ import annotations
 
@@ -68,6 +72,7 @@ def is_placed_shared(
 def _sharing_refusal(
     catalog: TopicCatalog, config: pb.TopicConfig, by_policy: int
 ) -> RequestRefused | None:
+    """Returns why a topic cannot be shared. `by_policy` is a policy's replication factor, or 0."""
     if catalog.counters.machine_version < features.SHARED_GROUPS:
         text = "shared placement needs a newer version of quorumq on all nodes"
         feature = f"machine_version_{features.SHARED_GROUPS}"

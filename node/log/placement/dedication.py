@@ -1,4 +1,8 @@
-"""Starts the moves of shared topics to groups of their own; store/shared/moves.py does the rest."""
+"""Starts the moves of shared topics to groups of their own; store/shared/moves.py does the rest.
+
+To *dedicate* a topic is to move it out of a shared Raft group. Its catalog row lists `founders`
+until the new group is ready.
+"""
 
 from __future__ import annotations
 

@@ -19,7 +19,8 @@ _Settings = pb.TopicConfig | PolicySettings
 
 @dataclass(eq=False)
 class TieringChecks:
-    """Takes this node's `remote_store` for that of all nodes. Its methods raise RequestRefused."""
+    """Checks settings against the remote store, and assumes that all nodes have the same
+    `remote_store` as this one. Its methods raise RequestRefused."""
 
     router: PartitionRouter
     offsets: Offsets

@@ -1,4 +1,8 @@
-"""Finds the highest creation time among the records of a partition."""
+"""Finds the highest creation time among the records of a partition.
+
+The record index has an upper bound for each batch and each remote block, so only those with the
+highest bounds are read.
+"""
 
 from __future__ import annotations
 

@@ -118,7 +118,8 @@ class Offsets:
         for number, query in enumerate(request.queries, 1):
             if not number % _QUERIES_PER_TURN:
                 await asyncio.sleep(0)
-            start, end = query.start, next_offset if query.include_uncommitted else stable_offset
+            start = query.start
+            end = next_offset if query.include_uncommitted else stable_offset
             match start.WhichOneof("at"):
                 case "offset" if start.offset > next_offset:
                     refused = out_of_range(

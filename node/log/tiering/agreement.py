@@ -26,7 +26,7 @@ _MARKER = b"A quorumq cluster keeps records in this folder. It offloads none wit
 
 
 class StoreAgreement:
-    """Its checks raise StoreFailed with a message for operators."""
+    """Checks the stores of the nodes. Raises StoreFailed with a message for operators."""
 
     def __init__(self, cluster: Cluster, catalog: TopicCatalog, store: RemoteStore | None) -> None:
         self._cluster = cluster

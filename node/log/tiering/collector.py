@@ -184,7 +184,8 @@ class ObjectCollector:
             await self._sweep_deleted(folders)
 
     async def _sweep_partition(self, led: LedPartition, folder: str) -> None:
-        group_id, files = led.local.group_id, await self._store.files(folder)
+        group_id = led.local.group_id
+        files = await self._store.files(folder)
         pause_s = max(SWEEP_PAUSE_S, len(files) * _PAUSE_PER_OBJECT_S)
         self._paused_until[group_id] = _now() + pause_s
         try:

@@ -59,6 +59,8 @@ class LedPartition:
             raise NotLeader("leadership was lost meanwhile")
 
     def note_offload(self, size: int) -> None:
+        """Counts an uploaded object. Small ones are limited as by a token bucket: a burst of
+        _SMALL_OBJECTS_AT_ONCE, and then one in each interval."""
         self.offloaded_bytes += size
         if size < offloads.SEGMENT_BYTES // _SMALL_PER_SEGMENT:
             now = asyncio.get_running_loop().time()

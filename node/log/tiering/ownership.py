@@ -7,6 +7,8 @@ A copy of the data directories has the cluster's id and catalog, so the evidence
   disk snapshot has the same fingerprints, but finds claims that its catalog lacks.
 
 Every claim has a new name, so the store needs no conditional writes.
+
+The catalog keeps the fingerprints and the latest claims in one object, called the *note*.
 """
 
 from __future__ import annotations
@@ -58,7 +60,9 @@ class NotOwner(Exception):
 
 
 class StoreOwnership:
-    """Its coroutines raise NotOwner, StoreFailed or ControllerUnavailable.
+    """Checks, renews and takes the ownership of the store.
+
+    Its coroutines raise NotOwner, StoreFailed or ControllerUnavailable.
 
     `refusal` is the reason for which the last check denied ownership, or an empty string.
     `resumptions` counts how often the cluster has become the owner again.

@@ -1,4 +1,9 @@
-"""Runs the duties of tiered storage on one node, and reports how they fare."""
+"""Runs the duties of tiered storage on one node, and reports how they fare.
+
+A periodic loop checks the partitions that this node leads. It starts the `Uploader` for those that
+exceed their local retention, and has the `ObjectCollector` *sweep* the folders in which objects may
+have become unused. Both act only while the cluster owns the store.
+"""
 
 from __future__ import annotations
 
@@ -239,7 +244,9 @@ class TieringService:
         state = catalog.edits, counters.elections_won, counters.elections_lost
         if state == self._surveyed:
             return
-        self._surveyed, led, tiered = state, {}, []
+        self._surveyed = state
+        led = {}
+        tiered = []
         partitions = [local for local in self._replicas.led() if local.store.can_offload]
         async for local in PacedItems(partitions, _PARTITIONS_PER_YIELD):
             if not local.store.leader_term or (limits := self._limits_of(local)) is None:
@@ -271,6 +278,7 @@ class TieringService:
         return watch.led if watch is not None and watch.led.is_current else None
 
     def _check_partition(self, watch: _Watch) -> None:
+        """Starts a partition's upload or sweep if one is due, and notes when to check it again."""
         led, store = watch.led, watch.led.local.store
         machine, now_ms = store.machine, self._cluster.time.now_ms()
         if watch.applied_index == machine.applied_index and now_ms < watch.quiet_until_ms:

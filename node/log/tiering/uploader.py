@@ -153,7 +153,9 @@ class Uploader:
 
     async def _upload_backlog(self, led: LedPartition, transfer: Transfer) -> None:
         """Records that arrive meanwhile are included only while they fill large segments."""
-        goal, after, is_bulk = led.local.store.machine.next_offset, 0, False
+        goal = led.local.store.machine.next_offset
+        after = 0
+        is_bulk = False
         started: list[asyncio.Task[None]] = []
         async with TaskGroup("upload") as tasks:
             while (after < goal or is_bulk) and self._draft(led, after):

@@ -108,6 +108,7 @@ class DeadLetterDestinations:
         return Destination(set(queues))
 
     def _limits_of(self, queue: QueueAddress) -> str:
+        """Returns the names of the queue's settings that remove messages, joined by commas."""
         topic = self.catalog.topic_by_name(queue.topic)
         row = topic and self.catalog.subscription_by_name(topic.number, queue.subscription)
         if not row or row.kind is not SubscriptionKind.QUEUE:

@@ -1,4 +1,8 @@
-"""Estimates what policies, limits and deadlines do to the data of a restore, promotion or drain."""
+"""Estimates what policies, limits and deadlines do to the data of a restore, promotion or drain.
+
+A restore, the promotion of a mirror and a drain of another broker all bring data under limits that
+have not applied to it so far. Operators see the estimate before they go ahead.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +50,7 @@ class Backlog(NamedTuple):
 
 
 class ArrivalEstimator:
-    """Gives the results the form that they have for a change of policies."""
+    """Returns each estimate as a PolicyImpact, like that of a change of policies."""
 
     def __init__(self, catalog: TopicCatalog, estimator: ImpactEstimator) -> None:
         self._catalog = catalog
@@ -163,11 +167,12 @@ class ArrivalEstimator:
 
 
 def _is_sooner(here: Settings, there: Settings) -> bool:
+    """Returns whether messages expire sooner in this cluster than at their source."""
     return _TTL in here and (_TTL not in there or here[_TTL].value < there[_TTL].value)
 
 
 def _concluded(estimate: Estimate) -> pb.PolicyImpact:
-    """An empty queue that expires loses nothing that has arrived, and warnings need a loss."""
+    """Returns the impact, without the expiry of empty queues, and with warnings only for a loss."""
     for resource in estimate.resources:
         resource.expires &= resource.deleted_messages > 0
     impact = estimate.concluded()

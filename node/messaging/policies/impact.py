@@ -1,4 +1,11 @@
-"""Estimates what a change of policies would do to the resources of a namespace."""
+"""Estimates what a change of policies would do to the resources of a namespace.
+
+An estimate has three phases. It compares the settings of each resource before and after the change,
+and notes a *question* for each partition whose limits become stricter. It then asks the leaders of
+those partitions what they would remove (losses.py). Finally, it adds up the answers.
+
+Traffic continues meanwhile, so the result is not exact.
+"""
 
 from __future__ import annotations
 
@@ -84,6 +91,7 @@ class Estimate:
     untiered: list[str] = field(default_factory=list)  # Local retention skips these.
 
     def ask(self, resource: pb.ResourceImpact, topic: Topic, asked: PartitionImpactRequest) -> None:
+        """Notes a question for each partition of the topic, if the request can remove anything."""
         asked.is_passive = self.is_passive
         if asked.limits.ByteSize() or asked.drops_dead_letters or asked.counts_deadlines:
             self.resources.append(resource)
@@ -114,7 +122,8 @@ class Estimate:
         if not _rejects(after):
             limits |= _lowered({} if _rejects(before) else before, after, _LENGTHS)
         exchange, key = target = tuple(map(after.get, DEAD_LETTER_FIELDS))
-        is_rerouted, is_kept = target != tuple(map(before.get, DEAD_LETTER_FIELDS)), False
+        is_rerouted = target != tuple(map(before.get, DEAD_LETTER_FIELDS))
+        is_kept = False
         if exchange is not None and (limits or is_rerouted):
             queues, warning = self.destinations(namespace).of(exchange, key)
             is_kept = any(one != source for one in queues)  # A cycle discards the letter.
@@ -127,11 +136,13 @@ class Estimate:
         )
 
     def leave_out(self, count: int, *, may_lose: bool) -> None:
+        """Notes that this many resources were not examined."""
         self.impact.unexamined_resources = count
         self.unexamined = count if may_lose else 0
         self.warnings = {_UNEXAMINED.format(count): None, **self.warnings}
 
     def concluded(self) -> pb.PolicyImpact:
+        """Returns the totals, with the resources that lose the most messages first."""
         impact, affected = self.impact, []
         for resource in self.resources:
             may_lose = resource.expires or resource.deleted_messages
@@ -359,10 +370,12 @@ def _values(settings: Settings) -> dict[str, Any]:
 
 
 def _rejects(values: dict[str, Any]) -> bool:
+    """Returns whether a full queue with these settings refuses messages, and so drops none."""
     return QueueRules(overflow=values.get("overflow", 0), length_max=0).rejects_overflow
 
 
 def _lowered(
     before: dict[str, Any], after: dict[str, Any], names: tuple[str, ...]
 ) -> dict[str, Any]:
+    """Returns those of the named limits that are new or lower afterwards."""
     return {name: after[name] for name in names if after.get(name, inf) < before.get(name, inf)}

@@ -1,4 +1,8 @@
-"""Counts what stricter limits would remove from one partition or exclusive queue."""
+"""Counts what stricter limits would remove from one partition or exclusive queue.
+
+These functions answer the questions of impact.py, and change nothing. A request has only the limits
+that become stricter. Each result names the settings that would remove something.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ _BATCHES_PER_STEP, _RECORDS_PER_STEP, _STEPS_MAX = 256, 10_000, 40
 def topic_losses(
     catalog: TopicCatalog, local: LocalReplica, limits: pb.PolicySettings
 ) -> pb.ResourceImpact:
-    """Raises NotLeader or CorruptRow."""
+    """Counts the records beyond a new retention. Raises NotLeader or CorruptRow."""
     store, machine = local.store, local.store.machine
     ends: dict[str, int] = {}  # the first offset that each setting keeps
     if limits.retention_ms:
@@ -54,7 +58,8 @@ def topic_losses(
 def queue_losses(
     local: LocalReplica, leader: QueueLeader, asked: PartitionImpactRequest
 ) -> pb.ResourceImpact:
-    """Sizes assume that all stored records are equally large. Raises NotLeader or CorruptRow."""
+    """Counts what an active queue would lose. Sizes assume that all stored records are equally
+    large. Raises NotLeader or CorruptRow."""
     store, queue, limits = local.store, leader.queue, asked.limits
     size = _mean_size(store, queue)
     ready, expired = leader.scheduler.ready_records, 0
@@ -192,6 +197,7 @@ def _add_expiry(
 def _losses(
     asked: PartitionImpactRequest, ready: int, expired: int, size: float
 ) -> pb.ResourceImpact:
+    """Applies the length limits to the messages that do not expire. `size` is their mean size."""
     limits, left = asked.limits, ready - expired
     counts = {"message_ttl_ms": expired}
     if limits.HasField("length_max"):
@@ -211,7 +217,7 @@ def _losses(
 
 
 def _unleased_below(store: PartitionStore, queue: Queue, end: int) -> int:
-    """Leaves out delayed records, whose time to live has not begun."""
+    """Counts the waiting records below an offset, except delayed ones, whose TTL has not begun."""
     waiting = sum(
         below(row, end).bit_count()
         for row in queue.waiting.values()

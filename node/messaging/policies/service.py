@@ -1,4 +1,8 @@
-"""Stores, deletes and lists policies."""
+"""Stores, deletes and lists policies.
+
+A change that may delete data is refused unless its request allows that. impact.py makes the
+estimate.
+"""
 
 from __future__ import annotations
 

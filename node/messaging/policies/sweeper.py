@@ -1,4 +1,9 @@
-"""Wakes the parked shared topics that a change of policies or of the clock affects."""
+"""Wakes the parked shared topics that a change of policies or of the clock affects.
+
+A parked topic is saved and unloaded, so it would not notice a new limit. The catalog therefore
+records a *sweep*, which goes through the shared topics in the order of their names. Each step
+leaves a *notice* for every affected topic, which makes the leader of its shared group load it.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +86,9 @@ class PolicySweeper:
 
     async def _next_topics(self, sweep: Sweep) -> tuple[str, list[int]]:
         """Returns the last name examined, or "" at the end, and the topics to wake up to there."""
-        catalog, after, found = self._catalog, sweep.after, list[int]()
+        catalog = self._catalog
+        after = sweep.after
+        found = list[int]()
         changed = _ChangedPolicies(sweep)
         if not (sweep.wakes_all or changed.removing or policies_of(catalog).sets(*REMOVING_FIELDS)):
             return "", found
@@ -107,6 +114,8 @@ class PolicySweeper:
 
 
 class _ChangedPolicies:
+    """Matches resources against the policies whose change has caused a sweep."""
+
     def __init__(self, sweep: Sweep) -> None:
         decoded = (stored_policy(row.kind, row.name, row.value) for row in sweep.policies)
         policies = list(filter(None, decoded))

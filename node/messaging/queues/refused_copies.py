@@ -39,7 +39,7 @@ class _RefusalTally:
 
 
 class RefusedCopies:
-    """Knows a queue by its `storage_id`, so that a later queue of the same name starts at zero."""
+    """Counts refusals by `storage_id`, so that a later queue of the same name starts at zero."""
 
     def __init__(self, cluster: Cluster, counters: NodeCounters) -> None:
         self._cluster = cluster

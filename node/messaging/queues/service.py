@@ -1,4 +1,8 @@
-"""Finds, lists and declares named queues of both kinds."""
+"""Finds, lists and declares named queues of both kinds.
+
+A *replicated* queue is a subscription of a topic. An *exclusive* queue belongs to one connection,
+and lives in the memory of its node (transient/). Callers get a `QueueHandle` for either.
+"""
 
 from __future__ import annotations
 
@@ -106,7 +110,8 @@ class NamedQueues:
                 # Only typed settings are confirmed by the leader, which reveals a deleted queue.
                 queue = await self.find(key, owner, call, fresh=spec.config is None)
             if queue is None:
-                queue, is_new = await self._create(key, name, spec, call, owner), True
+                queue = await self._create(key, name, spec, call, owner)
+                is_new = True
             if queue is None:
                 continue
             check(queue)

@@ -57,7 +57,8 @@ def _parsed(expression: str, zone: tzinfo) -> CronSim:
 
 @lru_cache(maxsize=64)
 def _has_a_day(fields: CronSim) -> bool:
-    """A search of 50 years would hold the event loop, and months have only 28 different forms."""
+    """Returns whether any date matches. It tries each of the 28 forms that a month can have, since
+    a search of 50 years would block the event loop."""
     seen = set()
     for year, month in product(_YEARS, fields.months):
         if (form := monthrange(year, month)) not in seen:

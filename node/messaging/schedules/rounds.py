@@ -2,6 +2,9 @@
 
 The schedule names the transaction that stores its next occurrences. The coordinator runs that
 transaction at most once and remembers its outcome, so any node can repeat a round at any point.
+
+One such attempt is a *round*. A schedule whose last round was refused is *blocked*, and keeps the
+error until a round succeeds.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Computes the occurrences of a schedule from its timing and its progress, without I/O."""
+"""Computes the occurrences of a schedule from its timing and its progress, without I/O.
+
+A *series* is an occurrence with its periodic repeats. A schedule has one series, or one for each
+match of its cron expression, so several can overlap. An occurrence is *missed*, and is skipped, if
+it is older than the *horizon* that `catch_up_ms` sets and a later one is due too.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """Starts the rounds of due schedules while this node leads the controller.
 
 Leadership only avoids wasted work: `rounds.py` is safe on any number of nodes at once.
+
+A *round* publishes the due occurrences of one schedule. The timer queues rounds by topic, and a
+bounded number of worker tasks run them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Sends commands to the coordinators from any node, and serves them on their leaders."""
+"""Sends commands to the coordinators from any node, and serves them on their leaders.
+
+A *coordinator* is a partition of an internal topic. It has a *row* for each transactional id or
+session, and decides whether that row's transaction commits.
+"""
 
 from __future__ import annotations
 
@@ -72,6 +76,7 @@ class Coordinators:
     async def _serve(
         self, local: LocalReplica, command: own.CoordinatorCommand
     ) -> own.CoordinatorReply:
+        """Applies a command, and repeats it while it has to wait or needs a producer id."""
         deadline = Deadline(_WAIT_S)
         while True:
             reply = await self._apply(local, command)
@@ -111,6 +116,7 @@ class Coordinators:
     def _preview(
         self, local: LocalReplica, command: own.CoordinatorCommand
     ) -> own.CoordinatorReply | None:
+        """Returns the reply if the command would change nothing, or None if it must be proposed."""
         if self.driver.is_changing(command.key):
             return None
         stamp = local.store.stamp()

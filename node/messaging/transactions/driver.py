@@ -176,7 +176,8 @@ class CoordinatorDriver:
         self, local: LocalReplica, key: str, transaction: own.CoordinatedTransaction
     ) -> bool | None:
         """Returns whether any has committed, or None if another node has to continue."""
-        ref, commit = ref_of(key, transaction), transaction.state == rows.COMMITTING
+        ref = ref_of(key, transaction)
+        commit = transaction.state == rows.COMMITTING
         group_ids, catalog = list(transaction.participants), self._router.catalog
         places: tuple[LogPlace, ...] = ()
 

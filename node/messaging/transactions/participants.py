@@ -60,6 +60,7 @@ class Participants:
         *,
         commits: bool,
     ) -> None:
+        """Prepares acknowledgements and positions. With `commits`, that also commits them."""
         request = commands.StageInputs(
             transaction=_message(ref),
             acks=map(codec.acks_message, acks),
@@ -131,6 +132,7 @@ class Participants:
     async def _end_after_here(
         self, local: LocalReplica, request: commands.EndAfter
     ) -> own.EndParticipantResponse:
+        """Logs the entries that a standby must have first, and then ends the transaction."""
         command = AwaitPlaces(UNSTAMPED, codec.places_of(request.awaited.places))
         awaited = local.group.propose(codec.encode(command), expected_term=local.group.term)
         awaited.add_done_callback(lambda done: done.cancelled() or done.exception())

@@ -1,4 +1,8 @@
-"""Resolves the names in a step of a native transaction, and assigns its work to partitions."""
+"""Resolves the names in a step of a native transaction, and assigns its work to partitions.
+
+A *step* is one Transact request. It may carry records, routed messages, acknowledgements and stream
+positions.
+"""
 
 from __future__ import annotations
 
@@ -129,6 +133,8 @@ class StepPlanner:
             work.of(self.router.group_id(topic, one.partition)).positions.append(commit)
 
     async def _add_messages(self, work: StepWork, messages: Sequence[RoutedMessage]) -> _Refusals:
+        """Adds a copy of each message for every queue on its route, and returns the refused copies.
+        If a topic refuses a batch, its records are tried one by one."""
         # This has the places and records, by topic id and by the partition that a route names.
         copies: dict[tuple[str, int | None], list[tuple[int, bytes]]] = {}
         size, is_copy = 0, True
@@ -189,6 +195,7 @@ class StepPlanner:
 
 
 def _runs(copies: list[tuple[int, bytes]], bytes_max: int) -> Iterator[list[tuple[int, bytes]]]:
+    """Divides the copies for one topic into batches within the limits."""
     first = size = 0
     for at, (_, record) in enumerate(copies):
         size += len(record) + RECORD_OVERHEAD_BYTES

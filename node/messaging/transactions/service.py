@@ -26,7 +26,7 @@ from node.store.metadata.topics.producer_ids import ProducerIds
 
 
 class TransactionService:
-    """It checks no rights or quotas."""
+    """Connects the services of transactions. They check no rights or quotas."""
 
     def __init__(
         self,

@@ -3,6 +3,8 @@
 The coordinator logs a step's participants and lets one attempt run it. That attempt writes to the
 participants in parallel, and reports the result. If one command holds the whole transaction, that
 command also commits it, and the coordinator learns the outcome afterwards.
+
+A *step* is one Transact request, and its *participants* are the partitions that it changes.
 """
 
 from __future__ import annotations
@@ -228,6 +230,9 @@ class StepRunner:
             await self._report(report, Deadline(HOLD_S))
 
     async def _write_all(self, attempt: _Attempt, work: StepWork) -> None:
+        """Writes to all participants. If a topic has gained partitions meanwhile, it divides the
+        refused batches again, tells the coordinator the new participants, and repeats."""
+
         async def write(phase: dict[int, PartitionWork], group_id: int) -> None:
             try:
                 await self._write(attempt, group_id, phase[group_id])
@@ -242,9 +247,11 @@ class StepRunner:
                 )
             if attempt.failure is not None or not attempt.stale:
                 return
-            work, attempt.stale = await self.planner.replan(attempt.stale, attempt.deadline), []
+            work = await self.planner.replan(attempt.stale, attempt.deadline)
+            attempt.stale = []
             begin = attempt.command.begin_step
-            begin.participants[:], begin.is_delegated = work.partitions, False
+            begin.participants[:] = work.partitions
+            begin.is_delegated = False
             reply = await self.coordinators.ask(attempt.command, attempt.deadline)
             if reply.verdict != rows.RUN:
                 return  # The transaction has been aborted, as the report will find.

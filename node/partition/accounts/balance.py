@@ -1,4 +1,9 @@
-"""Starts accounts, and compares them with the log and with what their subscriptions hold."""
+"""Starts accounts, and compares them with the log and with what their subscriptions hold.
+
+An *account* counts where the records of one subscription have gone. Its *balance* holds if every
+received record is acknowledged, waiting, in flight or removed for a known cause. An account is
+*late* if it began after its subscription.
+"""
 
 from __future__ import annotations
 
@@ -83,7 +88,7 @@ def start_queue_account(machine: Partition, queue: Queue, *, is_late: bool = Fal
 def start_stream_account(
     machine: Partition, subscription_id: str, *, is_late: bool = False
 ) -> None:
-    """Does the same for a stream that has a position and no account yet."""
+    """Starts the account of a stream that has a position and no account yet."""
     is_due = machine.machine_version >= features.ACCOUNTS
     if not is_due or machine.accounts.get(subscription_id) is not None:
         return

@@ -78,7 +78,8 @@ class QueueRemoval:
 
 
 class Deletion:
-    """Does the same for all subscriptions, when records below `end` leave the partition."""
+    """Is created before records below `end` leave the partition, and afterwards counts what each
+    subscription has lost."""
 
     def __init__(self, machine: Partition, end: int, queues: Iterable[Queue]) -> None:
         self._machine = machine
@@ -143,6 +144,8 @@ class Deletion:
             account.history = account.history._replace(complete_from=unread[1])
 
     def _pool_abandoned(self) -> None:
+        """Lets one account count for most of the streams that have lost their positions'
+        records."""
         abandoned = {
             subscription_id: account
             for position, accounts in self._streams.items()

@@ -266,6 +266,7 @@ def skip_gaps(offset: int, holes: Holes, compacted: CompactedOffsets) -> int:
 
 
 def _chunk(base: int, bits: int, stored_bytes: int, serial: int) -> _Piece:
+    """Packs a chunk as a list of its removed offsets, of its survivors, or as a bitmap."""
     records = bits.bit_count()
     if _LISTED_MAX <= records <= CHUNK_OFFSETS - _LISTED_MAX:
         packed = bits.to_bytes(CHUNK_OFFSETS // 8, "little")
@@ -277,7 +278,9 @@ def _chunk(base: int, bits: int, stored_bytes: int, serial: int) -> _Piece:
 
 def _with_run(chunk: _Piece, first: int, end: int) -> bytes:
     """Returns the packed offsets of a chunk with a further run."""
-    first, end, packed = first - chunk.first, end - chunk.first, chunk.packed
+    first = first - chunk.first
+    end = end - chunk.first
+    packed = chunk.packed
     if not chunk.records or (len(packed) % 2 and len(packed) < _RUNS_BYTES_MAX):
         return (packed or _RUNS_TAG) + _RUN.pack(first, end)
     is_bitmap = len(packed) == CHUNK_OFFSETS // 8  # Each version would only fill the cache.

@@ -66,7 +66,9 @@ class Redrives:
             return CommandRefused(Reason.OPERATION_CONFLICT, text)
         self._has_changed = True
         if command.operation > self._operation:
-            self._operation, self._end_offset, self._count = command.operation, next_offset, 0
+            self._operation = command.operation
+            self._end_offset = next_offset
+            self._count = 0
         bits = self.departed.unsettled(command.base_offset, command.bits)
         if bits and self.departing is None:
             self._count += bits.bit_count()

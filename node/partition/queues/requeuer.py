@@ -1,4 +1,8 @@
-"""Requeues or dead-letters the records whose lease has ended without an acknowledgement."""
+"""Requeues or dead-letters the records whose lease has ended without an acknowledgement.
+
+To *give up* records is to make them dead letters. The methods take a row and the `bits` of some of
+its records.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +80,8 @@ class Requeuer:
         """Requeues or gives up records of a lost consumer that held `held_records` in all."""
         history, has_failed = lease.history, True
         if self._machine_version >= features.SUSPECTS and not self._turn.counts_every_delivery:
-            key, has_limit = (history, held_records, is_alone), self._turn.failed_attempts_max > 0
+            key = (history, held_records, is_alone)
+            has_limit = self._turn.failed_attempts_max > 0
             if self._last_loss is None or self._last_loss[0] != key:
                 verdict = after_loss(
                     history, held_records=held_records, is_alone=is_alone, has_limit=has_limit

@@ -144,7 +144,8 @@ class LeaseTable(RowTable[Lease]):
 
     def add(self, lease: Lease, row_id: int = 0) -> int:
         """Adds a lease and returns its number of records."""
-        row_id, count = row_id or self.ids.allocate(), lease.bits.bit_count()
+        row_id = row_id or self.ids.allocate()
+        count = lease.bits.bit_count()
         self[row_id] = lease
         self.records += count
         self._sessions.lease_ids[lease.session][row_id] = None

@@ -1,4 +1,8 @@
-"""Describes what a leader changes in one queue in one turn, as part of a Deliver command."""
+"""Describes what a leader changes in one queue in one turn, as part of a Deliver command.
+
+A *turn* is one pass of the leader's scheduler. It batches the settlements that have arrived with
+the new leases. queue.py describes the rows and the cursor to which the fields refer.
+"""
 
 from __future__ import annotations
 

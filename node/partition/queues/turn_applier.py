@@ -130,7 +130,9 @@ class TurnApplier:
         return True
 
     def _return_all(self) -> bytearray:
-        turn, requeuer, outcomes = self._turn, self._requeuer, bytearray()
+        turn = self._turn
+        requeuer = self._requeuer
+        outcomes = bytearray()
         undelivered, reasons = set(turn.undelivered), dict(turn.reasons)
         interrupted = set(turn.interrupted)
         returned = zip(*[iter(turn.returned)] * 5, strict=True)

@@ -77,7 +77,8 @@ def compile_selector(text: str) -> Selector:
 def admit_selector(text: str) -> Selector:
     """Compiles the selector of a new consumer. Also raises SelectorError if the node has no memory
     for another large one."""
-    is_new, selector = text not in _in_use, compile_selector(text)
+    is_new = text not in _in_use
+    selector = compile_selector(text)
     if is_new and selector.cost_us > SMALL_OPERANDS_MAX:
         sizes = (one.cost_us for one in _in_use.values())
         if sum(size for size in sizes if size > SMALL_OPERANDS_MAX) > NODE_OPERANDS_MAX:
@@ -95,7 +96,8 @@ def _compiled(text: str) -> Selector:
     if (selector := _in_use.get(text)) is None:
         parser = Parser(text)
         condition = parser.parse()
-        names, test = frozenset(parser.identifiers), condition.test or condition.evaluate
+        names = frozenset(parser.identifiers)
+        test = condition.test or condition.evaluate
         selector = Selector(text, names, parser.operands, condition.equalities, test)
         _in_use[text] = selector
     return selector

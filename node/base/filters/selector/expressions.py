@@ -257,7 +257,9 @@ def negative(operand: Expression, times: int) -> Expression:
 
 
 def arithmetic(sign: str, left: Expression, right: Expression) -> Expression:
-    apply, read_left, read_right = ARITHMETIC[sign], left.evaluate, right.evaluate
+    apply = ARITHMETIC[sign]
+    read_left = left.evaluate
+    read_right = right.evaluate
 
     def evaluate(values: Values) -> object:
         if (one := read_left(values)) is None or (other := read_right(values)) is None:

@@ -71,7 +71,8 @@ class Parser:
                 self._take("NULL")
                 left = build.is_null(left)
             else:
-                is_negated, right = sign.kind == "<>", self._comparison()
+                is_negated = sign.kind == "<>"
+                right = self._comparison()
                 _check_equatable(left, right, sign)
                 left = build.equality(left, right, self._converts)
             if is_negated:
@@ -156,6 +157,7 @@ class Parser:
         return build.negative(inner, negations) if negations else inner
 
     def _nest(self) -> Token:
+        """Consumes a token that opens a level of nesting, and returns it."""
         opening, self._next = self._next, next(self._tokens)
         self._nesting += 1
         if self._nesting > NESTING_MAX:
@@ -192,6 +194,7 @@ class Parser:
         return unquoted(self._takes("text") or self._refuse("a string in single quotes"))
 
     def _takes(self, *kinds: str) -> Token | None:
+        """Consumes and returns the next token if it is of one of these kinds."""
         token = self._next
         if token.kind not in kinds:
             return None

@@ -58,7 +58,8 @@ def tokens_of(text: str, start: int, *, allows_hyphens: bool) -> Iterator[Token]
         if found is None:
             problem = _PROBLEMS.get(text[start], f"unexpected {text[start]!r}")
             raise SelectorError(start + 1, problem)
-        kind, word = found.lastgroup or "", found[0]
+        kind = found.lastgroup or ""
+        word = found[0]
         if kind == "sign" or (kind == "name" and word.upper() in _KEYWORDS):
             kind = word.upper()
         if kind != "space":

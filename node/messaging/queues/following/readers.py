@@ -101,7 +101,8 @@ class TopicReaders:
             except TaskGroupClosing:
                 return
             self._readers.setdefault(topic.topic_id, {})[reader] = None
-        reader.cursors[cursor], cursor.reader = None, reader
+        reader.cursors[cursor] = None
+        cursor.reader = reader
         reader.has_room.set()
 
     def leave(self, cursor: TopicCursor) -> None:
@@ -290,7 +291,9 @@ class TopicCursor(ReadOnlySource):
 
     def work(self) -> int:
         """Delivers a few records, and returns the estimated microseconds that this took."""
-        selector, now_ms, spent_us = self._selector, self._readers.wall_ms(), 1
+        selector = self._selector
+        now_ms = self._readers.wall_ms()
+        spent_us = 1
         while self._batches and (receiver := self._receiver) is not None and receiver.room() > 0:
             if spent_us > _STEP_US:
                 self._readers.schedule(self)

@@ -189,13 +189,16 @@ class QueueDeclarations:
     def _declaration(
         self, key: str, name: str, spec: QueueSpec, request_id: int
     ) -> o.DeclareQueue | None:
+        """Returns the command that creates the queue, or None if its key is taken. The command
+        reuses an existing topic or subscription, which the queue then does not own."""
         if self.directory.get(key) is not None:
             return None
         if (taken := self._catalog.object_by_name(QUEUE_KIND, key)) is not None:
             if not taken.topic_id:  # An exclusive queue has the key.
                 return None
             raise RequestRefused("ALREADY_EXISTS", f"the object {key} is not a valid queue")
-        topic_name, subscription = full_name(spec.topic or key), spec.subscription or SUBSCRIPTION
+        topic_name = full_name(spec.topic or key)
+        subscription = spec.subscription or SUBSCRIPTION
         topic = self._catalog.topic_by_name(topic_name)
         named = None if topic else named_subscription(self._catalog, namespace_of(key), name)
         if named is not None and spec.may_name(named[0].name):
@@ -315,7 +318,7 @@ def _put(
 
 
 def _checked(attributes: Mapping[str, bytes]) -> Mapping[str, bytes]:
-    """MQTT filters have a limit of their own."""
+    """Returns the attributes if they fit. MQTT filters have a limit of their own."""
     size = sum(len(value) for name, value in attributes.items() if name != FILTERS_ATTRIBUTE)
     if size > ATTRIBUTE_BYTES_MAX:
         text = f"have {size} bytes, but at most {ATTRIBUTE_BYTES_MAX} are allowed"

@@ -158,7 +158,8 @@ class ReplicatedQueue:
 
     async def has_more_for(self, source: LeasingSource) -> bool:
         """Returns whether a message is ready for one of the queue's sources, or on its way."""
-        (session_id, before), call = source.leased, BrokerCall()
+        session_id, before = source.leased
+        call = BrokerCall()
         request = CountQueueRequest(session_id=session_id)
         info = await self._counted(self._services.views.count, request, call, Deadline.of(call))
         known = max(before, source.leased[1])
@@ -236,6 +237,7 @@ class ReplicatedQueue:
         return info
 
     def _may_be_unwanted(self) -> bool:
+        """Returns whether the queue is gone, or has settings that delete it when it is unused."""
         settings = self._settings_in_force()
         rules = None if settings is None else settings.rules
         return settings is None or bool(rules and (rules.auto_delete or rules.idle_expiry_ms))
@@ -314,6 +316,7 @@ def total_counts(parts: Sequence[pb.QueueInfo]) -> pb.QueueInfo:
 
 
 def _refuse_other(queue: NamedQueue, asked: pb.QueueConfig) -> None:
+    """Raises ALREADY_EXISTS unless the queue has the settings that a declaration asks for."""
     current = deepcopy(config_of(queue.subscription_config))
     if not queue.subscription_config.HasField("declared"):
         current.durable = asked.durable  # Its creator had no such choice.

@@ -131,7 +131,8 @@ class ReadyMessages:
         """Returns a run only if its page has to be loaded first."""
         head = self._head()
         if self._limit is not None and isinstance(head, HeldMessage):
-            (arrived, at), (level, arrival) = self._limit, divmod(head.place, 1 << _PRIORITY_SHIFT)
+            arrived, at = self._limit
+            level, arrival = divmod(head.place, 1 << _PRIORITY_SHIFT)
             if arrival <= arrived.get(-level, 0):
                 head.expires_at = min(head.expires_at, at)
         return head
@@ -222,7 +223,10 @@ class ReadyMessages:
         for one in removed:
             if isinstance(one, HeldMessage):
                 one.is_ready = False
-        self._heap, self._last_runs, self.body_bytes, self._count = [], {}, 0, 0
+        self._heap = []
+        self._last_runs = {}
+        self.body_bytes = 0
+        self._count = 0
         return removed
 
     def _live(self) -> list[ReadyEntry]:

@@ -1,4 +1,9 @@
-"""Finds out which node holds a transient queue, from the catalog or from a reply address."""
+"""Finds out which node holds a transient queue, from the catalog or from a reply address.
+
+A *transient* queue lives in one node's memory, where a random *token* identifies it. It is either
+an exclusive queue, which has a catalog object, or a reply *mailbox*, whose address holds the node's
+id and the token.
+"""
 
 from __future__ import annotations
 

@@ -29,6 +29,8 @@ _ANSWER_S = 1.0
 
 
 class TransientInspector:
+    """Sends these requests, and serves them for the queues of this node."""
+
     def __init__(self, cluster: Cluster, router: PartitionRouter, queues: TransientQueues) -> None:
         self._cluster = cluster
         self._router = router

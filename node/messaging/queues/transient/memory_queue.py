@@ -556,7 +556,9 @@ class InMemoryQueue:
         if isinstance(page, RequestRefused):
             return page
         assert page.entries is not None
-        message.data, message.page, message.index = b"", page, len(page.entries) - 1
+        message.data = b""
+        message.page = page
+        message.index = len(page.entries) - 1
         return None
 
     def _advance(self, now: float) -> None:

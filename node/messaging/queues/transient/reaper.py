@@ -1,4 +1,9 @@
-"""Deletes the catalog objects of transient queues that no longer exist."""
+"""Deletes the catalog objects of transient queues that no longer exist.
+
+There are three cases, each with its own task. A *closed* queue has just ended on this node. An
+*orphan* names this node, which does not hold it, as after a restart. An *abandoned* queue belongs
+to a dead node.
+"""
 
 from __future__ import annotations
 

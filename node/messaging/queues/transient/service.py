@@ -1,4 +1,8 @@
-"""Declares, finds and feeds the transient queues of the cluster on behalf of one node."""
+"""Declares, finds and feeds the transient queues of the cluster on behalf of one node.
+
+A *transient* queue is an exclusive queue or a reply mailbox. It lives in the memory of the node of
+its *owner*, the connection that declared it. Other nodes forward its messages there.
+"""
 
 from __future__ import annotations
 
