@@ -120,6 +120,8 @@ class IdleSubscriptions:
         tasks.start(self._watch(), name="idle subscriptions")
 
     async def _watch(self) -> None:
+        """Keeps a clock for each expiring subscription that is led here, and starts the due
+        polls."""
         catalog, seen_changes = self._catalog, tuple[object, ...]()
         expiring: dict[int, list[Subscription]] = {}  # by topic number
         led: dict[int, _TopicClocks] = {}
@@ -168,7 +170,8 @@ class IdleSubscriptions:
             del self._instances[group_id]
 
     def _time_to_poll_ms(self, local: LocalReplica) -> float:
-        """Each load begins a new grace period, so the last one must pass without a rest."""
+        """Returns for how long an instance may be parked. Each load begins a new grace period,
+        so it stays loaded during the last one."""
         self._changed[local.group_id] = None
         self._follow_instance(local.group_id)
         if (clocks := self._instances.get(local.group_id)) is None:
@@ -185,7 +188,8 @@ class IdleSubscriptions:
                 clocks.is_polling = True
 
     def _changes(self) -> tuple[object, ...]:
-        """A policy's expiry also depends on a queue's name and on its number of partitions."""
+        """Returns a value that changes whenever an expiry may have. A policy's expiry also
+        depends on a queue's name and on its number of partitions."""
         catalog = self._catalog
         by_policy = catalog.edits if policies_of(catalog).sets("idle_expiry_ms") else 0
         return (
@@ -230,7 +234,7 @@ class IdleSubscriptions:
             mark = self._observe(clock, digest, wall_ms)
             if self._schedule(clock, wall_ms) and not (has_jumped and clock.is_inherited):
                 expired[f"{clock.row.name} of {topic.name}"] = clock.row
-            elif self._is_news(mark, clock.row, topic):
+            elif self._must_store(mark, clock.row, topic):
                 marks.append(mark)
         await reap("subscription", expired, lambda row: self._delete(topic, row))
         if marks:
@@ -269,7 +273,8 @@ class IdleSubscriptions:
         clock.poll_at_ms = now_ms + (min(step_ms, left_ms) if left_ms else _RETRY_MS)
         return not left_ms
 
-    def _is_news(self, mark: IdleMark, row: Subscription, topic: Topic) -> bool:
+    def _must_store(self, mark: IdleMark, row: Subscription, topic: Topic) -> bool:
+        """Returns whether the catalog's mark must be replaced by this one."""
         stored = self._catalog.idle_mark(row.number)
         if not mark.digest:
             return stored is not None

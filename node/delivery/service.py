@@ -106,9 +106,9 @@ class ConsumeService:
         RedriveCoordinator(router, access, redriver, events, admit_redrive, tasks)
         self._settling = SettlementForwarder(router, self.dispatchers)
         self._pools = DemandPools(router, self._open_link, tasks)
-        self._heartbeats = HeartbeatRelay(router, self.dispatchers, tasks)
+        heartbeats = HeartbeatRelay(router, self.dispatchers, tasks)
         self._sessions = SessionServices(
-            router, self._settling, self._heartbeats, self._open_link, draining
+            router, self._settling, heartbeats, self._open_link, draining
         )
         self._pulling = PullService(router, self.dispatchers, self._pools, tasks)
         leasing = asyncio.Semaphore(LEASING_MAX)
@@ -210,6 +210,7 @@ class ConsumeService:
     async def resolve_receipts(self, request: pb.AckRequest, call: Call) -> None:
         """Fills in the topic and subscription of a request that names them only by receipts."""
         receipt = next((one.receipts[0] for one in request.settlements if one.receipts), "")
+        # The first four fields name the topic and the subscription.
         if not receipt or any(field.number <= 4 for field, _ in request.ListFields()):
             return
         subscription_id = subscription_of(receipt, "settlements.receipts")

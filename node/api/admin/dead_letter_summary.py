@@ -11,7 +11,7 @@ from node.base.records.ingest import BYTES_LIMIT
 from node.base.rpc.call import Call, Deadline
 from node.delivery.dead_letters.letters import Letter, may_be_letter
 from node.delivery.dead_letters.pending import PendingLetters
-from node.delivery.dead_letters.recognition import LetterRecognizer
+from node.delivery.dead_letters.provenance import LetterRecognizer
 from node.partition.offset_bits import offsets_of
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import CatalogAccess

@@ -1,4 +1,12 @@
-"""Sends dead letters through an exchange: those of replicated queues, and those from memory."""
+"""Sends dead letters through an exchange: those of replicated queues, and those from memory.
+
+A batch of letters is resolved into a RoutePlan (routes.py), and then stored in each destination.
+Its *origin* names the source and numbers the letters, so that a partition recognizes a repeat. In
+all `bits`, bit n stands for the n-th letter of the batch.
+
+The mover calls `route` for replicated queues. `submit` and `route_held` take records that no
+partition has numbered, and use this process as their origin.
+"""
 
 from __future__ import annotations
 

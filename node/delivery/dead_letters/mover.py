@@ -200,6 +200,7 @@ class DeadLetterMover:
         origin: DeadLetterOrigin,
         batch: Sequence[_GivenUp],
     ) -> _Moved:
+        """Adds a death to each record, and routes it through the queue's dead-letter exchange."""
         settings, machine = leader.dead_letters.settings_for_next(), local.store.machine
         rules, names = settings.rules, self._exchanges.names_of(origin.subscription_id)
         subscription = self._router.catalog.subscription_by_id(origin.subscription_id)
@@ -244,7 +245,8 @@ class DeadLetterMover:
             raise RequestRefused("OPERATION_CONFLICT", text)
 
     def _check_restored(self, namespace: str, source: Topic) -> None:
-        """A restore reveals its topics one by one, and a hidden queue is on no route."""
+        """Raises RequestRefused while a restore is still revealing its topics, because a hidden
+        queue is on no route."""
         if source.restored_by and hidden_shared_count(self._router.catalog, source):
             raise RequestRefused("OPERATION_CONFLICT", "some queues are not restored yet")
         for other in self._router.catalog.topics_in(namespace) if source.restored_by else ():

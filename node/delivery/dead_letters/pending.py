@@ -108,7 +108,8 @@ def _start_of(local: LocalReplica, topic: Topic, row: Subscription, queue: Queue
 
 
 def _offset_at(local: LocalReplica, time_ms: int, queue: Queue) -> int:
-    """A time from before a correction may be later than records appended since the opening."""
+    """Returns the first offset appended at or after a time. After a correction of the clock,
+    that time may be too late, so the opening of the queue bounds the result."""
     store = local.store
     offset = store.offset_appended_at(time_ms)
     if store.machine.time_corrections:
@@ -117,7 +118,8 @@ def _offset_at(local: LocalReplica, time_ms: int, queue: Queue) -> int:
 
 
 def _unsettled(queue: Queue, first: int, count: int) -> int:
-    """Leaves out what the queue has cancelled, or is itself passing on as a dead letter."""
+    """Returns the bits of the unsettled records, without those that the queue has cancelled or
+    is itself passing on as dead letters."""
     bits = queue.settled.unsettled(first, run_bits(0, count))
     if bits and queue.cancelled:
         offsets = queue.cancelled if len(queue.cancelled) < count else range(first, first + count)

@@ -69,6 +69,13 @@ class _Progress:
     def count(self) -> int:
         return self.moved + self.here
 
+    def final_message(self) -> str:
+        if self.stuck is not None:
+            return f"{self.stuck_records} dead letters stay where they are: {self.stuck.message}"
+        if self.count:
+            return ""
+        return _NONE_DELETED if self.wanted.discard else _NONE_MOVED
+
 
 class RedriveCoordinator:
     """Runs the redrive operations of the dead-letter topics whose partition 0 this node leads."""
@@ -121,7 +128,7 @@ class RedriveCoordinator:
                 if not await self._drain(row, topic, group_id, progress):
                     return
                 progress.moved, progress.here = progress.count, 0
-            await self._end(row, progress, _NONE_DELETED if wanted.discard else _NONE_MOVED)
+            await self._end(row, progress, progress.final_message())
         except RequestRefused as refused:  # The controller has failed, so a leader starts over.
             logger.info("redrive %s goes on later: %s", row.operation_id, refused)
 
@@ -173,15 +180,8 @@ class RedriveCoordinator:
             self._admit(present.name, row.arguments)
         except RequestRefused as refused:
             progress.stuck = refused.error
-            await self._report(row, progress, is_last=True)
-            finish = c.FinishOperation(
-                operation_id=row.operation_id,
-                state=OperationState.FAILED,
-                reason=refused.reason,
-                message=f"the remaining dead letters stay where they are: {refused.error.message}",
-            )
-            await self._access.command(lambda: finish, c.Done, Deadline(_ASK_S))
-            self._add_event(row, progress)
+            text = f"the remaining dead letters stay where they are: {refused.error.message}"
+            await self._end(row, progress, text)
             return True
         return False
 
@@ -198,21 +198,16 @@ class RedriveCoordinator:
             )
             await self._access.command(lambda: update, c.Done, Deadline(_ASK_S))
 
-    async def _end(self, row: Operation, progress: _Progress, empty_message: str) -> None:
+    async def _end(self, row: Operation, progress: _Progress, message: str) -> None:
+        """Finishes the operation, as failed if any letters are stuck, and records an event."""
         await self._report(row, progress, is_last=True)
-        state, reason = OperationState.SUCCEEDED, ""
-        message = "" if progress.count else empty_message
-        if (stuck := progress.stuck) is not None:
-            state = OperationState.FAILED
-            reason = reason_of(stuck)
-            message = f"{progress.stuck_records} dead letters stay where they are: {stuck.message}"
         finish = c.FinishOperation(
-            operation_id=row.operation_id, state=state, reason=reason, message=message
+            operation_id=row.operation_id,
+            state=OperationState.SUCCEEDED if progress.stuck is None else OperationState.FAILED,
+            reason="" if progress.stuck is None else reason_of(progress.stuck),
+            message=message,
         )
         await self._access.command(lambda: finish, c.Done, Deadline(_ASK_S))
-        self._add_event(row, progress)
-
-    def _add_event(self, row: Operation, progress: _Progress) -> None:
         if progress.count and not progress.wanted.dry_run:
             verb = "discarded" if progress.wanted.discard else "moved"
             detail = f"operation {row.operation_id} has {verb} them"

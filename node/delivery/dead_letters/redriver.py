@@ -38,8 +38,7 @@ from node.delivery.dead_letters.letters import (
     without_letter,
 )
 from node.delivery.dead_letters.pending import PendingLetters
-from node.delivery.dead_letters.provenance import NotesBuilder, append_of
-from node.delivery.dead_letters.recognition import LetterRecognizer
+from node.delivery.dead_letters.provenance import LetterRecognizer, NotesBuilder, append_of
 from node.delivery.dead_letters.room import Room, RoomProbe
 from node.delivery.dead_letters.selection import decode_arguments, is_move, selected_offsets
 from node.delivery.dead_letters.targets import has_owned, partition_of_key
@@ -113,9 +112,8 @@ class _Selection:
     size: int = 0
     stuck_records: int = 0
     stuck: RequestRefused | None = None
-    queues: dict[tuple[str, str], _Queue | RequestRefused] = field(
-        default_factory=dict
-    )  # by source
+    # This caches the destination of each source topic and subscription.
+    queues: dict[tuple[str, str], _Queue | RequestRefused] = field(default_factory=dict)
     rooms: dict[_Destination, Room] = field(default_factory=dict)
 
     def add_stuck(self, count: int, refused: RequestRefused) -> None:
@@ -181,6 +179,7 @@ class Redriver:
     async def _step_here(
         self, local: LocalReplica, request: pb.RedriveStepRequest
     ) -> pb.RedriveStepResponse:
+        """Finishes any earlier departure, and then selects and moves the next letters."""
         await self._router.ensure_machine_version(local, features.QUEUES)
         wanted = decode_arguments(request.wanted)
         if is_move(wanted):
@@ -518,7 +517,7 @@ def _epoch_of(target: Topic, partition: int, originals: Sequence[_Original]) -> 
 
 
 def _without_names(refused: RequestRefused, wanted: admin.RedriveRequest) -> RequestRefused:
-    """A dry run needs no right on the sources, so its result must not name them."""
+    """Removes the names of sources from the error of a dry run, which needs no right on them."""
     is_named = refused.reason not in ("BAD_REQUEST", "PERMISSION_DENIED")
     if wanted.dry_run and is_named and not wanted.destination_topic:
         text = "the queue that gave them up no longer exists; `quorumq dlq summary` lists sources"

@@ -122,6 +122,7 @@ class RoutePlanner:
     def _add(
         self, queues: Sequence[ReceivingQueue], skipped: frozenset[str], has_key: bool, bits: int
     ) -> None:
+        """Adds the queues of one route as destinations of these letters."""
         plan, catalog, copied = self._plan, self._catalog, []
         # A copy in the topic of a skipped queue would reach that queue too.
         shared = {address_of(catalog, plan.namespace, name).topic for name in skipped}
@@ -158,6 +159,7 @@ class RoutePlanner:
         self._plan.routed |= bits
 
     def _is_published(self, topic: Topic, has_key: bool) -> bool:
+        """Returns whether the letters go to this topic as earlier releases sent them."""
         if not (self._uses_publisher and self._is_upgraded):
             return self._uses_publisher
         settings = settings_of(topic)

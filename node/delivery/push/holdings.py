@@ -1,4 +1,9 @@
-"""Tracks what a shared session holds in one partition, and merges its settlements into ranges."""
+"""Tracks what a shared session holds in one partition, and merges its settlements into ranges.
+
+A partition is *paused*, and gets no credit, while records return to its queue. The pause ends when
+they are back and the leader is *quiet*: its report shows that no further lease is on its way.
+leader/settle_calls.py in `queue` describes the columns of a request.
+"""
 
 from __future__ import annotations
 
@@ -133,6 +138,7 @@ def _by_lease(entries: Iterable[UnsentSettlement]) -> dict[tuple[int, Action], l
 
 
 def _runs(offsets: list[int]) -> Iterator[tuple[int, int]]:
+    """Sorts distinct offsets, and yields the first and last of each consecutive run."""
     offsets.sort()
     first = last = offsets[0]
     if offsets[-1] - first >= len(offsets):

@@ -52,7 +52,9 @@ class ConsumerRoster:
             self._exclusive = None
 
     def use_session(self, session: ConsumeSession | None) -> None:
-        self._session, self._reported_version, self._accepted = session, None, False
+        self._session = session
+        self._reported_version = None
+        self._accepted = False
         if session is not None and self.count:
             self.version += 1
             self.sync()

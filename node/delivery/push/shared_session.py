@@ -1,4 +1,9 @@
-"""Holds the leases of all consumers of one queue on this node, in one broker session."""
+"""Holds the leases of all consumers of one queue on this node, in one broker session.
+
+A record is *buffered* when it arrives, *delivered* when a consumer takes it, and *unsent* from its
+settlement until that goes to the leader. Its receipt is a pair of a HeldLease and its offset.
+ReplicatedSource decides when each step happens.
+"""
 
 from __future__ import annotations
 
@@ -114,6 +119,7 @@ class SharedSession:
         return message
 
     def settle(self, receipts: Sequence[Any], disposition: Disposition, reason: str = "") -> None:
+        """Queues settlements for `send_settlements`. Receipts of an ended session are ignored."""
         is_requeued = disposition in (Disposition.REQUEUE, Disposition.RETURN)
         action: Action = disposition
         if reason and disposition is Disposition.REJECT:
@@ -254,6 +260,7 @@ class SharedSession:
             self._count(record_bytes * len(messages))
 
     def _settled(self, holdings: PartitionHoldings, plan: SettlementPlan) -> None:
+        """Takes a leader's answer, and repeats the request if its outcome is open."""
         request, refused = holdings.in_flight, plan.error
         assert request is not None
         if refused is not None and (refused.error.retriable or not refused.error.outcome_known):

@@ -36,6 +36,8 @@ _WINDOW_BYTES = 1 << 50
 
 
 class SessionRole(Enum):
+    """Specifies which consumers a session serves."""
+
     SHARED = auto()  # It serves a single active consumer, or the polls of a queue with groups.
     UNGROUPED = auto()  # It is shared until the queue has message groups.
     PRIVATE = auto()  # It has one consumer at a time.
@@ -64,6 +66,7 @@ class QueueIdentity(Protocol):
 class _Kind(NamedTuple):
     """Holds what the consumers of one source have in common."""
 
+    subscription_id: str
     priority: int
     selector: str
     role: SessionRole
@@ -106,7 +109,8 @@ class ReplicatedSources:
         settings = self._settings_of(queue.subscription_id)
         is_single_active = settings is not None and settings.single_active_consumer
         priority = 0 if is_single_active else max(0, min(priority, PRIORITY_MAX))
-        kind = _Kind(priority, options.selector if options else "", SessionRole.SHARED)
+        selector = options.selector if options else ""
+        kind = _Kind(queue.subscription_id, priority, selector, SessionRole.SHARED)
         find = partial(self._find, queue, count_ready)
         if options is not None and options.takes_over:
             return find(kind._replace(role=SessionRole.TAKEOVER))
@@ -175,6 +179,7 @@ class ReplicatedSources:
             await source.quiesce()
 
     async def _run(self, source: ReplicatedSource, request: pb.OpenSession, kind: _Kind) -> None:
+        """Opens one session after another for the source, until it is idle or has failed."""
         why = RequestRefused("NODE_DRAINING", "the node is shutting down")
         try:
             while source.failure is None:
@@ -185,12 +190,12 @@ class ReplicatedSources:
                 if source.is_idle:
                     break
         finally:
-            self._retire(source, request, kind, why)
+            self._retire(source, kind, why)
 
     async def _run_session(
         self, source: ReplicatedSource, request: pb.OpenSession, kind: _Kind
     ) -> RequestRefused | None:
-        """Returns an error if no session can be opened any more."""
+        """Runs one session to its end. Returns an error if no other can be opened."""
         shared: SharedSession | None = None
 
         async def receive(event: wire.ConsumeResponse) -> None:
@@ -206,7 +211,7 @@ class ReplicatedSources:
                 shared = SharedSession(session, self.buffered, source.changed, source.settings)
                 session.on_change = source.changed
                 try:
-                    await session.run(self._keep_alive(source, request, kind))
+                    await session.run(self._keep_alive(source, kind))
                 finally:
                     source.use_session(None)
         except RequestRefused as refused:
@@ -215,7 +220,7 @@ class ReplicatedSources:
             logger.info("the shared session of %s has ended: %s", request.topic, refused)
             if refused.reason == "READ_ONLY":
                 return refused
-            if self._settings_of(request.subscription_id) is not None:
+            if self._settings_of(kind.subscription_id) is not None:
                 # Other partitions would keep its records and its consumers until the timeout.
                 with suppress(RequestRefused):
                     await shared.session.close_everywhere()
@@ -224,27 +229,26 @@ class ReplicatedSources:
         return None
 
     async def _keep_alive(
-        self, source: ReplicatedSource, request: pb.OpenSession, kind: _Kind
+        self, source: ReplicatedSource, kind: _Kind
     ) -> AsyncIterator[pb.ConsumeRequest]:
+        """Yields the session's requests: heartbeats, and a close after one idle interval."""
         uses = -1
         while not (source.is_idle and source.uses == uses):
             uses = source.uses
             await asyncio.sleep(_HEARTBEAT_S)
             yield pb.ConsumeRequest(heartbeat=pb.Heartbeat())
         closed = RequestRefused("SESSION_EXPIRED", "the session is closed")
-        self._retire(source, request, kind, closed)
+        self._retire(source, kind, closed)
         yield pb.ConsumeRequest(close=pb.CloseSession())
 
-    def _retire(
-        self, source: ReplicatedSource, request: pb.OpenSession, kind: _Kind, why: RequestRefused
-    ) -> None:
+    def _retire(self, source: ReplicatedSource, kind: _Kind, why: RequestRefused) -> None:
         if source.failure is None:
-            by_kind = self._sources[request.subscription_id]
+            by_kind = self._sources[kind.subscription_id]
             by_kind[kind].remove(source)
             self._ungrouped.pop(source, None)
             if not by_kind[kind]:
                 del by_kind[kind]
             if not by_kind:
-                del self._sources[request.subscription_id]
-                self._grouped.discard(request.subscription_id)
+                del self._sources[kind.subscription_id]
+                self._grouped.discard(kind.subscription_id)
             source.fail(why)

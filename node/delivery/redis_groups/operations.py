@@ -249,7 +249,7 @@ async def _admit_reader(local: LocalReplica, leader: QueueLeader) -> None:
             raise RequestRefused("BAD_REQUEST", text)
     if leader.consumers.presence.exclusive_session_id:
         raise RequestRefused("OPERATION_CONFLICT", "the queue has an exclusive consumer")
-    if leader.lifetime.is_abandoned():
+    if leader.lifetime.abandon_if_due():
         raise abandoned()
     leader.lifetime.pull_count += 1
     local.note_pull(leader.queue.subscription_id)

@@ -36,6 +36,9 @@ _Batches = deque[tuple[Sequence[int], int]]
 
 @dataclass(slots=True, eq=False)
 class OwnedPartition:
+    """Tracks what was sent and committed in one partition. owners.py explains the fences
+    `generation` and `stream`."""
+
     partition: int
     group_id: int
     generation: int

@@ -6,6 +6,9 @@ assignment, or, while it has no leader, that of the first partition that has one
 Ownership changes only through a command in the partition's own log, so there is never more than one
 owner. The rest is not replicated: a new leader gives every owner a full timeout, and a new
 coordinator learns from the consumers what they own.
+
+A partition's `generation` rises with each change of its owner, and the owner's `stream` each time
+that the same session takes it again. Both fence outdated requests.
 """
 
 from __future__ import annotations
@@ -68,6 +71,7 @@ class PartitionOwners:
     # --- assignment ------------------------------------------------------------------------------
 
     async def _share(self, local: LocalReplica, request: own.ShareRequest) -> own.ShareResponse:
+        """Records a member's heartbeat, and returns its assignment."""
         topic = self._router.catalog.topic(local.topic)
         if topic is None:
             raise RequestRefused("TOPIC_NOT_FOUND", "the topic was deleted")
@@ -90,6 +94,7 @@ class PartitionOwners:
     async def _take(
         self, local: LocalReplica, request: own.TakePartitionRequest
     ) -> own.TakePartitionResponse:
+        """Makes the session the owner. An empty response means that it cannot be that now."""
         if not request.is_coming_back:
             await self._router.ensure_machine_version(local, features.STREAM_OWNERS)
             if await self._awaits_older_partitions(local, request.subscription_id):
@@ -130,7 +135,8 @@ class PartitionOwners:
         return bool(topic and row and active_group(catalog, topic, row))
 
     async def _awaits_older_partitions(self, local: LocalReplica, subscription_id: str) -> bool:
-        """A position beyond the first record shows that the wait has ended before."""
+        """Returns whether an added partition must wait until the older ones are consumed. A
+        position beyond the first record shows that the wait has ended before."""
         machine = local.store.machine
         known = machine.positions.get(subscription_id)
         if known is not None and known.position > machine.live_offset(0):

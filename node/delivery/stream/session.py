@@ -211,6 +211,8 @@ class StreamSession:
     # --- assignment ------------------------------------------------------------------------------
 
     async def _poll_assignment(self) -> None:
+        """Asks the coordinator for the assignment every second, which also serves as a
+        heartbeat."""
         if self._opened.HasField("session_id"):
             await self._resume()
         while True:
@@ -251,11 +253,12 @@ class StreamSession:
         return partition not in self._relayed and self._router.lacks_leader(self._topic, partition)
 
     def _first_led_partition(self) -> int:
-        """Nodes may disagree on it. That is safe, because each partition records its own owner."""
+        """Returns the first partition that has a leader. Nodes may disagree on it. That is safe,
+        because each partition records its own owner."""
         return next((p for p in range(self._topic.partitions) if not self._lacks_leader(p)), 0)
 
     def _set_coordinator(self, partition: int) -> bool:
-        """Returns whether the coordinator changed."""
+        """Chooses the coordinating partition, and returns whether it has changed."""
         if partition == self._coordinator:
             return False
         self._report_recovery(self._coordinator)
@@ -299,7 +302,7 @@ class StreamSession:
             await asyncio.sleep(RETRY_S)
 
     async def _reclaim(self, within_s: float) -> dict[int, RequestRefused]:
-        """Returns the error of each partition whose ownership is still unknown."""
+        """Asks for the partitions of an older stream. Returns the errors of those still unknown."""
 
         async def take(partition: int) -> bool:
             owned = await self._request_ownership(partition, within_s, is_coming_back=True)
@@ -320,6 +323,7 @@ class StreamSession:
         return {partition: one for partition, one in results if isinstance(one, RequestRefused)}
 
     def _balance(self) -> None:
+        """Begins to acquire the assigned partitions, and to revoke the others."""
         self._may_acquire.set()
         for owned in list(self._feed.owned.values()):
             if owned.partition not in self._assigned and not owned.is_ending:

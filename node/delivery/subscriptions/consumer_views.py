@@ -1,4 +1,8 @@
-"""Lists and ends the sessions and leases of one partition. Runs on its leader."""
+"""Lists and ends the sessions and leases of one partition. Runs on its leader.
+
+The consumers and pending entries of a Redis group are shown as sessions and leases too. The module
+`named` provides these.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,7 @@ from itertools import chain
 from node.base.rpc.errors import RequestRefused
 from node.base.work.steps import in_turns
 from node.delivery.queue.leader.leader_link import FindQueue
+from node.delivery.queue.leader.settle_calls import release_request
 from node.delivery.queue.leader.viewing import view_queue
 from node.delivery.queue.session.fetcher import fetching_node
 from node.delivery.queue.session.pull import sessions_of
@@ -59,8 +64,7 @@ class ConsumerViews:
     async def _leases(
         self, local: LocalReplica, request: pb.ListLeasesRequest
     ) -> pb.ListLeasesResponse:
-        """`page_size` of those with an id above `page_token`; `next_page_token` if there are
-        more."""
+        """Returns a page of the leases whose ids are above `page_token`."""
         await local.group.read_index()
         queue, _ = view_queue(self._catalog, self._find, local, request.subscription)
         range_count, response = 0, pb.ListLeasesResponse()
@@ -86,11 +90,10 @@ class ConsumerViews:
         for lease_id in wanted:
             if (entries := named.entries_of(queue, lease_id)).ms:
                 pending += await named.release(self._groups, group, GroupStep(entries=entries))
-        for number in _named(queue, request.session_id).values():
+        for number in _sessions_by_id(queue, request.session_id).values():
             wanted.update(queue.leases_of[number])
         counts = {i: queue.leases[i].bits.bit_count() for i in wanted if i in queue.leases}
-        returned = [number for i in counts for number in (i, 0, 0, 0, 0)]
-        outcomes = await leader.settle(own.SettleRequest(returned=returned)) if counts else b""
+        outcomes = await leader.settle(release_request(counts)) if counts else b""
         results = zip(counts.values(), outcomes, strict=True)
         leased = sum(count for count, outcome in results if outcome == SettlementOutcome.SETTLED)
         return pb.ReleaseLeasesResponse(released_records=pending + leased)
@@ -98,7 +101,7 @@ class ConsumerViews:
     async def _sessions(
         self, local: LocalReplica, request: pb.ListSessionsRequest
     ) -> pb.ListSessionsResponse:
-        """`page_size` of those with an id above `page_token`, in order."""
+        """Returns a page of the sessions whose ids are above `page_token`, in order."""
         await local.group.read_index()
         if read_only_refusal(self._catalog, local.topic) is not None:
             return pb.ListSessionsResponse()  # No consumer is connected to this cluster.
@@ -153,8 +156,8 @@ class ConsumerViews:
             return pb.KickSessionResponse()
         leader = self._find(local.group_id, request.subscription_id)[1]
         if (consumer := named.consumer_of(leader.queue, request.session_id)) is not None:
-            return await self._kick_named(local, leader.queue, request, consumer)
-        sessions = _named(leader.queue, request.session_id)
+            return await self._kick_redis_consumer(local, leader.queue, request, consumer)
+        sessions = _sessions_by_id(leader.queue, request.session_id)
         held = sum(leader.queue.held_by[number] for number in sessions.values())
         # Also by its own name: it may have a stream here, and no session yet.
         session_ids = dict.fromkeys((request.session_id, *sessions))
@@ -167,7 +170,7 @@ class ConsumerViews:
             raise _no_session(request.session_id)
         return pb.KickSessionResponse(released_records=held)
 
-    async def _kick_named(
+    async def _kick_redis_consumer(
         self, local: LocalReplica, queue: Queue, request: own.KickRequest, consumer: Consumer
     ) -> pb.KickSessionResponse:
         """Removes a Redis client's consumer. Unlike XGROUP DELCONSUMER, it loses no entry."""
@@ -186,7 +189,7 @@ def _leases(
     """Yields the leases with higher ids, in order."""
     lease_ids: Iterable[int] = queue.leases
     if session_id:
-        numbers = _named(queue, session_id).values()
+        numbers = _sessions_by_id(queue, session_id).values()
         lease_ids = sorted(i for number in numbers for i in queue.leases_of[number])
     now_ms = local.store.stamp().log_time_ms
     for lease_id in (lease_id for lease_id in lease_ids if lease_id > after):
@@ -209,7 +212,7 @@ def _leases(
     yield from named.leases(queue, local.partition, session_id, after)
 
 
-def _named(queue: Queue, session_id: str) -> dict[str, int]:
+def _sessions_by_id(queue: Queue, session_id: str) -> dict[str, int]:
     """Returns session numbers by id. A caller of Pull has one session for each request."""
     pulls = sessions_of(session_id)
     return {

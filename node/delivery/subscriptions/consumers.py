@@ -31,6 +31,8 @@ Asked = (
 
 
 class AdminConsumers:
+    """Asks the leaders of all partitions (consumer_views.py), and merges their answers."""
+
     def __init__(
         self,
         *,
@@ -71,7 +73,7 @@ class AdminConsumers:
     async def release_leases(
         self, request: pb.ReleaseLeasesRequest, call: Call
     ) -> pb.ReleaseLeasesResponse:
-        """May be repeated. Raises RequestRefused."""
+        """Returns leased records to the queue. It may be repeated. Raises RequestRefused."""
         deadline = Deadline.of(call)
         if not request.leases and not request.session_id:
             raise bad_request("leases", "or session_id is required")
@@ -137,8 +139,8 @@ class AdminConsumers:
     async def kick_session(
         self, request: pb.KickSessionRequest, call: Call
     ) -> pb.KickSessionResponse:
-        """Raises RequestRefused SESSION_NOT_FOUND; OUTCOME_UNKNOWN if it may go on in a partition,
-        and not in others."""
+        """Ends a session in all partitions. Raises RequestRefused with SESSION_NOT_FOUND, or
+        with OUTCOME_UNKNOWN if it may have survived in some."""
         deadline = Deadline.of(call)
         topic, row = await subscription_of(self._access, request, deadline)
         members = await subscription_members(self._router, topic, row)

@@ -27,7 +27,8 @@ async def partition_page(
 ) -> tuple[list[T], str]:
     """Returns the requested page and the token of the next one. Raises RequestRefused."""
     first, after = place_of(request.page_token)
-    partitions = chosen_partitions(topic, [request.partition] * request.HasField("partition"))
+    named = [request.partition] if request.HasField("partition") else []
+    partitions = chosen_partitions(topic, named)
     rest = [number for number in partitions if number >= first]
     found: list[T] = []
 

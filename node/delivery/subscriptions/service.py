@@ -1,4 +1,8 @@
-"""AdminService: subscriptions."""
+"""Creates, alters, deletes, moves and describes subscriptions, through any node.
+
+The catalog stores the settings of a subscription, and each partition its position. A call therefore
+changes the catalog first, and then asks the leader of each partition (views.py).
+"""
 
 from __future__ import annotations
 
@@ -54,8 +58,8 @@ class AdminSubscriptions:
     async def create_subscription(
         self, request: pb.CreateSubscriptionRequest, call: Call
     ) -> pb.CreateSubscriptionResponse:
-        """A repeat goes on where the first try stopped: the position of each partition is set
-        once."""
+        """Creates a subscription. A repeat continues where the first attempt stopped, because
+        the position of each partition is set once."""
         deadline = Deadline.of(call)
         check_subscription_name(request.name)
         settings.check(request.config, topic=request.topic)
@@ -79,7 +83,7 @@ class AdminSubscriptions:
     async def begin(self, topic: Topic, row: Subscription, deadline: Deadline) -> None:
         """Sets a subscription's first position in every partition that has none yet."""
         topic = self._access.catalog.topic(topic.number) or topic  # It may have grown meanwhile.
-        # As the catalog has it: a repeat does not begin elsewhere.
+        # The start comes from the catalog, so that a repeat cannot choose another.
         start = StartPosition.FromString(row.start)
         kind = pb.SubscriptionConfig(kind=pb.SubscriptionKind.Name(row.kind))
         begin = pb.CreateSubscriptionRequest(name=row.subscription_id, config=kind, start=start)
@@ -99,7 +103,7 @@ class AdminSubscriptions:
         config: pb.SubscriptionConfig,
         deadline: Deadline,
     ) -> t.SubscriptionCreated | None:
-        """None if it is there already, with whichever settings."""
+        """Adds the row to the catalog. Returns None if it exists already, with any settings."""
         if self._access.catalog.subscription_by_name(topic.number, request.name) is not None:
             return None
         await self._check_offset(topic, request.start, deadline)
@@ -119,15 +123,16 @@ class AdminSubscriptions:
         return None if reply.already_existed else reply
 
     async def _check_offset(self, topic: Topic, start: StartPosition, deadline: Deadline) -> None:
-        """Before anything is created: a partition that refused it later would stay without the
-        subscription. What is within the range now stays so, the end only rises."""
+        """Rejects a start beyond the end of a partition. This precedes the creation, because a
+        partition that refused it later would be left without the subscription."""
         if not start.offset:
             return
         queries = [pb.OffsetQuery(partition=n, start=start) for n in range(topic.partitions)]
         await self._offsets.resolve(topic, queries, deadline)
 
     async def _ensure_version(self, config: pb.SubscriptionConfig) -> None:
-        """Nodes of older software would ignore these settings. Raises RequestRefused."""
+        """Raises RequestRefused if nodes of an earlier release would ignore some of the
+        settings."""
         if config.dead_letter_expired or config.idle_expiry_ms:
             await self._router.ensure_cluster_version(features.EXPIRY)
         if settings.uses_selection(config):
@@ -183,7 +188,7 @@ class AdminSubscriptions:
         | pb.DescribeSubscriptionRequest,
         deadline: Deadline,
     ) -> tuple[Topic, Subscription]:
-        """That the request is about. Raises RequestRefused."""
+        """Returns the subscription that the request names. Raises RequestRefused."""
         subscription_id = request.subscription_id if request.HasField("subscription_id") else None
         return await self._access.subscription(
             request.topic, request.name, subscription_id, deadline
@@ -198,13 +203,12 @@ class AdminSubscriptions:
     async def delete_subscription(
         self, request: pb.DeleteSubscriptionRequest, call: Call
     ) -> pb.DeleteSubscriptionResponse:
-        """A partition that does not answer keeps the position for now: nobody can read it any more,
-        for identities are never given again, and its leader drops it
-        (node/log/maintenance.py)."""
+        """Deletes a subscription. A partition that does not answer drops its position later
+        (node/log/maintenance.py). Nobody can read it meanwhile, because ids are never reused."""
         deadline = Deadline.of(call)
         topic, row = await self._named(request, deadline)
         command = t.DeleteSubscription(subscription_id=row.subscription_id)
-        # It was there: a first try deleted it, whose answer was lost.
+        # It existed just now, so an attempt whose answer was lost has deleted it.
         with ignoring("SUBSCRIPTION_NOT_FOUND"):
             await self._access.command(lambda: command, c.Done, deadline)
         forget = pb.DeleteSubscriptionRequest(name=row.subscription_id)
@@ -222,8 +226,8 @@ class AdminSubscriptions:
     # --- seek, purge -----------------------------------------------------------------------------
 
     async def seek(self, request: pb.SeekRequest, call: Call) -> pb.SeekResponse:
-        """Nothing is moved before it is known where each partition goes. Raises RequestRefused;
-        OUTCOME_UNKNOWN when only some were moved: then the same again moves the others too."""
+        """Resolves the target of every partition, and then moves them. Raises RequestRefused,
+        with OUTCOME_UNKNOWN if only some were moved. A repeat then moves the others."""
         deadline = Deadline.of(call)
         topic, row = await subscription_of(self._access, request, deadline)
         await refuse_active_group(self._access, topic, row, or_share_group=True)
@@ -250,7 +254,7 @@ class AdminSubscriptions:
         return pb.SeekResponse(positions=positions)
 
     async def purge(self, request: pb.PurgeRequest, call: Call) -> pb.PurgeResponse:
-        """The same for all that is stored now."""
+        """Moves the subscription past all records that are stored now. It fails as `seek` does."""
         deadline = Deadline.of(call)
         topic, row = await subscription_of(self._access, request, deadline)
         # A caller that keeps the sessions, as SQS does, means to purge a queue that is in use.
@@ -309,7 +313,7 @@ class AdminSubscriptions:
 
 
 def _seek_queries(request: pb.SeekRequest, topic: Topic) -> list[pb.OffsetQuery]:
-    """Where each partition goes. Raises RequestRefused BAD_REQUEST, PARTITION_NOT_FOUND."""
+    """Returns a query for each partition's target. Raises RequestRefused."""
     if request.HasField("start"):
         check_start("start", request.start)
     wanted = request.partitions or [pb.SeekPartition(partition=n) for n in range(topic.partitions)]
@@ -327,7 +331,8 @@ def _seek_queries(request: pb.SeekRequest, topic: Topic) -> list[pb.OffsetQuery]
 
 
 def _moved(row: Subscription, answers: list[R | RequestRefused]) -> list[R]:
-    """Raises RequestRefused; OUTCOME_UNKNOWN when only some were moved, or may have been."""
+    """Returns the answers if all partitions were moved. Raises RequestRefused otherwise, with
+    OUTCOME_UNKNOWN if some were or may have been."""
     moved = [answer for answer in answers if not isinstance(answer, RequestRefused)]
     refusals = [answer for answer in answers if isinstance(answer, RequestRefused)]
     if not refusals:
@@ -346,8 +351,8 @@ def _refuse_other_settings(row: Subscription, config: pb.SubscriptionConfig) -> 
 
 
 def _comparable(config: pb.SubscriptionConfig) -> pb.SubscriptionConfig:
-    """What means the same is written the same: some clients send what is off or empty, others leave
-    it out; and topics may be named without their namespace."""
+    """Normalizes settings. Some clients send empty values that others omit, and topics may be
+    named without their namespace."""
     for field, value in config.ListFields():
         if not value:
             config.ClearField(field.name)

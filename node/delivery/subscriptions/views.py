@@ -1,8 +1,7 @@
-"""A subscription in one partition, as operations that run where the partition is led.
+"""Begins, describes, moves and drops a subscription in one partition. Runs on its leader.
 
-Where a subscription begins is settled when it is created: its first position is written into every
-partition's log then. Were it looked up when somebody first reads, `latest` would skip what was
-stored in between.
+A subscription's first position is written into every partition's log when it is created. If it were
+resolved at the first read, `latest` would skip what was stored in between.
 """
 
 from __future__ import annotations
@@ -148,7 +147,7 @@ class SubscriptionViews:
     async def _seek(
         self, local: LocalReplica, request: pb.SeekRequest
     ) -> messaging.PartitionPosition:
-        """`start` names an offset."""
+        """Moves the subscription to `start`, which the caller has resolved to an offset."""
         position, _ = await self._move(
             local, request.subscription, request.start.offset, Cause.SEEK
         )
@@ -175,7 +174,8 @@ class SubscriptionViews:
     async def _move(
         self, local: LocalReplica, subscription_id: str, offset: int, cause: Cause
     ) -> tuple[int, int]:
-        """The position that holds then, and how many records it passes that were not settled."""
+        """Moves a subscription. Returns its new position, and how many unsettled records it
+        skips."""
         require_writable(self._router.catalog, local.topic)
         machine = local.store.machine
         if machine.queues.get(subscription_id) is not None:

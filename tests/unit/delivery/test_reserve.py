@@ -23,15 +23,15 @@ def test_a_reserve_lasts_for_more_than_one_tick_and_less_than_two() -> None:
 def test_a_job_that_outlasts_the_linger_is_not_taken_for_waiting() -> None:
     for job_s, may_linger in ((0.001, False), (0.4 * ACK_LINGER_S, True)):
         pipeline = Reserve(1).pipeline
-        assert pipeline.has_room(1, 1.0)
-        assert pipeline.has_room(2, 1.0 + job_s)
+        assert pipeline.note_ack(1, 1.0)
+        assert pipeline.note_ack(2, 1.0 + job_s)
         pipeline.lingered(2, 1.0 + ACK_LINGER_S)
-        assert pipeline.has_room(2, 1.05) is may_linger
+        assert pipeline.note_ack(2, 1.05) is may_linger
 
 
 def test_a_depth_that_the_consumer_exceeds_is_forgotten() -> None:
     pipeline = Reserve(1).pipeline
-    assert pipeline.has_room(1, 1.0)
+    assert pipeline.note_ack(1, 1.0)
     pipeline.lingered(1, 1.0 + ACK_LINGER_S)
-    assert not pipeline.has_room(1, 1.03)
-    assert pipeline.has_room(2, 1.04)
+    assert not pipeline.note_ack(1, 1.03)
+    assert pipeline.note_ack(2, 1.04)

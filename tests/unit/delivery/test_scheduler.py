@@ -10,12 +10,12 @@ from random import Random
 import pytest
 
 from node.base.work.budget import ITERATION_US, WorkBudget
-from node.delivery.queue.leader.lease_expiry import Deadlines
+from node.delivery.queue.leader.lease_expiry import LeaseExpiry
 from node.delivery.queue.scheduling import key_order
 from node.delivery.queue.scheduling.consumers import Supply
 from node.delivery.queue.scheduling.ready_rows import TENANT_RECORDS, PriorityPolicy, ReadyRows
 from node.partition.offset_bits import lowest, run_bits
-from node.partition.queues.rows import History, Waiting
+from node.partition.queues.rows import History, Lease, Waiting
 from node.partition.queues.turn import RecordGroup, Sorting
 from quorumq.v1.records_pb2 import Header, Record
 from tests.unit.delivery.scheduler_harness import ScheduledQueue
@@ -82,8 +82,10 @@ async def test_overdue_retries_are_taken_in_turns(tmp_path: Path) -> None:
 
 def test_many_leases_that_end_together_are_told_in_turns() -> None:
     """What one command ends is what all replicas do in one go."""
-    rows = dict.fromkeys(range(50_000), 7)
-    deadlines = Deadlines(rows, lambda time_ms: time_ms)
+    rows = dict.fromkeys(
+        range(50_000), Lease(base_offset=0, bits=1, history=History(), session=1, expires_at_ms=7)
+    )
+    deadlines = LeaseExpiry(rows)
     for row_id in rows:
         deadlines.watch(row_id)
     told = []

@@ -165,7 +165,7 @@ async def test_selectors_are_limited_and_unused_ones_make_room(tmp_path, monkeyp
     queue = TargetedQueue(tmp_path)
     queue.join("red", RED)
     queue.join("blue", BLUE)
-    refusal, limits = queue.scheduler.targeting.refusal, queue.table.get("red").limits
+    refusal, limits = queue.scheduler.targeting.make_room, queue.table.get("red").limits
     assert (refusal(RED, limits), refusal("a = 1", limits).reason) == (None, "QUOTA")
     queue.leave("blue")
     assert refusal("a = 1", limits) is None
@@ -377,8 +377,8 @@ async def test_random_turns_keep_the_rules_and_strand_nothing(tmp_path, monkeypa
         queue.leave(color)
     await queue.serve()
     if (state := queue.scheduler.backlog.groups) is not None:
-        left = state.diverted
-        assert (state._groups, left.lanes, left.bits, left.size_bytes) == (
+        index = state.diverted
+        assert (state._groups, index.lanes, index.bits, index.size_bytes) == (
             {},
             {},
             {},

@@ -1,4 +1,9 @@
-"""Indexes the consumers of a queue leader, so that a turn visits only those that it affects."""
+"""Indexes the consumers of a queue leader, so that a turn visits only those that it affects.
+
+A consumer is *pooled* if its node directs credit by supply reports. The others, such as pulls, are
+told one by one whether the queue has a backlog. A consumer that *takes over* is an exclusive
+consumer of ActiveMQ: the oldest one receives all records, and the others are on standby.
+"""
 
 from __future__ import annotations
 
@@ -189,7 +194,8 @@ class ConsumerTable:
         )
 
     def _takeover_session_id(self) -> str:
-        """A session stays active until it has neither a consumer nor records."""
+        """Chooses among the sessions that take over. One stays active until it has neither a
+        consumer nor records."""
         numbers, held_by = self._queue.session_numbers, self._queue.held_by
         current = self._by_id.get(self._takeover_id)
         if current is not None and current.proposed_records:
@@ -202,6 +208,7 @@ class ConsumerTable:
         return min(holding or present, default="")
 
     def _single_active_session_id(self) -> str:
+        """Keeps the active session while it has a consumer, and otherwise chooses the oldest."""
         queue, is_consumer = self._queue, self.presence.is_consumer
         number = queue.session_numbers.get(self.active_session_id, 0)
         if not (number and is_consumer(number)):

@@ -1,4 +1,8 @@
-"""Records in the log which dead letters of a queue have reached their destination."""
+"""Records in the log which dead letters of a queue have reached their destination.
+
+Dead letters are numbered consecutively, so the progress of their mover (dead_letters/mover.py) is
+one number, which the queue's next turn carries into the log.
+"""
 
 from __future__ import annotations
 

@@ -149,7 +149,7 @@ class Dispatcher:
             leader.pass_time(elapsed_ms)
         leaders.poll_idle(self._end_if_deposed)
         ruled = tuple(leaders.with_rules.values())
-        abandoned = [one for one in ruled if one.lifetime.is_abandoned(elapsed_ms)]
+        abandoned = [one for one in ruled if one.lifetime.abandon_if_due(elapsed_ms)]
         if leaders.unpolled or not all(one.is_unused for one in leaders.busy.values()):
             leaders.ticks.request()
         else:

@@ -70,7 +70,9 @@ class SuspectIsolation:
         if not (self.is_active and len(self._consumers)):
             self._stalled_since_ms = 0
         if not suspects:
-            self._patience_ms, self._search_at_ms, self._exempt_until_ms = PATIENCE_MS, 0, {}
+            self._patience_ms = PATIENCE_MS
+            self._search_at_ms = 0
+            self._exempt_until_ms = {}
             return []
         for consumer in volunteers:
             if consumer.is_active and consumer not in self._since_ms:

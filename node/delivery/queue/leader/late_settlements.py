@@ -2,6 +2,10 @@
 
 The leader replaces the ended lease by the current row before it proposes a turn. The state machine
 therefore needs no index by offset, and followers do no extra work.
+
+A caller may also *reclaim* a record whose lease has expired, if nobody else holds it yet. The
+record gets a new lease, in a session that is named after the expired one. Any leader can therefore
+apply settlements with the old receipt to the new lease. settle_calls.py describes the columns.
 """
 
 from __future__ import annotations
@@ -82,6 +86,7 @@ class LateSettlements:
         return self._queue.leases.get(row_id) or self._queue.waiting.get(row_id)
 
     def _update(self) -> None:
+        """Indexes the new rows, or all of them if most of the index is stale."""
         queue = self._queue
         row_ids: Iterable[int] = range(self._indexed_below, queue.next_id)
         unseen = queue.next_id - self._indexed_below
@@ -91,7 +96,9 @@ class LateSettlements:
         self._indexed_below = queue.next_id
         for row_id in row_ids:
             row = self._row(row_id)
-            if row is not None and row.history.delivery_count > isinstance(row, Lease):
+            if row is not None and row.history.delivery_count > (
+                1 if isinstance(row, Lease) else 0
+            ):
                 self._indexed_rows += 1
                 last = row.base_offset + row.bits.bit_length() - 1
                 for block in range(row.base_offset // _BLOCK_OFFSETS, last // _BLOCK_OFFSETS + 1):
@@ -128,6 +135,8 @@ class LeaseReclaims:
             batch.extended[2 * entry] = self._holder(batch.extended[2 * entry], offset, 1)
 
     def find(self, batch: SettlementBatch) -> list[Reclaim]:
+        """Returns the extensions that ask to reclaim a record that now waits or is a dead
+        letter."""
         found, offsets = [], _single_offsets(batch)
         for entry in batch.reclaims:
             lease_id, lease_ms = batch.extended[2 * entry : 2 * entry + 2]
@@ -170,6 +179,7 @@ class LeaseReclaims:
         return self._queue.sessions[lease.session].session_id in self._sessions
 
     def _holder(self, lease_id: int, first: int, count: int) -> int:
+        """Returns the lease that has reclaimed this record, or else `lease_id`."""
         queue = self._queue
         number = queue.session_numbers.get(reclaim_session_id(lease_id), 0) if count == 1 else 0
         holders = (

@@ -2,6 +2,10 @@
 
 A link connects the node that serves the consumer to a node that leads some of its partitions. If
 these are the same node, the session calls the link directly.
+
+A link either *attaches* one consumer to partitions, or *watches* their supply reports for all
+consumers of its node. Requests are handled at once. Deliveries are built only when the stream asks
+for the next response, so a slow link holds lease ids instead of records.
 """
 
 from __future__ import annotations
@@ -28,7 +32,6 @@ from node.partition.offset_bits import first_bit, runs
 from node.partition.queues.rows import Lease, SessionPresence
 from node.store.replica.local import LocalReplica
 from node.v1 import consume_pb2 as pb
-from node.v1 import wire_pb2 as wire
 
 FindQueue = Callable[[int, str], tuple[LocalReplica, QueueLeader]]
 Repair = Callable[[LocalReplica, StorageError], Awaitable[bool]]
@@ -283,12 +286,7 @@ class AttachedPartition:
     local: LocalReplica
     leader: QueueLeader
     consumer: AttachedConsumer
-    _pauses_due: int = 0
-
-    async def next_delivery(self, repair: Repair) -> wire.Delivery | None:
-        """Works like `next_response`, for a pull."""
-        response = await self.next_response(repair)
-        return None if response is None else response.delivery
+    _pauses_due: int = 0  # iterations of the event loop to skip before the next batch
 
     async def next_response(self, repair: Repair) -> pb.ConsumeLinkResponse | None:
         """Returns the next unsent lease, or None if it was settled or lost meanwhile."""

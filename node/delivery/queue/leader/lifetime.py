@@ -1,17 +1,28 @@
-"""Decides when a queue with `auto_delete` or `idle_expiry_ms` is no longer wanted."""
+"""Decides when a queue with `auto_delete` or `idle_expiry_ms` is no longer wanted.
+
+The dispatcher passes the time in ticks. It *rests* while nothing happens, and then reports the
+ticks that it has left out. The *mark* is the replicated beginning of the idle time.
+A *claim* defers `auto_delete` briefly for a client that is about to consume.
+"""
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
 from enum import Enum, auto
 from itertools import chain
 from math import inf
 
+from cluster import features
+from cluster.api import RaftRefused
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.leader.dead_letter_progress import DeadLetterProgress
-from node.delivery.queue.leader.idle_mark import QueueIdleMark
 from node.delivery.unused import expires_in_ms
+from node.partition.commands import MarkIdle
 from node.store.metadata.topics.subscription_settings import QueueRules
+from node.store.replica import codec
+from node.store.replica.local import LocalReplica
 from node.store.replica.store import PartitionStore
 
 # TTLs are rounded up, so a message could otherwise outlast a slightly longer idle expiry.
@@ -58,12 +69,14 @@ class QueueLifetime(LeaderPart):
         self._searched_state = (0, 0)  # or none while the queue was in this state.
 
     def _rules(self) -> QueueRules | None:
-        """An MQTT session is in use without a consumer, so the MQTT service lets it expire."""
+        """Returns the rules that apply. An MQTT session has none here, because it is in use
+        without a consumer, and expires by itself."""
         is_session = self._store.machine.mqtt.state.subscription_id == self._queue.subscription_id
         return None if is_session else self._settings().rules
 
     def _inherited_idle_ms(self) -> int | None:
-        """Leaves time for clients that could not reach the queue during the election."""
+        """Returns the idle time that an earlier leader has marked. It is capped to leave time
+        for clients that could not reach the queue during the election."""
         rules, idle_ms = self._rules(), self._mark.idle_ms()
         if idle_ms is None or rules is None or not rules.idle_expiry_ms:
             return None
@@ -72,6 +85,7 @@ class QueueLifetime(LeaderPart):
         return period_ms - expires_in_ms(period_ms, idle_ms, grace_ms=grace_ms)
 
     def renew(self) -> None:
+        """Notes a use, which restarts the idle time."""
         self._idle_ms = None
         self._mark.remove()
 
@@ -105,8 +119,8 @@ class QueueLifetime(LeaderPart):
         if not self._presence.has_consumers:
             self._claimed_ms = 0
 
-    def is_abandoned(self, elapsed_ms: int = 0) -> bool:
-        """Returns whether the queue is to be deleted, after this much more time has passed."""
+    def abandon_if_due(self, elapsed_ms: int = 0) -> bool:
+        """Lets this much time pass, and returns whether the queue is then abandoned."""
         rules = self._rules()
         # The leader cannot see consumers of other partitions.
         if rules is not None and self.usage != Usage.ABANDONED and is_only_partition(self._store):
@@ -156,14 +170,15 @@ class QueueLifetime(LeaderPart):
     def _next_usage(self, rules: QueueRules, elapsed_ms: int) -> Usage:
         if self.waiting_pulls or self._queue.leased_records:
             self.renew()
-        if not self._is_due(rules, elapsed_ms):
+        if not self._measure_idleness(rules, elapsed_ms):
             return Usage.IN_USE
         if self.usage == Usage.IN_USE:
             self._unused_at_offset = self._store.machine.stable_offset
         is_draining = self._dead_letters.may_be_in_transit(self._unused_at_offset)
         return Usage.UNUSED if is_draining else Usage.ABANDONED
 
-    def _is_due(self, rules: QueueRules, elapsed_ms: int) -> bool:
+    def _measure_idleness(self, rules: QueueRules, elapsed_ms: int) -> bool:
+        """Adds the elapsed time, or notes a use. Returns whether the queue is due for deletion."""
         if not rules.auto_delete and rules.idle_expiry_ms is None:
             return False
         is_fulfilled = self._presence.arrivals != self._arrivals_at_claim
@@ -197,3 +212,86 @@ def is_only_partition(store: PartitionStore) -> bool:
 
 def abandoned() -> RequestRefused:
     return RequestRefused("SUBSCRIPTION_NOT_FOUND", "the queue was deleted because it was unused")
+
+
+class QueueIdleMark:
+    """Replicates since when a queue has been unused, so that its idle time survives a failover.
+
+    Most uses write nothing to the log. The leader therefore marks a queue only after it has been
+    idle for a while, and the next use removes the mark. `is_set` holds from the proposal of a mark
+    until its removal is applied.
+    """
+
+    def __init__(self, local: LocalReplica, number: int) -> None:
+        self._local = local
+        self._number = number
+        self._term = local.store.leader_term
+        self.is_set = self._since_ms is not None
+        self.is_outdated = False  # The queue was used after the mark was proposed.
+        self._removal: asyncio.Future[object] | None = None
+
+    @property
+    def _since_ms(self) -> int | None:
+        return self._local.store.machine.idle_marks.get(self._number)
+
+    def idle_ms(self) -> int | None:
+        """Returns the idle time according to the applied mark, if there is one."""
+        since_ms = self._since_ms
+        return None if since_ms is None else self._local.store.stamp().log_time_ms - since_ms
+
+    def update(self, idle_ms: int, *, after_ms: int) -> None:
+        """Marks a queue that has been idle for `after_ms`, and retries a removal that failed."""
+        if self.is_outdated:
+            self.remove()
+        elif idle_ms >= after_ms and self._can_place:
+            with suppress(RaftRefused):
+                self._propose(idle_ms)
+                self.is_set = True
+
+    async def place(self) -> int:
+        """Returns a number that every leader repeats until the queue is used, or 0 if the machine
+        version has no marks. Raises the errors of a proposal."""
+        if self.is_outdated:
+            await self.record_use()
+        if self._can_place:
+            placed = self._propose(0)
+            self.is_set = True
+            await asyncio.shield(placed)
+        return 0 if self.is_outdated else max(0, self._since_ms or 0)
+
+    def remove(self) -> None:
+        """Notes a use without waiting."""
+        if self.is_set:
+            with suppress(RaftRefused):
+                self._propose_removal()
+
+    async def record_use(self) -> None:
+        """Returns once no later leader can find the mark. Raises the errors of a proposal."""
+        if self.is_set:
+            await asyncio.shield(self._propose_removal())
+
+    @property
+    def _can_place(self) -> bool:
+        # A correction replaces the queue's leader, which would not know of a mark in flight.
+        store = self._local.store
+        is_known = store.machine.machine_version >= features.QUEUE_IDLE_MARKS
+        return is_known and not (self.is_set or store.is_correcting)
+
+    def _propose_removal(self) -> asyncio.Future[object]:
+        self.is_outdated = True
+        if self._removal is None:
+            self._removal = self._propose(None)
+            self._removal.add_done_callback(self._removal_ended)
+        return self._removal
+
+    def _removal_ended(self, future: asyncio.Future[object]) -> None:
+        self._removal = None
+        if not future.cancelled() and future.exception() is None:
+            self.is_set = self.is_outdated = False
+
+    def _propose(self, idle_ms: int | None) -> asyncio.Future[object]:
+        stamp = self._local.store.stamp()
+        command = MarkIdle(stamp, self._number, idle_ms is not None, idle_ms or 0)
+        future = self._local.group.propose(codec.encode(command), expected_term=self._term)
+        future.add_done_callback(lambda done: done.cancelled() or done.exception())
+        return future

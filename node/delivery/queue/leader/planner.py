@@ -1,4 +1,9 @@
-"""Offers the credit of a queue's consumers to its scheduler, and reports the remaining supply."""
+"""Offers the credit of a queue's consumers to its scheduler, and reports the remaining supply.
+
+The scheduler only computes a plan. This module copies it into the turn, the queue's part of the
+next log entry, and acts on what the plan asks for: it fetches offloaded records, starts repairs,
+recalls what is leased ahead, and requests further turns.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +19,12 @@ from node.base.records.groups import GROUPED
 from node.base.records.ingest import FEATURES
 from node.base.rpc.errors import refused_of
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
+from node.delivery.queue.leader.reserves import LeaseReserves
 from node.delivery.queue.leader.settle_calls import SettlementBatch
-from node.delivery.queue.leader.supply import SupplyReporter
-from node.delivery.queue.scheduling.attached import AttachedConsumer
+from node.delivery.queue.leader.supply import PRIORITY_WAIT_MS, SupplyReporter
 from node.delivery.queue.scheduling.classification import examines_records
 from node.delivery.queue.scheduling.consumers import Supply
 from node.delivery.queue.scheduling.lease_ahead import TICK_S
-from node.delivery.queue.scheduling.reserve import Reserve
 from node.log.partition_growth.order import QueueHold
 from node.log.produce.overflow import Overflow
 from node.partition.commands import ADDRESSED, Append, Stamp
@@ -52,14 +56,15 @@ class LeasePlanner(LeaderPart):
         supply: SupplyReporter,
         hold: QueueHold | None,
         on_damage: Callable[[StorageError], None],
-        recall_reserves: Callable[[], None],
+        reserves: LeaseReserves,
         fetches: KeyedTasks,
     ) -> None:
         super().__init__(context)
         self._supply = supply
         self._hold = hold
         self._on_damage = on_damage
-        self._recall_reserves = recall_reserves
+        self._reserves = reserves
+        # Leasing waits for the `_needed` offloaded records, and goes on without `_wanted` ones.
         self._needed = StoreWait(fetches, self._wake, weakly(self._report_failure))
         self._wanted = StoreWait(fetches, self._wake)
         self._recall_at = 0.0
@@ -105,12 +110,13 @@ class LeasePlanner(LeaderPart):
         if is_waiting or self._settings() != self._turn_settings:
             self._wake()
         selector = self._consumers.selector
-        is_holding_back = selector.priority_min > 0 and self.has_records
-        if self._supply.is_stalled(elapsed_ms, is_holding_back=is_holding_back):
+        waits = selector.priority_min > 0 and self.has_records
+        if self._supply.measure_stall(elapsed_ms, is_holding_back=waits) >= PRIORITY_WAIT_MS:
             selector.lower_priority_min()
             self._wake()
 
     def admit(self, append: Append, settings: QueueSettings, *, index: int) -> Overflow | bool:
+        """Decides on an Append for a queue that rejects overflow. False means not yet."""
         selector = self._consumers.begin_entry(index, single_active=settings.single_active_consumer)
         try:
             verdict = self._scheduler.admit(selector, append, settings, index=index)
@@ -156,7 +162,7 @@ class LeasePlanner(LeaderPart):
     def _recall_ahead(self, settings: QueueSettings) -> None:
         """Takes back what is leased ahead. Shared sessions keep it unless the queue promises strict
         priorities or a length, and need more than a tick to begin again."""
-        self._recall_reserves()
+        self._reserves.give_back_all()
         rules, now = settings.rules, asyncio.get_running_loop().time()
         if rules and (rules.priority_max or rules.has_length_limit) and now >= self._recall_at:
             self._recall_at = now + TICK_S / 2
@@ -172,11 +178,11 @@ class LeasePlanner(LeaderPart):
         *,
         index: int,
         requeues: bool,
-        reserves: Sequence[tuple[Reserve, AttachedConsumer]],
     ) -> None:
         """Adds leases, classifications and removals. `requeues` means that the turn may return
         records to the queue."""
         self._turn_settings = settings
+        reserves = self._reserves.to_fill()
         self.update_hold()
         selector = self._consumers.begin_entry(index, single_active=settings.single_active_consumer)
         self._consumers.renew_credit(index, batch.renewals)
@@ -222,12 +228,14 @@ class LeasePlanner(LeaderPart):
             self._wanted.start(miss)
 
     def _new_pulls(self, settings: QueueSettings) -> AbstractContextManager[None]:
-        """Serves them at once, unless a policy that tracks sessions must see them open first."""
+        """Returns a context in which the turn may lease to the pulls whose sessions it opens. It
+        may not if a policy that tracks sessions must see them open first."""
         if not self._consumers.opening or self._tracks_sessions(settings):
             return nullcontext()
         return self._consumers.serving_new_pulls()
 
     def _tracks_sessions(self, settings: QueueSettings) -> bool:
+        """Returns whether the choice of records depends on which sessions are open."""
         scheduler = self._scheduler
         return bool(
             settings.single_active_consumer

@@ -26,7 +26,7 @@ class ConsumerPresence:
     def __init__(
         self, queue: Queue, is_attached: Callable[[str], bool], opening: Callable[[], Iterable[str]]
     ) -> None:
-        self._consumed_at = queue.seeks if queue.had_consumer else None
+        self._seeks_at_consumer = queue.seeks if queue.had_consumer else None
         self.arrivals = 0  # This rises whenever the queue gains a consumer.
         self._opening = opening
         self._queue = queue
@@ -43,15 +43,15 @@ class ConsumerPresence:
 
     @property
     def had_consumer(self) -> bool:
-        """Consumers before the last seek do not count, because it has ended their sessions."""
-        return self._consumed_at == self._queue.seeks
+        """Whether the queue has had a consumer since its last seek, which ends all sessions."""
+        return self._seeks_at_consumer == self._queue.seeks
 
     def forget_past_consumers(self) -> None:
-        self._consumed_at = None
+        self._seeks_at_consumer = None
 
     def note_consumer(self) -> None:
         self.arrivals += 1
-        self._consumed_at = self._queue.seeks
+        self._seeks_at_consumer = self._queue.seeks
 
     @property
     def consumers(self) -> int:
@@ -107,7 +107,7 @@ class ConsumerPresence:
         elif presence.consumers > before.consumers:
             self.note_consumer()
         elif presence.consumers:
-            self._consumed_at = self._queue.seeks
+            self._seeks_at_consumer = self._queue.seeks
         self._shared[session_id] = presence
         if session_id.startswith(TAKEOVER_PREFIX):
             self._takeovers[session_id] = None
@@ -146,6 +146,7 @@ class ConsumerPresence:
         return tuple(column)
 
     def _counts(self, without: str = "") -> Iterator[int]:
+        """Yields the number of consumers of each session, except the one with this id."""
         self._prune()
         shared = self._shared
         yield from (one.consumers for session_id, one in shared.items() if session_id != without)

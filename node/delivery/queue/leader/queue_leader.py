@@ -24,15 +24,15 @@ from node.delivery.queue.leader.activity import ActivityMeter
 from node.delivery.queue.leader.consumer_table import ConsumerTable
 from node.delivery.queue.leader.context import QueueContext
 from node.delivery.queue.leader.dead_letter_progress import DeadLetterProgress
-from node.delivery.queue.leader.idle_mark import QueueIdleMark
 from node.delivery.queue.leader.interruptions import Interruptions
 from node.delivery.queue.leader.isolation import SuspectIsolation
 from node.delivery.queue.leader.lease_expiry import LeaseExpiry
-from node.delivery.queue.leader.lifetime import QueueLifetime
+from node.delivery.queue.leader.lifetime import QueueIdleMark, QueueLifetime
 from node.delivery.queue.leader.planner import LeasePlanner
 from node.delivery.queue.leader.registered_pulls import RegisteredPulls
 from node.delivery.queue.leader.reserves import LeaseReserves
 from node.delivery.queue.leader.sessions import QueueSessions, SessionEnd
+from node.delivery.queue.leader.settle_calls import release_request
 from node.delivery.queue.leader.settlements import QueueSettlements
 from node.delivery.queue.leader.supply import SupplyReporter
 from node.delivery.queue.scheduling.attached import AttachedConsumer
@@ -106,7 +106,7 @@ class QueueLeader:
         context = QueueContext(queue, reader, settings, wake, consumers, isolation, scheduler)
         self.supply = SupplyReporter(context)
         self.activity = ActivityMeter(context)
-        self.lease_expiry = LeaseExpiry(queue)
+        self.lease_expiry = LeaseExpiry(queue.leases)
         self.dead_letters = DeadLetterProgress(context)
         self.idle_mark = QueueIdleMark(local, queue.number)
         self.lifetime = QueueLifetime(context, self.dead_letters, self.idle_mark)
@@ -117,7 +117,7 @@ class QueueLeader:
         hold = QueueHold(node.order, local, queue, wake) if node.order.is_added(local) else None
         on_damage = partial(node.on_damage, local)
         self.planner = LeasePlanner(
-            context, self.supply, hold, on_damage, self.reserves.give_back_all, node.fetches
+            context, self.supply, hold, on_damage, self.reserves, node.fetches
         )
         self.registered_pulls = RegisteredPulls(context, self.sessions, self.supply, self.settle)
         self._add_rows(sorted((*queue.leases, *queue.dead_letters)))
@@ -145,7 +145,7 @@ class QueueLeader:
     # --- requests --------------------------------------------------------------------------------
 
     def attach(self, consumer: AttachedConsumer) -> None:
-        """Syncs first, or new leases would be sent twice. See `QueueSessions.attach`."""
+        """Attaches a consumer. It syncs first, or new leases would be sent twice."""
         self.sync_from_state()
         self.sessions.attach(consumer)
 
@@ -159,7 +159,7 @@ class QueueLeader:
         """Returns the outcomes once they are durable. With `renews_credit`, `consumer` receives
         as many records as it acknowledges: from its reserve at once, or else in the same entry."""
         if renews_credit and consumer and self.reserves.acknowledged(consumer, request.settled):
-            if not self.reserves.may_linger(consumer):
+            if not self.reserves.linger(consumer):
                 self.settlements.acks.add(consumer.number)
             return self.settlements.add(request, None)
         if request.returned:
@@ -179,9 +179,8 @@ class QueueLeader:
         neither failed nor left, so no attempt counts and an auto-delete queue stays."""
         queue = self.queue
         numbers = [number for number in queue.sessions if number < below]
-        leases = (lease_id for number in numbers for lease_id in queue.leases_of[number])
-        if returned := [value for lease_id in leases for value in (lease_id, 0, 0, 0, 0)]:
-            outcomes = self.settle(pb.SettleRequest(returned=returned, is_interrupted=True))
+        if leases := [lease_id for number in numbers for lease_id in queue.leases_of[number]]:
+            outcomes = self.settle(release_request(leases, is_interrupted=True))
             outcomes.add_done_callback(asyncio.Future.exception)
         self.sessions.closings.pending.update(dict.fromkeys(numbers, SessionEnd.CLOSED))
         if queue.next_session == below:
@@ -200,7 +199,7 @@ class QueueLeader:
         consumers leave go to registered pulls, in a turn that follows the Append at once."""
         grants = self.planner.grant_appended(append, index=index)
         if self.registered_pulls and self.planner.expects_supply(append):
-            left = append.record_count - sum(grants[4::5])
+            left = append.record_count - sum(grants[4::5])  # the counts of the granted records
             self.registered_pulls.serve(left - self.consumers.selector.credit_up_to(left))
         return grants
 
@@ -234,6 +233,7 @@ class QueueLeader:
             self._add_rows(row_ids)
 
     def _add_rows(self, row_ids: Iterable[int]) -> None:
+        """Sends the new leases among these rows, and has the new dead letters moved."""
         queue, applied_index = self.queue, self.reader.store.machine.applied_index
         for row_id in row_ids:
             if (lease := queue.leases.get(row_id)) is not None:
@@ -295,15 +295,7 @@ class QueueLeader:
         batch.renewals = [ack for ack in batch.renewals if not self.reserves.renew(*ack)]
         self.lease_expiry.add_to(turn, now, batch)
         requeues = bool(batch.requeues or turn.expired or self.sessions.closings.pending)
-        self.planner.add_to(
-            turn,
-            now,
-            settings,
-            batch,
-            index=index,
-            requeues=requeues,
-            reserves=self.reserves.to_fill(),
-        )
+        self.planner.add_to(turn, now, settings, batch, index=index, requeues=requeues)
         if self.scheduler.targeting.is_searching:
             # A request takes many iterations of the loop, and would wait for a slice in each.
             self._wake_later()

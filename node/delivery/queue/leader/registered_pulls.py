@@ -11,7 +11,7 @@ registered pull has no session, so waiting writes nothing to the log.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -20,6 +20,7 @@ from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.leader.sessions import QueueSessions
+from node.delivery.queue.leader.settle_calls import release_request
 from node.delivery.queue.leader.supply import SupplyReporter
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.v1 import consume_pb2 as pb
@@ -155,7 +156,7 @@ class RegisteredPulls(LeaderPart):
         await self._settle(pb.SettleRequest(settled=(0, 0, 0)))
         number = self._queue.session_numbers.get(session_id)
         if number is not None:
-            await self._settle(undelivered(self._queue.leases_of[number]))
+            await self._settle(release_request(self._queue.leases_of[number], is_undelivered=True))
             await self._sessions.closings.close(session_id)
         return number is not None
 
@@ -165,12 +166,6 @@ class RegisteredPulls(LeaderPart):
         self._registered.clear()
         while self._served:
             self._served.popitem()[1][2].cancel()
-
-
-def undelivered(lease_ids: Collection[int]) -> pb.SettleRequest:
-    """Releases leases that the caller will not see, without counting their delivery."""
-    returned = [number for lease_id in lease_ids for number in (lease_id, 0, 0, 0, 0)]
-    return pb.SettleRequest(returned=returned, undelivered=range(len(lease_ids)))
 
 
 def _differ(one: pb.PullPartitionRequest, other: pb.PullPartitionRequest) -> bool:

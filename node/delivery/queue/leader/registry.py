@@ -153,7 +153,8 @@ class DispatcherRegistry:
         return self._dispatcher(local).time_to_work_ms()
 
     def _is_empty_session(self, local: LocalReplica) -> bool:
-        """An MQTT session reads without leases, so only its backlog needs a dispatcher."""
+        """Returns whether the partition holds only an MQTT session without a backlog. That reads
+        without leases, and so needs no dispatcher."""
         machine = local.store.machine
         if not machine.mqtt.is_used or local.group_id in self._dispatchers:
             return False

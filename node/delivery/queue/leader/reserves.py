@@ -2,6 +2,9 @@
 
 An acknowledgement takes the next record from the session's reserve at once. It is still answered
 only when it is durable, in an entry that it shares with others and that refills the reserve.
+
+A *reserve* is a list of committed leases that have not been sent (scheduling/reserve.py). Those of
+an earlier leader are *inherited*: this leader cannot know whether they were sent.
 """
 
 from __future__ import annotations
@@ -71,27 +74,27 @@ class LeaseReserves(LeaderPart):
     def renew(self, consumer: AttachedConsumer, settled: Sequence[int]) -> bool:
         """Replaces acknowledged records with reserved ones. Returns False if there are none."""
         reserve = consumer.reserve
-        if reserve is None or not self._has_next(reserve, consumer):
+        if reserve is None or not self._prepare_next(reserve, consumer):
             return False
         records = reserve.replace(self._queue.leases, settled[:])  # A list is faster.
-        while records:
+        for left in reversed(range(records)):
             reserve.waiting_time.taken += 1
             has_room = consumer.replace(*reserve.leases.popleft())
-            records = records - 1 if records > 1 and has_room else 0
-            if records and not self._has_next(reserve, consumer):
+            if not (left and has_room and self._prepare_next(reserve, consumer)):
                 break
         if not reserve.leases:
             consumer.credit_changed(consumer)
         return True
 
-    def may_linger(self, consumer: AttachedConsumer) -> bool:
-        """Returns whether the acknowledgement that a reserve has just renewed waits for others.
+    def linger(self, consumer: AttachedConsumer) -> bool:
+        """Lets the acknowledgement that a reserve has just renewed wait for others.
 
-        It does not if the consumer may be waiting for the answer, or will soon lack records.
+        Returns False instead if the consumer may be waiting for the answer, or will soon lack
+        records.
         """
         reserve = consumer.reserve
         assert reserve is not None
-        if not reserve.pipeline.has_room(len(reserve.replaced), self._loop.time()):
+        if not reserve.pipeline.note_ack(len(reserve.replaced), self._loop.time()):
             return False
         if (
             4 * len(reserve.leases) < reserve.size
@@ -114,13 +117,14 @@ class LeaseReserves(LeaderPart):
         """Sends the reserved records for which the consumer has unused credit."""
         if (reserve := consumer.reserve) is None:
             return
-        while consumer.has_credit and self._has_next(reserve, consumer):
+        while consumer.has_credit and self._prepare_next(reserve, consumer):
             reserve.waiting_time.taken += 1
             consumer.pay(*reserve.leases.popleft())
         consumer.credit_changed(consumer)
 
-    def _has_next(self, reserve: Reserve, consumer: AttachedConsumer) -> bool:
-        """Returns whether the first reserved lease may be sent now."""
+    def _prepare_next(self, reserve: Reserve, consumer: AttachedConsumer) -> bool:
+        """Skips leases that are gone, and returns whether the next one may be sent now. If that
+        one has expired, the reserve is given back."""
         if reserve.is_returning or not consumer.is_active:
             return False
         while reserve.leases:
@@ -143,7 +147,8 @@ class LeaseReserves(LeaderPart):
         return consumer.window_share <= WINDOW_RECORDS_MAX and self._is_allowed(consumer)
 
     def _is_allowed(self, consumer: AttachedConsumer) -> bool:
-        """A leader of an earlier release would send an inherited reserve beyond the window."""
+        """Returns whether the consumer, the queue and the machine version permit a reserve. A
+        leader of an earlier release would send an inherited one beyond the window."""
         if consumer.is_shared or consumer.priority or not consumer.session.session_timeout_ms:
             return False
         session, settings = consumer.session, self._settings()
@@ -217,6 +222,7 @@ class LeaseReserves(LeaderPart):
                 self.give_back(lease.session)
 
     def _tick(self) -> None:
+        """Resizes each reserve, gives back the unused ones, and forgets the empty ones."""
         for number, reserve in list(self._reserves.items()):
             consumer, had_acks = self._consumer_of(reserve), reserve.ahead.acks > 0
             is_wanted = consumer is not None and self._is_wanted(consumer)

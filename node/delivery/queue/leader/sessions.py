@@ -1,4 +1,10 @@
-"""Admits consumers to a queue and binds them to their sessions in the state machine."""
+"""Admits consumers to a queue and opens, binds and ends their sessions.
+
+A session is replicated, and has both an id and a number in its partition. A consumer is this
+leader's connection to the session's client, and is *bound* once it has that number. Sessions are
+opened and closed by turns, the queue's parts of log entries. A session without a timeout belongs to
+a pull.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +58,7 @@ class QueueSessions(LeaderPart):
     def attach(self, consumer: AttachedConsumer) -> None:
         """Attaches the consumer in place of its session's previous one, or detaches it with a
         refusal. A session that `is_shared` must call `report_presence` next."""
-        if (refusal := self._refusal(consumer)) is not None:
+        if (refusal := self._admit(consumer)) is not None:
             consumer.detach(refusal)
             return
         former = self._consumers.get(consumer.session.session_id)
@@ -72,12 +78,15 @@ class QueueSessions(LeaderPart):
         self._bind(consumer)
         self._wake()
 
-    def _refusal(self, consumer: AttachedConsumer) -> RequestRefused | None:
-        if self._lifetime.is_abandoned():
+    def _admit(self, consumer: AttachedConsumer) -> RequestRefused | None:
+        """Counts the consumer as a use of the queue. Returns an error if it cannot be attached."""
+        if self._lifetime.abandon_if_due():
             return abandoned()
         self._lifetime.renew()
         targeting = self._scheduler.targeting
-        if consumer.selector and (refusal := targeting.refusal(consumer.selector, consumer.limits)):
+        if consumer.selector and (
+            refusal := targeting.make_room(consumer.selector, consumer.limits)
+        ):
             return refusal
         if consumer.is_shared:
             if not self._settings().count_every_delivery:
@@ -91,7 +100,7 @@ class QueueSessions(LeaderPart):
 
     def report_presence(self, consumer: AttachedConsumer, presence: SessionPresence) -> bool:
         """Sets the consumers of a shared session. Returns False if exclusive use forbids them."""
-        if presence.consumers and self._lifetime.is_abandoned():
+        if presence.consumers and self._lifetime.abandon_if_due():
             self._reject(consumer, abandoned())
         if consumer.detached is not None:
             return True  # Its node learns the reason from the detachment.
@@ -224,6 +233,7 @@ class QueueSessions(LeaderPart):
                 self._review(consumer)
 
     def _review(self, consumer: AttachedConsumer) -> None:
+        """Updates, binds or rejects a consumer according to its session's applied state."""
         queue, session = self._queue, consumer.session
         if consumer.number:
             if consumer.number in queue.sessions:

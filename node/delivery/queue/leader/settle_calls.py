@@ -1,4 +1,15 @@
-"""Describes a request to settle records, and the batch of such requests that one turn records."""
+"""Describes a request to settle records, and the batch of such requests that one turn records.
+
+Settlements travel in *columns*: flat lists of integers, in which each entry takes several values. A
+count of 0 stands for all records that remain in the lease.
+
+    settled          lease id, first offset, count
+    returned         lease id, first offset, count, 1 for a failed attempt, delay or due time
+    extended         lease id, duration
+    extended_ranges  entry of `extended`, first offset, count
+
+`undelivered`, `interrupted` and `reasons` refer to entries of `returned` by their position.
+"""
 
 from __future__ import annotations
 
@@ -85,6 +96,7 @@ class SettlementBatch:
         return batch
 
     def add(self, request: pb.SettleRequest) -> None:
+        """Appends the request's columns, and renumbers the references to their entries."""
         before = len(self.returned) // 5
         self.settled += request.settled[:]  # A slice is much faster than iterating.
         if request.returned:
@@ -114,3 +126,15 @@ class SettlementBatch:
     def leases(self) -> set[int]:
         given_up = (one.lease_id for one in self.given_up)
         return {*self.settled[::3], *self.returned[::5], *given_up, *self.extended[::2]}
+
+
+def release_request(
+    lease_ids: Iterable[int], *, is_undelivered: bool = False, is_interrupted: bool = False
+) -> pb.SettleRequest:
+    """Returns a request that releases whole leases. If they are undelivered, no delivery is
+    counted, and if their consumer was interrupted, no failed attempt."""
+    returned = [value for lease_id in lease_ids for value in (lease_id, 0, 0, 0, 0)]
+    undelivered = range(len(returned) // 5 if is_undelivered else 0)
+    return pb.SettleRequest(
+        returned=returned, undelivered=undelivered, is_interrupted=is_interrupted
+    )

@@ -1,4 +1,8 @@
-"""Carries the settlements of a queue into the log, and returns their outcomes to the callers."""
+"""Carries the settlements of a queue into the log, and returns their outcomes to the callers.
+
+A turn, the queue's part of one log entry, takes the settlements of many calls. They are kept in
+flat columns, which settle_calls.py describes.
+"""
 
 from __future__ import annotations
 
@@ -122,15 +126,13 @@ class QueueSettlements(LeaderPart):
     def _set_due_times(self, batch: SettlementBatch, now: Stamp, settings: QueueSettings) -> None:
         """Replaces the delays of SettleRequests by the wall times of a QueueTurn. A failure without
         a delay gets the backoff of the subscription."""
-        returned, releases_fail = (
-            batch.returned,
-            settings.delays_every_retry and settings.count_every_delivery,
-        )
+        returned = batch.returned
+        releases_fail = settings.delays_every_retry and settings.count_every_delivery
         spared = {*batch.undelivered, *batch.interrupted} if releases_fail else set()
         for at in range(0, len(returned), 5):
             lease_id, has_failed, delay = returned[at], returned[at + 3], returned[at + 4]
             has_failed |= releases_fail and at // 5 not in spared
-            delay_ms = delay - 1
+            delay_ms = delay - 1  # A request adds 1, so that 0 can ask for the backoff.
             if not delay:
                 lease = self._queue.leases.get(lease_id) if has_failed else None
                 delay_ms = settings.retry_after_ms(lease.history.failed_attempts) if lease else 0

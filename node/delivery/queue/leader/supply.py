@@ -1,5 +1,8 @@
-"""Reports a queue's grantable records to the nodes that serve its consumers, and to the calls
-that wait at its leader."""
+"""Reports a queue's *supply*, the records that wait only for a consumer with credit.
+
+Each node that serves consumers is a watcher, and moves their credit according to the reports
+(session/demand.py). Calls that wait at the leader itself are woken directly.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,7 @@ class SupplyReporter(LeaderPart):
         self.watchers: dict[SupplyWatcher, None] = {}
         self.pulls: set[AttachedConsumer] = set()  # being served now
         self._report = pb.SupplyReport()
-        self._terms = 0, 0, ""
+        self._terms = 0, 0, ""  # the priority, the consumer priority and the session as reported
         self._granted_at_report = self._granted_at_tick = 0
         self._stalled_ms = 0
         self._updated = asyncio.Event()
@@ -125,8 +128,10 @@ class SupplyReporter(LeaderPart):
             asyncio.get_running_loop().call_soon(self._review)
 
     def _review(self) -> None:
+        """Wakes as many callers of `wait_for_records` as there are records for, oldest first."""
         loop, delivered = asyncio.get_running_loop(), self._queue.delivered_records
-        self._is_review_due, now, again_s = False, loop.time(), inf
+        self._is_review_due = False
+        now, again_s = loop.time(), inf
         claimed = max(0, self._claimed_up_to - delivered) if now < self._claimed_until else 0
         for wait in [one for one in self._waits if not one.woken.done()]:
             # Counting may need the leader's clock, which raises NotLeader after its term.
@@ -168,13 +173,13 @@ class SupplyReporter(LeaderPart):
         for watcher in self.watchers:
             watcher(self._report)
 
-    def is_stalled(self, elapsed_ms: int, *, is_holding_back: bool) -> bool:
-        """Returns whether records have waited too long for a consumer of a higher priority."""
+    def measure_stall(self, elapsed_ms: int, *, is_holding_back: bool) -> int:
+        """Adds a tick, and returns for how long records have waited for a preferred consumer."""
         before = self._granted_at_tick
         self._granted_at_tick = self._consumers.selector.granted_records
         is_waiting = is_holding_back and before == self._granted_at_tick
         self._stalled_ms = self._stalled_ms + elapsed_ms if is_waiting else 0
-        return self._stalled_ms >= PRIORITY_WAIT_MS
+        return self._stalled_ms
 
     def end(self, refusal: RequestRefused) -> None:
         self._has_ended = True

@@ -1,4 +1,10 @@
-"""Tracks a consumer's credit and outgoing leases on the leader of one partition."""
+"""Tracks a consumer's credit and outgoing leases on the leader of one partition.
+
+The serving node sends credit as running totals of `allowed` records and bytes. The leader counts
+what it has `given`, so the difference is the unused credit, and how many of those records are still
+`held`. It reports these totals back in a ConsumerState. An acknowledgement may *renew* its credit,
+which lets the same log entry lease another record without a message from that node.
+"""
 
 from __future__ import annotations
 
@@ -184,6 +190,7 @@ class AttachedConsumer:
         return self._unused()[1] + self._renewal.size
 
     def _unused(self) -> tuple[int, int]:
+        """Returns the unused credit in records and bytes, or zeros if either has run out."""
         state = self._state
         records = state.allowed_records - state.given_records
         size = state.allowed_bytes - state.given_bytes
@@ -398,6 +405,7 @@ class AttachedConsumer:
         return state
 
     def _report(self) -> None:
+        """Has the consumer's state sent to its node."""
         # The serving node takes the first state as proof that the session is open.
         if self.number:
             self._is_state_due = True

@@ -1,4 +1,11 @@
-"""Applies the eligibility policies to the waiting rows of a queue as they change."""
+"""Applies the eligibility policies to the waiting rows of a queue as they change.
+
+A waiting row holds records that share their priority, due time and expiry. Bit n of its `bits`
+stands for the offset `base_offset + n`. A new or changed row is first *tracked*, which shows it to
+each policy (policy.py). It is then *stale* until `_refresh` has intersected the answers of the
+policies, and stored the result in `ready`. A policy makes a row stale again when its answer
+changes.
+"""
 
 from __future__ import annotations
 
@@ -195,6 +202,8 @@ class BacklogIndex:
         return not self._stale
 
     def _find_changes(self) -> None:
+        """Notes the rows that were created, and those that commands other than turns have
+        changed."""
         queue = self._queue
         for row_id in range(self._next_id, queue.next_id):
             if row_id in queue.waiting:
@@ -211,6 +220,7 @@ class BacklogIndex:
                     self._changed[row_id] = None
 
     def _track_changed(self) -> bool:
+        """Tracks changed rows for one time slice, and returns whether none is left."""
         has_time = self._budget.time_slice()
         while self._changed and has_time():
             self._budget.spend(ROW_US)

@@ -1,4 +1,4 @@
-"""Measures stored batches as they are sent to a consumer.
+"""Measures and cuts stored batches as they are sent to a consumer.
 
 If the consumer does not accept zstd, the stored size says nothing: 70 bytes may become a megabyte.
 """
@@ -40,7 +40,8 @@ class BatchSizes:
         self._measured: tuple[int, Sequence[int]] = -1, ()
 
     def load(self, stored: RecordRow) -> None:
-        """Precedes every lease, which would count as an attempt even if the store is down."""
+        """Loads an offloaded batch before it is leased. Otherwise the lease would count as an
+        attempt even if the remote store is down."""
         self.read_bytes += self._reader.load(stored) // _COPY_DIVISOR
 
     def whole(self, stored: RecordRow, limits: ReceiveLimits) -> int:

@@ -1,4 +1,13 @@
-"""Groups records that cannot simply be leased in offset order into waiting rows."""
+"""Groups records that cannot simply be leased in offset order into waiting rows.
+
+A waiting row holds records that share their priority, due time and expiry. Bit n of its `bits`
+stands for the offset `base_offset + n`. A *place* is the position of a record in its stored batch.
+
+`scan_ahead` searches the batches after the queue's cursor for those that need rows. `classify` then
+applies the queue's filters at the cursor, and returns Sorting commands, from which the state
+machine creates the rows. Records that are not due share a *deferred* row, until `promote`
+classifies them (delay.py).
+"""
 
 from __future__ import annotations
 
@@ -232,10 +241,13 @@ class Classifier:
 
     @property
     def _is_always_needed(self) -> bool:
-        """Only a row can expire, so a queue's TTL applies to all records that have to wait."""
+        """Whether every record needs a row, because the queue examines it or gives it a tenant
+        or a TTL. Only a row can expire."""
         return examines_records(self._settings) or self._has_own_attributes
 
     def is_needed_for(self, stored: RecordRow) -> bool:
+        """Returns whether the batch must be classified. If it has message groups, the rest of
+        the backlog is marked for classification too."""
         if row_features(stored) & ADDRESSED or self.is_needed_at(stored.base_offset):
             return True
         if self._shared_priority(stored) != self.plain_priority:
@@ -306,6 +318,7 @@ class Classifier:
             yield stored
 
     def _shares(self, row: Waiting, bits: int) -> Iterator[tuple[RecordRow, int]]:
+        """Yields each batch that holds some of these records, with their bits."""
         for stored, share in self._reader.split(row.base_offset, bits):
             if self._settings.tenant_header:
                 self._reader.load(stored)
@@ -460,6 +473,8 @@ class Classifier:
         return tenants_of(self._reader.records_at(stored, places), self._settings.tenant_header)
 
     def _sorting(self, found: Classification, now_ms: int, closed: Container[int] = ()) -> Sorting:
+        """Builds the command. Records join an existing row where they can, unless it is
+        `closed`."""
         groups = [RecordGroup(found.unwanted_bits, is_unwanted=True)] if found.unwanted_bits else []
         for key, bits in found.groups.items():
             group = RecordGroup(bits, key.priority, key.due_at_ms, key.expires_at_ms)

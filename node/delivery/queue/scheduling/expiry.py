@@ -1,4 +1,9 @@
-"""Withholds records whose time to live has passed, and chooses the rows to drop."""
+"""Withholds records whose time to live has passed, and chooses the rows to drop.
+
+A waiting row holds records that share their priority, due time and expiry. Bit n of its `bits`
+stands for the offset `base_offset + n`. A row therefore expires as a whole. `places` are positions
+of records in their batch, and `Columns` has the batch's times by place.
+"""
 
 from __future__ import annotations
 

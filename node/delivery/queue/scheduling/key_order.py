@@ -8,6 +8,10 @@ one is left, even while later ones are leased. All others wait until none is lea
 
 The index has one entry for each group: the records of one key in one waiting row, as bits. A
 million consecutive records of one key are thus a few hundred entries.
+
+The *head* of a key is its next record, and only heads and records without a key are eligible. The
+index is built in time slices. It is complete below an offset, the *horizon*, and no record beyond
+that becomes a head.
 """
 
 from __future__ import annotations
@@ -218,6 +222,7 @@ class KeyOrderPolicy:
             self._stale_groups -= len(heap) - len(kept)
 
     def _sync_leases(self) -> None:
+        """Unblocks the keys of records that have left their leases."""
         leases, prepared = self._queue.leases, self._queue.prepared
         self._reader.budget.spend(len(self._leases) // 8)
         for lease_id, indexed in list(self._leases.items()):
@@ -253,6 +258,7 @@ class KeyOrderPolicy:
         self._changed_keys += {key: None for _, key in keyed}
 
     def _index_lease(self, lease_id: int) -> None:
+        """Blocks the keys of a new lease."""
         queue = self._queue
         if (lease := queue.leases.get(lease_id) or queue.prepared.get(lease_id)) is None:
             return
@@ -272,6 +278,7 @@ class KeyOrderPolicy:
         self._reader.budget.spend(ROW_US + RECORD_US * len(offsets) // 4)
 
     def _unindexed(self, row_id: int, row: Waiting) -> int:
+        """Returns the row's records that belong in the index and are not there yet."""
         bits = row.bits
         if not row.history.delivery_count:  # only a retry blocks its key before it is due
             bits &= self._delay.eligible(row_id, row)
@@ -295,6 +302,7 @@ class KeyOrderPolicy:
         heappop(self._new_rows)
 
     def _index(self, row_id: int, records: Iterable[tuple[int, int | None]]) -> None:
+        """Adds records of a row, each an offset and a key, to the groups of their keys."""
         indexed, groups = self._rows[row_id], self._groups
         for offset, key in records:
             if key is None:
@@ -316,6 +324,7 @@ class KeyOrderPolicy:
             indexed.group_count += 1
 
     def _revoke_head(self, key: int) -> None:
+        """Makes the key's head ineligible, because another record must come first."""
         if heap := self._groups.get(key):
             offset, row_id, _ = heap[0]
             indexed = self._rows.get(row_id)

@@ -28,9 +28,9 @@ _LENGTH_MIN, _LENGTH_BYTES_MIN = 4 * AHEAD_RECORDS_MAX, 16 << 20
 
 
 class LeaseAhead:
-    """Covers at most what the consumers of a session acknowledge within one tick.
+    """Computes `records`, the number to lease ahead: at most one tick of acknowledgements.
 
-    Without it, a consumer with a window of 1 would wait a Raft round for each message. `records`
+    Without it, a consumer with a window of 1 would wait a Raft round for each message. The number
     is a power of two, because each change of a shared window costs messages to the leaders.
     """
 
@@ -60,7 +60,7 @@ class WaitingTime:
 
     def __init__(self) -> None:
         self.taken = self._taken_at_tick = 0
-        self._arrived_at_ticks = 0, 0
+        self._arrived_at_ticks = 0, 0  # the totals of arrivals at the last two ticks
 
     def tick(self, waiting: int) -> bool:
         """Returns whether records have waited for two ticks, or for one in which none was taken."""
@@ -137,8 +137,11 @@ def waits_until_ms(
 
 
 class AheadRecalls:
-    """Compares the priority of waiting records with the lowest that was leased since the last
-    recall. Records of one priority therefore never cause one."""
+    """Notices when the records that are leased ahead have to come back for more urgent ones.
+
+    Compares the priority of waiting records with the lowest that was leased since the last recall.
+    Records of one priority therefore never cause one.
+    """
 
     def __init__(self) -> None:
         self._is_due = False

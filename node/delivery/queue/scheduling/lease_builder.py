@@ -1,4 +1,11 @@
-"""Sizes the leases of one Raft entry and charges them to consumers."""
+"""Sizes the leases of one Raft entry and charges them to consumers.
+
+Records come from a waiting row, from the queue's cursor, or from an Append that is not applied yet,
+which saves their consumers a Raft round. A lease is usually five numbers in `granted`: the session,
+the duration, the waiting row or 0, the first offset and the count. Scattered records of a row need
+a Selection instead. In `bits` and `offered`, bit 0 is the row's base offset or the first offset
+given.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +22,7 @@ from node.delivery.queue.scheduling.terms import NO_TERMS, LeaseTerms
 from node.partition.offset_bits import first_bit, lowest, run_bits, runs
 from node.partition.queues.rows import Waiting, within
 from node.partition.queues.turn import Eviction, GrantsAhead, Selection
+from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.store.storage.record_index import RecordRow
 
 LEASES_MAX = 256  # for one queue in one entry
@@ -32,10 +40,9 @@ class LeaseBuilder:
         self,
         consumers: ConsumerSelector,
         sizes: BatchSizes,
+        settings: QueueSettings,
         *,
         index: int,
-        lease_ms: int,
-        lease_ms_max: int = 0,
         capacity: int,
         available: int,
     ) -> None:
@@ -49,8 +56,8 @@ class LeaseBuilder:
         self.taken: list[Eviction] = []  # all that was leased from waiting rows
         self._sizes = sizes
         self._index = index
-        self._lease_ms = lease_ms
-        self._lease_ms_max = lease_ms_max
+        self._lease_ms = settings.lease_ms
+        self._lease_ms_max = settings.ack_timeout_ms
         self._share = max(1, -(-available // max(1, consumers.weight)))
 
     @property

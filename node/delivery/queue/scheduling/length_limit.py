@@ -1,4 +1,9 @@
-"""Keeps a queue within its maximum length, by evicting or by refusing records."""
+"""Keeps a queue within its maximum length, by evicting or by refusing records.
+
+A queue that drops its head calls `evict` in each turn. One that rejects overflow calls `admit`
+before each Append is proposed. `can_classify` says whether later turns can still sort new records
+into waiting rows, which shows whether they are ready (classification.py).
+"""
 
 from __future__ import annotations
 
@@ -29,6 +34,8 @@ _CONDITIONAL = FEATURES["delay"] | FEATURES["ttl"]
 
 
 class _Admitted(NamedTuple):
+    """Describes an admitted Append that is not applied yet. `entry` is its log index."""
+
     entry: int
     identity: object  # the same for a repeat of the append
     records: int
@@ -210,6 +217,8 @@ class LengthLimit:
         return search.places
 
     def _overflow(self, sizes: Sequence[int], rules: QueueRules, waiting: int) -> Overflow | None:
+        """Returns None if records of these sizes fit behind the `waiting` ones. That count is
+        negative if consumers have credit to spare."""
         room = sys.maxsize if rules.length_max is None else rules.length_max - waiting
         fitting, refused = max(0, min(room, len(sizes))), len(sizes)
         if rules.length_bytes_max is not None and fitting:

@@ -1,4 +1,9 @@
-"""Measures the bodies of the records that count toward a queue's length."""
+"""Measures the bodies of the records that count toward a queue's length.
+
+The state machine counts only records, so a leader reads the sizes from the batches. A waiting row
+holds records that share their priority, due time and expiry. Bit n of its `bits` stands for the
+offset `base_offset + n`.
+"""
 
 from __future__ import annotations
 
@@ -64,6 +69,7 @@ class ReadyBytes:
         return self._synced_at == moment
 
     def _sync_ahead(self) -> bool:
+        """Measures the batches from the cursor on. Returns False if the time slice ends first."""
         queue, reader, ahead = self._queue, self._reader, self._ahead
         if self._seeks != queue.seeks:
             self._seeks, self._ahead_bytes, self._scanned_to = queue.seeks, 0, 0
@@ -98,6 +104,8 @@ class ReadyBytes:
         return True
 
     def _measure(self, row_id: int, row: Waiting) -> None:
+        """Updates the sizes of a changed row: it removes the records that have left, and reads
+        those that have joined."""
         known = self._rows.get(row_id)
         before, sizes = (known[0].bits, known[1][:]) if known else (0, array("I"))
         change = 0
@@ -162,4 +170,5 @@ class UnstableBytes:
 
 
 def _rank(bits: int, place: int) -> int:
+    """Returns how many bits are set below `place`, which is that record's index in the sizes."""
     return (bits & run_bits(0, place)).bit_count()

@@ -1,4 +1,9 @@
-"""Holds the records that a leader has leased to a session ahead of its consumer's credit."""
+"""Holds the records that a leader has leased to a session ahead of its consumer's credit.
+
+leader/reserves.py decides when a reserve is filled, used and given back. A tick is the interval in
+which lease_ahead.py measures the rate of acknowledgements. An acknowledgement *lingers* while it
+waits to share a log entry with later ones.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +38,7 @@ class AckPipeline:
         self._job_s = 0.0  # between the last two acknowledgements, if no answer came between them
         self._peak, self._peak_until = 0, 0.0  # the most that were recently unanswered
 
-    def has_room(self, unanswered: int, now: float) -> bool:
+    def note_ack(self, unanswered: int, now: float) -> bool:
         """Notes an acknowledgement, and returns whether another is likely to follow unanswered."""
         self._job_s = now - self._acked_at if unanswered > 1 else 0.0
         self._acked_at = now
@@ -72,7 +77,8 @@ class Reserve:
         self.is_returning = False
         self.inherited_ticks = 0  # for which leases of an earlier leader may still wait for credit
         self.pipeline = AckPipeline()
-        self._acks_before = self._paced = 0
+        self._acks_before = 0  # in the previous tick
+        self._paced = 0  # the size that the measured rate calls for
 
     @property
     def is_in_use(self) -> bool:

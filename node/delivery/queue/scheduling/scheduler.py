@@ -3,6 +3,15 @@
 cursor ─► Classifier ─► waiting rows ─► delay, expiry, ─► tenant fairness, ─► LeaseBuilder
    │                                    key order, size   priority                 ▲
    └───────────────────── plain records, when no row is ready ─────────────────────┘
+
+A *turn* is the queue's part of one log entry. The *cursor* is the first offset that the queue has
+not examined. *Plain* records are leased straight from there. The others are first *classified* into
+waiting rows, from which a later turn leases them. A waiting row holds records that share their
+priority, due time and expiry. Bit n of its `bits` stands for the offset `base_offset + n`.
+
+Delayed records are *promoted* to ordinary rows when they are due. *Suspects* may have crashed a
+consumer, and are leased alone. *Reserves* receive leases ahead of their consumers' credit. All work
+is done in time slices, and a plan that `is_partial` is continued by the next turn.
 """
 
 from __future__ import annotations
@@ -55,6 +64,8 @@ _INHERITED_LEASES_SAMPLED = 32
 # Leasing waits this long for the search of an offloaded backlog, which may hold urgent records.
 _PRIORITIES_WAIT_MS = 1_000
 
+_Reserves = deque[tuple[Reserve, AttachedConsumer]]  # those that a turn may still fill
+
 
 @dataclass(slots=True)
 class TurnPlan:
@@ -67,6 +78,7 @@ class TurnPlan:
     sorted: list[Sorting] = field(default_factory=list)
     dropped: tuple[int, ...] = ()
     evicted: tuple[Eviction, ...] = ()
+    late_acks: Mapping[int, int] = field(default_factory=dict)  # bits that leave waiting rows
     leased_rows: dict[int, None] = field(default_factory=dict)
     granted_before: int = 0  # the selector's count of granted records when the turn began
     capacity: int = 0  # how many more records the queue may have on lease
@@ -112,7 +124,7 @@ class LeaseScheduler:
         self._local_length: LengthLimit | None = None  # while the remote store is down
         # In a queue with rules: unleased records for which a consumer had credit when they arrived.
         self._promised = 0
-        self._classify_until = 0  # see `_awaits_classification`
+        self._classify_until = 0  # see `_hold_for_classification`
         self._queue = queue
         self._reader = reader
         self._store = reader.store
@@ -194,7 +206,8 @@ class LeaseScheduler:
         the consumers' credit leaves. The entry may requeue the records of `returning` leases.
         """
         backlog = self._current_backlog(settings)
-        late_acks, targeting, leases = late_acks or {}, self.targeting, None
+        late_acks, targeting = late_acks or {}, self.targeting
+        leases: LeaseBuilder | None = None
         plan = self._begin_turn(consumers, late_acks, index)
         try:
             is_synced = backlog.sync_from_state(
@@ -214,14 +227,14 @@ class LeaseScheduler:
                     targeting.search()
                 leases = self._lease_builder(consumers, settings, index, self._available_records())
                 self._free_capacity(leases, settings, settled)
-                self._fill_plan(leases, now_ms, settings, late_acks, deque(reserves))
+                self._fill_plan(leases, now_ms, settings, deque(reserves))
             plan.is_partial |= bool(plan.sorted) or backlog.has_work or is_reclaiming
             plan.is_partial |= self.groups.are_seen and backlog.groups is None
             plan.has_more_work |= plan.is_partial
         except NotCached as miss:
             plan.miss, plan.is_partial, plan.has_more_work = miss, True, False
             if miss.is_store_down and leases is not None:
-                self._enforce_without_store(settings, leases, late_acks, now_ms)
+                self._enforce_without_store(settings, leases, now_ms)
         except (CorruptRow, CorruptEntry) as error:
             plan.damage, plan.is_partial, plan.has_more_work = error, False, False
         if leases is not None:
@@ -239,7 +252,7 @@ class LeaseScheduler:
         self.targeting.begin_turn()
         if self.plan.miss is None:
             self._local_length = None
-        plan = self.plan = TurnPlan(leased_rows=dict.fromkeys(late_acks))
+        plan = self.plan = TurnPlan(late_acks=late_acks, leased_rows=dict.fromkeys(late_acks))
         self._appends.prune(self._store.machine.applied_index, index)
         self._appends.is_caught_up = False
         self.backlog.oversized.offer(consumers)
@@ -286,6 +299,7 @@ class LeaseScheduler:
         return records + self.backlog.ready.records
 
     def _add_leases(self, leases: LeaseBuilder, settings: QueueSettings) -> None:
+        """Copies the leases into the plan, and charges their cost to the work budget."""
         plan = self.plan
         plan.granted, plan.selected = tuple(leases.granted), tuple(leases.selected)
         plan.grant_terms, plan.capacity = tuple(leases.grant_terms), leases.capacity
@@ -299,6 +313,7 @@ class LeaseScheduler:
         self._reader.budget.spend(LEASE_US * leases.count + read_us)
 
     def turn_ended(self) -> None:
+        """Has the backlog read the rows again that the plan may have changed."""
         plan, mark_changed = self.plan, self.backlog.mark_changed
         for row_id in (*plan.leased_rows, *plan.dropped):
             mark_changed(row_id)
@@ -331,7 +346,8 @@ class LeaseScheduler:
     ) -> list[int]:
         """Returns the leases to attach to an Append that is about to be proposed at `index`, and
         adds their terms to it."""
-        self.groups.settings, grants = settings, list[int]()
+        self.groups.settings = settings
+        grants: list[int] = []
         lowest, highest = priority_range(append.features, append.columns, settings)
         self.recalls.offered(highest)
         if examines_records(settings) or self.targeting.needs_turns:
@@ -362,6 +378,7 @@ class LeaseScheduler:
         settings: QueueSettings,
         index: int,
     ) -> list[int]:
+        """Notes the Append as pending, and leases its records if no older ones wait."""
         appends, budget = self._appends, self._reader.budget
         appends.prune(self._store.machine.applied_index, index)
         size: int | None = len(append.batch)
@@ -410,14 +427,9 @@ class LeaseScheduler:
         self.sizes.read_bytes = 0
         leased = self._queue.leased_records + consumers.proposed_records
         is_paused = self._queue.is_backpressured or self.is_held
+        capacity = 0 if is_paused else settings.leased_records_max - leased
         return LeaseBuilder(
-            consumers,
-            self.sizes,
-            index=index,
-            lease_ms=settings.lease_ms,
-            lease_ms_max=settings.ack_timeout_ms,
-            capacity=0 if is_paused else settings.leased_records_max - leased,
-            available=available,
+            consumers, self.sizes, settings, index=index, capacity=capacity, available=available
         )
 
     def _free_capacity(
@@ -435,13 +447,11 @@ class LeaseScheduler:
             leases.capacity += sum(bits.bit_count() for bits in leaving.values())
 
     def _fill_plan(
-        self,
-        leases: LeaseBuilder,
-        now_ms: int,
-        settings: QueueSettings,
-        late_acks: Mapping[int, int],
-        reserves: deque[tuple[Reserve, AttachedConsumer]],
+        self, leases: LeaseBuilder, now_ms: int, settings: QueueSettings, reserves: _Reserves
     ) -> None:
+        """Plans the steps of a turn, in this order: expired rows, the length limit, ready rows,
+        promotions, the records at the cursor, and those of Appends in flight. Suspects come
+        before or after the other records."""
         queue, backlog, plan = self._queue, self.backlog, self.plan
         end = self._store.machine.stable_offset
         if backlog.expiry.expired_rows:
@@ -450,8 +460,8 @@ class LeaseScheduler:
         if self._suspects.begin_turn(backlog, now_ms) or settings.single_active_consumer:
             self._lease_suspects(leases, now_ms)
         is_scanned = self._review_priorities(now_ms, is_used=bool(queue.sessions or leases.is_open))
-        may_lease = self._enforce(settings, leases, late_acks, is_scanned=is_scanned)
-        if may_lease and not (leases.is_open and self._awaits_priorities(now_ms, is_scanned)):
+        may_lease = self._enforce(settings, leases, is_scanned=is_scanned)
+        if may_lease and not (leases.is_open and self._hold_for_priorities(now_ms, is_scanned)):
             self._lease_ready(leases)
             if reserves and self._may_reserve(leases):
                 self._reserve_ready(leases, reserves)
@@ -493,27 +503,30 @@ class LeaseScheduler:
             return self.backlog.classifier.scan_ahead()
         except NotCached as miss:
             if is_used:
-                if self._may_wait(now_ms):
+                if self._continue_wait(now_ms):
                     raise
                 self.wanted = miss
             return False
 
-    def _awaits_priorities(self, now_ms: int, is_scanned: bool) -> bool:
+    def _hold_for_priorities(self, now_ms: int, is_scanned: bool) -> bool:
         """Returns whether leasing waits for the classification of an offloaded backlog, which ends
         at every miss. Urgent records would otherwise be overtaken even in a short one."""
         if self._queue.done_below >= self._store.machine.local_offset:
             self._wait_ends_ms = 0
         elif self.backlog.classifier.has_priorities_ahead:
-            return self._can_classify() and self._may_wait(now_ms)
+            return self._can_classify() and self._continue_wait(now_ms)
         elif is_scanned:
             self._wait_ends_ms = 0
         return False
 
-    def _may_wait(self, now_ms: int) -> bool:
+    def _continue_wait(self, now_ms: int) -> bool:
+        """Begins the wait for offloaded priorities if necessary. Returns False once it is over."""
         self._wait_ends_ms = self._wait_ends_ms or now_ms + _PRIORITIES_WAIT_MS
         return now_ms < self._wait_ends_ms
 
     def _rows_to_drop(self, now_ms: int, settings: QueueSettings) -> tuple[int, ...]:
+        """Returns the expired rows, except those that only a jump of the clocks may have
+        expired."""
         store = self._store
         confirmed_ms, newer_from = store.confirmed_ms(), store.machine.stable_offset
         if 0 < confirmed_ms < now_ms:
@@ -524,14 +537,7 @@ class LeaseScheduler:
         )
         return tuple(rows)
 
-    def _enforce(
-        self,
-        settings: QueueSettings,
-        leases: LeaseBuilder,
-        late_acks: Mapping[int, int],
-        *,
-        is_scanned: bool,
-    ) -> bool:
+    def _enforce(self, settings: QueueSettings, leases: LeaseBuilder, *, is_scanned: bool) -> bool:
         """Evicts what exceeds the queue's length. Returns whether rows may be leased."""
         if (rules := settings.rules) is None:
             return True
@@ -539,7 +545,7 @@ class LeaseScheduler:
         is_head_needed = leases.is_open or rules.drops_head or self.targeting.needs_turns
         if rules.has_length_limit and self._length.exceeds(backlog, rules, divisor=2):
             self.recalls.request()
-        if rules.priority_max and self._awaits_classification(is_head_needed, is_scanned):
+        if rules.priority_max and self._hold_for_classification(is_head_needed, is_scanned):
             return False
         if not rules.drops_head or self._store.machine.machine_version < features.DECLARED_QUEUES:
             return True
@@ -557,15 +563,11 @@ class LeaseScheduler:
         leases.capacity += reserved
         if leases.is_full:
             return False
-        self._evict(self._length, settings, [*leases.taken, *starmap(Eviction, late_acks.items())])
+        self._evict(self._length, settings, leases.taken)
         return True
 
     def _enforce_without_store(
-        self,
-        settings: QueueSettings,
-        leases: LeaseBuilder,
-        late_acks: Mapping[int, int],
-        now_ms: int,
+        self, settings: QueueSettings, leases: LeaseBuilder, now_ms: int
     ) -> None:
         """Uses a turn that a miss has left empty to evict what is certain to exceed the length."""
         rules, backlog, plan = settings.rules, self.backlog, self.plan
@@ -585,15 +587,16 @@ class LeaseScheduler:
                 return
             is_classified = queue.cursor >= machine.stable_offset
             if is_classified or not rules.priority_max:  # Otherwise the head is not known yet.
-                self._evict(length, settings, list(starmap(Eviction, late_acks.items())))
+                self._evict(length, settings, [])
             if not (is_classified or plan.evicted) and self._can_classify():
                 classifier.require(machine.stable_offset)
                 plan.sorted += classifier.classify_unread(now_ms) or classifier.classify(now_ms)
                 plan.has_more_work = bool(plan.sorted)
 
-    def _evict(self, length: LengthLimit, settings: QueueSettings, leaving: list[Eviction]) -> None:
+    def _evict(self, length: LengthLimit, settings: QueueSettings, leased: list[Eviction]) -> None:
         queue, backlog, plan, rules = self._queue, self.backlog, self.plan, settings.rules
         assert rules is not None
+        leaving = [*leased, *starmap(Eviction, plan.late_acks.items())]
         room = sys.maxsize
         if settings.keeps_dead_letters:
             room = DEAD_LETTERS_MAX - queue.dead_letter_records
@@ -603,7 +606,7 @@ class LeaseScheduler:
         plan.leased_rows.update((eviction.source, None) for eviction in plan.evicted)
         plan.has_more_work |= bool(plan.evicted)
 
-    def _awaits_classification(self, is_head_needed: bool, is_scanned: bool) -> bool:
+    def _hold_for_classification(self, is_head_needed: bool, is_scanned: bool) -> bool:
         """Returns whether a more urgent record may be among those that are not classified yet.
 
         Records that arrive during the wait do not prolong it, or a busy queue would never deliver.
@@ -618,6 +621,7 @@ class LeaseScheduler:
         return self._classify_until > 0
 
     def _droppable_records(self, settings: QueueSettings) -> int:
+        """Returns how many records may expire now, given the room for their dead letters."""
         if not settings.gives_up_expired:
             return sys.maxsize
         if self._store.machine.machine_version < features.EXPIRY:
@@ -683,15 +687,15 @@ class LeaseScheduler:
         return 2 < self.groups.settings.failed_attempts_max <= row.history.failed_attempts + 1
 
     def _may_reserve(self, leases: LeaseBuilder) -> bool:
-        """Selections are applied after ranges, so they would get higher ids than the reserves."""
+        """Returns whether reserves may be filled, because nothing else waits for the records.
+        Selections are applied after ranges, so they would get higher ids than the reserves."""
         if leases.consumers or leases.consumers.priority_min or leases.selected:
             return False
         return not (self.isolation.is_active or self.backlog.suspects or self.groups.are_seen)
 
-    def _reserve_ready(
-        self, leases: LeaseBuilder, reserves: deque[tuple[Reserve, AttachedConsumer]]
-    ) -> None:
-        """Leaves records that differ in priority, or were delivered before, to wait for credit."""
+    def _reserve_ready(self, leases: LeaseBuilder, reserves: _Reserves) -> None:
+        """Fills reserves from ready rows. Records that differ in priority, or were delivered
+        before, are left to wait for credit."""
         ready = self.backlog.ready
         while ready and reserves and len(ready.records_by_priority) == 1:
             row_id, bits, records_max = ready.next()
@@ -710,9 +714,7 @@ class LeaseScheduler:
             ready.take(row_id, leased)
             self.plan.leased_rows[row_id] = None
 
-    def _reserve_new(
-        self, leases: LeaseBuilder, reserves: deque[tuple[Reserve, AttachedConsumer]], position: int
-    ) -> int:
+    def _reserve_new(self, leases: LeaseBuilder, reserves: _Reserves, position: int) -> int:
         """Reserves plain records from `position` on, and returns the offset after them."""
         if self._store.machine.compacted.above(position)[0]:
             return position
@@ -802,7 +804,8 @@ class LeaseScheduler:
         return position
 
     def _can_postpone_classifying(self, leases: LeaseBuilder, settings: QueueSettings) -> bool:
-        """Saves a Raft entry while consumers are busy. With key order, no new record overtakes."""
+        """Returns whether classification can wait while consumers are busy, which saves a Raft
+        entry. That needs key order, with which no new record overtakes."""
         if settings.rules is not None and settings.rules.has_length_limit:
             return False  # It evicts and refuses only on account of classified records.
         is_saturated = bool(self.backlog.ready and self._queue.leases) and not leases.count
@@ -810,7 +813,8 @@ class LeaseScheduler:
         return is_saturated and self.backlog.key_order is not None
 
     def _can_classify(self) -> bool:
-        """Keeps half of the rows for leases and retries, or a tenth if nothing else is ready."""
+        """Returns whether there is room for new rows. Half of the rows are kept for leases and
+        retries, or a tenth if nothing else is ready."""
         key_order = self.backlog.key_order
         is_starved = not self.backlog.ready or self.targeting.is_selecting
         if key_order is not None and not key_order.has_capacity(is_starved=is_starved):
@@ -822,7 +826,8 @@ class LeaseScheduler:
         return self.backlog.is_indexing_keys or self._can_classify()
 
     def _can_promote(self) -> bool:
-        """Allows more rows than `_can_classify`, so that new records cannot starve due ones."""
+        """Returns whether there is room for the rows of due records. It allows more than
+        `_can_classify`, so that new records cannot starve them."""
         queue, backlog = self._queue, self.backlog
         if backlog.key_order is not None and backlog.key_order.is_full:
             return False
@@ -832,6 +837,7 @@ class LeaseScheduler:
         return queue.row_count < QUEUE_ROWS_MAX or queue.waiting_records == queue.delayed_records
 
     def _supply(self, settings: QueueSettings) -> Supply:
+        """Returns the records of the highest priority that the plan has left for further credit."""
         plan, ready = self.plan, self.backlog.ready
         if plan.damage is not None:
             return Supply()

@@ -1,4 +1,9 @@
-"""Leases suspects one at a time to isolated consumers."""
+"""Leases suspects one at a time to isolated consumers.
+
+A *suspect* is a record that may have crashed its last consumer. A consumer is *isolated* while it
+holds no other record in any partition, so that another crash harms nothing else.
+leader/isolation.py arranges that.
+"""
 
 from __future__ import annotations
 

@@ -44,7 +44,8 @@ def priority_range(batch_features: int, columns: bytes, settings: QueueSettings)
 
 
 def _may_have_tenants(append: Append, settings: QueueSettings) -> bool:
-    """A lease from the cursor cannot carry a tenant, which its records need if they return."""
+    """Returns False if no record has a tenant. A lease from the cursor cannot carry one, which
+    its records need if they return."""
     if not (name := settings.tenant_header):
         return False
     return bool(append.features & COMPRESSED) or name.encode() in bytes(append.batch)

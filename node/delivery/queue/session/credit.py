@@ -1,4 +1,10 @@
-"""Decides at which partitions a consumer's credit is placed."""
+"""Decides at which partitions a consumer's credit is placed.
+
+Credit is the part of the consumer's window that a leader may lease without asking (window.py). A
+partition is *starved* if its leader has asked this consumer for credit, because it has records that
+only some consumers may take. Credit is *promised* to a partition while it is being recalled from
+another one.
+"""
 
 from __future__ import annotations
 
@@ -93,6 +99,7 @@ class CreditAllocator:
         return self.pool.renew(self, partition, held=held, window=window.records)
 
     def offer(self, partition: int, records: int, ways: int) -> int:
+        """Implements `Waiter.offer`, with at most an even share of the window."""
         claimed = self._move(partition, min(records, -(-self.window.records // ways)))
         self._is_starved_next |= claimed > 0
         return claimed
@@ -147,6 +154,8 @@ class CreditAllocator:
         return moved
 
     def _keep_promises(self) -> None:
+        """Sends recalled credit on. When all recalls have ended, it gives up what is still
+        missing."""
         for partition, records in list(self._promised.items()):
             if partition in self.partitions and (sent := self.window.allow(partition, records)):
                 self._promised[partition] -= sent
@@ -158,6 +167,7 @@ class CreditAllocator:
                     self.pool.release_claim(partition, records)
 
     def _feed_starved(self) -> None:
+        """Divides the window among the starved partitions."""
         starved = [p for p in self._starved if p in self.partitions and not self._promised.get(p)]
         for partition in starved:
             if self._move(partition, -(-self.window.records // len(starved))):

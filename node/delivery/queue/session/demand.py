@@ -1,4 +1,10 @@
-"""Matches the supply that leaders report with the consumers and long polls of one node."""
+"""Matches the supply that leaders report with the consumers and long polls of one node.
+
+A consumer's *credit* is the number of records that a leader may lease to it. Each partition's
+leader reports its *supply*, the records that wait only for credit. The pool *offers* these to a
+waiter, which *claims* some by sending credit or a pull there. A *suspect* is a record that may have
+crashed a consumer, and goes only to one that holds nothing else.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +84,9 @@ class DemandPool:
         self._by_session: dict[str, dict[Waiter, None]] = {}
         # Waiters whose whole credit is at partitions with records. They return when that changes.
         self._committed: dict[Waiter, None] = {}
-        self._turn = self._urgent_turns = self._joined = 0
+        self._turn = 0  # It counts the times that any partition was served.
+        self._urgent_turns = 0  # in a row, while partitions of a lower priority had records
+        self._joined = 0
 
     def next_position(self) -> int:
         """Returns consecutive numbers, by which consumers spread idle credit over partitions."""
@@ -217,6 +225,8 @@ class DemandPool:
             self._by_session.setdefault(waiter.session_id, {})[waiter] = None
 
     def _dispatch(self) -> None:
+        """Offers unclaimed records: first to the session that they are reserved for, if any, and
+        then to the waiters by priority."""
         if not self._supplies:
             return
         for supply in self._supplies.values():

@@ -155,6 +155,7 @@ class PollRegistrar:
         while line and len(registered) < _REGISTERED_MAX and partition in self._reporting:
             poll, until = line.popitem(last=False)
             if (wait_s := until - asyncio.get_running_loop().time()) >= _WAIT_S_MIN:
-                registered[poll], poll.registered_at = None, partition
+                registered[poll] = None
+                poll.registered_at = partition
                 wait_ms = int(1000 * (wait_s - _MARGIN_S))
                 self._send(pb.ParkPull(partition=partition, pull=poll.request, wait_ms=wait_ms))

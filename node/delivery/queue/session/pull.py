@@ -5,7 +5,9 @@ last lease. A repeat through any node therefore finds the leases of the first at
 has records of one partition. With a session timeout, each request renews the leases of the earlier
 ones. That timeout is stored as their deadline, so it survives a leader change.
 
-A "probe" asks a leader whether it has records, without leasing any.
+A *probe* (PullLookRequest) asks a leader whether it has records, without leasing any. The serving
+node probes the partitions and pulls from the best one. If none has records, it waits as a LongPoll
+until a leader reports some. The methods that end in `_here` run on the leader.
 """
 
 from __future__ import annotations
@@ -26,8 +28,9 @@ from node.base.work.budget import LARGE_BYTES
 from node.delivery.consumer_stream import check_session_timeout, requested_partitions
 from node.delivery.queue.leader.leader_link import AttachedPartition
 from node.delivery.queue.leader.queue_leader import QueueLeader
-from node.delivery.queue.leader.registered_pulls import COLLECT_S, PullConsumer, undelivered
+from node.delivery.queue.leader.registered_pulls import COLLECT_S, PullConsumer
 from node.delivery.queue.leader.registry import DispatcherRegistry
+from node.delivery.queue.leader.settle_calls import release_request
 from node.delivery.queue.receipts import receipts_of
 from node.delivery.queue.scheduling.attached import OPENING, AttachedConsumer, limits_of
 from node.delivery.queue.session.demand import LOW_PRIORITY_EVERY
@@ -82,7 +85,7 @@ class _Search:
     unreported: list[int] = field(default_factory=list)  # led by a release without supply reports
 
     @property
-    def is_passive(self) -> bool:
+    def relies_on_reports(self) -> bool:
         """Whether it needs no probe to find an earlier attempt or to renew leases."""
         return self.is_single_attempt and not (self.probe.caller or self.is_selective)
 
@@ -171,6 +174,7 @@ class PullService:
         # Leaders answer when the wait is over. Without time for that they would seem to be gone.
         answer_by = deadline.at - min(_LATE_S, deadline.left_s() / 2)
         wait_until = min(asyncio.get_running_loop().time() + pull.wait_ms / 1000, answer_by)
+        # The hash spreads pulls over the partitions, and gives a repeat the same order.
         draw, start = divmod(zlib.crc32(request.consumer.session_id.encode()), len(partitions))
         rules = settings.rules
         search = _Search(
@@ -210,16 +214,17 @@ class PullService:
     async def _lease(
         self, search: _Search, request: own.PullPartitionRequest, wait_until: float
     ) -> own.PullPartitionResponse:
+        """Tries the partitions once, unless they are known to be empty, and then waits."""
         # With one partition there is nothing to choose, so the probe would only cost a round trip.
         request.is_direct = (
-            search.is_passive
+            search.relies_on_reports
             and len(search.partitions) == 1
             and self._router.catalog.counters.machine_version >= features.LEASE_OPTIONS
         )
         loop, subscription_id = asyncio.get_running_loop(), search.probe.subscription_id
         # A report on a record that was just stored must have time to arrive.
-        may_rely = search.is_passive and wait_until - loop.time() > 2 * _LATE_S
-        if not (may_rely and self._pools.may_skip_probe(subscription_id, search.partitions)):
+        may_rely = search.relies_on_reports and wait_until - loop.time() > 2 * _LATE_S
+        if not may_rely or self._pools.take_probe(subscription_id, search.partitions):
             leased = await self._try_once(search, request)
             if leased.deliveries or leased.records_skipped or loop.time() >= wait_until:
                 return leased
@@ -230,13 +235,14 @@ class PullService:
             )
             poll = LongPoll(pool, request, search.partitions, registrar)
             try:
-                return await self._wait(search, poll, request, wait_until)
+                return await self._wait(search, poll, wait_until)
             finally:
                 if not poll.withdraw():
                     search.leasing_group_id = search.topic.group_ids[search.partitions[0]]
 
     def _may_register(self, request: own.PullPartitionRequest) -> bool:
-        """A short lease could expire, and count as an attempt, before the leader releases it."""
+        """Returns whether the pull may also wait at the leader. A short lease could expire
+        there, and count as an attempt, before the leader releases it."""
         consumer, version = request.consumer, self._router.catalog.counters.machine_version
         is_long = consumer.lease_ms >= 2_000 * COLLECT_S
         return is_long and not consumer.selector and version >= features.GRANT_TERMS
@@ -246,18 +252,18 @@ class PullService:
     ) -> own.PullPartitionResponse:
         if request.is_direct:
             try:
-                return await self._ask(search, search.partitions[0], request)
+                return await self._pull_from(search, search.partitions[0], request)
             except RequestRefused as refused:
                 # A probe waits for a leader that has not heard of a new subscription yet.
                 if refused.reason != "NO_LEADER" or search.deadline.left_s() < _PAUSE_S:
                     raise
         for partition in await self._find(search):
-            leased = await self._ask(search, partition, request)
+            leased = await self._pull_from(search, partition, request)
             if leased.deliveries or leased.records_skipped:
                 return leased
         return own.PullPartitionResponse()
 
-    async def _ask(
+    async def _pull_from(
         self, search: _Search, partition: int, request: own.PullPartitionRequest
     ) -> own.PullPartitionResponse:
         group_id = search.leasing_group_id = search.topic.group_ids[partition]
@@ -267,6 +273,7 @@ class PullService:
         return leased
 
     def _give_up(self, search: _Search) -> None:
+        """Releases what a pull may have been leased, if no repeat will come for it."""
         if search.is_single_attempt and search.leasing_group_id:
             self._start_release(search.leasing_group_id, search.probe)
 
@@ -283,8 +290,9 @@ class PullService:
             await self._router.ask(group_id, self._abandon, request, Deadline(HOLD_S))
 
     async def _wait(
-        self, search: _Search, poll: LongPoll, request: own.PullPartitionRequest, until: float
+        self, search: _Search, poll: LongPoll, until: float
     ) -> own.PullPartitionResponse:
+        """Pulls from each partition that wakes the poll, until one has records or time is up."""
         leased = own.PullPartitionResponse()
         async with TaskGroup("pull") as tasks:
             tasks.start(self._probe_periodically(search, poll), name="probe")
@@ -294,8 +302,8 @@ class PullService:
                 waiting = self._wait_at_leader(search, poll, partition, until)
                 tasks.start(waiting, name=str(partition))
             while (candidate := await poll.next_partition(until)) is not None:
-                partition, request.is_offered = candidate
-                leased = await self._ask(search, partition, request)
+                partition, poll.request.is_offered = candidate
+                leased = await self._pull_from(search, partition, poll.request)
                 search.errors.pop(partition, None)
                 if leased.deliveries or leased.records_skipped:
                     break
@@ -316,7 +324,7 @@ class PullService:
         """Renews the caller's leases, and finds what supply reports leave out: errors, records too
         large for others, and leases that a concurrent copy of this request received."""
         for interval in itertools.count(1):
-            if search.is_passive and not search.errors:
+            if search.relies_on_reports and not search.errors:
                 await poll.while_covered()
             await asyncio.sleep(_PROBE_S)
             is_covered = poll.is_covered and not (search.probe.caller or search.errors)
@@ -422,7 +430,8 @@ class PullService:
     async def _take_over_here(
         self, local: LocalReplica, request: own.PullLookRequest
     ) -> own.PullLookResponse:
-        """The consumer has survived whatever ended its earlier sessions, so no attempt fails."""
+        """Releases the leases of the caller's other sessions, and then serves the probe. The
+        consumer has survived whatever ended them, so no attempt fails."""
         _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
         queue, settle = leader.queue, own.SettleRequest(is_interrupted=True)
         for number in leader.consumers.sessions_of(request.caller):
@@ -436,6 +445,7 @@ class PullService:
     async def _pull_here(
         self, local: LocalReplica, request: own.PullPartitionRequest
     ) -> own.PullPartitionResponse:
+        """Attaches the pull as a consumer for as long as it takes to lease it records."""
         session_id = request.consumer.session_id
         _, leader = self._dispatchers.queue_leader(local.group_id, request.consumer.subscription_id)
         leader.lifetime.pull_count += 1
@@ -494,14 +504,15 @@ class PullService:
         leader, consumer = attached.leader, attached.consumer
         bytes_left = consumer.limits.message_bytes_max
         while consumer.unsent:
-            delivery = await attached.next_delivery(self._router.repair)
-            if delivery is None:
+            if (response := await attached.next_response(self._router.repair)) is None:
                 continue
+            delivery = response.delivery
             if has_receipts:
                 delivery.receipts.extend(receipts_of(leader.queue.subscription_id, delivery))
             bytes_left -= (size := delivery.ByteSize())
             if bytes_left < 0 and answer.deliveries:
-                await leader.settle(undelivered([delivery.lease_id, *consumer.unsent]))
+                unsent = [delivery.lease_id, *consumer.unsent]
+                await leader.settle(release_request(unsent, is_undelivered=True))
                 return
             answer.deliveries.add().CopyFrom(delivery)
             if size >= LARGE_BYTES:

@@ -2,6 +2,9 @@
 
 A settlement names its lease and is therefore idempotent, so it is repeated until some leader
 answers. There is one result for each range, in the order of the request.
+
+A request is translated into *rounds*: SettleRequests that a partition's leader receives one after
+another. One is usually enough. leader/settle_calls.py describes their columns.
 """
 
 from __future__ import annotations
@@ -51,18 +54,18 @@ class _Round:
         """Returns the indexes in the order of the leader's outcomes."""
         return [place for column in _COLUMNS for place in self.places.get(column, ())]
 
-    def must_end_before(self, settlement: pb.Settlement) -> bool:
-        """Returns whether the settlement needs a new round, and otherwise registers it. One without
-        ranges covers what earlier ones leave of its lease, but a round is applied by column."""
+    def admit(self, settlement: pb.Settlement) -> bool:
+        """Registers a settlement, or returns False if it needs a new round. One without ranges
+        covers what earlier ones leave of its lease, but a round is applied by column."""
         if settlement.HasField("extend"):
-            return False
+            return True
         lease_id, is_whole = settlement.lease_id, not settlement.ranges
         if lease_id in (self.named if is_whole else self.whole):
-            return True
+            return False
         self.named.add(lease_id)
         if is_whole:
             self.whole.add(lease_id)
-        return False
+        return True
 
 
 @dataclass(slots=True)
@@ -255,10 +258,10 @@ def _plan(
             if rounds is None:
                 router.group_id(topic, partition)  # raises RequestRefused
                 rounds = by_partition[partition] = []
-            if not rounds or rounds[-1].must_end_before(part):
+            if not rounds or not rounds[-1].admit(part):
                 request = own.SettleRequest(subscription_id=subscription_id)
                 rounds.append(_Round(request))
-                rounds[-1].must_end_before(part)
+                rounds[-1].admit(part)
             _add(rounds[-1], part, name, results)
             if len(results) - yielded >= _RESULTS_PER_STEP:
                 yield _RESULT_US * (len(results) - yielded)

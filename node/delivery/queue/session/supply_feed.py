@@ -39,6 +39,7 @@ class DemandPools:
     def join(
         self, topic: Topic, subscription_id: str, partitions: Sequence[int]
     ) -> Iterator[DemandPool]:
+        """Provides the subscription's pool, which gets reports for at least these partitions."""
         feed = self._feeds.get(subscription_id)
         if feed is None:
             feed = _SupplyFeed(self._router, self._open_link, subscription_id)
@@ -62,18 +63,17 @@ class DemandPools:
         """Returns the registrar of a pool that the caller has joined."""
         return self._feeds[subscription_id].registrar
 
-    def may_skip_probe(self, subscription_id: str, partitions: Sequence[int]) -> bool:
-        """Returns whether a new long poll can rely on reports that there are no records.
+    def take_probe(self, subscription_id: str, partitions: Sequence[int]) -> bool:
+        """Assigns a new long poll a probe, or returns False if it can rely on empty reports.
 
         One poll per interval probes anyway, because reports leave out oversized records.
         """
         feed, now = self._feeds.get(subscription_id), asyncio.get_running_loop().time()
         if feed is None or not feed.pool.is_drained(partitions):
-            return False
-        if now < feed.next_probe_at:
             return True
-        feed.next_probe_at = now + _PROBE_S
-        return False
+        if is_due := now >= feed.next_probe_at:
+            feed.next_probe_at = now + _PROBE_S
+        return is_due
 
     async def _run(self, topic: Topic, subscription_id: str, feed: _SupplyFeed) -> None:
         async with TaskGroup("supply") as links:
@@ -149,6 +149,7 @@ class _SupplyFeed:
                 self._claim_timer.cancel()
 
     def _watch(self, group_id: int, partition: int, links: TaskGroup) -> None:
+        """Asks the partition's leader for reports, if it has changed."""
         leadership = self._router.leadership(group_id)
         if leadership == self._watched.get(partition):
             return

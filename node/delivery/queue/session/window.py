@@ -167,6 +167,7 @@ class CreditWindow:
         )
 
     def _count(self, credit: PartitionCredit, sign: int) -> None:
+        """Adds a partition's amounts to the window's sums, or subtracts them if `sign` is -1."""
         self._held_records += sign * credit.state.held_records
         self._isolations += sign * bool(credit.state.isolation)
         self._held_size += sign * credit.state.held_bytes

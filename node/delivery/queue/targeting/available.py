@@ -1,4 +1,8 @@
-"""Indexes by offset the waiting records that some consumer could receive now."""
+"""Indexes by offset the waiting records that some consumer could receive now.
+
+A waiting row holds records that share their priority, due time and expiry. Bit n of its `bits`
+stands for the offset `base_offset + n`. A *block* is a fixed range of consecutive offsets.
+"""
 
 from __future__ import annotations
 

@@ -57,7 +57,8 @@ class GroupKeys:
 
     @property
     def _follows_names(self) -> bool:
-        """Key order and a single active consumer already keep a group with one consumer."""
+        """Whether the groups that headers name are tracked. Key order and a single active
+        consumer already keep a group with one consumer."""
         settings = self.settings
         if settings.message_groups or self.are_seen:
             return True

@@ -1,4 +1,8 @@
-"""Orders a part of a queue's available records by priority, and then by offset."""
+"""Orders a part of a queue's available records by priority, and then by offset.
+
+A waiting row holds records that share their priority, due time and expiry. Bit n of its `bits`
+stands for the offset `base_offset + n`.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,11 @@ available records ─► SelectorScan ─► matches ─┐
                           a session's lane ───┘ ◄─ divert ─┘
 
 A queue builds none of this until it meets a selector or a group.
+
+A *scan* finds the records that match one selector. A *lane* lists records in delivery order, and
+its *head* is the first of them. Each consumer takes from two lanes: the matches of its scan or else
+the common one, and the records that were diverted to its session. Groups belong to sessions, so at
+the first group the consumers of shared sessions *move* to sessions of their own.
 """
 
 from __future__ import annotations
@@ -114,7 +119,8 @@ class Targeting:
         for consumer in self._consumers.values():
             consumer.note_groups()
 
-    def _have_moved(self) -> bool:
+    def _follow_moves(self) -> bool:
+        """Shortens the wait once all consumers have moved, and returns whether it is over."""
         now = asyncio.get_running_loop().time()
         if not any(map(self._is_owner, self._moving)):
             self._moving_until = min(self._moving_until, now + _CREDIT_S)
@@ -147,8 +153,8 @@ class Targeting:
 
     # --- consumers -------------------------------------------------------------------------------
 
-    def refusal(self, selector: str, limits: ReceiveLimits) -> RequestRefused | None:
-        """Returns an error if there is no room for this selector, after trying to make some."""
+    def make_room(self, selector: str, limits: ReceiveLimits) -> RequestRefused | None:
+        """Drops an unused scan if a new selector needs its place. Returns an error if none is."""
         if (selector, limits) in self.scans or len(self.scans) < SELECTORS_MAX:
             return None
         for key, scan in self.scans.items():
@@ -187,7 +193,7 @@ class Targeting:
     @contextmanager
     def searching(self, selector: str, limits: ReceiveLimits) -> Iterator[SelectorScan]:
         """Runs a scan for a pull that has no session yet. Raises RequestRefused."""
-        if (refusal := self.refusal(selector, limits)) is not None:
+        if (refusal := self.make_room(selector, limits)) is not None:
             raise refusal
         scan = self._scan(selector, limits)
         scan.callers += 1
@@ -209,6 +215,7 @@ class Targeting:
         return -1 if self.groups is None else ~self.groups.diverted.bits.get(row_id, 0)
 
     def _selected(self, session: int, row_id: int) -> int:
+        """Returns a mask of the row's records that the session's selector accepts."""
         scan = self._scan_of.get(session)
         return -1 if scan is None else scan.matches.bits.get(row_id, 0)
 
@@ -227,7 +234,7 @@ class Targeting:
     def begin_turn(self) -> None:
         """Finds the active scans, and discards those that have been idle too long."""
         self.is_searching = False
-        if self._moving and self._have_moved():
+        if self._moving and self._follow_moves():
             self._moving = []
         if self._scanned_at is None:
             return
@@ -353,7 +360,8 @@ class Targeting:
         return found
 
     def _lanes(self, consumer: AttachedConsumer) -> Sequence[Lane | FairLane]:
-        """Diverted records are merged by offset even with tenants, so none overtakes a retry."""
+        """Returns the consumer's lanes. Diverted records are merged by offset even with tenants,
+        so that none overtakes a retry."""
         scan = self._scan_of.get(consumer.number)
         shared = self._common if scan is None else scan.matches
         own = None if self.groups is None else self.groups.diverted.lanes.get(consumer.number)
@@ -362,6 +370,7 @@ class Targeting:
         return (self._fair if scan is None and self._keys.settings.tenant_header else shared,)
 
     def _next(self, consumer: AttachedConsumer) -> Head | None:
+        """Returns the consumer's next record, unless its scan may still find an earlier one."""
         head = min(filter(None, (lane.head() for lane in self._lanes(consumer))), default=None)
         scan = self._scan_of.get(consumer.number)
         return head if head is None or scan is None or scan.is_certain(head) else None

@@ -97,10 +97,10 @@ class QueueViews:
             # The queue or the partition is new. AMQP has no error that a client would retry.
             raise LeaderNotReady(refused.error.message) from None
         await wait_at_most(_CATCH_UP_S, leader.catch_up())
-        if not leader.lifetime.is_abandoned() and leader.lifetime.usage == Usage.UNUSED:
+        if not leader.lifetime.abandon_if_due() and leader.lifetime.usage == Usage.UNUSED:
             await _route_dead_letters(leader)
         _, leader = self._dispatchers.queue_leader(local.group_id, subscription_id)
-        if leader.lifetime.is_abandoned():
+        if leader.lifetime.abandon_if_due():
             # The caller may want to declare the queue again, so it must be gone first.
             await self._delete(local, leader)
             if self._router.catalog.subscription_by_id(subscription_id) is not None:
