@@ -30,8 +30,7 @@ from node.protocols.connection.listener import Port
 from node.protocols.connection.registry import ConnectionRegistry
 from node.protocols.connection.server import ServerParts
 from node.protocols.redis.parser import CommandParser, ProtocolError
-from node.protocols.redis.server import RedisServer
-from node.protocols.redis.table import COMMANDS
+from node.protocols.redis.server import COMMANDS, RedisServer
 from node.store.metadata.catalog import TopicCatalog
 from tests.fuzz.target import FuzzTarget
 from tests.simulation.loop import run_simulation

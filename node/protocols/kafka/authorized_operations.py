@@ -7,48 +7,32 @@ from node.api.auth.permissions import Action, Permission
 from node.api.broker import BrokerApi
 from node.base.rpc.errors import RequestRefused
 from node.protocols.kafka.admin.acl_bindings import Operation
-from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.group_errors import FAILURES
+from node.protocols.kafka.routes import KafkaCall
 
-_OF_TOPIC = {
-    Action.DESCRIBE: (Operation.DESCRIBE,),
-    Action.DESCRIBE_CONFIGS: (Operation.DESCRIBE_CONFIGS,),
-    Action.CONSUME: (Operation.READ,),
-    Action.PRODUCE: (Operation.WRITE,),
-    Action.CREATE: (Operation.CREATE,),
-    Action.DELETE: (Operation.DELETE,),
-    Action.ALTER: (Operation.ALTER,),
-    Action.ALTER_CONFIGS: (Operation.ALTER_CONFIGS,),
-}
-_OF_CLUSTER = {
-    # Idempotent writes need no right of their own.
-    Action.DESCRIBE: (Operation.DESCRIBE, Operation.IDEMPOTENT_WRITE),
-    Action.DESCRIBE_CONFIGS: (Operation.DESCRIBE_CONFIGS,),
-    Action.CREATE: (Operation.CREATE,),
-    Action.ALTER: (Operation.ALTER,),
-    Action.ALTER_CONFIGS: (Operation.ALTER_CONFIGS,),
-    Action.CLUSTER_ACTION: (Operation.CLUSTER_ACTION,),
-}
-_OF_GROUP = {
-    Action.CONSUME: Operation.READ,
-    Action.ADMIN: Operation.DELETE,
-    Action.DESCRIBE: Operation.DESCRIBE,
-}
-_OF_GROUP_CONFIGS = {
-    Action.DESCRIBE_CONFIGS: Operation.DESCRIBE_CONFIGS,
-    Action.ALTER_CONFIGS: Operation.ALTER_CONFIGS,
-}
+# Apart from these, each action has the name of its operation.
+_RENAMED = {Action.CONSUME: Operation.READ, Action.PRODUCE: Operation.WRITE}
+_ON_CONFIGS = (Action.DESCRIBE_CONFIGS, Action.ALTER_CONFIGS)
+_COMMON = (Action.DESCRIBE, Action.CREATE, Action.ALTER, *_ON_CONFIGS)
+_ON_TOPIC = (*_COMMON, Action.CONSUME, Action.PRODUCE, Action.DELETE)
+_ON_CLUSTER = (*_COMMON, Action.CLUSTER_ACTION)
+
+
+def _operation(action: Action) -> int:
+    return int(_RENAMED.get(action) or Operation[action.name])
 
 
 async def allowed_operations(security: SecurityApi, call: KafkaCall, topic: str | None) -> set[int]:
     """`topic` is a full name, or None for the cluster."""
-    operations = _OF_CLUSTER if topic is None else _OF_TOPIC
-    asked = [Permission(action, topic) for action in operations]
+    asked = [Permission(action, topic) for action in (_ON_CLUSTER if topic is None else _ON_TOPIC)]
     try:
         held = await security.held_permissions(asked, call.context)
     except RequestRefused:
         return set()
-    return {int(operation) for one in held for operation in operations[one.action]}
+    operations = {_operation(one.action) for one in held}
+    if topic is None and Operation.DESCRIBE in operations:
+        operations.add(Operation.IDEMPOTENT_WRITE.value)  # It needs no right of its own.
+    return operations
 
 
 async def group_operations(api: BrokerApi, call: KafkaCall, name: str) -> set[int]:
@@ -56,8 +40,6 @@ async def group_operations(api: BrokerApi, call: KafkaCall, name: str) -> set[in
         actions = await api.groups.allowed_actions(name, call.context)
     except FAILURES:
         return set()
-    return {_OF_GROUP[action] for action in actions} | {
-        operation
-        for action, operation in _OF_GROUP_CONFIGS.items()
-        if api.group_configs.allows(action, name, call.context)
-    }
+    on_configs = [one for one in _ON_CONFIGS if api.group_configs.allows(one, name, call.context)]
+    on_group = [Action.DELETE if one is Action.ADMIN else one for one in actions]
+    return set(map(_operation, on_group + on_configs))

@@ -10,27 +10,40 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
+from kafka.protocol.consumer.group import HeartbeatRequest, JoinGroupRequest, LeaveGroupRequest
 from kafka.protocol.metadata import ApiVersionsRequest
 from kafka.protocol.sasl import SaslAuthenticateRequest, SaslHandshakeRequest
 
-from node.api.admin.connections.calls import NAME_LENGTH_MAX, client_text
+from node.api.admin.connections.calls import NAME_LENGTH_MAX, ClientActivity, client_text
 from node.api.auth.quotas import Traffic
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.protocols.connection.pipelined import Exchange, PipelinedConnection
 from node.protocols.connection.server import ProtocolServer
-from node.protocols.kafka.call import KafkaCall
-from node.protocols.kafka.codec import ParsedRequest, encode_response, long_body, parse_request
-from node.protocols.kafka.framing import FrameBuffer
-from node.protocols.kafka.memberships import MEMBER_REQUESTS, note_membership
+from node.protocols.kafka.codec import (
+    FrameBuffer,
+    ParsedRequest,
+    encode_response,
+    long_body,
+    parse_request,
+)
+from node.protocols.kafka.errors import KafkaCode
+from node.protocols.kafka.messages.groups import (
+    ConsumerGroupHeartbeatRequest,
+    ShareGroupHeartbeatRequest,
+)
+from node.protocols.kafka.negotiation import SaslRequests
 from node.protocols.kafka.request_check import STEP_ELEMENTS, MalformedRequest
-from node.protocols.kafka.routes import CloseConnection, KafkaRoute
-from node.protocols.kafka.sasl import SaslRequests
+from node.protocols.kafka.routes import CloseConnection, KafkaCall, KafkaRoute
 
 PRODUCE_BYTES_MAX = 64 << 20
 REQUEST_BYTES_MAX = 8 << 20
 LOGIN_BYTES_MAX = 32 << 10
 LOGIN_S_MAX = 30.0
 _CLOSED = "CONNECTION_CLOSED"
+
+_EPOCH_REQUESTS = (ConsumerGroupHeartbeatRequest, ShareGroupHeartbeatRequest)
+MEMBER_REQUESTS = (JoinGroupRequest, HeartbeatRequest, LeaveGroupRequest, *_EPOCH_REQUESTS)
+_STILL_A_MEMBER = (KafkaCode.NONE, KafkaCode.REBALANCE_IN_PROGRESS)
 
 
 class KafkaConnection(PipelinedConnection):
@@ -159,3 +172,15 @@ class KafkaConnection(PipelinedConnection):
             return 0
         wait_s = self._callers.quota_wait_s(self.login.context, traffic)
         return min(math.ceil(wait_s * 1000), 2**31 - 1)
+
+
+def note_membership(client: ClientActivity, request: Any, response: Any) -> None:
+    """Notes which group members use a connection, from the answer to one of MEMBER_REQUESTS.
+    Heartbeats count because a member may have reconnected."""
+    has_epoch = isinstance(request, _EPOCH_REQUESTS)
+    is_leave = request.member_epoch < 0 if has_epoch else isinstance(request, LeaveGroupRequest)
+    if is_leave or response.error_code not in _STILL_A_MEMBER:
+        client.groups.pop(request.group_id, None)
+    else:
+        is_join = has_epoch or isinstance(request, JoinGroupRequest)
+        client.joined(request.group_id, response.member_id if is_join else request.member_id)

@@ -1,80 +1,103 @@
-"""Serves ConsumerGroupHeartbeat and ConsumerGroupDescribe (KIP-848)."""
+"""Serves the heartbeats and descriptions of consumer groups (KIP-848) and share groups (KIP-932).
+
+In both, the coordinator assigns the partitions, and a member joins, stays and leaves with its
+heartbeats. A null field of a heartbeat means that its value has not changed.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import Any
 
+from node.api.broker import BrokerApi
 from node.api.topics.groups import (
     ASSIGNORS,
     AWAY_EPOCH,
+    GROUP_TOPICS_MAX,
     JOIN_EPOCH,
+    Assignment,
     ConsumerGroupMachine,
+    EpochGroup,
     EpochMember,
     GroupError,
     GroupHeartbeat,
     GroupRefused,
+    HeartbeatAnswer,
     OwnedPartitions,
 )
-from node.protocols.kafka.call import KafkaCall
-from node.protocols.kafka.group_errors import FAILURES
-from node.protocols.kafka.group_heartbeats import (
-    described_assignment,
-    described_groups,
-    error_fields,
-    heartbeat_response,
-    subscribed_names,
-)
+from node.api.topics.share_groups import ShareGroupMachine
+from node.base.rpc.errors import RequestRefused
+from node.protocols.kafka.authorized_operations import group_operations
+from node.protocols.kafka.group_errors import FAILURES, error_fields
 from node.protocols.kafka.messages.groups import (
     ConsumerGroupDescribeRequest,
     ConsumerGroupDescribeResponse,
     ConsumerGroupHeartbeatRequest,
     ConsumerGroupHeartbeatResponse,
+    ShareGroupDescribeRequest,
+    ShareGroupDescribeResponse,
+    ShareGroupHeartbeatRequest,
+    ShareGroupHeartbeatResponse,
 )
-from node.protocols.kafka.names import kafka_name, topic_uuid
-from node.protocols.kafka.routes import KafkaModule, KafkaRoute
+from node.protocols.kafka.names import kafka_name, topic_name, topic_uuid
+from node.protocols.kafka.routes import KafkaCall, KafkaModule, KafkaRoute
 
-_Group = ConsumerGroupDescribeResponse.DescribedGroup
+_ConsumerGroup = ConsumerGroupDescribeResponse.DescribedGroup
+_ShareGroup = ShareGroupDescribeResponse.DescribedGroup
 _CLASSIC_MEMBER, _CONSUMER_MEMBER = 0, 1
 
 
 class KafkaConsumerGroups(KafkaModule):
-    """Translates the protocol of `group.protocol=consumer`."""
+    """Translates the requests of both types of group, which differ mainly in their fields."""
 
     def routes(self) -> Iterable[KafkaRoute]:
-        yield KafkaRoute(ConsumerGroupHeartbeatRequest, 0, 1, self._heartbeat)
-        yield KafkaRoute(ConsumerGroupDescribeRequest, 0, 1, self._describe)
+        yield KafkaRoute(ConsumerGroupHeartbeatRequest, 0, 1, self._consumer_heartbeat)
+        yield KafkaRoute(ConsumerGroupDescribeRequest, 0, 1, self._describe_consumer_groups)
+        yield KafkaRoute(ShareGroupHeartbeatRequest, 1, 1, self._share_heartbeat)
+        yield KafkaRoute(ShareGroupDescribeRequest, 1, 1, self._describe_share_groups)
 
-    async def _heartbeat(self, call: KafkaCall, request: Any) -> Any:
+    async def _consumer_heartbeat(self, call: KafkaCall, request: Any) -> Any:
+        beat = partial(self._groups.beat, machine=ConsumerGroupMachine, spelling=kafka_name)
         try:
-            _check(request, call.version)
-            answer, interval_ms = await self._groups.beat(
-                request.group_id,
-                await _heartbeat_of(call, request),
-                call.context,
-                machine=ConsumerGroupMachine,
-                spelling=kafka_name,
-            )
+            _check_consumer(request, call.version)
+            heartbeat = await _consumer_heartbeat_of(call, request)
+            answer, interval_ms = await beat(request.group_id, heartbeat, call.context)
         except FAILURES as why:
             return ConsumerGroupHeartbeatResponse(**error_fields(call, why))
-        return heartbeat_response(ConsumerGroupHeartbeatResponse, answer, interval_ms)
+        return _heartbeat_response(ConsumerGroupHeartbeatResponse, answer, interval_ms)
 
-    async def _describe(self, call: KafkaCall, request: Any) -> Any:
-        groups = await described_groups(
-            self._api, call, request, ConsumerGroupMachine, _Group, _member
-        )
+    async def _share_heartbeat(self, call: KafkaCall, request: Any) -> Any:
+        beat = partial(self._groups.beat, machine=ShareGroupMachine, spelling=kafka_name)
+        opener = self._api.share_groups.opener
+        try:
+            if (problem := _share_problem(request)) is not None:
+                raise GroupRefused(GroupError.INVALID_REQUEST, problem)
+            asked = await _heartbeat_of(call, request)
+            answer, interval_ms = await beat(request.group_id, asked, call.context, opener=opener)
+        except FAILURES as why:
+            return ShareGroupHeartbeatResponse(**error_fields(call, why))
+        return _heartbeat_response(ShareGroupHeartbeatResponse, answer, interval_ms)
+
+    async def _describe_consumer_groups(self, call: KafkaCall, request: Any) -> Any:
+        groups = await _described_groups(self._api, call, request, ConsumerGroupMachine)
         return ConsumerGroupDescribeResponse(groups=groups)
 
+    async def _describe_share_groups(self, call: KafkaCall, request: Any) -> Any:
+        groups = await _described_groups(self._api, call, request, ShareGroupMachine)
+        return ShareGroupDescribeResponse(groups=groups)
 
-def _check(request: Any, version: int) -> None:
-    if (problem := _problem(request, version)) is not None:
+
+def _check_consumer(request: Any, version: int) -> None:
+    if (problem := _consumer_problem(request, version)) is not None:
         raise GroupRefused(GroupError.INVALID_REQUEST, problem)
     if request.server_assignor not in (None, *ASSIGNORS):
         text = f"the assignors are {' and '.join(ASSIGNORS)}, not {request.server_assignor[:100]!r}"
         raise GroupRefused(GroupError.UNSUPPORTED_ASSIGNOR, text)
 
 
-def _problem(request: Any, version: int) -> str | None:
+def _consumer_problem(request: Any, version: int) -> str | None:
     epoch = request.member_epoch
     # From version 1 on, a member chooses its id itself, so that a repeated join is recognized.
     if not request.member_id.strip() and (version >= 1 or epoch != JOIN_EPOCH):
@@ -95,7 +118,7 @@ def _problem(request: Any, version: int) -> str | None:
     return None
 
 
-async def _heartbeat_of(call: KafkaCall, request: Any) -> GroupHeartbeat:
+async def _consumer_heartbeat_of(call: KafkaCall, request: Any) -> GroupHeartbeat:
     owned = None
     if request.topic_partitions is not None:
         listed = await call.merged((t.topic_id, t.partitions) for t in request.topic_partitions)
@@ -104,27 +127,23 @@ async def _heartbeat_of(call: KafkaCall, request: Any) -> GroupHeartbeat:
             key=lambda topic: topic_uuid(topic.topic_id),
         )
     timeout_ms = request.rebalance_timeout_ms
-    return GroupHeartbeat(
-        member_id=request.member_id,
-        epoch=request.member_epoch,
+    return await _heartbeat_of(
+        call,
+        request,
         instance_id=request.instance_id,
-        rack_id=request.rack_id,
-        client_id=call.client_id,
-        client_host=call.context.client_host(),
         rebalance_timeout_ms=None if timeout_ms == -1 else timeout_ms,
-        names=await subscribed_names(call, request.subscribed_topic_names),
         regex=request.subscribed_topic_regex,
         assignor=request.server_assignor,
         owned=owned,
     )
 
 
-async def _member(call: KafkaCall, member: EpochMember) -> Any:
-    profile, kind = member.profile, _Group.Member.Assignment
+async def _consumer_member(call: KafkaCall, member: EpochMember) -> Any:
+    profile, kind = member.profile, _ConsumerGroup.Member.Assignment
     await call.pace(5 + len(profile.names) + len(member.assigned) + len(member.target))
     # As in Kafka, a partition counts as assigned until the member has given it up.
     held = {topic: frozenset(numbers) for topic, numbers in member.held.items()}
-    return _Group.Member(
+    return _ConsumerGroup.Member(
         member_id=member.member_id,
         instance_id=profile.instance_id,
         rack_id=profile.rack_id,
@@ -133,7 +152,114 @@ async def _member(call: KafkaCall, member: EpochMember) -> Any:
         client_host=profile.client_host,
         subscribed_topic_names=list(filter(None, map(kafka_name, profile.names))),
         subscribed_topic_regex=profile.regex,
-        assignment=described_assignment(kind, held),
-        target_assignment=described_assignment(kind, member.target),
+        assignment=_described_assignment(kind, held),
+        target_assignment=_described_assignment(kind, member.target),
         member_type=_CLASSIC_MEMBER if member.is_classic else _CONSUMER_MEMBER,
+    )
+
+
+async def _heartbeat_of(call: KafkaCall, request: Any, **consumer_fields: Any) -> GroupHeartbeat:
+    return GroupHeartbeat(
+        member_id=request.member_id,
+        epoch=request.member_epoch,
+        rack_id=request.rack_id,
+        client_id=call.client_id,
+        client_host=call.context.client_host(),
+        names=await _subscribed_names(call, request.subscribed_topic_names),
+        **consumer_fields,
+    )
+
+
+def _share_problem(request: Any) -> str | None:
+    ids = request.group_id, request.member_id, request.rack_id
+    if any(text is not None and not text.strip() for text in ids):
+        return "the group id, the member id or the rack is empty"
+    if request.member_epoch <= AWAY_EPOCH:
+        return f"a member of a share group cannot have the epoch {request.member_epoch}"
+    if request.member_epoch == JOIN_EPOCH and not request.subscribed_topic_names:
+        return "a join needs topics"
+    return None
+
+
+async def _share_member(call: KafkaCall, member: EpochMember) -> Any:
+    profile = member.profile
+    await call.pace(5 + len(profile.names) + len(member.assigned))
+    return _ShareGroup.Member(
+        member_id=member.member_id,
+        rack_id=profile.rack_id,
+        member_epoch=member.epoch,
+        client_id=profile.client_id,
+        client_host=f"/{profile.client_host}",  # Java prints addresses this way.
+        subscribed_topic_names=list(filter(None, map(kafka_name, profile.names))),
+        assignment=_described_assignment(_ShareGroup.Member.Assignment, member.assigned),
+    )
+
+
+async def _subscribed_names(call: KafkaCall, names: Sequence[str] | None) -> tuple[str, ...] | None:
+    """Returns sorted full names. An invalid name is left out, like a topic that never appears."""
+    if names is None:
+        return None
+    if len(distinct := set(names)) > GROUP_TOPICS_MAX:
+        raise RequestRefused("QUOTA", f"a group can use {GROUP_TOPICS_MAX} topics at most")
+    found = []
+    for name in distinct:
+        with suppress(RequestRefused):
+            found.append(topic_name(name))
+    await call.pace(len(distinct))
+    return tuple(sorted(found))
+
+
+def _heartbeat_response(kind: Any, answer: HeartbeatAnswer, interval_ms: int) -> Any:
+    response = kind(
+        member_id=answer.member_id, member_epoch=answer.epoch, heartbeat_interval_ms=interval_ms
+    )
+    if answer.assignment is not None:
+        row = kind.Assignment.TopicPartitions
+        response.assignment = kind.Assignment(
+            topic_partitions=[
+                row(topic_id=topic_uuid(topic.topic_id), partitions=sorted(numbers))
+                for topic, numbers in sorted(answer.assignment.items())
+            ]
+        )
+    return response
+
+
+async def _described_groups(
+    api: BrokerApi, call: KafkaCall, request: Any, machine: type[EpochGroup]
+) -> list[Any]:
+    """Returns a description or an error for each group that the request names."""
+    kind = _ShareGroup if machine is ShareGroupMachine else _ConsumerGroup
+    member_of = _share_member if machine is ShareGroupMachine else _consumer_member
+    groups = []
+    for name in dict.fromkeys(request.group_ids):
+        await call.pace(10)
+        try:
+            found = await api.groups.describe_epochs(name, machine, call.context)
+        except FAILURES as why:
+            groups.append(kind(group_id=name, **error_fields(call, why)))
+            continue
+        group = kind(
+            group_id=name,
+            group_state=found.state.value,
+            group_epoch=found.epoch,
+            assignment_epoch=found.assignment_epoch,
+            assignor_name=found.assignor,
+            members=[await member_of(call, member) for member in found.members],
+        )
+        if request.include_authorized_operations:
+            group.authorized_operations = await group_operations(api, call, name)
+        groups.append(group)
+    return groups
+
+
+def _described_assignment(kind: Any, assignment: Assignment) -> Any:
+    return kind(
+        topic_partitions=[
+            kind.TopicPartitions(
+                topic_id=topic_uuid(topic.topic_id),
+                topic_name=kafka_name(topic.name) or topic.name,
+                partitions=sorted(numbers),
+            )
+            for topic, numbers in sorted(assignment.items())
+        ]
     )

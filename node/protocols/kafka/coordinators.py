@@ -11,11 +11,10 @@ from kafka.protocol.metadata.find_coordinator import FindCoordinatorRequest, Fin
 from node.api.topics.groups import GroupRefused
 from node.base.rpc.errors import RequestRefused
 from node.protocols.kafka.brokers import BrokerAddress
-from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.group_errors import FAILURES, group_code
-from node.protocols.kafka.routes import KafkaModule, KafkaRoute
-from node.protocols.kafka.transaction_errors import transaction_code
+from node.protocols.kafka.routes import SUCCESS, KafkaCall, KafkaModule, KafkaRoute
+from node.protocols.kafka.transactions import transaction_code
 
 _GROUP_KEY, _TRANSACTION_KEY = 0, 1
 _FIRST_BATCHED_VERSION = 4
@@ -42,11 +41,8 @@ class KafkaCoordinators(KafkaModule):
         if not is_batched:
             return FindCoordinatorResponse(**found[0])
         entry = FindCoordinatorResponse.Coordinator
-        return FindCoordinatorResponse(
-            coordinators=await call.rows(
-                entry(key=key, **fields) for key, fields in zip(keys, found, strict=True)
-            )
-        )
+        rows = (entry(key=key, **fields) for key, fields in zip(keys, found, strict=True))
+        return FindCoordinatorResponse(coordinators=await call.rows(rows))
 
     async def _of_groups(self, call: KafkaCall, names: Sequence[str]) -> list[dict[str, Any]]:
         try:
@@ -80,8 +76,7 @@ class KafkaCoordinators(KafkaModule):
 
 
 def _found(broker: BrokerAddress) -> dict[str, Any]:
-    address = {"node_id": broker.node_id, "host": broker.host, "port": broker.port}
-    return {"error_code": 0, "error_message": None, **address}
+    return {**SUCCESS, "node_id": broker.node_id, "host": broker.host, "port": broker.port}
 
 
 def _failed(code: KafkaCode, message: str) -> dict[str, Any]:

@@ -102,13 +102,12 @@ def invalid_request(message: str) -> KafkaRefused:
     return KafkaRefused(KafkaCode.INVALID_REQUEST, message)
 
 
+LEADERLESS = ("NO_LEADER", "NOT_LEADER", "NODE_DRAINING", "STALE_PARTITIONS")
+DENIED = ("PERMISSION_DENIED", "UNAUTHENTICATED")
+
+
 _REASONS: dict[KafkaCode, tuple[str, ...]] = {
-    KafkaCode.NOT_LEADER_OR_FOLLOWER: (
-        "NO_LEADER",
-        "NOT_LEADER",
-        "NODE_DRAINING",
-        "STALE_PARTITIONS",
-    ),
+    KafkaCode.NOT_LEADER_OR_FOLLOWER: LEADERLESS,
     # Clients retry this code, and do not assume that nothing was stored.
     KafkaCode.REQUEST_TIMED_OUT: ("OUTCOME_UNKNOWN", "THROTTLED", "WINDOW_EXCEEDED", "DEDUP_FULL"),
     KafkaCode.KAFKA_STORAGE_ERROR: ("DISK_FULL", "CORRUPT", "REMOTE_UNAVAILABLE"),
@@ -132,7 +131,7 @@ _REASONS: dict[KafkaCode, tuple[str, ...]] = {
     KafkaCode.INVALID_CONFIG: ("BAD_CONFIG",),
     KafkaCode.INVALID_REQUEST: ("BAD_REQUEST", "OPERATION_CONFLICT"),
     KafkaCode.UNSUPPORTED_VERSION: ("FEATURE_NOT_ENABLED",),
-    KafkaCode.TOPIC_AUTHORIZATION_FAILED: ("PERMISSION_DENIED", "UNAUTHENTICATED"),
+    KafkaCode.TOPIC_AUTHORIZATION_FAILED: DENIED,
 }
 _CODES = {reason: code for code, reasons in _REASONS.items() for reason in reasons}
 # These parts of a topic's definition are not configs in Kafka.

@@ -1,4 +1,8 @@
-"""Serves Fetch. There are no fetch sessions, so every request names all its partitions."""
+"""Serves Fetch. There are no fetch sessions, so every request names all its partitions.
+
+A request first waits until its partitions have enough records. It then reads and transcodes as many
+as fit into the response. A client that names its rack may be redirected to a replica there.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +19,11 @@ from node.api.topics.log_reading import FetchedPartition
 from node.base.rpc.errors import RequestRefused
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.kafka.batches.batch_encoder import encode_steps, gap_marker
-from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, code_of
 from node.protocols.kafka.fetch_response import FetchAnswer, encode_fetch_response
 from node.protocols.kafka.names import topic_name
 from node.protocols.kafka.read_replicas import ReadReplicas
-from node.protocols.kafka.routes import KafkaModule, KafkaRoute
+from node.protocols.kafka.routes import KafkaCall, KafkaModule, KafkaRoute
 from node.v1 import wire_pb2 as wire
 
 # A response has at most this many bytes of records before compression, plus one batch.
@@ -119,9 +122,8 @@ class KafkaFetch(KafkaModule):
     async def _fetch(self, call: KafkaCall, request: Any) -> list[bytes]:
         if request.session_epoch not in (-1, 0):
             code = call.fail(KafkaCode.FETCH_SESSION_ID_NOT_FOUND)
-            return await self._api.work.run(
-                encode_fetch_response(call.version, call.throttle_ms(), code, [])
-            )
+            steps = encode_fetch_response(call.version, call.throttle_ms(), code, [])
+            return await self._api.work.run(steps)
         asked = [(topic.topic, one) for topic in request.topics for one in topic.partitions]
         is_committed = request.isolation_level == READ_COMMITTED
         partitions = await call.rows(_partition(name, one, is_committed) for name, one in asked)
@@ -138,23 +140,19 @@ class KafkaFetch(KafkaModule):
         if request.rack_id:
             lost = [one for one in partitions if _is_unavailable(one) and not batches.get(one)]
             elsewhere |= await self._replicas.instead(call, lost)
-        answers = iter(
-            await call.rows(
-                _answer(call, one, batches.get(one, []), elsewhere.get(one, -1))
-                for one in partitions
-            )
-        )
+        rows = (_answer(call, p, batches.get(p, []), elsewhere.get(p, -1)) for p in partitions)
+        answers = iter(await call.rows(rows))
         topics = await call.rows(
             (t.topic, list(islice(answers, len(t.partitions)))) for t in request.topics
         )
-        return await self._api.work.run(
-            encode_fetch_response(call.version, call.throttle_ms(), KafkaCode.NONE, topics)
-        )
+        steps = encode_fetch_response(call.version, call.throttle_ms(), KafkaCode.NONE, topics)
+        return await self._api.work.run(steps)
 
     async def _wait(
         self, call: KafkaCall, request: Any, partitions: list[FetchedPartition]
     ) -> dict[FetchedPartition, int]:
-        """Returns at once with the partitions that the client should fetch from other nodes."""
+        """Waits for records. If the client should fetch some partitions from other nodes, it
+        returns at once with those node ids."""
         woken, elsewhere = asyncio.Event(), {}
         self._waiting[woken] = None
         try:
@@ -183,6 +181,7 @@ class KafkaFetch(KafkaModule):
     async def _fill(
         self, call: KafkaCall, one: FetchedPartition, bytes_max: int, room: _ResponseRoom
     ) -> list[bytes]:
+        """Returns the encoded batches of one partition that fit, and advances its offset."""
         batches: list[bytes] = []
         start, allows_zstd = one.offset, call.version >= _FIRST_ZSTD_VERSION
         while one.refused is None and one.offset < one.readable_end and room.allows(bytes_max):
@@ -200,7 +199,9 @@ class KafkaFetch(KafkaModule):
                     return batches
                 batches += encoded
                 self._log.count_sent(delivery, size, call.context)
-                bytes_max, room.bytes, room.is_empty = bytes_max - size, room.bytes - size, False
+                bytes_max -= size
+                room.bytes -= size
+                room.is_empty = False
             # The next batch is probably as large as the last, and is not read if it would not fit.
             if one.offset == before or (deliveries and size > min(bytes_max, room.bytes)):
                 break

@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import logging
+from typing import Any
 
 from node.api.topics.groups import Failure, GroupRefused
 from node.base.rpc.errors import RequestRefused
-from node.protocols.kafka.call import KafkaCall
-from node.protocols.kafka.errors import KafkaCode, KafkaRefused
+from node.protocols.kafka.errors import DENIED, KafkaCode, KafkaRefused
+from node.protocols.kafka.routes import KafkaCall
 
 logger = logging.getLogger(__name__)
 
 FAILURES = (GroupRefused, RequestRefused)
 
-# Clients end the consumer at most other codes, so everything else must look like a moved
+# Clients end the consumer at most other codes, so every other refusal is reported as a moved
 # coordinator, after which they repeat the request.
 _FINAL = {
-    "PERMISSION_DENIED": KafkaCode.GROUP_AUTHORIZATION_FAILED,
-    "UNAUTHENTICATED": KafkaCode.GROUP_AUTHORIZATION_FAILED,
+    **dict.fromkeys(DENIED, KafkaCode.GROUP_AUTHORIZATION_FAILED),
     "QUOTA": KafkaCode.POLICY_VIOLATION,
     "READ_ONLY": KafkaCode.POLICY_VIOLATION,
     "BAD_CONFIG": KafkaCode.POLICY_VIOLATION,
@@ -46,3 +46,8 @@ def group_code(call: KafkaCall, why: Failure | KafkaRefused | None) -> KafkaCode
     if code in _EXPLAINED and not call.first_error:
         logger.info("refused a group request from %s: %s", call.context.client_host(), why)
     return code if code in _STEPS_OF_A_REBALANCE else call.fail(code)
+
+
+def error_fields(call: KafkaCall, why: Failure) -> dict[str, Any]:
+    message = why.error.message if isinstance(why, RequestRefused) else str(why)
+    return {"error_code": group_code(call, why), "error_message": message}

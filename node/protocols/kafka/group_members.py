@@ -30,7 +30,6 @@ from node.api.topics.groups import (
     MemberClaim,
 )
 from node.base.rpc.errors import RequestRefused
-from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.consumer_protocol import (
     encode_assignment,
     owned_partitions,
@@ -39,7 +38,7 @@ from node.protocols.kafka.consumer_protocol import (
 )
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.group_errors import FAILURES, group_code
-from node.protocols.kafka.routes import KafkaModule, KafkaRoute
+from node.protocols.kafka.routes import KafkaCall, KafkaModule, KafkaRoute
 
 # Larger assignments are passed on without being read, and listings do not show their partitions.
 _PARSED_BYTES_MAX = 1 << 20
@@ -57,9 +56,8 @@ class KafkaGroupMembers(KafkaModule):
 
     async def _join(self, call: KafkaCall, request: Any) -> Any:
         try:
-            joined = await self._groups.join(
-                request.group_id, await _join_of(call, request), call.context
-            )
+            join = await _join_of(call, request)
+            joined = await self._groups.join(request.group_id, join, call.context)
         except FAILURES as why:
             given_id = why.member_id if isinstance(why, GroupRefused) else ""
             return JoinGroupResponse(
@@ -120,15 +118,12 @@ class KafkaGroupMembers(KafkaModule):
         except FAILURES as why:
             return LeaveGroupResponse(error_code=group_code(call, why), members=[])
         codes = [group_code(call, error and GroupRefused(error)) for error in errors]
-        return LeaveGroupResponse(
-            error_code=codes[0] if call.version < 3 else 0,
-            members=[
-                LeaveGroupResponse.MemberResponse(
-                    member_id=claim.member_id, group_instance_id=claim.instance_id, error_code=code
-                )
-                for claim, code in zip(claims, codes, strict=True)
-            ],
-        )
+        row = LeaveGroupResponse.MemberResponse
+        members = [
+            row(member_id=claim.member_id, group_instance_id=claim.instance_id, error_code=code)
+            for claim, code in zip(claims, codes, strict=True)
+        ]
+        return LeaveGroupResponse(error_code=codes[0] if call.version < 3 else 0, members=members)
 
 
 def _is_loading(why: Failure) -> bool:
@@ -142,9 +137,8 @@ def _claim(request: Any) -> MemberClaim:
 
 async def _join_of(call: KafkaCall, request: Any) -> GroupJoin:
     protocols = {one.name: bytes(one.metadata) for one in request.protocols}
-    is_read = (
-        request.protocol_type == CONSUMER_PROTOCOL_TYPE and len(protocols) <= GROUP_PROTOCOLS_MAX
-    )
+    is_consumer = request.protocol_type == CONSUMER_PROTOCOL_TYPE
+    is_read = is_consumer and len(protocols) <= GROUP_PROTOCOLS_MAX
     topics: set[str] = set()
     for metadata in protocols.values() if is_read else ():
         topics.update(subscribed_topics([metadata]))
@@ -152,16 +146,14 @@ async def _join_of(call: KafkaCall, request: Any) -> GroupJoin:
             text = f"a consumer group can use {GROUP_TOPICS_MAX} topics at most"
             raise RequestRefused("QUOTA", text)
         await call.pace(len(metadata) // _NAME_BYTES)
-    rebalance_timeout_ms = request.rebalance_timeout_ms
+    rebalance_ms = request.rebalance_timeout_ms
     return GroupJoin(
         member_id=request.member_id,
         instance_id=request.group_instance_id,
         client_id=call.client_id,
         client_host=call.context.client_host(),
         session_timeout_ms=request.session_timeout_ms,
-        rebalance_timeout_ms=(
-            request.session_timeout_ms if rebalance_timeout_ms < 0 else rebalance_timeout_ms
-        ),
+        rebalance_timeout_ms=request.session_timeout_ms if rebalance_ms < 0 else rebalance_ms,
         protocol_type=request.protocol_type,
         protocols=protocols,
         topics=tuple(sorted(topics)),

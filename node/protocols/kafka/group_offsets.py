@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from kafka.protocol.consumer.group import (
@@ -26,13 +27,11 @@ from node.api.topics.groups import (
 )
 from node.api.transactions.fenced import TransactionRef
 from node.base.rpc.errors import RequestRefused
-from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 from node.protocols.kafka.group_errors import FAILURES, group_code
 from node.protocols.kafka.names import kafka_name, topic_name
-from node.protocols.kafka.routes import KafkaModule, KafkaRoute
-from node.protocols.kafka.transaction_errors import transaction_code
-from node.protocols.kafka.transactions import producer_of
+from node.protocols.kafka.routes import KafkaCall, KafkaModule, KafkaRoute
+from node.protocols.kafka.transactions import producer_of, transaction_code
 
 _NO_TOPIC = "invalid/"  # No topic has this name, so the broker treats it as unknown.
 _NO_OFFSET = CommittedOffset()
@@ -71,14 +70,9 @@ class KafkaGroupOffsets(KafkaModule):
     async def _stage(self, call: KafkaCall, request: Any) -> Any:
         async def enlist(names: Sequence[PartitionName]) -> TransactionRef:
             may_begin = call.version >= _FIRST_BEGINNING_VERSION
+            join = partial(self._transactions.join, request.transactional_id, producer_of(request))
             try:
-                return await self._transactions.join(
-                    request.transactional_id,
-                    producer_of(request),
-                    names,
-                    call.context,
-                    may_begin=may_begin,
-                )
+                return await join(names, call.context, may_begin=may_begin)
             except RequestRefused as refused:
                 code = transaction_code(refused, knows_fenced=False)
                 raise KafkaRefused(code, refused.error.message) from refused
@@ -180,24 +174,21 @@ class KafkaGroupOffsets(KafkaModule):
                 error_code=codes.get(name, KafkaCode.NONE),
             )
 
-        return code, [
-            kinds[0](
-                name=name,
-                partitions=await call.rows(result((_full_name(name), n)) for n in partitions),
-            )
-            for name, partitions in asked.items()
-        ]
+        topics = []
+        for name, numbers in asked.items():
+            partitions = await call.rows(result((_full_name(name), n)) for n in numbers)
+            topics.append(kinds[0](name=name, partitions=partitions))
+        return code, topics
 
 
 def _as_generations(failures: _Failures) -> _Failures:
     """Replaces the error that only OffsetCommit 9 and later can have."""
+    replaced = dict(failures)
     illegal = GroupRefused(GroupError.ILLEGAL_GENERATION)
-    return {
-        name: illegal
-        if isinstance(why, GroupRefused) and why.error is GroupError.STALE_MEMBER_EPOCH
-        else why
-        for name, why in failures.items()
-    }
+    for name, why in failures.items():
+        if isinstance(why, GroupRefused) and why.error is GroupError.STALE_MEMBER_EPOCH:
+            replaced[name] = illegal
+    return replaced
 
 
 def _parts(names: Sequence[PartitionName]) -> Iterable[Sequence[PartitionName]]:
@@ -222,19 +213,14 @@ def _partition_code(code: KafkaCode, version: int) -> KafkaCode:
 
 
 async def _offsets_of(call: KafkaCall, request: Any) -> dict[PartitionName, CommittedOffset]:
-    pairs = (
-        (
-            (_full_name(topic.name), one.partition_index),
-            CommittedOffset(
-                one.committed_offset,
-                one.committed_metadata or "",
-                leader_epoch=one.committed_leader_epoch,
-            ),
-        )
-        for topic in request.topics
-        for one in topic.partitions
-    )
-    return dict(await call.rows(pairs))
+    def pairs() -> Iterator[tuple[PartitionName, CommittedOffset]]:
+        for topic in request.topics:
+            for one in topic.partitions:
+                metadata, epoch = one.committed_metadata or "", one.committed_leader_epoch
+                offset = CommittedOffset(one.committed_offset, metadata, leader_epoch=epoch)
+                yield (_full_name(topic.name), one.partition_index), offset
+
+    return dict(await call.rows(pairs()))
 
 
 def _full_name(name: str) -> str:

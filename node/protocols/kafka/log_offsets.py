@@ -16,11 +16,10 @@ from node.api.records import NUMBER_MAX
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
 from node.protocols.kafka.admin.topic_configs import TopicConfigs
-from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.fetch import READ_COMMITTED
 from node.protocols.kafka.names import topic_name
-from node.protocols.kafka.routes import KafkaModule, KafkaRoute
+from node.protocols.kafka.routes import KafkaCall, KafkaModule, KafkaRoute
 from node.protocols.kafka.topic_lookup import find_topic
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
@@ -57,20 +56,13 @@ class KafkaLogOffsets(KafkaModule):
     async def _list_partition(
         self, call: KafkaCall, is_committed: bool, name: str, wanted: Any
     ) -> Any:
-        partition, code, offset, time_ms = wanted.partition_index, KafkaCode.NONE, -1, -1
+        index = wanted.partition_index
+        row = partial(_ListedTopic.ListOffsetsPartitionResponse, partition_index=index)
         try:
-            offset, time_ms = await self._find(
-                call, name, partition, wanted.timestamp, is_committed
-            )
+            offset, time_ms = await self._find(call, name, index, wanted.timestamp, is_committed)
         except RequestRefused as refused:
-            code = call.fail(refused)
-        return _ListedTopic.ListOffsetsPartitionResponse(
-            partition_index=partition,
-            error_code=code,
-            timestamp=time_ms,
-            offset=offset,
-            leader_epoch=-1,
-        )
+            return row(error_code=call.fail(refused), timestamp=-1, offset=-1, leader_epoch=-1)
+        return row(error_code=KafkaCode.NONE, timestamp=time_ms, offset=offset, leader_epoch=-1)
 
     async def _find(
         self, call: KafkaCall, name: str, partition: int, time_ms: int, is_committed: bool
@@ -128,7 +120,9 @@ class KafkaLogOffsets(KafkaModule):
         return DeleteRecordsResponse(topics=results)
 
     async def _delete_in_partition(self, call: KafkaCall, name: str, wanted: Any) -> Any:
-        partition, offset, code, first_offset = wanted.partition_index, wanted.offset, 0, -1
+        partition, offset = wanted.partition_index, wanted.offset
+        code = KafkaCode.NONE
+        first_offset = -1
         try:
             topic = checked_name(name, partition)
             if offset == LATEST:

@@ -133,9 +133,8 @@ def count_elements(item: Any, count: int = 0) -> int:
         ]
     for name, is_struct, is_nested in arrays:
         if is_struct:
-            count = (
-                count if (inner := getattr(item, name)) is None else count_elements(inner, count)
-            )
+            if (inner := getattr(item, name)) is not None:
+                count = count_elements(inner, count)
             continue
         elements = getattr(item, name) or ()
         count += len(elements)

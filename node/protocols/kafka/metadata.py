@@ -22,10 +22,9 @@ from node.protocols.connection.server import ProtocolServer
 from node.protocols.kafka.admin.topic_configs import new_configs
 from node.protocols.kafka.authorized_operations import allowed_operations
 from node.protocols.kafka.brokers import BrokerAddress
-from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, code_of
 from node.protocols.kafka.names import topic_name, topic_uuid
-from node.protocols.kafka.routes import KafkaModule, KafkaRoute
+from node.protocols.kafka.routes import KafkaCall, KafkaModule, KafkaRoute
 from node.protocols.kafka.topic_lookup import find_topics, names_by_uuid, visible_topics
 from quorumq.v1 import admin_pb2 as pb
 

@@ -1,4 +1,9 @@
-"""Serves Produce."""
+"""Serves Produce.
+
+The requests of a connection overlap, and pass through two phases, each in their order of arrival.
+First every batch is checked, transcoded and queued for its partition. Then the outcomes are
+collected. Decompression can inflate a batch, so it first reserves memory from `inflations`.
+"""
 
 from __future__ import annotations
 
@@ -28,12 +33,11 @@ from node.protocols.kafka.batches.batch_format import (
     parse_header,
 )
 from node.protocols.kafka.batches.decompression import KafkaCodec
-from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused, code_of
 from node.protocols.kafka.names import topic_name
 from node.protocols.kafka.produce_order import PartitionKey, ProduceOrder, is_gap
-from node.protocols.kafka.routes import CloseConnection, KafkaModule, KafkaRoute
-from node.protocols.kafka.transaction_errors import transaction_code
+from node.protocols.kafka.routes import CloseConnection, KafkaCall, KafkaModule, KafkaRoute
+from node.protocols.kafka.transactions import transaction_code
 from node.v1 import wire_pb2 as wire
 
 # The size of a request accounts for batches that transcoding enlarges by up to this factor.
@@ -60,6 +64,8 @@ _PartitionResponse = _TopicResponse.PartitionProduceResponse
 
 @dataclass(slots=True)
 class _PendingBatch:
+    """Follows the batch of one partition from the request to its row in the response."""
+
     key: PartitionKey
     sequence: SelfFencedSequence | None = None
     target: AppendTarget | None = None
@@ -80,12 +86,9 @@ class _PendingBatch:
             self.code, self.message = code_of(why), why.error.message
 
     def name_records(self, faults: dict[int, str]) -> None:
-        self.record_errors = [
-            _PartitionResponse.BatchIndexAndErrorMessage(
-                batch_index=index, batch_index_error_message=text
-            )
-            for index, text in faults.items()
-        ]
+        row = _PartitionResponse.BatchIndexAndErrorMessage
+        errors = (row(batch_index=n, batch_index_error_message=text) for n, text in faults.items())
+        self.record_errors = list(errors)
         if faults:
             index, text = next(iter(faults.items()))
             more = f" (and {len(faults) - 1} more)" if len(faults) > 1 else ""
@@ -115,7 +118,9 @@ class KafkaProduce(KafkaModule):
     async def _produce(self, call: KafkaCall, request: Any) -> Any:
         if call.version < _FIRST_SERVED_VERSION:
             raise CloseConnection(f"version {call.version} has an unsupported message format")
-        order, received_at = self._order(call), asyncio.get_running_loop().time()
+        if (order := self._orders.get(call.closed)) is None:
+            order = self._orders[call.closed] = ProduceOrder()
+        received_at = asyncio.get_running_loop().time()
         call.limit_time(min(max(request.timeout_ms, _TIMEOUT_MS_MIN), _TIMEOUT_MS_MAX))
         previous, finished = order.next_turn()
         try:
@@ -135,19 +140,11 @@ class KafkaProduce(KafkaModule):
             return None
         if call.first_error and call.version >= _FIRST_RECORD_ERRORS_VERSION:
             await self._name_invalid_records(call, request, topics)
-        responses = [
-            _TopicResponse(
-                name=topic.name, partition_responses=await call.rows(map(_response, batches))
-            )
-            for topic, batches in zip(request.topic_data, topics, strict=True)
-        ]
+        responses = []
+        for topic, batches in zip(request.topic_data, topics, strict=True):
+            rows = await call.rows(map(_response, batches))
+            responses.append(_TopicResponse(name=topic.name, partition_responses=rows))
         return ProduceResponse(responses=responses)
-
-    def _order(self, call: KafkaCall) -> ProduceOrder:
-        order = self._orders.get(call.closed)
-        if order is None:
-            order = self._orders[call.closed] = ProduceOrder()
-        return order
 
     async def _queue_all(self, call: KafkaCall, request: Any) -> list[list[_PendingBatch]]:
         """Transactional batches wait until the coordinator has confirmed all their partitions."""
@@ -160,7 +157,10 @@ class KafkaProduce(KafkaModule):
                 batches.append(pending := _PendingBatch((topic.name, one.index)))
                 data = bytes(one.records or b"")
                 try:
-                    _check_request(request)
+                    if request.acks not in (-1, 0, 1):
+                        raise KafkaRefused(
+                            KafkaCode.INVALID_REQUIRED_ACKS, "acks must be 0, 1 or all"
+                        )
                     header = await self._admit(call, pending, data)
                     if header.attributes & TRANSACTIONAL:
                         _check_transactional(request.transactional_id, header)
@@ -262,6 +262,7 @@ class KafkaProduce(KafkaModule):
     async def _finish(
         self, call: KafkaCall, order: ProduceOrder, pending: _PendingBatch, received_at: float
     ) -> None:
+        """Waits for a batch's outcome, and resends the batch if it has met a sequence gap."""
         key, sequence = pending.key, pending.sequence
         if pending.answered is not None:
             try:
@@ -320,11 +321,6 @@ class KafkaProduce(KafkaModule):
         call.limit_time(_TIMEOUT_MS_MAX)
         data = pending.data
         return await (await self._append(call, pending, data, parse_header(data), sequence))
-
-
-def _check_request(request: Any) -> None:
-    if request.acks not in (-1, 0, 1):
-        raise KafkaRefused(KafkaCode.INVALID_REQUIRED_ACKS, "acks must be 0, 1 or all")
 
 
 def _check_transactional(transactional_id: str | None, header: KafkaBatchHeader) -> None:

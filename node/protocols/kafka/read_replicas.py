@@ -8,7 +8,7 @@ from weakref import WeakKeyDictionary
 
 from node.api.topics.log_reading import FetchedPartition, LogReadingApi
 from node.protocols.kafka.brokers import KafkaBrokers
-from node.protocols.kafka.call import KafkaCall
+from node.protocols.kafka.routes import KafkaCall
 
 # A consumer that returns cannot use the other replica, for example because it does not reach it.
 # It is served here for this long, so that it advances even if two nodes disagree.

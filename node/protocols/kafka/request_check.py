@@ -2,6 +2,8 @@
 
 Its decoder trusts counts and lengths, accepts null anywhere, and copies the rest of the request for
 each section of tagged fields. This check follows the same schemas and allocates nothing.
+
+Each schema is compiled once into a plan: a tuple of `_Step`s that skip its fields.
 """
 
 from __future__ import annotations

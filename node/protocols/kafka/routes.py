@@ -1,15 +1,90 @@
-"""Defines how a group of Kafka APIs plugs into the listener."""
+"""Defines how handlers plug into the Kafka listener.
+
+A `KafkaModule` serves related APIs, and has a `KafkaRoute` for each. The route's handler receives
+the decoded request together with a `KafkaCall`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass
-from typing import Any
+from itertools import islice
+from typing import Any, TypeVar
 
 from node.api.auth.quotas import Traffic
+from node.api.context import RequestContext
+from node.base.rpc.errors import RequestRefused
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.kafka.brokers import KafkaBrokers
-from node.protocols.kafka.call import KafkaCall
+from node.protocols.kafka.errors import KafkaCode, KafkaRefused, code_of
+
+T = TypeVar("T")
+
+_ROWS_PER_TURN = 250
+SUCCESS: dict[str, Any] = {"error_code": KafkaCode.NONE, "error_message": None}
+
+
+@dataclass(slots=True)
+class KafkaCall:
+    """Accompanies a request. The context belongs to this request alone, and has no deadline."""
+
+    context: RequestContext
+    version: int
+    client_id: str
+    # All requests of a connection share this future, so it identifies the connection. It is done
+    # once the connection has closed and its requests have ended.
+    closed: asyncio.Future[None]
+    # This returns how long the caller's quota for the route's traffic delays its next request.
+    throttle_ms: Callable[[], int]
+    first_error: KafkaCode = KafkaCode.NONE
+    _unpaced_rows: int = 0
+
+    def fail(self, why: KafkaCode | RequestRefused) -> KafkaCode:
+        """Returns the code to put in the response. Metrics count the first one of each request."""
+        code = code_of(why) if isinstance(why, RequestRefused) else why
+        self.first_error = self.first_error or code
+        return code
+
+    def error(
+        self, why: KafkaRefused | RequestRefused | None, codes: Mapping[str, KafkaCode]
+    ) -> dict[str, Any]:
+        """Returns the error fields of a response. `codes` overrides the usual code of a reason."""
+        if why is None:
+            return SUCCESS
+        if isinstance(why, KafkaRefused):
+            return {"error_code": self.fail(why.code), "error_message": str(why)}
+        code = self.fail(codes.get(why.reason, why))
+        return {"error_code": code, "error_message": why.error.message}
+
+    async def pace(self, rows: int = 1) -> None:
+        """Counts work of about 10 µs a row, and lets others run after every few milliseconds."""
+        self._unpaced_rows += rows
+        if self._unpaced_rows >= _ROWS_PER_TURN:
+            self._unpaced_rows = 0
+            await asyncio.sleep(0)
+
+    async def rows(self, rows: Iterable[T]) -> list[T]:
+        """Collects what a generator makes from the elements of a request, at that pace."""
+        source, found = iter(rows), list[T]()
+        while True:
+            found += (step := list(islice(source, _ROWS_PER_TURN)))
+            await self.pace(1 + len(step))
+            if len(step) < _ROWS_PER_TURN:
+                return found
+
+    async def merged(self, topics: Iterable[tuple[str, list[int]]]) -> dict[str, dict[int, None]]:
+        """Returns the partitions of each topic in the order of the request, without repeats."""
+        asked: dict[str, dict[int, None]] = {}
+        for name, partitions in topics:
+            asked.setdefault(name, {}).update(dict.fromkeys(partitions))
+            await self.pace()
+        return asked
+
+    def limit_time(self, timeout_ms: int) -> None:
+        """Makes the API calls of this request give up after `timeout_ms` from now."""
+        self.context.deadline = asyncio.get_running_loop().time() + timeout_ms / 1000
+
 
 # A handler returns a kafka-python response, an encoded response body as bytes or as a list of
 # parts, or None to send nothing. The connection adds the size and the header.

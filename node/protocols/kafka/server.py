@@ -11,13 +11,11 @@ from node.protocols.kafka.admin.acl_admin import AclRequests
 from node.protocols.kafka.admin.cluster_admin import ClusterRequests
 from node.protocols.kafka.admin.config_admin import ConfigRequests
 from node.protocols.kafka.admin.group_admin import KafkaGroupAdmin
-from node.protocols.kafka.admin.log_dirs import LogDirRequests
 from node.protocols.kafka.admin.placement_admin import PlacementRequests
-from node.protocols.kafka.admin.quota_admin import QuotaRequests
-from node.protocols.kafka.admin.scram_admin import ScramRequests
 from node.protocols.kafka.admin.share_offset_admin import KafkaShareOffsets
 from node.protocols.kafka.admin.topic_admin import TopicRequests
 from node.protocols.kafka.admin.transaction_admin import KafkaTransactionAdmin
+from node.protocols.kafka.admin.user_admin import UserRequests
 from node.protocols.kafka.connection import KafkaConnection
 from node.protocols.kafka.consumer_groups import KafkaConsumerGroups
 from node.protocols.kafka.coordinators import KafkaCoordinators
@@ -26,12 +24,11 @@ from node.protocols.kafka.group_members import KafkaGroupMembers
 from node.protocols.kafka.group_offsets import KafkaGroupOffsets
 from node.protocols.kafka.log_offsets import KafkaLogOffsets
 from node.protocols.kafka.metadata import MetadataRequests
+from node.protocols.kafka.negotiation import Negotiation
 from node.protocols.kafka.produce import KafkaProduce
 from node.protocols.kafka.routes import KafkaRoute
-from node.protocols.kafka.share_groups import KafkaShareGroups
 from node.protocols.kafka.shares.requests import KafkaShares
 from node.protocols.kafka.transactions import KafkaTransactions
-from node.protocols.kafka.versions import Negotiation
 
 RECEIVING_BYTES_MAX = 96 << 20
 
@@ -51,10 +48,8 @@ class KafkaServer(ProtocolServer):
             ConfigRequests(self),
             ClusterRequests(self),
             PlacementRequests(self),
-            LogDirRequests(self),
             AclRequests(self),
-            ScramRequests(self),
-            QuotaRequests(self),
+            UserRequests(self),
             KafkaProduce(self),
             KafkaFetch(self),
             KafkaShares(self),
@@ -64,7 +59,6 @@ class KafkaServer(ProtocolServer):
             KafkaConsumerGroups(self),
             KafkaGroupOffsets(self),
             KafkaGroupAdmin(self),
-            KafkaShareGroups(self),
             KafkaShareOffsets(self),
             KafkaTransactions(self),
             KafkaTransactionAdmin(self),

@@ -1,4 +1,8 @@
-"""Finds the topics that an administrative request names, and reports the outcome for each."""
+"""Finds the topics that an administrative request names, and reports the outcome of each item.
+
+Kafka answers such a request item by item, each with an error code and a message. Here an outcome is
+a dict of those fields, which the handler passes to the response's constructor.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +14,9 @@ from uuid import UUID
 
 from node.api.topics.topology import Topic, TopologyApi
 from node.base.rpc.errors import RequestRefused
-from node.protocols.kafka.call import KafkaCall
-from node.protocols.kafka.errors import KafkaCode, KafkaRefused, code_of
+from node.protocols.kafka.errors import DENIED, LEADERLESS, KafkaCode, KafkaRefused
 from node.protocols.kafka.names import kafka_name, topic_name, topic_uuid
-from node.protocols.kafka.routes import CloseConnection
+from node.protocols.kafka.routes import SUCCESS, CloseConnection, KafkaCall
 
 T = TypeVar("T")
 
@@ -22,6 +25,17 @@ NAMES_MAX = 10_000  # A cluster has no more topics than this.
 _NAMES_PER_TURN = 500
 # Kafka treats a timeout of 0 as a request to return early, and still makes the change.
 _TIMEOUT_MS_MIN, _TIMEOUT_MS_MAX = 5_000, 120_000
+# In an administrative request, it is the controller that has no leader.
+_ADMIN_CODES = dict.fromkeys(LEADERLESS, KafkaCode.REQUEST_TIMED_OUT)
+_CLUSTER_DENIED = dict.fromkeys(DENIED, KafkaCode.CLUSTER_AUTHORIZATION_FAILED)
+
+FAILURES = (KafkaRefused, RequestRefused)
+
+_SECURITY_CODES = _CLUSTER_DENIED | {
+    "USER_NOT_FOUND": KafkaCode.RESOURCE_NOT_FOUND,
+    "BAD_NAME": KafkaCode.INVALID_REQUEST,
+    "NO_LEADER": KafkaCode.REQUEST_TIMED_OUT,
+}
 
 
 async def find_topics(
@@ -109,21 +123,16 @@ async def outcome(
     try:
         if not call.context.time_remaining():
             raise KafkaRefused(KafkaCode.REQUEST_TIMED_OUT, "the request ran out of time")
-        return {"error_code": 0, "error_message": None, **(await serve(*arguments) or {})}
-    except KafkaRefused as refused:
-        return {"error_code": call.fail(refused.code), "error_message": str(refused)}
-    except RequestRefused as refused:
-        return _failure(call, refused, code_of(refused))
+        return SUCCESS | (await serve(*arguments) or {})
+    except FAILURES as why:
+        return call.error(why, _ADMIN_CODES)
 
 
 def cluster_failure(call: KafkaCall, refused: RequestRefused) -> dict[str, Any]:
     """Returns the error fields for the refusal of a request that needs a right on the cluster."""
-    code = code_of(refused)
-    is_denied = code is KafkaCode.TOPIC_AUTHORIZATION_FAILED
-    return _failure(call, refused, KafkaCode.CLUSTER_AUTHORIZATION_FAILED if is_denied else code)
+    return call.error(refused, _ADMIN_CODES | _CLUSTER_DENIED)
 
 
-def _failure(call: KafkaCall, refused: RequestRefused, code: KafkaCode) -> dict[str, Any]:
-    if code is KafkaCode.NOT_LEADER_OR_FOLLOWER:  # It is the controller that has no leader.
-        code = KafkaCode.REQUEST_TIMED_OUT
-    return {"error_code": call.fail(code), "error_message": refused.error.message}
+def failure(call: KafkaCall, why: KafkaRefused | RequestRefused) -> dict[str, Any]:
+    """Returns the error fields for a request that administers users, ACLs or quotas."""
+    return call.error(why, _SECURITY_CODES)

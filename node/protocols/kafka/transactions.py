@@ -11,6 +11,7 @@ transaction that its connection has last joined. If the client does mean a later
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
@@ -19,17 +20,36 @@ from kafka.protocol.producer import transaction as wire
 
 from node.api.transactions.fenced import ProducerEpoch
 from node.base.rpc.errors import RequestRefused, bad_request
+from node.base.work.runners import PacedItems
 from node.protocols.connection.server import ProtocolServer
-from node.protocols.kafka.call import KafkaCall
-from node.protocols.kafka.errors import KafkaCode, code_of
+from node.protocols.kafka.errors import DENIED, KafkaCode, code_of
 from node.protocols.kafka.names import topic_name
-from node.protocols.kafka.routes import KafkaModule, KafkaRoute
-from node.protocols.kafka.transaction_errors import transaction_code
+from node.protocols.kafka.routes import KafkaCall, KafkaModule, KafkaRoute
 
 _FIRST_FENCED_VERSION, _FIRST_FENCED_INIT_VERSION, _FIRST_BUMPING_VERSION = 2, 4, 5
 _STEP_MS = 10_000
 _PARTITIONS_PER_TURN = 100
 _AddedTopic = wire.AddPartitionsToTxnResponse.AddPartitionsToTxnTopicResult
+
+logger = logging.getLogger(__name__)
+
+_FINAL = {
+    **dict.fromkeys(DENIED, KafkaCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED),
+    # Every client gives up at this code, whereas some retry UNSUPPORTED_VERSION for ever.
+    "FEATURE_NOT_ENABLED": KafkaCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
+    "PRODUCER_FENCED": KafkaCode.PRODUCER_FENCED,
+    # As in Kafka, a producer whose transaction has timed out is told that it is fenced.
+    "TRANSACTION_ABORTED": KafkaCode.PRODUCER_FENCED,
+    "PRODUCER_EXPIRED": KafkaCode.INVALID_PRODUCER_ID_MAPPING,
+    "TRANSACTION_NOT_FOUND": KafkaCode.TRANSACTIONAL_ID_NOT_FOUND,
+    "TRANSACTION_NOT_OPEN": KafkaCode.INVALID_TXN_STATE,
+    "BAD_REQUEST": KafkaCode.INVALID_REQUEST,
+    "BAD_NAME": KafkaCode.INVALID_REQUEST,
+    "QUOTA": KafkaCode.POLICY_VIOLATION,
+    "READ_ONLY": KafkaCode.POLICY_VIOLATION,
+    "INTERNAL": KafkaCode.UNKNOWN_SERVER_ERROR,
+}
+_EXPLAINED = ("FEATURE_NOT_ENABLED", "BAD_REQUEST", "BAD_NAME", "QUOTA", "READ_ONLY")
 
 
 class _Joined(NamedTuple):
@@ -72,9 +92,7 @@ class KafkaTransactions(KafkaModule):
                 knows_fenced = call.version >= _FIRST_FENCED_INIT_VERSION
                 code = transaction_code(refused, knows_fenced=knows_fenced)
             return response(error_code=call.fail(code), producer_id=-1, producer_epoch=-1)
-        return response(
-            error_code=0, producer_id=producer.producer_id, producer_epoch=producer.epoch
-        )
+        return response(producer_id=producer.producer_id, producer_epoch=producer.epoch)
 
     async def _add_partitions(self, call: KafkaCall, request: Any) -> Any:
         """Adds all partitions or none."""
@@ -83,21 +101,16 @@ class KafkaTransactions(KafkaModule):
         codes, names = await self._check_partitions(call, topics)
         others = KafkaCode.OPERATION_NOT_ATTEMPTED
         if not codes:
-            others = await self._enlist(
-                call, request.v3_and_below_transactional_id, producer, names
+            transactional_id = request.v3_and_below_transactional_id
+            others = await self._enlist(call, transactional_id, producer, names)
+        row = _AddedTopic.AddPartitionsToTxnPartitionResult
+        results = []
+        for topic in topics:
+            partitions = await call.rows(
+                row(partition_index=n, partition_error_code=codes.get((topic.name, n), others))
+                for n in topic.partitions
             )
-        results = [
-            _AddedTopic(
-                name=topic.name,
-                results_by_partition=await call.rows(
-                    _AddedTopic.AddPartitionsToTxnPartitionResult(
-                        partition_index=n, partition_error_code=codes.get((topic.name, n), others)
-                    )
-                    for n in topic.partitions
-                ),
-            )
-            for topic in topics
-        ]
+            results.append(_AddedTopic(name=topic.name, results_by_partition=partitions))
         return wire.AddPartitionsToTxnResponse(results_by_topic_v3_and_below=results)
 
     async def _check_partitions(
@@ -108,9 +121,7 @@ class KafkaTransactions(KafkaModule):
         call.limit_time(_STEP_MS)
         for topic in topics:
             refusal: KafkaCode | None = None
-            for number, partition in enumerate(sorted(set(topic.partitions)), 1):
-                if number % _PARTITIONS_PER_TURN == 0:
-                    await asyncio.sleep(0)
+            async for partition in PacedItems(sorted(set(topic.partitions)), _PARTITIONS_PER_TURN):
                 try:
                     # After one refusal, the rest would each wait for the controller.
                     if refusal is None:
@@ -162,9 +173,7 @@ class KafkaTransactions(KafkaModule):
                 self._joined.pop(call.closed, None)
             code = _failure(call, refused)
             return wire.EndTxnResponse(error_code=code, producer_id=-1, producer_epoch=-1)
-        return wire.EndTxnResponse(
-            error_code=0, producer_id=producer.producer_id, producer_epoch=producer.epoch
-        )
+        return wire.EndTxnResponse(producer_id=producer.producer_id, producer_epoch=producer.epoch)
 
 
 def producer_of(request: Any) -> ProducerEpoch:
@@ -190,6 +199,22 @@ def _partition_code(refused: RequestRefused) -> KafkaCode:
 
 
 def _idempotent_code(refused: RequestRefused) -> KafkaCode:
-    if refused.reason in ("PERMISSION_DENIED", "UNAUTHENTICATED"):
+    if refused.reason in DENIED:
         return KafkaCode.CLUSTER_AUTHORIZATION_FAILED
     return KafkaCode.COORDINATOR_LOAD_IN_PROGRESS if refused.error.retriable else code_of(refused)
+
+
+def transaction_code(refused: RequestRefused, *, knows_fenced: bool) -> KafkaCode:
+    """Returns the code, and logs a reason that the response has no room for.
+
+    `knows_fenced` states whether the request's version has PRODUCER_FENCED. After any temporary
+    refusal, the client sends FindCoordinator again and repeats its request.
+    """
+    if any(one.field == "timeout_ms" for one in refused.error.field_violations):
+        return KafkaCode.INVALID_TRANSACTION_TIMEOUT
+    code = _FINAL.get(refused.reason, KafkaCode.COORDINATOR_NOT_AVAILABLE)
+    if refused.reason in _EXPLAINED:
+        logger.info("refused a request of a Kafka transaction: %s", refused)
+    if code is KafkaCode.PRODUCER_FENCED and not knows_fenced:
+        return KafkaCode.INVALID_PRODUCER_EPOCH
+    return code

@@ -35,7 +35,10 @@ class Command:
         keys: tuple[int, int] = (0, 0),
         subcommands: Iterable[Command] = (),
     ) -> None:
-        self.name, self.arity, self.handler, self.keys = name, arity, handler, keys
+        self.name = name
+        self.arity = arity
+        self.handler = handler
+        self.keys = keys
         self.flags = flags.split()
         self.label = name.upper().replace("|", " ")
         self.is_local = not inspect.iscoroutinefunction(handler)

@@ -97,6 +97,8 @@ class RedisConnection(ClientConnection):
         return True
 
     def advance(self) -> None:
+        """Starts the commands that can start, and closes the connection once nothing is left to
+        do."""
         intake = self.intake
         if self.server.is_stopping:
             intake.discard()
@@ -209,7 +211,7 @@ class RedisConnection(ClientConnection):
             and self.transport.get_write_buffer_size() < UNREAD_BYTES_MAX
         )
 
-    def _goes_on_adding(self, request: list[bytes]) -> bool:
+    def _continues_xadds(self, request: list[bytes]) -> bool:
         """A writer proves the login, so an XADD that follows another needs no further checks."""
         return (
             self._running is self._xadd
@@ -222,7 +224,7 @@ class RedisConnection(ClientConnection):
         """Starts several XADDs as one, and returns their number, or 0 if it cannot."""
         ready = self._commands.ready
         if (
-            not self._goes_on_adding(ready[0])
+            not self._continues_xadds(ready[0])
             or len(self._replies) + self._further_adds + len(ready) > ADDS_IN_FLIGHT_MAX
             or (run := start_run(self.session, ready)) is None
         ):
@@ -237,9 +239,9 @@ class RedisConnection(ClientConnection):
     def _start(self, request: list[bytes]) -> bool:
         """Returns False if the command has to wait."""
         session = self.session
-        if session.subscriber is not None and not session.subscriber.may_reply():
+        if session.subscriber is not None and not session.subscriber.take_reply_turn():
             return False
-        if self._goes_on_adding(request) and len(request) >= -self._xadd.arity:
+        if self._continues_xadds(request) and len(request) >= -self._xadd.arity:
             session.last_command = "xadd"
             return self._start_xadd(request)
         try:

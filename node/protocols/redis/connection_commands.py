@@ -151,9 +151,8 @@ def _switch(_session: ClientSession, args: Sequence[bytes]) -> Reply:
 async def _list(session: ClientSession, args: Sequence[bytes]) -> Reply:
     """Shows only the caller's own connections, because seeing others needs a cluster right."""
     user = session.client.login.context.principal.name
-    found = [
-        one for one in session.shared.sessions if one.client.login.context.principal.name == user
-    ]
+    sessions = session.shared.sessions
+    found = [one for one in sessions if one.client.login.context.principal.name == user]
     args = args[1:]
     option = args[0].lower() if args else b""
     if option == b"type" and len(args) == 2:

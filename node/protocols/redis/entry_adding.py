@@ -1,4 +1,9 @@
-"""Implements XADD, alone and within MULTI."""
+"""Implements XADD, alone and within MULTI.
+
+There are three paths. `queue_xadd` checks rights, creates a missing stream, and caches an
+`EntryWriter` in the session. While that is valid, `start_xadd` queues an entry without a task, and
+`start_run` queues a run of pipelined XADDs for one key at once.
+"""
 
 from __future__ import annotations
 

@@ -147,7 +147,7 @@ async def _delete(
             weighed(_packed_ids, slices(texts, size), lambda some: len(some) * ID_US)
         )
     except CommandError:
-        if await describe(session, key) is not None:  # Redis looks for the key first.
+        if await describe(session, key) is not None:  # Redis reports a missing key first.
             raise
         packed = []
     outcomes = bytearray()

@@ -238,6 +238,7 @@ def _unescaped(texts: list[bytes]) -> list[bytes]:
 
 
 def _laid_out(fields: Sequence[bytes]) -> Steps[bytes]:
+    """Returns a record with the layout form `L`, or without a form if the plain order fits."""
     record, layout = pb.Record(value=b""), bytearray()  # A null value would be a tombstone.
     has_key = has_value = False
     headers, rest = record.headers, iter(fields)

@@ -167,6 +167,8 @@ def parse_xtrim(args: Sequence[bytes]) -> TrimRule:
 
 
 def digests(producer: bytes, message: bytes | Iterable[bytes]) -> Steps[bytes]:
+    """Returns the digests of the producer's and the message's names, which identify an XADD with
+    IDMP or IDMPAUTO."""
     both = b""
     for text in (producer, message):
         digest = blake2b(digest_size=DIGEST_BYTES)

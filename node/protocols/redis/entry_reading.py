@@ -126,7 +126,7 @@ async def describe(
 async def key_checked_first(
     session: Session, key: bytes, no_key: str = NO_SUCH_KEY
 ) -> AsyncIterator[None]:
-    """Redis looks for the key before it parses some arguments, so their errors come second."""
+    """Redis checks the key before it parses some arguments, so their errors come second."""
     try:
         yield
     except CommandError:

@@ -1,4 +1,8 @@
-"""Turns a page of entries into replies."""
+"""Encodes a page of stream entries in RESP.
+
+The functions are generators that yield their estimated cost in microseconds, so that the caller can
+let other work run.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +38,8 @@ def entry_replies(page: EntryPage) -> Steps[list[bytes]]:
 
 
 def _uniform_replies(ids: Sequence[int], fields: list[bytes]) -> list[bytes]:
+    """Encodes entries with equally many fields. Each reply joins four lines for its head and id,
+    and two for each field: its length and its text."""
     count, texts = len(fields) // len(ids), list(format_ids(ids))
     length_line, lines = LENGTH_LINES.__getitem__, fields * 2
     lines[::2], lines[1::2] = map(length_line, map(len, fields)), fields

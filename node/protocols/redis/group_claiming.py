@@ -1,4 +1,7 @@
-"""Implements XCLAIM and XAUTOCLAIM."""
+"""Implements XCLAIM and XAUTOCLAIM, which move idle pending entries to another consumer.
+
+Each is parsed into a `GroupStep`, which the partition applies.
+"""
 
 from __future__ import annotations
 

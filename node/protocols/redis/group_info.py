@@ -97,13 +97,8 @@ async def _summary(session: Session, key: bytes, group: bytes) -> Reply:
 async def xinfo_groups(session: Session, args: Sequence[bytes]) -> Reply:
     """`args` begins with the subcommand."""
     return [
-        {
-            b"name": name,
-            b"consumers": info.consumer_count,
-            b"pending": info.pending,
-            **_position(info),
-        }
-        for name, _, info in await _all_groups(session, args[1])
+        {b"name": name, b"consumers": one.consumer_count, b"pending": one.pending, **_position(one)}
+        for name, _, one in await _all_groups(session, args[1])
     ]
 
 
@@ -124,12 +119,15 @@ async def xinfo_consumers(session: Session, args: Sequence[bytes]) -> Reply:
 
 async def full_groups(session: Session, key: bytes, count: int) -> Reply:
     """Lists at most `count` pending entries of each group and consumer, or all if it is 0."""
-    replies, count, entries, consumers = [], count or INTEGER_MAX, 0, 0
+    replies = []
+    count = count or INTEGER_MAX
+    entries = consumers = 0  # in the reply so far
     for name, ref, _ in await _all_groups(session, key):
         with requiring_group(key, name):
             info, _ = await _one_group(session, ref)
             entries += sum(min(count, one.pending) for one in info.consumers)
-            entries, consumers = entries + min(count, info.pending), consumers + info.consumer_count
+            entries += min(count, info.pending)
+            consumers += info.consumer_count
             if entries > 2 * LISTED_MAX:
                 raise CommandError(_TOO_LONG)
             if consumers > LISTED_MAX:
@@ -174,11 +172,10 @@ async def _full_group(
 
 
 def _position(info: pb.GroupInfo) -> dict[bytes, Reply]:
+    entries_read = min(info.entries_read, INTEGER_MAX) if info.HasField("entries_read") else None
     return {
         b"last-delivered-id": format_id(id_of(info.last_id)),
-        b"entries-read": min(info.entries_read, INTEGER_MAX)
-        if info.HasField("entries_read")
-        else None,
+        b"entries-read": entries_read,
         b"lag": info.lag if info.HasField("lag") else None,
     }
 
@@ -214,6 +211,7 @@ async def _list(
     first: int = 0,
     last: int = ID_MAX,
 ) -> AsyncIterator[_Listed]:
+    """Yields up to `count` pending entries, which it reads page by page."""
     found = 0
     query.last.CopyFrom(id_message(last))
     while True:

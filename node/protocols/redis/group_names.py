@@ -88,7 +88,7 @@ def requiring_group(key: bytes, group: bytes, no_key: str = "", where: str = "")
 
 
 async def check_group(session: Session, ref: GroupRef) -> None:
-    """Redis looks for the group before it parses most arguments, so their errors come second."""
+    """Redis checks the group before it parses most arguments, so their errors come second."""
     await session.api.stream_groups.check(ref, session.new_context())
 
 

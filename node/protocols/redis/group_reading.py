@@ -1,4 +1,8 @@
-"""Implements XREADGROUP."""
+"""Implements XREADGROUP, which becomes one `GroupStep` for each of its streams.
+
+The position `>` reads new entries. An id reads the consumer's history, which is its pending entries
+after that id.
+"""
 
 from __future__ import annotations
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from node.api.redis_streams.entries import RefPolicy
-from node.api.redis_streams.groups import MISSING, GroupRef, ids_of
-from node.base.rpc.errors import RequestRefused
+from node.api.redis_streams.groups import GroupRef, ids_of
 from node.base.work.runners import WorkPace
 from node.base.work.steps import Steps, slices
 from node.protocols.redis.entry_changes import parse_deletion
@@ -61,13 +60,11 @@ async def _settle(
 ) -> StepResult | None:
     """Returns None if the key or the group does not exist, which is no error here."""
     ref = group_ref(session, args[0], args[1])
-    try:
-        step.entries.CopyFrom(await parse_for_group(session, ref, parse_entries(ids)))
-        return (await session.api.stream_groups.step(ref, step, session.new_context())).result
-    except RequestRefused as refused:
-        if refused.reason not in MISSING:
-            raise
+    if (entries := await unless_missing(parse_for_group(session, ref, parse_entries(ids)))) is None:
         return None
+    step.entries.CopyFrom(entries)
+    reply = await unless_missing(session.api.stream_groups.step(ref, step, session.new_context()))
+    return None if reply is None else reply.result
 
 
 async def prepare_xacks(

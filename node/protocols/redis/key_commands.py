@@ -1,4 +1,4 @@
-"""Implements the commands that find and delete keys."""
+"""Implements the commands that find, rename and delete keys. A key names a topic or a partition."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from node.base.work.steps import mapped, slices
 from node.protocols.redis import key_listing
 from node.protocols.redis.command import ALL_KEYS, Command
 from node.protocols.redis.handlers import (
+    NO_SUCH_KEY,
     OK,
     SYNTAX,
     CommandError,
@@ -23,6 +24,7 @@ from node.protocols.redis.handlers import (
 from node.protocols.redis.names import NAME_US
 from node.protocols.redis.replies import quoted, status
 from node.protocols.redis.session import DATABASES, ClientSession
+from node.v1.definitions_pb2 import RenameStreamRequest
 from node.v1.entries_pb2 import StreamDeadline
 
 _PARALLEL_DELETIONS = 16
@@ -107,9 +109,8 @@ async def _del(session: ClientSession, args: Sequence[bytes]) -> Reply:
 async def _delete(session: ClientSession, topics: Iterable[Topic]) -> int:
     count = 0
     for some in slices(list(topics), _PARALLEL_DELETIONS):
-        count += sum(
-            await ask_each(some, lambda one: session.keys.delete(one, session.new_context()))
-        )
+        deleted = await ask_each(some, lambda one: session.keys.delete(one, session.new_context()))
+        count += sum(deleted)
     return count
 
 
@@ -120,14 +121,14 @@ async def _flush(session: ClientSession, args: Sequence[bytes], namespaces: list
     context = session.new_context()
     await session.keys.admit_listing(context)
     for namespace in dict.fromkeys(namespaces):
-        doomed: list[Topic] = []
+        streams: list[Topic] = []
         async for rows in session.keys.topics(namespace, [""]):
             if key_of_stream(rows.topic) is not None and context.may_list(rows.topic.name):
-                doomed.append(rows.topic)
-            if len(doomed) == _PARALLEL_DELETIONS:
-                await _delete(session, doomed)
-                doomed = []
-        await _delete(session, doomed)
+                streams.append(rows.topic)
+            if len(streams) == _PARALLEL_DELETIONS:
+                await _delete(session, streams)
+                streams = []
+        await _delete(session, streams)
     return OK
 
 
@@ -139,6 +140,39 @@ async def _flushall(session: ClientSession, args: Sequence[bytes]) -> Reply:
     return await _flush(session, args, [session.namespace_of(n) for n in range(DATABASES)])
 
 
+async def _move(session: ClientSession, args: Sequence[bytes], *, replaces: bool) -> bool:
+    """Returns whether the stream has got another name."""
+    key, new_key = args
+    source, target = await find_topics(session, args)
+    # Asking for the deadline also waits for the deletion of a key that has expired.
+    if source is None or await deadline_of(session, source) is None:
+        raise CommandError(NO_SUCH_KEY)
+    if key == new_key:
+        return False
+    check_deletable(session, key, source, "be renamed")
+    if target is None or await deadline_of(session, target) is None:
+        session.refuse_future_partition(new_key)
+    elif replaces:
+        check_deletable(session, new_key, target, "be replaced")
+    else:
+        return False
+    request = RenameStreamRequest(
+        name=source.name, new_name=session.topic_name(new_key), redis_key=new_key, replaces=replaces
+    )
+    with ignoring("TOPIC_NOT_FOUND", "TOPIC_REPLACED"):
+        return await session.api.stream_renaming.rename(request, session.new_context())
+    raise CommandError(NO_SUCH_KEY)
+
+
+async def _rename(session: ClientSession, args: Sequence[bytes]) -> Reply:
+    await _move(session, args, replaces=True)
+    return OK
+
+
+async def _renamenx(session: ClientSession, args: Sequence[bytes]) -> Reply:
+    return int(await _move(session, args, replaces=False))
+
+
 _ONE_KEY = (1, 1)
 COMMANDS = (
     Command("exists", -2, _exists, "readonly fast", ALL_KEYS),
@@ -148,5 +182,7 @@ COMMANDS = (
     Command("unlink", -2, _del, "write fast", ALL_KEYS),
     Command("flushdb", -1, _flushdb, "write"),
     Command("flushall", -1, _flushall, "write"),
+    Command("rename", 3, _rename, "write", (1, 2)),
+    Command("renamenx", 3, _renamenx, "write fast", (1, 2)),
     *key_listing.COMMANDS,
 )

@@ -1,4 +1,8 @@
-"""Implements EXPIRE, TTL, their variants and PERSIST, alone and within MULTI."""
+"""Implements EXPIRE, TTL, their variants and PERSIST, alone and within MULTI.
+
+Each change becomes an `ExpiryRule`: a deadline with the conditions NX, XX, GT or LT, which the
+partition evaluates. A place is the index of a command among those of its transaction.
+"""
 
 from __future__ import annotations
 

@@ -10,8 +10,6 @@ import re
 from collections import deque
 from typing import NamedTuple
 
-from node.protocols.redis.inline import split_inline
-
 COMMAND_BYTES_MAX = 32 << 20
 ARGUMENTS_MAX = 1 << 20
 LOGIN_ARGUMENT_BYTES_MAX = 16 << 10
@@ -26,6 +24,14 @@ _SMALL_CHUNK_BYTES = 4_096
 _COUNTS = {b"*%d" % count: count for count in range(1, 1_025)}
 LENGTH_LINES = [b"$%d" % length for length in range(_WINDOW_BYTES + 1)]
 _NUMBER = re.compile(rb"0|-?[1-9][0-9]{0,17}")
+
+_WORD = re.compile(
+    rb"""([^ \t\r\n"']*+)(?:"((?:\\.|[^"\\])*+)"(?!\S)|'((?:\\'|[^'])*+)'(?!\S)|(?!["']))\s*""",
+    re.DOTALL,
+)
+_ESCAPE = re.compile(rb"\\(?:x([0-9a-fA-F]{2})|(.))", re.DOTALL)
+_SPECIAL = re.compile(rb"[\"'\v\f]")
+_CONTROLS = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
 
 
 class ProtocolError(Exception):
@@ -54,13 +60,16 @@ class CommandParser:
 
     def clear(self) -> None:
         self.ready.clear()
-        self._data, self._at = b"", 0
+        self._data = b""
+        self._at = 0  # the position of the first unparsed byte in `_data`
         self._chunks: list[bytes] = []  # These follow `_data`.
         self._chunk_bytes = 0
         self._wanted = 0  # No progress is possible with fewer bytes than this.
         self._exact_bytes = 0  # The exact path keeps this much input, as splitting has failed.
+        self._ready_bytes = 0
+        # The incomplete command has these arguments of this size, and lacks `_missing` more.
         self._arguments = _MeasuredCommand()
-        self._missing = self._command_bytes = self._ready_bytes = 0
+        self._command_bytes = self._missing = 0
 
     @property
     def size(self) -> int:
@@ -108,6 +117,7 @@ class CommandParser:
         return bool(self.ready)
 
     def _split(self) -> bool:
+        """Takes whole commands by the fast path, and returns whether there was one."""
         window = self._data[self._at : self._at + _WINDOW_BYTES]
         lines = window.split(b"\r\n")
         at, complete = 0, len(lines) - 1
@@ -206,3 +216,25 @@ def size_of(request: list[bytes]) -> int:
     if isinstance(request, _MeasuredCommand):
         return request.size
     return sum(map(len, request)) + _ARGUMENT_OVERHEAD_BYTES * len(request)
+
+
+def split_inline(line: bytes) -> list[bytes] | None:
+    """Splits a command that is typed as one line, as health checks and telnet send it.
+
+    Returns None if a quote is not closed, or is followed by something other than a space.
+    """
+    if not _SPECIAL.search(line):
+        return line.split()
+    words, line, at = [], line.lstrip(), 0
+    while at < len(line):
+        if (match := _WORD.match(line, at)) is None:
+            return None
+        plain, double, single = match.groups(b"")
+        quoted = _ESCAPE.sub(_unescaped, double) if double else single.replace(b"\\'", b"'")
+        words.append(plain + quoted)
+        at = match.end()
+    return words
+
+
+def _unescaped(match: re.Match[bytes]) -> bytes:
+    return bytes([int(match[1], 16)]) if match[1] else _CONTROLS.get(match[2], match[2])

@@ -157,17 +157,13 @@ _PUBSUB = (
     Command("pubsub|shardnumsub", -2, partial(_numsub, SpaceKind.SHARD_CHANNELS), "pubsub"),
 )
 COMMANDS = (
-    *(
-        Command(name, 3, partial(_publish, kind), "pubsub fast")
-        for name, kind in PUBLISHING.items()
-    ),
-    *(
-        Command(form.value.decode() + verb, arity, partial(handler, form), "pubsub")
-        for form in Form
-        for verb, arity, handler in (
-            ("subscribe", -2, _subscribe),
-            ("unsubscribe", -1, _unsubscribe),
-        )
-    ),
+    Command("publish", 3, partial(_publish, SpaceKind.CHANNELS), "pubsub fast"),
+    Command("spublish", 3, partial(_publish, SpaceKind.SHARD_CHANNELS), "pubsub fast"),
+    Command("subscribe", -2, partial(_subscribe, Form.CHANNEL), "pubsub"),
+    Command("unsubscribe", -1, partial(_unsubscribe, Form.CHANNEL), "pubsub"),
+    Command("psubscribe", -2, partial(_subscribe, Form.PATTERN), "pubsub"),
+    Command("punsubscribe", -1, partial(_unsubscribe, Form.PATTERN), "pubsub"),
+    Command("ssubscribe", -2, partial(_subscribe, Form.SHARD), "pubsub"),
+    Command("sunsubscribe", -1, partial(_unsubscribe, Form.SHARD), "pubsub"),
     Command("pubsub", -2, None, subcommands=_PUBSUB),
 )

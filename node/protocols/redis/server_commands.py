@@ -36,10 +36,10 @@ async def _info(session: ClientSession, args: Sequence[bytes]) -> Reply:
     return Text("\r\n".join(parts))
 
 
-def _server(session: ClientSession) -> Iterator[tuple[str, object]]:
+def _server(session: ClientSession) -> Iterable[tuple[str, object]]:
     node = session.node
     uptime_s = max(0, node.wall_ms() - session.shared.since_ms) // 1000
-    yield from {
+    return {
         "redis_version": REDIS_VERSION,
         "redis_mode": "standalone",
         "quorumq_version": node.version,
@@ -112,14 +112,10 @@ async def _config_get(session: ClientSession, args: Sequence[bytes]) -> Reply:
         "timeout": 0,
     }
     texts = [pattern.lower() for pattern in args[1:]]
-    patterns = await session.api.work.run(
-        weighed(compile_pattern, texts, lambda one: 10 * len(one))
-    )
-    return {
-        name: str(value)
-        for name, value in settings.items()
-        if any(pattern.fullmatch(name.encode()) for pattern in patterns)
-    }
+    compiling = weighed(compile_pattern, texts, lambda one: 10 * len(one))
+    patterns = await session.api.work.run(compiling)
+    names = (name for name in settings if any(one.fullmatch(name.encode()) for one in patterns))
+    return {name: str(settings[name]) for name in names}
 
 
 def _config_set(_session: ClientSession, _args: Sequence[bytes]) -> Reply:

@@ -1,4 +1,8 @@
-"""Holds what the commands of one connection share, finds their streams and runs them."""
+"""Holds what the commands of one connection share, finds their streams and runs them.
+
+A database is a namespace. A key names a topic, and `KEY#N` names its partition N. A session has
+room while it holds one of the node's few reservations of memory for a large record or reply.
+"""
 
 from __future__ import annotations
 
@@ -151,9 +155,8 @@ class ClientSession:
         client = self.client
         while not self.has_room:
             self._room = AsyncExitStack()
-            await self._room.enter_async_context(
-                client.server.budget.inflations.reserved(client.account)
-            )
+            reservation = client.server.budget.inflations.reserved(client.account)
+            await self._room.enter_async_context(reservation)
             self.has_room = True
             await asyncio.sleep(0)  # The reply of the previous holder is not counted yet.
             if client.is_congested:

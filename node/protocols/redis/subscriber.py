@@ -174,8 +174,9 @@ class ChannelSubscriber:
             else:
                 self._client.output.charge(_ENTRY_BYTES)
 
-    def may_reply(self) -> bool:
-        """Returns whether the messages that preceded the next command have been sent."""
+    def take_reply_turn(self) -> bool:
+        """Lets the next command start, or returns False while messages that preceded it wait. The
+        first call for a command fixes which messages those are."""
         if self._before_command is None:
             self._before_command = len(self._backlog)
         if self._before_command:

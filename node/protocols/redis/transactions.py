@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Iterator, Sequence
 
 from node.api.redis_streams.entries import UNRESERVED_BYTES_MAX
-from node.base.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused, ignoring
 from node.base.work.steps import Steps, mapped, slices
 from node.protocols.redis.command import ALL_KEYS, Command
 from node.protocols.redis.entry_adding import add_atomically
@@ -192,6 +192,10 @@ def _after_failure(
 
 
 def _atomic_places(requests: Requests, first: int) -> Steps[list[int]]:
+    """Returns the indexes of the commands that can join the one at `first` in a broker transaction.
+
+    It stops at one that would overtake a command on the same key which could notice that.
+    """
     places = []
     passed = {kind: set[bytes]() for kind in _ATOMIC.values()}  # keys that each cannot pass
     created, expiries = set[bytes](), 0
@@ -230,11 +234,8 @@ async def _commit(session: ClientSession, requests: Requests) -> Iterator[Reply]
     """Tries again after an abort, as when somebody else has acknowledged an entry meanwhile."""
     await session.prepare(list(dict.fromkeys(request[1] for _, request in requests)))
     for _ in range(_ATTEMPTS_MAX - 1):
-        try:
+        with ignoring("LEASE_LOST", "TRANSACTION_ABORTED", "TOPIC_NOT_FOUND"):
             return await _try_commit(session, requests)
-        except RequestRefused as refused:
-            if refused.reason not in ("LEASE_LOST", "TRANSACTION_ABORTED", "TOPIC_NOT_FOUND"):
-                raise
     return await _try_commit(session, requests)
 
 

@@ -10,7 +10,7 @@ from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused
 from node.protocols.redis import entry_adding
 from node.protocols.redis.handlers import CommandError, Encoded, EncodedParts, NullArray, Pairs
-from node.protocols.redis.table import COMMANDS
+from node.protocols.redis.server import COMMANDS
 from node.store.metadata.partition_router import full_name
 from node.store.replica.local import LocalReplica
 from quorumq.v1 import admin_pb2

@@ -6,9 +6,9 @@ import pytest
 from kafka.protocol import admin as wire
 from kafka.protocol.metadata import MetadataRequest
 
+from node.protocols.kafka.admin.placement_admin import odd_factor
 from node.protocols.kafka.errors import KafkaCode as Code
 from node.protocols.kafka.errors import KafkaRefused
-from node.protocols.kafka.replica_counts import odd_factor
 from tests.simulation.kafka.admin import elect, reassign
 from tests.simulation.kafka.harness import with_kafka
 from tests.simulation.kafka.records import TOPIC, batch_of, produce, read_all

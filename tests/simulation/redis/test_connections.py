@@ -8,7 +8,7 @@ import pytest
 
 from cluster import features
 from node.protocols.redis import connection
-from node.protocols.redis.table import COMMANDS
+from node.protocols.redis.server import COMMANDS
 from node.store.metadata.listing import topic_names
 from tests.fuzz.redis import SCRIPTS
 from tests.simulation.redis.harness import ErrorReply, encode_command, with_redis

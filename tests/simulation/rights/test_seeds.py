@@ -12,7 +12,7 @@ from node.api.auth.authorizer import Authorizer
 from node.api.context import RequestContext
 from node.api.destinations import calls as destinations
 from node.delivery.queue import coverage
-from node.protocols.redis.table import COMMANDS
+from node.protocols.redis.server import COMMANDS
 from tests.simulation.rights.protocols import PROTOCOLS, redis
 from tests.simulation.rights.run import run_seed
 from tests.tiers import tiered

@@ -13,10 +13,9 @@ from node.api.admin.security import ENTRIES_MAX, AclRule, acl_entry
 from node.base.rpc.errors import RequestRefused
 from node.base.work.steps import slices
 from node.protocols.kafka.admin.acl_bindings import Binding, BindingFilter, binding_of, rule_of
-from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaRefused
-from node.protocols.kafka.routes import KafkaModule, KafkaRoute
-from node.protocols.kafka.security_errors import FAILURES, SUCCESS, Outcome, failure
+from node.protocols.kafka.routes import SUCCESS, KafkaCall, KafkaModule, KafkaRoute
+from node.protocols.kafka.topic_lookup import FAILURES, failure
 from quorumq.v1 import security_pb2 as pb
 
 _Resource = wire.DescribeAclsResponse.DescribeAclsResource
@@ -55,7 +54,7 @@ class AclRequests(KafkaModule):
         return wire.DescribeAclsResponse(**SUCCESS, resources=resources)
 
     async def _create(self, call: KafkaCall, request: Any) -> Any:
-        outcomes: dict[int, Outcome] = {}
+        outcomes: dict[int, dict[str, Any]] = {}
         # Denies come first, so that no right of the request is in force without its exceptions.
         by_principal = defaultdict[tuple[bool, str], dict[int, AclRule]](dict)
         for number, creation in enumerate(request.creations):
@@ -76,11 +75,8 @@ class AclRequests(KafkaModule):
                     outcomes.update(dict.fromkeys(numbers, failure(call, why)))
                 await call.pace(len(numbers))
         result = wire.CreateAclsResponse.AclCreationResult
-        return wire.CreateAclsResponse(
-            results=await call.rows(
-                result(**outcomes.get(n, SUCCESS)) for n in range(len(request.creations))
-            )
-        )
+        results = (result(**outcomes.get(n, SUCCESS)) for n in range(len(request.creations)))
+        return wire.CreateAclsResponse(results=await call.rows(results))
 
     async def _delete(self, call: KafkaCall, request: Any) -> Any:
         try:
@@ -110,7 +106,7 @@ class AclRequests(KafkaModule):
         return wire.DeleteAclsResponse(filter_results=results)
 
     async def _bindings(self, call: KafkaCall, operation: str) -> dict[Binding, list[AclRule]]:
-        """Several rules can look alike in Kafka, such as `read` and `consume` on one topic."""
+        """Returns the rules of each binding. Kafka shows both `read` and `consume` as READ."""
         bindings: dict[Binding, list[AclRule]] = {}
         for rule in await self._security.all_acls(operation, call.context):
             if (binding := binding_of(rule)) is not None:

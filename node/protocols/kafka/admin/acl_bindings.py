@@ -1,4 +1,8 @@
-"""Maps Kafka's ACL bindings to ACL entries and back, and matches them against filters."""
+"""Maps Kafka's ACL bindings to ACL entries and back, and matches them against filters.
+
+A binding is Kafka's form of an ACL: a resource pattern, a principal, a host, an operation, and
+whether that is allowed or denied. The numbers below are those of the Kafka protocol.
+"""
 
 from __future__ import annotations
 
@@ -116,7 +120,7 @@ class BindingFilter(NamedTuple):
     permission_type: int
 
     def check(self) -> None:
-        """Raises KafkaRefused, so that a mistake does not look like the absence of bindings."""
+        """Raises KafkaRefused, so that an invalid filter is not taken for one without matches."""
         numbers = self.resource_type, self.pattern_type, self.operation, self.permission_type
         if min(numbers) < ANY or self.pattern_type > PREFIXED or self.permission_type > ALLOW:
             raise invalid_request("the filter has an unknown element")

@@ -1,4 +1,8 @@
-"""Serves DescribeConfigs, AlterConfigs, IncrementalAlterConfigs and ListConfigResources."""
+"""Serves DescribeConfigs, AlterConfigs, IncrementalAlterConfigs and ListConfigResources.
+
+`topic_configs` and `group_configs` translate the configs of topics and groups. Those of a broker
+are derived here from the node's settings, and cannot be changed.
+"""
 
 from __future__ import annotations
 
@@ -10,22 +14,29 @@ from kafka.protocol import admin as wire
 
 from node.api.auth.permissions import Action
 from node.api.topics.topology import REPLICATION_FACTOR, Topic
+from node.base.config import NodeConfig
 from node.base.rpc.errors import RequestRefused
-from node.protocols.kafka.admin.broker_configs import broker_configs, check_broker_change
 from node.protocols.kafka.admin.config_types import (
+    DEFAULTS,
+    TOPIC_CONFIGS,
     ConfigSource,
     ConfigType,
     ShownConfig,
+    integer,
     invalid_config,
     list_items,
     topic_config,
 )
-from node.protocols.kafka.admin.group_configs import alter_group, describe_group
+from node.protocols.kafka.admin.group_configs import (
+    GROUP_CONFIGS,
+    as_group_errors,
+    describe_group,
+    edit_configs,
+)
 from node.protocols.kafka.admin.tiering_configs import ENABLE
 from node.protocols.kafka.admin.topic_configs import TopicConfigs
-from node.protocols.kafka.call import KafkaCall
-from node.protocols.kafka.errors import KafkaCode, KafkaRefused
-from node.protocols.kafka.routes import KafkaModule, KafkaRoute
+from node.protocols.kafka.errors import KafkaCode, KafkaRefused, invalid_request
+from node.protocols.kafka.routes import KafkaCall, KafkaModule, KafkaRoute
 from node.protocols.kafka.topic_lookup import (
     cluster_failure,
     find_topic,
@@ -43,6 +54,30 @@ _Described = wire.DescribeConfigsResponse.DescribeConfigsResult
 _Entry = _Described.DescribeConfigsResourceResult
 # This turns the configs of a request into changes, given those of a topic, if it is one.
 _Changes = Callable[[list[Any], TopicConfigs | None], dict[str, str | None]]
+
+# kafka-reassign-partitions sets and deletes these, and fails if it cannot.
+_THROTTLES = (
+    "follower.replication.throttled.rate",
+    "leader.replication.throttled.rate",
+    "replica.alter.log.dirs.io.max.bytes.per.second",
+)
+_RATE = integer(None, 0)
+# Each of these broker configs is the default of a topic config.
+_TOPIC_DEFAULTS = {
+    "compression.type": "compression.type",
+    "log.cleaner.delete.retention.ms": "delete.retention.ms",
+    "log.cleaner.min.compaction.lag.ms": "min.compaction.lag.ms",
+    "log.cleanup.policy": "cleanup.policy",
+    "log.local.retention.bytes": "local.retention.bytes",
+    "log.local.retention.ms": "local.retention.ms",
+    "log.message.timestamp.type": "message.timestamp.type",
+    "log.retention.bytes": "retention.bytes",
+    "log.retention.ms": "retention.ms",
+    "log.roll.ms": "segment.ms",
+    "log.segment.bytes": "segment.bytes",
+    "message.max.bytes": "max.message.bytes",
+    "unclean.leader.election.enable": "unclean.leader.election.enable",
+}
 
 
 class ConfigRequests(KafkaModule):
@@ -85,12 +120,9 @@ class ConfigRequests(KafkaModule):
         names = (one.resource_name for one in resources if one.resource_type == _TOPIC)
         topics = await find_topics(self._topology, call, names)
         describe = partial(self._describe, call, topics, request.include_synonyms)
-        return wire.DescribeConfigsResponse(
-            results=[
-                _Described(**_identity(resource), **fields)
-                async for resource, fields in outcomes(call, resources, describe, key=_key)
-            ]
-        )
+        served = outcomes(call, resources, describe, key=_key)
+        results = [_Described(**_identity(one), **fields) async for one, fields in served]
+        return wire.DescribeConfigsResponse(results=results)
 
     async def _describe(
         self,
@@ -117,30 +149,22 @@ class ConfigRequests(KafkaModule):
             # The empty name stands for cluster-wide overrides, of which there are none.
             shown = broker_configs(self._config, factor) if asked.resource_name else []
         keys = set(asked.configuration_keys or ())
-        return {
-            "configs": [
-                _entry(config, read_only=asked.resource_type == _BROKER, synonyms=with_synonyms)
-                for config in shown
-                if not keys or config.name in keys
-            ]
-        }
+        entry = partial(_entry, read_only=asked.resource_type == _BROKER, synonyms=with_synonyms)
+        return {"configs": [entry(config) for config in shown if not keys or config.name in keys]}
 
     def _check_broker(self, asked: Any) -> None:
         own_name = str(self._config.node_id)
         if asked.resource_type != _BROKER or asked.resource_name not in ("", own_name):
-            text = f"only topics, groups and broker {own_name} have configs here"
-            raise KafkaRefused(KafkaCode.INVALID_REQUEST, text)
+            raise invalid_request(f"only topics, groups and broker {own_name} have configs here")
 
     async def _alter_configs(
         self, response: Any, changes: _Changes, call: KafkaCall, request: Any
     ) -> Any:
         alter = partial(self._alter, call, changes, request.validate_only)
         results = outcomes(call, request.resources, alter, key=_key)
+        row = response.AlterConfigsResourceResponse
         return response(
-            responses=[
-                response.AlterConfigsResourceResponse(**_identity(resource), **fields)
-                async for resource, fields in results
-            ]
+            responses=[row(**_identity(one), **fields) async for one, fields in results]
         )
 
     async def _alter(
@@ -153,7 +177,7 @@ class ConfigRequests(KafkaModule):
         if asked.resource_type != _TOPIC:
             return await self._alter_broker(call, changes, asked)
         while True:
-            # Compared with outdated settings, a change could look as if it had been made already.
+            # Outdated settings could suggest that the change has been made already.
             await self._topology.await_current(call.context)
             topic = await find_topic(self._topology, call, asked.resource_name)
             old = TopicConfigs.of(topic, self._definitions.policy_retention(topic))
@@ -179,14 +203,13 @@ class ConfigRequests(KafkaModule):
             for config in asked.configs:
                 if config.config_operation in (_APPEND, _SUBTRACT):
                     raise invalid_config(f"{config.name[:200]} is not a list")
-        await alter_group(
-            self._api.group_configs,
-            call,
-            asked.resource_name,
-            changes(asked.configs, None),
-            replaces=changes is _replacements,
-            validate_only=validate_only,
-        )
+        wanted = changes(asked.configs, None)
+        if changes is _replacements:  # The configs that it does not give are removed.
+            wanted = {**dict.fromkeys(GROUP_CONFIGS), **wanted}
+        api, group = self._api.group_configs, asked.resource_name
+        edit = partial(edit_configs, group, wanted)
+        with as_group_errors():
+            await api.alter(group, edit, wanted, call.context, validate_only=validate_only)
         return None
 
     async def _alter_broker(
@@ -265,8 +288,7 @@ def _amendments(configs: list[Any], old: TopicConfigs | None) -> dict[str, str |
         if operation == _DELETE:
             value = None
         elif value is None or operation not in (_SET, _APPEND, _SUBTRACT):
-            text = f"{name[:200]} needs a value and a valid operation"
-            raise KafkaRefused(KafkaCode.INVALID_REQUEST, text)
+            raise invalid_request(f"{name[:200]} needs a value and a valid operation")
         elif operation != _SET and old is not None:
             if topic_config(name).type is not ConfigType.LIST:
                 raise invalid_config(f"{name} is not a list")
@@ -277,3 +299,49 @@ def _amendments(configs: list[Any], old: TopicConfigs | None) -> dict[str, str |
                 value = ",".join(item for item in present if item not in items)
         changes[name] = value
     return changes
+
+
+def broker_configs(config: NodeConfig, default_factor: int) -> list[ShownConfig]:
+    """Returns the configs sorted by name."""
+    settings = {
+        "auto.create.topics.enable": config.kafka_auto_create_topics,
+        "broker.id": config.node_id,
+        "connections.max.idle.ms": config.kafka_idle_ms,
+        "max.connections": config.kafka_connections_max,
+        "node.id": config.node_id,
+        "num.partitions": config.kafka_default_partitions,
+        "remote.log.storage.system.enable": bool(config.remote_store),
+    }
+    fixed = {
+        "auto.leader.rebalance.enable": True,
+        "default.replication.factor": default_factor,
+        "delete.topic.enable": True,
+        "min.insync.replicas": default_factor // 2 + 1,
+    }
+    shown = [_shown(name, value, ConfigSource.NODE_SETTING) for name, value in settings.items()]
+    shown += (_shown(name, value, ConfigSource.DEFAULT) for name, value in fixed.items())
+    for name, of_topic in _TOPIC_DEFAULTS.items():
+        shown.append(ShownConfig(name, DEFAULTS[of_topic], TOPIC_CONFIGS[of_topic].type))
+    if config.zone:
+        rack = ShownConfig("broker.rack", config.zone, ConfigType.STRING, ConfigSource.NODE_SETTING)
+        shown.append(rack)
+    return sorted(shown)
+
+
+def check_broker_change(name: str, value: str | None) -> None:
+    """Accepts a replication throttle, which has no effect, and the removal of an override, of which
+    there are none. Raises KafkaRefused for any other change."""
+    if value is None:
+        return
+    if name not in _THROTTLES:
+        raise invalid_request(
+            f"the broker config {name[:200]} cannot be changed: set a config on each topic, or"
+            " change the settings of the quorumq node and restart it"
+        )
+    _RATE.checked(name, value)
+
+
+def _shown(name: str, value: int, source: ConfigSource) -> ShownConfig:
+    number = ConfigType.LONG if name.endswith(".ms") else ConfigType.INT
+    kind = ConfigType.BOOLEAN if isinstance(value, bool) else number
+    return ShownConfig(name, str(value).lower(), kind, source)

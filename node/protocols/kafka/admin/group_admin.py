@@ -17,10 +17,9 @@ from kafka.protocol.admin.groups import (
 
 from node.api.topics.groups import GroupDescription, GroupState, GroupType
 from node.protocols.kafka.authorized_operations import group_operations
-from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.group_errors import FAILURES, group_code
-from node.protocols.kafka.routes import KafkaModule, KafkaRoute
+from node.protocols.kafka.routes import KafkaCall, KafkaModule, KafkaRoute
 
 
 class KafkaGroupAdmin(KafkaModule):

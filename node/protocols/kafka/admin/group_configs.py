@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from functools import partial
 
 from node.api.topics.group_configs import (
     DEAD_LETTER_CONFIG,
@@ -27,9 +26,9 @@ from node.protocols.kafka.admin.config_types import (
     integer,
     invalid_config,
 )
-from node.protocols.kafka.call import KafkaCall
-from node.protocols.kafka.errors import KafkaCode, KafkaRefused, invalid_request
+from node.protocols.kafka.errors import DENIED, KafkaCode, KafkaRefused, invalid_request
 from node.protocols.kafka.names import topic_name
+from node.protocols.kafka.routes import KafkaCall
 from node.v1.group_configs_pb2 import GroupConfigs
 
 _HOUR_MS = 3_600_000
@@ -73,7 +72,7 @@ GROUP_CONFIGS: dict[str, ConfigDefinition] = {
 
 
 async def describe_group(api: GroupConfigApi, call: KafkaCall, group: str) -> list[ShownConfig]:
-    with _as_group_errors():
+    with as_group_errors():
         given = await api.describe(group, call.context)
     return [
         ShownConfig(name, given[name], one.type, ConfigSource.GROUP)
@@ -83,26 +82,8 @@ async def describe_group(api: GroupConfigApi, call: KafkaCall, group: str) -> li
     ]
 
 
-async def alter_group(
-    api: GroupConfigApi,
-    call: KafkaCall,
-    group: str,
-    changes: Mapping[str, str | None],
-    *,
-    replaces: bool,
-    validate_only: bool,
-) -> None:
-    """A value of None removes a config. With `replaces`, so does its absence."""
-    if replaces:
-        changes = {**dict.fromkeys(GROUP_CONFIGS), **changes}
-
-    edit = partial(edit_configs, group, changes)
-    with _as_group_errors():
-        await api.alter(group, edit, changes, call.context, validate_only=validate_only)
-
-
 def edit_configs(group: str, changes: Mapping[str, str | None], configs: GroupConfigs) -> None:
-    """Raises KafkaRefused if the result is invalid."""
+    """Applies changes, where None removes a config. Raises KafkaRefused for an invalid result."""
     for name, value in changes.items():
         if value is not None:
             configs.values[name] = checked_config(name, value)
@@ -130,12 +111,12 @@ def _check_heartbeats(values: Mapping[str, str]) -> None:
 
 
 @contextmanager
-def _as_group_errors() -> Iterator[None]:
+def as_group_errors() -> Iterator[None]:
     try:
         yield
     except RequestRefused as refused:
         message = refused.error.message
-        if refused.reason in ("PERMISSION_DENIED", "UNAUTHENTICATED"):
+        if refused.reason in DENIED:
             raise KafkaRefused(KafkaCode.GROUP_AUTHORIZATION_FAILED, message) from refused
         if refused.reason == "BAD_NAME":
             raise invalid_request(f"invalid group id: {message}") from refused

@@ -7,13 +7,11 @@ from typing import Any
 
 from kafka.protocol import admin as wire
 
-from node.api.topics.topology import PartitionMove, PartitionPlace, Topic
+from node.api.topics.topology import REPLICATION_FACTOR_MAX, PartitionMove, PartitionPlace, Topic
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each
-from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
-from node.protocols.kafka.replica_counts import even_refusal
-from node.protocols.kafka.routes import KafkaModule, KafkaRoute
+from node.protocols.kafka.routes import KafkaCall, KafkaModule, KafkaRoute
 from node.protocols.kafka.topic_lookup import (
     cluster_failure,
     find_topics,
@@ -239,3 +237,22 @@ async def _elected(call: KafkaCall, name: str, results: Mapping[int, _Fields]) -
         _Elected.PartitionResult(partition_id=i, **fields) for i, fields in results.items()
     )
     return _Elected(topic=name, partition_result=rows)
+
+
+def odd_factor(asked: int, active_nodes: int) -> int:
+    """Rounds an even factor up. Raises KafkaRefused if the cluster is too small for that.
+
+    Raft needs a majority, so an even number of replicas survives no more failures than the odd
+    number below it.
+    """
+    if asked % 2 or asked > REPLICATION_FACTOR_MAX:
+        return asked
+    if asked >= active_nodes:
+        advice = f"rounding up to {asked + 1} needs as many active nodes, not {active_nodes}"
+        raise even_refusal(asked, f"{advice}. Ask for an odd number or the default, or add nodes")
+    return asked + 1
+
+
+def even_refusal(asked: int, advice: str) -> KafkaRefused:
+    why = f"a partition needs a majority of its replicas, so {asked} survive no more failures"
+    return KafkaRefused(KafkaCode.INVALID_REPLICATION_FACTOR, f"{why} than {asked - 1}; {advice}")

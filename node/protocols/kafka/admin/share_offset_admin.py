@@ -10,10 +10,7 @@ from uuid import UUID
 from node.api.topics.groups import Failure, GroupError, GroupRefused, PartitionName
 from node.api.topics.share_groups import ShareOffset
 from node.base.rpc.errors import RequestRefused
-from node.protocols.kafka.call import KafkaCall
-from node.protocols.kafka.errors import KafkaCode
-from node.protocols.kafka.group_errors import FAILURES
-from node.protocols.kafka.group_heartbeats import error_fields
+from node.protocols.kafka.group_errors import FAILURES, error_fields
 from node.protocols.kafka.messages.shares import (
     AlterShareGroupOffsetsRequest,
     AlterShareGroupOffsetsResponse,
@@ -23,7 +20,7 @@ from node.protocols.kafka.messages.shares import (
     DescribeShareGroupOffsetsResponse,
 )
 from node.protocols.kafka.names import kafka_name, topic_name, topic_uuid
-from node.protocols.kafka.routes import KafkaModule, KafkaRoute
+from node.protocols.kafka.routes import KafkaCall, KafkaModule, KafkaRoute
 from node.protocols.kafka.topic_lookup import find_topics
 
 _Described = DescribeShareGroupOffsetsResponse.Group
@@ -78,14 +75,13 @@ class KafkaShareOffsets(KafkaModule):
                 partition_index=number, start_offset=start, leader_epoch=-1, lag=lag, **fields
             )
 
-        return [
-            _Described.Topic(
-                topic_name=name,
-                topic_id=topic.topic_id,
-                partitions=await call.rows(partition(topic, number) for number in wanted[name]),
+        rows = []
+        for name, topic in topics.items():
+            found = await call.rows(partition(topic, number) for number in wanted[name])
+            rows.append(
+                _Described.Topic(topic_name=name, topic_id=topic.topic_id, partitions=found)
             )
-            for name, topic in topics.items()
-        ]
+        return rows
 
     async def _alter(self, call: KafkaCall, request: Any) -> Any:
         wanted: dict[str, dict[int, int]] = {}
@@ -109,16 +105,11 @@ class KafkaShareOffsets(KafkaModule):
             why = failures.get((topic.full_name, number)) if topic.full_name else _UNKNOWN
             return _Altered.Partition(partition_index=number, **_failure(call, why))
 
-        return AlterShareGroupOffsetsResponse(
-            responses=[
-                _Altered(
-                    topic_name=name,
-                    topic_id=topic.topic_id,
-                    partitions=await call.rows(partition(topic, n) for n in wanted[name]),
-                )
-                for name, topic in topics.items()
-            ]
-        )
+        rows = []
+        for name, topic in topics.items():
+            partitions = await call.rows(partition(topic, number) for number in wanted[name])
+            rows.append(_Altered(topic_name=name, topic_id=topic.topic_id, partitions=partitions))
+        return AlterShareGroupOffsetsResponse(responses=rows)
 
     async def _delete(self, call: KafkaCall, request: Any) -> Any:
         try:
@@ -158,6 +149,5 @@ def _partitions(
 
 def _failure(call: KafkaCall, why: Failure | None) -> dict[str, Any]:
     if isinstance(why, RequestRefused) and why.reason == "OFFSET_OUT_OF_RANGE":
-        code = call.fail(KafkaCode.OFFSET_OUT_OF_RANGE)
-        return {"error_code": code, "error_message": why.error.message}
+        return call.error(why, {})
     return {} if why is None else error_fields(call, why)

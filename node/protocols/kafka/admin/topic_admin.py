@@ -10,13 +10,12 @@ from uuid import UUID
 from kafka.protocol import admin as wire
 
 from node.api.topics.topology import Topic
+from node.protocols.kafka.admin.placement_admin import odd_factor
 from node.protocols.kafka.admin.tiering_configs import ENABLE
 from node.protocols.kafka.admin.topic_configs import TopicConfigs, new_configs
-from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 from node.protocols.kafka.names import topic_name, topic_uuid
-from node.protocols.kafka.replica_counts import odd_factor
-from node.protocols.kafka.routes import KafkaModule, KafkaRoute
+from node.protocols.kafka.routes import KafkaCall, KafkaModule, KafkaRoute
 from node.protocols.kafka.topic_lookup import find_topic, names_by_uuid, outcomes
 from node.v1 import definitions_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
@@ -57,16 +56,13 @@ class TopicRequests(KafkaModule):
         if created.already_existed:
             raise KafkaRefused(KafkaCode.TOPIC_ALREADY_EXISTS, f"topic {name} already exists")
         factor = created.topic.config.replication_factor
+        row = _Created.CreatableTopicConfigs
+        shown = configs.shown(factor)
         return {
             "topic_id": None if validate_only else topic_uuid(created.topic.topic_id),
             "num_partitions": configs.settings.partitions,
             "replication_factor": factor,
-            "configs": [
-                _Created.CreatableTopicConfigs(
-                    name=shown.name, value=shown.value, config_source=shown.source
-                )
-                for shown in configs.shown(factor)
-            ],
+            "configs": [row(name=c.name, value=c.value, config_source=c.source) for c in shown],
         }
 
     def _configs_of(self, asked: Any, assignments: Sequence[own.ReplicaAssignment]) -> TopicConfigs:
@@ -98,12 +94,10 @@ class TopicRequests(KafkaModule):
         names = await names_by_uuid(self._topology, call) if uses_ids else {}
         delete = partial(self._delete, call, names)
         results = outcomes(call, asked, delete, key=tuple, timeout_ms=request.timeout_ms)
-        return wire.DeleteTopicsResponse(
-            responses=[
-                _Deleted(**{"name": name, "topic_id": topic_id, **fields})
-                async for (name, topic_id), fields in results
-            ]
-        )
+        rows = []
+        async for (name, topic_id), fields in results:
+            rows.append(_Deleted(**{"name": name, "topic_id": topic_id, **fields}))
+        return wire.DeleteTopicsResponse(responses=rows)
 
     async def _delete(
         self, call: KafkaCall, names: Mapping[UUID, str], asked: tuple[str | None, UUID | None]

@@ -5,18 +5,18 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections.abc import Iterable
+from functools import partial
 from typing import Any
 
 from kafka.protocol.admin import transactions as wire
 from kafka.protocol.producer.transaction import WriteTxnMarkersRequest, WriteTxnMarkersResponse
 
 from node.base.rpc.errors import RequestRefused
-from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, code_of
 from node.protocols.kafka.log_offsets import checked_name
 from node.protocols.kafka.names import kafka_name
-from node.protocols.kafka.routes import KafkaModule, KafkaRoute
-from node.protocols.kafka.transaction_errors import transaction_code
+from node.protocols.kafka.routes import SUCCESS, KafkaCall, KafkaModule, KafkaRoute
+from node.protocols.kafka.transactions import transaction_code
 from quorumq.v1 import transactions_pb2 as pb
 from quorumq.v1.admin_pb2 import ListProducersRequest, ProducerInfo
 
@@ -50,13 +50,10 @@ class KafkaTransactionAdmin(KafkaModule):
     """Shows the transactional ids of the default namespace, whichever protocol uses them."""
 
     def routes(self) -> Iterable[KafkaRoute]:
-        yield KafkaRoute(wire.ListTransactionsRequest, 0, 1, self._list, cancels_on_close=True)
-        yield KafkaRoute(
-            wire.DescribeTransactionsRequest, 0, 0, self._describe, cancels_on_close=True
-        )
-        yield KafkaRoute(
-            wire.DescribeProducersRequest, 0, 0, self._producers, cancels_on_close=True
-        )
+        query = partial(KafkaRoute, cancels_on_close=True)
+        yield query(wire.ListTransactionsRequest, 0, 1, self._list)
+        yield query(wire.DescribeTransactionsRequest, 0, 0, self._describe)
+        yield query(wire.DescribeProducersRequest, 0, 0, self._producers)
         yield KafkaRoute(WriteTxnMarkersRequest, 1, 2, self._write_markers)
 
     async def _list(self, call: KafkaCall, request: Any) -> Any:
@@ -148,18 +145,12 @@ class KafkaTransactionAdmin(KafkaModule):
     async def _producers_entry(self, call: KafkaCall, name: str, partition: int) -> Any:
         entry = _ProducersTopic.PartitionResponse
         await call.pace()
-        code, message, states = KafkaCode.NONE, None, []
         try:
             producers = await self._producers_of(call, name, partition)
-            states = [_producer_state(one, self._api.wall_ms()) for one in producers]
         except RequestRefused as refused:
-            code, message = call.fail(refused), refused.error.message
-        return entry(
-            partition_index=partition,
-            error_code=code,
-            error_message=message,
-            active_producers=states,
-        )
+            return entry(partition_index=partition, **call.error(refused, {}), active_producers=[])
+        states = [_producer_state(one, self._api.wall_ms()) for one in producers]
+        return entry(partition_index=partition, **SUCCESS, active_producers=states)
 
     async def _producers_of(self, call: KafkaCall, name: str, partition: int) -> list[ProducerInfo]:
         topic = checked_name(name, partition)

@@ -166,7 +166,7 @@ class KafkaBatchDecoder:
         record is read, checked and encoded in one pass, so that the next one reuses its memory."""
         encoded, headers_before = [], self._header_count
         is_full, keeps_times = False, self._keeps_times
-        last_timestamp_ms: object = self
+        last_timestamp_ms: object = self  # No timestamp equals this, not even None.
         timestamp = b""
         for offset, record in records:
             if record.offset != offset:

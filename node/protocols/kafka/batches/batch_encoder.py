@@ -1,13 +1,23 @@
-"""Turns stored batches into Kafka batches, with aiokafka's compiled builder."""
+"""Turns stored batches into Kafka batches, with aiokafka's compiled builder.
+
+If all records of a batch have the same fields, protobuf parses them as columns: one list of keys,
+one of values, and so on. That avoids a Python object for each record. Other batches are converted
+record by record.
+
+The result is compressed with the codec that the producer chose. Batches are stored as zstd, but a
+consumer may have only the library for its producer's codec.
+"""
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import groupby, islice, repeat
 from typing import NamedTuple
 
+from aiokafka.codec import gzip_encode, lz4_encode, snappy_encode, zstd_encode
 from aiokafka.record.default_records import DefaultRecordBatchBuilder
 
 from node.api.records import APPEND_TIMED, marks_of
@@ -22,7 +32,6 @@ from node.protocols.kafka.batches.batch_format import (
     framed,
 )
 from node.protocols.kafka.batches.decompression import KafkaCodec
-from node.protocols.kafka.batches.recompression import recompress
 from node.protocols.kafka.batches.record_details import (
     KafkaHeader,
     batch_codec,
@@ -45,6 +54,16 @@ _MARKER_HEADER = KafkaBatchHeader(
     TRANSACTIONAL | CONTROL, 0, NO_TIMESTAMP, NO_TIMESTAMP, 0, 0, record_count=1
 )
 _ABORT_RECORD = bytes.fromhex("20 00 00 00 08 00000000 0c 000000000000 00")
+
+# Compressing more than this in one call would stall the event loop.
+COMPRESSED_BYTES_MAX = 2 << 20
+
+_COMPRESSORS: dict[int, Callable[[bytes], bytes]] = {
+    KafkaCodec.GZIP: partial(gzip_encode, compresslevel=1),
+    KafkaCodec.SNAPPY: partial(snappy_encode, xerial_compatible=False),
+    KafkaCodec.LZ4: partial(lz4_encode, level=0),
+    KafkaCodec.ZSTD: partial(zstd_encode, level=1),
+}
 
 
 class _KafkaColumns(NamedTuple):
@@ -161,15 +180,11 @@ def _from_records(batch: pb.RecordBatch, append_time_ms: int) -> Iterator[_Kafka
         if details := record.protocol_data:
             items += 2 * _SINGLE_ITEM_COST + len(details) // 32
             timestamp_ms = restore_details(record, timestamp_ms, headers)
-        rows.append(
-            (
-                timestamp_ms,
-                key if key or record.HasField("key") else None,
-                value if value or record.HasField("value") else None,
-                headers,
-            )
-        )
-        items, size = items + _SINGLE_ITEM_COST * (1 + len(headers)), size + len(key) + len(value)
+        nullable_key = key if key or record.HasField("key") else None
+        nullable_value = value if value or record.HasField("value") else None
+        rows.append((timestamp_ms, nullable_key, nullable_value, headers))
+        items += _SINGLE_ITEM_COST * (1 + len(headers))
+        size += len(key) + len(value)
         if items >= STEP_ITEMS or size >= STEP_BYTES:
             yield _KafkaColumns._make(zip(*rows, strict=True))
             rows, items, size = [], 0, 0
@@ -214,6 +229,7 @@ def _build(
     if base_ms == NO_TIMESTAMP:  # The builder would take the next timestamp for the first one.
         timestamps_ms = [timestamp_ms - base_ms for timestamp_ms in timestamps_ms]
     builder = DefaultRecordBatchBuilder(MAGIC, 0, 0, -1, -1, -1, _UNLIMITED_BYTES)
+    # An empty deque consumes the iterator without a loop in Python.
     deque(map(builder.append, deltas, timestamps_ms, step.keys, step.values, step.headers), 0)
     last_delta = next_offset - base_offset - 1
     codec, records = recompress(codec, memoryview(builder.build())[HEADER_BYTES:])
@@ -221,3 +237,12 @@ def _build(
         codec | time_type, last_delta, base_ms, max_ms, record_count=len(deltas)
     )
     return framed(base_offset, header, records)
+
+
+def recompress(codec: int, records: memoryview) -> tuple[int, bytes | memoryview]:
+    """Returns the codec that was used and the result. Records that do not shrink stay plain."""
+    if codec in _COMPRESSORS and len(records) <= COMPRESSED_BYTES_MAX:
+        compressed = bytes(_COMPRESSORS[codec](bytes(records)))
+        if len(compressed) < len(records):
+            return codec, compressed
+    return KafkaCodec.NONE, records

@@ -29,7 +29,7 @@ def _message_class(schema: dict[str, Any], declaration: str) -> Any:
     schema["fields"] = _fields(declaration)
     meta: Any = type(ApiMessage)
     parts = schema["name"], (ApiMessage,), {"_json": schema, "_struct": StructField(schema)}
-    # Only the first half of the construction would look for the schema in a file.
+    # With `init=False`, the metaclass does not read the schema from a file.
     kind = meta.__new__(meta, *parts, init=False)
     meta.__init__(kind, *parts)
     _set_struct_defaults(kind._struct)

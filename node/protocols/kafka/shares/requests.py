@@ -10,15 +10,23 @@ import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import groupby
 from typing import Any
 from uuid import UUID
 
 from node.api.auth.quotas import Traffic
-from node.api.topics.shares import FetchLimits, FetchSource, Leased, SentRecords
+from node.api.topics.shares import (
+    Disposal,
+    FetchLimits,
+    FetchSource,
+    Leased,
+    OffsetSettlement,
+    SentRecords,
+)
 from node.base.rpc.errors import RequestRefused
+from node.base.work.steps import Steps
 from node.protocols.connection.server import ProtocolServer
-from node.protocols.kafka.call import KafkaCall
-from node.protocols.kafka.errors import KafkaCode, KafkaRefused, code_of, invalid_request
+from node.protocols.kafka.errors import KafkaCode, KafkaRefused, invalid_request
 from node.protocols.kafka.messages.shares import (
     ShareAcknowledgeRequest,
     ShareAcknowledgeResponse,
@@ -26,8 +34,7 @@ from node.protocols.kafka.messages.shares import (
     ShareFetchResponse,
 )
 from node.protocols.kafka.names import topic_name, topic_uuid
-from node.protocols.kafka.routes import KafkaModule, KafkaRoute
-from node.protocols.kafka.shares.acknowledgements import settlements_of
+from node.protocols.kafka.routes import KafkaCall, KafkaModule, KafkaRoute
 from node.protocols.kafka.shares.acquired import ROW_BYTES, AcquiredRecords, acquired_records
 from node.protocols.kafka.shares.sessions import (
     CLOSING_EPOCH,
@@ -60,6 +67,11 @@ _AcknowledgeTopic = ShareAcknowledgeResponse.ShareAcknowledgeTopicResponse
 
 Failure = KafkaRefused | RequestRefused
 
+_DISPOSALS = dict(
+    enumerate((Disposal.SKIP, Disposal.ACCEPT, Disposal.RELEASE, Disposal.REJECT, Disposal.RENEW))
+)
+_RUNS_PER_STEP, _RUN_US = 1_000, 2
+
 
 @dataclass(slots=True, eq=False)
 class _Partition:
@@ -77,6 +89,9 @@ _Partitions = dict[PartitionId, _Partition]
 
 
 class KafkaShares(KafkaModule):
+    """Leases and settles records for the members of share groups. A lock of Kafka is a lease
+    here."""
+
     def __init__(self, server: ProtocolServer) -> None:
         super().__init__(server)
         self._sessions = ShareSessions(self._api.shares)
@@ -107,10 +122,10 @@ class KafkaShares(KafkaModule):
             wanted = session.partitions if wants_records else {}
             partitions = await self._begin(call, session, request, wanted)
         except (KafkaRefused, RequestRefused) as failure:
-            code, message = _error(call, failure)
-            if code is KafkaCode.SHARE_SESSION_LIMIT_REACHED:  # Clients try again at once.
-                await asyncio.sleep(min(wait_s, 1))
-            return ShareFetchResponse(error_code=code, error_message=message)
+            error = call.error(failure, _CODES)
+            if error["error_code"] is KafkaCode.SHARE_SESSION_LIMIT_REACHED:
+                await asyncio.sleep(min(wait_s, 1))  # Clients try again at once.
+            return ShareFetchResponse(**error)
         if wants_records:
             # librdkafka accepts a response that exceeds the limit by only 512 bytes.
             listed = sum(bool(one.batches) or epoch == OPENING_EPOCH for one in partitions.values())
@@ -132,11 +147,11 @@ class KafkaShares(KafkaModule):
             session = self._sessions.resume(call, request)
             partitions = await self._begin(call, session, request, ())
         except (KafkaRefused, RequestRefused) as failure:
-            code, message = _error(call, failure)
-            return ShareAcknowledgeResponse(error_code=code, error_message=message)
+            return ShareAcknowledgeResponse(**call.error(failure, _CODES))
         await self._finish(call, request, partitions)
+        row = _AcknowledgeTopic.PartitionData
         rows = await call.rows(
-            (topic_id, _acknowledge_row(call, number, one))
+            (topic_id, row(partition_index=number, **call.error(one.settle_failure, _CODES)))
             for (topic_id, number), one in partitions.items()
         )
         return ShareAcknowledgeResponse(
@@ -278,26 +293,15 @@ def _lock_ms(session: ShareSession, partitions: _Partitions) -> int:
     return min(times) if times else session.consumer.settings.share_record_lock_duration_ms
 
 
-def _error(
-    call: KafkaCall, failure: Failure | None, codes: dict[str, KafkaCode] = _CODES
-) -> tuple[KafkaCode, str | None]:
-    if failure is None:
-        return KafkaCode.NONE, None
-    if isinstance(failure, KafkaRefused):
-        return call.fail(failure.code), str(failure)
-    return call.fail(codes.get(failure.reason) or code_of(failure)), failure.error.message
-
-
 def _fetch_row(call: KafkaCall, number: int, one: _Partition) -> Any:
     row = _FetchTopic.PartitionData
-    code, message = _error(call, one.fetch_failure, _FETCH_CODES)
-    settle_code, settle_message = _error(call, one.settle_failure)
+    fetch_error = call.error(one.fetch_failure, _FETCH_CODES)
+    settle_error = call.error(one.settle_failure, _CODES)
     return row(
         partition_index=number,
-        error_code=code,
-        error_message=message,
-        acknowledge_error_code=settle_code,
-        acknowledge_error_message=settle_message,
+        **fetch_error,
+        acknowledge_error_code=settle_error["error_code"],
+        acknowledge_error_message=settle_error["error_message"],
         records=one.acquired.batches,
         acquired_records=[
             row.AcquiredRecords(first_offset=first, last_offset=last, delivery_count=count)
@@ -306,14 +310,37 @@ def _fetch_row(call: KafkaCall, number: int, one: _Partition) -> Any:
     )
 
 
-def _acknowledge_row(call: KafkaCall, number: int, one: _Partition) -> Any:
-    code, message = _error(call, one.settle_failure)
-    row = _AcknowledgeTopic.PartitionData
-    return row(partition_index=number, error_code=code, error_message=message)
-
-
 def _by_topic(kind: Any, rows: Iterable[tuple[UUID, Any]]) -> list[Any]:
     topics: dict[UUID, list[Any]] = {}
     for topic_id, row in rows:
         topics.setdefault(topic_id, []).append(row)
     return [kind(topic_id=topic_id, partitions=some) for topic_id, some in topics.items()]
+
+
+def settlements_of(
+    batches: Iterable[Any], *, is_renewal: bool, may_renew: bool
+) -> Steps[list[OffsetSettlement]]:
+    """Returns the runs of offsets that have one type. Raises KafkaRefused."""
+    found: list[OffsetSettlement] = []
+    offset = 0
+    for batch in batches:
+        types, count = batch.acknowledge_types, batch.last_offset - batch.first_offset + 1
+        if batch.first_offset < offset or count < 1:
+            raise invalid_request("the acknowledged offsets must ascend")
+        if len(types) not in (1, count):
+            raise invalid_request("a batch needs one acknowledge type, or one for each offset")
+        offset = batch.first_offset
+        for kind, same in groupby(types):
+            if (disposal := _DISPOSALS.get(kind)) is None:
+                raise invalid_request(f"{kind} is no acknowledge type")
+            if disposal is Disposal.RENEW and not is_renewal:
+                raise invalid_request("a request that renews locks must set IsRenewAck")
+            if disposal is Disposal.RENEW and not may_renew:
+                text = "the group's share.renew.acknowledge.enable is false"
+                raise KafkaRefused(KafkaCode.INVALID_RECORD_STATE, text)
+            end = offset + (count if len(types) == 1 else len(list(same)))
+            found.append(OffsetSettlement(offset, end - 1, disposal))
+            offset = end
+            if len(found) % _RUNS_PER_STEP == 0:
+                yield _RUNS_PER_STEP * _RUN_US
+    return found

@@ -1,4 +1,8 @@
-"""Keeps the share sessions of a node. Each belongs to the connection that opened it."""
+"""Keeps the share sessions of a node. Each belongs to the connection that opened it.
+
+A share session (KIP-932) remembers the partitions that a member fetches, so that later requests
+name only changes. Its epoch numbers the requests: 0 opens the session, and -1 closes it.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +15,8 @@ from uuid import UUID
 from node.api.admin.connections.calls import NAME_LENGTH_MAX
 from node.api.topics.shares import ShareApi, ShareConsumer
 from node.base.shares import UserShares
-from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused, invalid_request
+from node.protocols.kafka.routes import KafkaCall
 
 OPENING_EPOCH, CLOSING_EPOCH = 0, -1
 # These three are for one user on one node, except that the second is for one session.
