@@ -28,7 +28,7 @@ from node.api.context import RequestContext
 from node.api.destinations.calls import DestinationApi
 from node.api.exchanges.calls import RoutingApi
 from node.api.mirrors.calls import MirrorApi
-from node.api.mqtt.calls import MqttApi
+from node.api.mqtt.client import MqttApi
 from node.api.policies import PolicyApi
 from node.api.queues.ack_timeouts import AckTimeouts
 from node.api.queues.calls import QueueApi

@@ -47,7 +47,7 @@ from node.api.destinations.calls import DestinationApi
 from node.api.exchanges.calls import RoutingApi
 from node.api.mirrors.calls import MirrorApi
 from node.api.mqtt.access import admit_will
-from node.api.mqtt.calls import MqttApi
+from node.api.mqtt.client import MqttApi
 from node.api.mqtt.parts import SubscriptionLimits
 from node.api.policies import PolicyApi
 from node.api.queues.ack_timeouts import AckTimeouts

@@ -30,8 +30,7 @@ from node.api.destinations.directory import (
     with_further_word,
 )
 from node.api.destinations.temporary_topic import TemporaryTopic
-from node.api.queues.consuming import ConsumingApi
-from node.api.queues.following import FollowingApi
+from node.api.queues.consuming import ConsumingApi, FollowingApi
 from node.api.queues.named_queues import NamedQueueApi
 from node.base.records.ingest import BYTES_LIMIT, FEATURES, PRIORITY_MAX, BatchLimits
 from node.base.rpc.call import Deadline

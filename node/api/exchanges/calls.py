@@ -3,28 +3,29 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
 from node.api.access.admission import AS_REFUSALS, Admission
-from node.api.access.exchange_rights import exchange_right, forwarding_right
+from node.api.access.exchange_rights import describe_right, exchange_right, forwarding_right
 from node.api.access.rules import AUTHENTICATED, amounting_to, require
 from node.api.auth.namespace_usage import NamespaceUsage
 from node.api.auth.permissions import Action, Permission
 from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
 from node.api.exchanges import topology_listing as forms
-from node.api.exchanges.publish_report import PublishReport
 from node.api.exchanges.publishing import ExchangePublisher
 from node.api.queues.calls import QueueApi
 from node.base.records.headers import remove_exchange
 from node.base.records.ingest import HEADERS_MAX
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, check_within
+from node.base.work.steps import Steps
 from node.log.produce.service import no_room
 from node.messaging.routing.arguments import ARGUMENTS_READ_MAX as ARGUMENTS_READ_MAX
-from node.messaging.routing.copies import RoutedMessage
+from node.messaging.routing.copies import Failures, RoutedMessage
+from node.messaging.routing.router import Route
 from node.messaging.routing.service import RoutingCore
 from node.store.metadata.routing.model import StoredBinding
 from node.store.storage.disk_watch import DiskRoom
@@ -38,6 +39,9 @@ _BindingRequest = pb.BindRequest | pb.UnbindRequest
 
 
 _HEADERS_PER_TURN = 10_000
+
+NAMES_MAX = 100  # in each list of one PublishResult
+_NAME_US = 5  # to check the caller's rights on one
 
 
 class RoutingApi:
@@ -263,3 +267,55 @@ def _headers_of(record: Record) -> Sequence[Header]:
 
 def _itself(record: Record) -> Record:
     return record
+
+
+class PublishReport:
+    """Builds the results of one Publish call, which say what each queue did with its copy. The
+    messages must stay alive, because it knows them by identity."""
+
+    def __init__(self, context: RequestContext) -> None:
+        self._context = context
+        self._refusals: dict[int, dict[str | None, RequestRefused]] = {}
+
+    def note_refusal(
+        self, message: RoutedMessage, storage_id: str | None, refused: RequestRefused
+    ) -> None:
+        """Is a RefusalListener."""
+        self._refusals.setdefault(id(message), {})[storage_id] = refused
+
+    def results(
+        self, messages: Sequence[RoutedMessage], failures: Failures
+    ) -> Steps[list[pb.PublishResult]]:
+        stored_by_all: dict[Route, pb.PublishResult] = {}
+        results = []
+        for message, failure in zip(messages, failures, strict=True):
+            route = message.route
+            if failure is not None or id(message) in self._refusals:
+                result = yield from self._result(route, self._refusals.get(id(message), {}))
+                if failure is not None:
+                    result.error.CopyFrom(failure.error)
+            elif route in stored_by_all:
+                result = stored_by_all[route]
+            else:
+                result = stored_by_all[route] = yield from self._result(route, {})
+            results.append(result)
+        return results
+
+    def _result(
+        self, route: Route, refusals: Mapping[str | None, RequestRefused]
+    ) -> Steps[pb.PublishResult]:
+        result = pb.PublishResult(queue_count=len(route.destinations))
+        for queue in route.destinations:
+            if len(result.queues) == NAMES_MAX and not refusals:
+                break
+            refused = refusals.get(queue.storage_id) or refusals.get(None)
+            result.refused_count += refused is not None
+            listed = len(result.queues if refused is None else result.refusals)
+            if listed < NAMES_MAX and self._context.has(describe_right(queue)):
+                if refused is None:
+                    result.queues.append(queue.name)
+                else:
+                    result.refusals.add(queue=queue.name, reason=refused.error.reason)
+            if route.extra_copies:
+                yield _NAME_US
+        return result

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -92,7 +92,8 @@ class ExchangePublisher(OrderedPublisher):
         self._router = core.router
         self._missing: deque[int] = deque(maxlen=_MISSING_MAX)  # See `_refresh_if_unknown`.
         self._is_closed = False
-        self._undenied: tuple[Route, int] | None = None  # with the catalog's `edits`
+        # The latest route that no deny entry covers, with the catalog's `edits` at that time.
+        self._undenied: tuple[Route, int] | None = None
 
     def close(self) -> None:
         """Messages that have been added are still stored and answered."""
@@ -134,13 +135,9 @@ class ExchangePublisher(OrderedPublisher):
         if len(keys) > KEYS_MAX:
             raise bad_request("routing_keys", f"at most {KEYS_MAX} are allowed")
         await asyncio.sleep(0)  # Nothing below need wait, and each step of it has a cost.
-        if self._ticket.revocation is not None:
-            raise RequestRefused.from_error(self._ticket.revocation.error)
         with AS_REFUSALS:
-            deadline, ticket = self._deadline(), self._ticket
-            await self._admission.authorize(ticket, None, lambda *_: self._rights(exchange, keys))
-            # Each message is authorized by itself, so losing one right must not end the caller.
-            ticket.permissions.clear()
+            deadline = self._deadline()
+            await self._authorize(lambda *_: self._rights(exchange, keys))
             if exchange == DEFAULT_EXCHANGE and (route := await self._while_cut_off(keys)):
                 return route
             await self._core.topology.exchange(self._namespace, exchange, deadline)
@@ -176,12 +173,15 @@ class ExchangePublisher(OrderedPublisher):
 
     async def admit(self, route: Route) -> None:
         """Raises RequestRefused unless the caller may send to the topic or queue."""
+        with AS_REFUSALS:
+            await self._authorize(lambda *_: _sending_rights(route))
+
+    async def _authorize(self, rights: Callable[..., Iterable[Permission]]) -> None:
         if self._ticket.revocation is not None:
             raise RequestRefused.from_error(self._ticket.revocation.error)
-        with AS_REFUSALS:
-            needed = _sending_rights(route)
-            await self._admission.authorize(self._ticket, None, lambda *_: needed)
-            self._ticket.permissions.clear()
+        await self._admission.authorize(self._ticket, None, rights)
+        # Each message is authorized by itself, so losing one right must not end the caller.
+        self._ticket.permissions.clear()
 
     def submit(self, messages: Sequence[RoutedMessage], done: Callable[[Failures], None]) -> None:
         """Passes one result for each message to `done`, in a later turn of the event loop.
@@ -218,11 +218,9 @@ class ExchangePublisher(OrderedPublisher):
             return
         for route in dict.fromkeys(message.route for message in messages):
             exchange = route.exchange.name
+            rights = self._rights(exchange, ()) if exchange else _sending_rights(route)
             try:
-                require(
-                    self._context,
-                    self._rights(exchange, ()) if exchange else _sending_rights(route),
-                )
+                require(self._context, rights)
             except RequestRefused as refused:
                 self._admission.record_denial(self._ticket.operation, self._context, refused)
                 raise

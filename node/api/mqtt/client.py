@@ -10,8 +10,10 @@ from itertools import islice
 from typing import Any
 
 from cluster.tasks import TaskGroupClosing
+from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.authors import authorship_of
 from node.api.admin.connections.model import ConsumerState
+from node.api.auth.namespace_usage import NamespaceUsage
 from node.api.auth.permissions import AuthMethod, Principal
 from node.api.context import RequestContext
 from node.api.mqtt.access import MqttAccess
@@ -116,14 +118,9 @@ class MqttClient:
             raise
         self._deliveries.on_room = self._on_room
         self._counts.connects += 1
-        self._count(is_connected=True)
-
-    def _count(self, *, is_connected: bool) -> None:
-        step = is_connected - self._is_counted
-        self._is_counted = is_connected
-        self._counts.clients += step
-        if self._session is not None:
-            self._counts.persistent_clients += step
+        self._is_counted = True
+        self._counts.clients += 1
+        self._counts.persistent_clients += self._session is not None
 
     async def _open_session(self, clean_start: bool) -> None:
         parts, access, deliveries = self._parts, self._access, self._deliveries
@@ -139,7 +136,7 @@ class MqttClient:
         )
         if session is not None:
             self.is_present = session.is_present
-            deliveries.defer_live = session.defer_live
+            deliveries.defer_live = session.window.defer_live
             self._subscriptions = self._new_subscriptions()
             await self._subscriptions.resume()
             session.start()
@@ -236,34 +233,28 @@ class MqttClient:
         return delivery
 
     def acknowledge(self, packet_id: int) -> None:
-        """Handles PUBACK."""
+        """Handles PUBACK, or a PUBREC that reports an error."""
         self._deliveries.settle(packet_id)
         if self._session is not None and packet_id not in OWN_IDS:
-            self._session.puback(packet_id)
+            self._session.window.settle(packet_id)
 
     def mark_received(self, packet_id: int) -> bool:
         """Handles PUBREC, and returns whether the id is known. PUBREL follows as a delivery."""
         if packet_id not in OWN_IDS:
-            return self._session is not None and self._session.pubrec(packet_id)
+            return self._session is not None and self._session.window.pubrec(packet_id)
         if is_known := packet_id in self._deliveries.in_flight:
             self._deliveries.add_release(packet_id)
         return is_known
-
-    def refuse(self, packet_id: int) -> None:
-        """Handles a PUBREC that reports an error."""
-        self._deliveries.settle(packet_id)
-        if self._session is not None and packet_id not in OWN_IDS:
-            self._session.pubrec(packet_id, is_refused=True)
 
     def complete(self, packet_id: int) -> None:
         """Handles PUBCOMP."""
         self._deliveries.settle(packet_id)
         if self._session is not None and packet_id not in OWN_IDS:
-            self._session.pubcomp(packet_id)
+            self._session.window.pubcomp(packet_id)
 
     def _on_room(self) -> None:
         if self._session is not None:
-            self._session.wake()
+            self._session.window.wake()
         for member in self._subscriptions.members():
             member.wake()
 
@@ -279,9 +270,9 @@ class MqttClient:
             return f"its window of {self.held_messages} unacknowledged messages is full"
         if self._deliveries.awaits_retained:
             return "the retained messages of a new subscription are being read"
-        if self._access.is_denying or self._subscriptions.has_withheld_share:
+        if self._access.is_denying or self._subscriptions.withheld_shares:
             return "its user lacks the right to messages that it has subscribed to"
-        return "" if self._session is None else self._session.wait_reason()
+        return "" if self._session is None else self._session.window.wait_reason()
 
     def consumers(self) -> Iterator[ConsumerState]:
         """Yields one for each subscription, named after its filter."""
@@ -297,7 +288,10 @@ class MqttClient:
         self._claim.has_will = False
 
     def _stop(self) -> None:
-        self._count(is_connected=False)
+        if self._is_counted:
+            self._is_counted = False
+            self._counts.clients -= 1
+            self._counts.persistent_clients -= self._session is not None
         if "_publisher" in self.__dict__:
             self._publisher.withdraw()
         self._subscriptions.stop()
@@ -319,3 +313,24 @@ class MqttClient:
             )
         for member in list(self._subscriptions.members()):
             await member.leave()
+
+
+class MqttApi:
+    def __init__(self, parts: MqttParts, admission: Admission, usage: NamespaceUsage) -> None:
+        self.counts = parts.system.counts
+        self._parts = parts
+        self._admission = admission
+        self._usage = usage
+
+    async def connect(
+        self, request: ConnectRequest, receiver: Receiver, context: RequestContext
+    ) -> MqttClient:
+        """Returns when no other connection has the client id. The context is that of a login."""
+        with AS_REFUSALS:
+            access = MqttAccess(
+                self._admission, self._usage, self._parts.router, context, request.client_id
+            )
+            request = await access.check_connect(request)
+            client = MqttClient(self._parts, access, request, receiver)
+            await client.open(request)
+            return client

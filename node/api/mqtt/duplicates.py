@@ -33,7 +33,7 @@ class DuplicateFilter:
             return True
         if self._session is None:
             return bool(self._unreleased >> packet_id & 1)
-        return self._session.has_received(packet_id, is_duplicate)
+        return self._session.inbox.has_received(packet_id, is_duplicate)
 
     def publish(
         self, message: MqttMessage, packet_id: int, is_duplicate: bool
@@ -45,10 +45,12 @@ class DuplicateFilter:
             if self._unreleased >> packet_id & 1:
                 return None
             result = self._publisher.publish(message)
-        elif session.has_received(packet_id, is_duplicate):
-            return session.receive(packet_id, ())
+        elif session.inbox.has_received(packet_id, is_duplicate):
+            return session.inbox.receive(packet_id, ())
         else:
-            result = self._publisher.publish(message, store=partial(session.receive, packet_id))
+            result = self._publisher.publish(
+                message, store=partial(session.inbox.receive, packet_id)
+            )
         self._storing[packet_id] = result
         result.add_done_callback(partial(self._stored, packet_id))
         return result
@@ -65,7 +67,7 @@ class DuplicateFilter:
     def release(self, packet_id: int) -> asyncio.Future[bool]:
         """Frees the packet id for another message. The result is whether it was in use."""
         if self._session is not None:
-            return self._session.release(packet_id)
+            return self._session.inbox.release(packet_id)
         result: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         result.set_result(bool(self._unreleased >> packet_id & 1))
         self._unreleased &= ~(1 << packet_id)

@@ -109,7 +109,8 @@ class RetainedFeed:
             stored_until = max(stored_until, after)
             del page  # Only the delivery queue counts what waits for the client.
             if not await self._caught_up():
-                pages = read(after=(after := self._deliveries.retained_after))
+                after = self._deliveries.retained_after
+                pages = read(after=after)
 
     async def _offer(self, page: list[MqttMessage], wanted: _Selection, stored_until: str) -> None:
         stored: list[MqttMessage] = []
@@ -118,7 +119,11 @@ class RetainedFeed:
             subscription = wanted.subscription_of(message)
             if self._is_wanted(subscription) and self._access.may_receive(message.topic):
                 copy = _copy(message, subscription)
-                if session and (copy.qos or session.has_backlog) and copy.topic > stored_until:
+                if (
+                    session
+                    and (copy.qos or session.window.has_backlog)
+                    and copy.topic > stored_until
+                ):
                     stored.append(copy)
                 elif not (session and copy.qos):
                     self._deliveries.add_retained(copy)
@@ -157,8 +162,11 @@ class RetainedFeed:
             or (self._session and not deliveries.spare_room)
         ):
             self._is_resting.set()
-            await asyncio.sleep(backoff_s(polls := polls + 1, _FIRST_POLL_S, _LONGEST_POLL_S))
-            if is_shed := is_shed or (polls >= _PATIENT_POLLS and deliveries.shed_retained()):
+            polls += 1
+            await asyncio.sleep(backoff_s(polls, _FIRST_POLL_S, _LONGEST_POLL_S))
+            if not is_shed and polls >= _PATIENT_POLLS:
+                is_shed = deliveries.shed_retained()
+            if is_shed:
                 deliveries.wake()
         return not is_shed
 

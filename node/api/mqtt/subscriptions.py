@@ -108,10 +108,7 @@ class Subscriptions:
 
     def _review_withheld(self) -> None:
         """Ends the connection when it may use such a share again. The next one joins it."""
-        unjoined = (
-            one for one in self._withheld if one in self.by_filter and one not in self._shares
-        )
-        if any(map(self.access.may_subscribe, unjoined)):
+        if any(map(self.access.may_subscribe, self.withheld_shares)):
             self.access.unwatch(self._review_withheld)
             self.lose(RequestRefused("NO_LEADER", "reconnect to resume a shared subscription"))
 
@@ -121,7 +118,9 @@ class Subscriptions:
         count = len(self.by_filter) + len(requests)
         fits = count <= self._parts.subscriptions.count_max
         fits = fits and self._memory.fits(sum(memory_of(one.filter) for one in requests))
-        for one in requests if fits and levels <= _EARLY_LEVELS_MAX and not self._session else ():
+        if not fits or levels > _EARLY_LEVELS_MAX or self._session is not None:
+            return
+        for one in requests:
             if not _is_shared(one) and self.access.may_subscribe(one.filter):
                 self._listen(0, options := _options_of(one))
                 self._listen(1, options)
@@ -141,7 +140,8 @@ class Subscriptions:
         for request, one, refused in zip(requests, wanted, refusals, strict=True):
             is_new = one.filter not in self.by_filter
             if refused is None:
-                if not _is_shared(one) and request.retain_handling < 1 + is_new:
+                wants_retained = request.retain_handling in ((0, 1) if is_new else (0,))
+                if wants_retained and not _is_shared(one):
                     self.deliveries.awaits_retained = True
                     unread.append(one)
                 await self._activate(one)
@@ -279,8 +279,9 @@ class Subscriptions:
         for one in filters:
             await pace.spend(_LEVEL_US * _levels(one))
             existed.append(self.by_filter.pop(one, None) is not None)
-            self._parts.system.counts.subscriptions -= existed[-1]
-            self._memory.give(existed[-1] * memory_of(one))
+            if existed[-1]:
+                self._parts.system.counts.subscriptions -= 1
+                self._memory.give(memory_of(one))
             if self._feed is not None:
                 self._feed.remove(one)
             await self._leave(one)
@@ -296,8 +297,9 @@ class Subscriptions:
         return 0 if copy.qos and self._session else self.deliveries.add_live(copy)
 
     @property
-    def has_withheld_share(self) -> bool:
-        return any(one in self.by_filter and one not in self._shares for one in self._withheld)
+    def withheld_shares(self) -> list[str]:
+        """The shared subscriptions of the session that its user lacked the right to resume."""
+        return [one for one in self._withheld if one in self.by_filter and one not in self._shares]
 
     def members(self) -> Iterator[ShareMember]:
         return (share.member for share in self._shares.values())

@@ -73,6 +73,20 @@ class _Shipment:
         self.response = response
 
 
+@dataclass(frozen=True, slots=True)
+class BatcherContext:
+    """Holds what all batchers of a node share."""
+
+    catalog: TopicTables
+    produce: ProduceService
+    tasks: TaskGroup
+    window: FanOutWindow
+    budget: Budget  # of all unanswered records
+    # The copies of a routed message share their bytes only until they are put into batches.
+    sending_budget: Budget
+    partition_bytes_max: int
+
+
 class PartitionBatcher:
     """Collects records while a batch is in flight, and sends them in order as the next batch.
 
@@ -80,37 +94,20 @@ class PartitionBatcher:
     because each of its records has a dedup id. The two kinds are not mixed: records with ids are
     checked one by one, and refusing one would break the sequence of those behind it.
 
-    Without `producer_ids` it has no identity, and a failover may leave an outcome unknown.
+    Without producer `ids` it has no identity, and a failover may leave an outcome unknown.
 
     A batch that nothing delays is sent and answered by plain calls. Only waiting takes a task.
     That is why this is not a Coalescer, whose task would add latency to every lone record.
     """
 
     def __init__(
-        self,
-        topic_number: int,
-        partition: int,
-        *,
-        catalog: TopicTables,
-        produce: ProduceService,
-        producer_ids: ProducerIds | None,
-        tasks: TaskGroup,
-        node_budget: Budget,
-        sending_budget: Budget,
-        window: FanOutWindow,
-        bytes_max: int,
+        self, node: BatcherContext, topic_number: int, partition: int, ids: ProducerIds | None
     ) -> None:
-        self.budget = Budget(bytes_max=bytes_max)
+        self.budget = Budget(bytes_max=node.partition_bytes_max)
+        self._node = node
         self._topic_number = topic_number
         self._partition = partition
-        self._catalog = catalog
-        self._produce = produce
-        self._producer_ids = producer_ids
-        self._tasks = tasks
-        self._node_budget = node_budget
-        # The copies of a routed message share their bytes only until they are put into batches.
-        self._sending_budget = sending_budget
-        self._window = window
+        self._producer_ids = ids
         self._place: WindowPlace | None = None
         self._direct_records = 0  # unanswered records, except the copies of wide fan-outs
         self._waiting: deque[PendingRecord] = deque()
@@ -123,7 +120,7 @@ class PartitionBatcher:
         self._offered: tuple[_Shipment, ProducedBatch] | None = None  # in the send queue
         self._is_waiting_for_disk = False
         self._gathering: asyncio.Handle | None = None  # see `_gather`
-        self._expected = 0
+        self._expected = 0  # the number of records that end the gathering
         self._loop = asyncio.get_running_loop()
 
     @property
@@ -143,7 +140,7 @@ class PartitionBatcher:
         """The caller must `flush` after its last record."""
         size = len(record.data) + RECORD_OVERHEAD_BYTES
         self.budget.take(size)
-        self._node_budget.take(size)
+        self._node.budget.take(size)
         self._waiting.append(record)
         if record.publication.fan_out is None:
             self._direct_records += 1
@@ -157,7 +154,7 @@ class PartitionBatcher:
     def end_withdrawn(self) -> None:
         """Stops repeating the current batch if all its records have been withdrawn."""
         if self._offered is not None and self._offered[0].is_withdrawn:
-            self._produce.expire(self._offered[1])
+            self._node.produce.expire(self._offered[1])
 
     def flush(self) -> None:
         """Sends the waiting records now, unless they have to wait for an earlier batch."""
@@ -180,17 +177,17 @@ class PartitionBatcher:
     def _advance(self) -> None:
         self._is_busy, self._gathering = True, None
         while self._waiting:
-            topic = self._catalog.topic(self._topic_number)
+            topic = self._node.catalog.topic(self._topic_number)
             if topic is None or topic.is_hidden:
                 self.refuse_waiting(topic_deleted())
             elif self._place is None and not self._direct_records:
                 fan_out = self._waiting[0].publication.fan_out
                 group_id = topic.group_ids[self._partition]
-                self._place = self._window.enter(fan_out, group_id, self._next_bytes)
+                self._place = self._node.window.enter(fan_out, group_id, self._next_bytes)
                 self._place.admitted.add_done_callback(lambda _: self._advance())
                 return
-            elif not self._sending_budget.fits(1):
-                self._wait(self._sending_budget.given(), self._advance)
+            elif not self._node.sending_budget.fits(1):
+                self._wait(self._node.sending_budget.given(), self._advance)
                 return
             elif records := self._take(limits := settings_of(topic).limits):
                 self._store(topic, records, limits)
@@ -210,7 +207,7 @@ class PartitionBatcher:
                 then()
 
         try:
-            self._tasks.start(work, name="publish").add_done_callback(ended)
+            self._node.tasks.start(work, name="publish").add_done_callback(ended)
         except TaskGroupClosing:
             self.refuse_waiting(draining())
 
@@ -220,7 +217,7 @@ class PartitionBatcher:
 
     def _leave_window(self) -> None:
         if self._place is not None:
-            self._window.leave(self._place)
+            self._node.window.leave(self._place)
             self._place = None
 
     def _set_waiting_for_disk(self, is_waiting: bool) -> None:
@@ -268,7 +265,7 @@ class PartitionBatcher:
             if publication.answer_by > shipment.answer_by:
                 shipment.answer_by = publication.answer_by
         shipment.answer_by -= _ANSWER_MARGIN_S
-        self._sending_budget.take(len(shipment.data))
+        self._node.sending_budget.take(len(shipment.data))
         self._send(shipment)
 
     def _send(self, shipment: _Shipment) -> None:
@@ -295,7 +292,7 @@ class PartitionBatcher:
             answer_by=shipment.answer_by,
         )
         self._is_sending, self._offered = True, (shipment, batch)
-        is_taken = self._produce.offer(batch)
+        is_taken = self._node.produce.offer(batch)
         self._is_sending = False
         if is_taken:
             shipment.ingested = None
@@ -304,7 +301,7 @@ class PartitionBatcher:
         else:
             self._offered = None
             # The publisher has accepted these records, and some of its callers cannot retry.
-            self._send_after(partial(self._produce.room_for, batch), shipment)
+            self._send_after(partial(self._node.produce.room_for, batch), shipment)
 
     def _send_after(self, work: Callable[[], Awaitable[None]], shipment: _Shipment) -> None:
         def ended(task: asyncio.Task[RequestRefused | None]) -> None:
@@ -318,7 +315,7 @@ class PartitionBatcher:
                 self._send(shipment)
 
         try:
-            self._tasks.start(_refusal_of(work), name="publish").add_done_callback(ended)
+            self._node.tasks.start(_refusal_of(work), name="publish").add_done_callback(ended)
         except TaskGroupClosing:
             self._loop.call_soon(self._refused, shipment, draining())
 
@@ -366,7 +363,7 @@ class PartitionBatcher:
         records = shipment.records
         if shipment.identities:
             self._sequence += len(records)
-        self._sending_budget.give(len(shipment.data))
+        self._node.sending_budget.give(len(shipment.data))
         for record, outcome in zip(records, _outcomes(response, records), strict=True):
             self._finish(record, outcome)
         self._become_idle()
@@ -379,7 +376,7 @@ class PartitionBatcher:
 
     def _refused(self, shipment: _Shipment, failure: RequestRefused) -> None:
         records = shipment.records
-        self._sending_budget.give(len(shipment.data))
+        self._node.sending_budget.give(len(shipment.data))
         self._leave_window()
         if failure.reason == "DISK_FULL" and failure.error.outcome_known:
             self._keep_for_disk(records, failure)
@@ -464,7 +461,7 @@ class PartitionBatcher:
     def _finish(self, record: PendingRecord, outcome: Outcome | None) -> None:
         size = len(record.data) + RECORD_OVERHEAD_BYTES
         self.budget.give(size)
-        self._node_budget.give(size)
+        self._node.budget.give(size)
         self._direct_records -= record.publication.fan_out is None
         if outcome is not None:
             record.publication.set_outcome(record.place, outcome)

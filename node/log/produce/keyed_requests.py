@@ -218,18 +218,18 @@ class KeyedRequests:
         except RequestRefused as refused:  # The topic's limits may have been lowered.
             self._give_up(request, refused)
             return
-        self._unpark(request)
+        self._resume(request)
         for share in list(request.shares):
             self._send(share)
 
-    def _unpark(self, request: KeyedRequest) -> None:
+    def _resume(self, request: KeyedRequest) -> None:
         assert request.timer is not None, "the request does not wait for a slot map"
         request.timer.cancel()
         request.timer = None
         self._topics[request.topic.number].suspended -= 1
 
     def _give_up(self, request: KeyedRequest, why: RequestRefused) -> None:
-        self._unpark(request)
+        self._resume(request)
         request.outcomes.append((sorted(request.stale), wire.ProduceResponse(error=why.error)))
         self._end(request)
 

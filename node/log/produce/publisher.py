@@ -18,7 +18,7 @@ from node.base.records.groups import ordering_key
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.log.produce.batch import Budget
-from node.log.produce.batcher import PartitionBatcher
+from node.log.produce.batcher import BatcherContext, PartitionBatcher
 from node.log.produce.fan_out_window import FanOutWindow
 from node.log.produce.publications import (
     RECORD_OVERHEAD_BYTES,
@@ -67,15 +67,14 @@ class BatchingPublisher:
         self._tasks = tasks
         self.shares = produce.shares
         self._budget = Budget(bytes_max=bytes_max)
-        self._new_batcher = partial(
-            PartitionBatcher,
+        self._context = BatcherContext(
             catalog=router.catalog,
             produce=produce,
             tasks=tasks,
-            node_budget=self._budget,
+            budget=self._budget,
             sending_budget=Budget(bytes_max=bytes_max),
             window=window,
-            bytes_max=partition_bytes_max,
+            partition_bytes_max=partition_bytes_max,
         )
         # Idle batchers stay, because their producer ids occupy the partitions until they expire.
         # Of a million shared topics, only the recent ones keep a batcher, or at least its identity.
@@ -330,7 +329,7 @@ class BatchingPublisher:
             if len(self._batchers) >= self._prune_at:
                 self._prune()
             ids = self._producer_ids if has_identity else None
-            batcher = self._new_batcher(topic.number, partition, producer_ids=ids)
+            batcher = PartitionBatcher(self._context, topic.number, partition, ids)
             if has_identity and key[0] in self._identities:
                 batcher.identity = self._identities.pop(key[0])
             self._batchers[key] = batcher

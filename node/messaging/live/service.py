@@ -18,8 +18,7 @@ from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import QUICK_RETRY_S, poll_until, retry, wait_at_most
 from node.base.counters import NodeCounters
 from node.base.work.runners import PacedWork
-from node.messaging.live.forwarding import FORWARD, QUIET_S, LiveLink
-from node.messaging.live.gaps import ATTEMPT_S, GAPS
+from node.messaging.live.forwarding import ATTEMPT_S, FORWARD, GAPS, QUIET_S, LiveLink
 from node.messaging.live.link import LINK_BYTES_MAX, LatestAnswers
 from node.messaging.live.model import Counted, LiveMessage, LiveSubscription, Space, SpaceKind
 from node.messaging.live.subscribers import SpaceSubscribers, size_of

@@ -76,8 +76,7 @@ class _Completion:
 
     def fail(self, place: int, failure: RequestRefused) -> None:
         """Keeps a failure that is worth a retry in preference to a final one."""
-        is_worth_retry = failure.error.retriable or not failure.error.outcome_known
-        if self.failures[place] is None or is_worth_retry:
+        if self.failures[place] is None or failure.is_temporary:
             self.failures[place] = failure
 
     def report(self, place: int, storage_id: str | None, refused: RequestRefused) -> None:
@@ -100,11 +99,11 @@ class _Completion:
         if self.unanswered:
             return
         if self.refused:
-            self._work.start(self._judge())
+            self._work.start(self._fail_unstored())
         else:
             self._done(self.failures)
 
-    def _judge(self) -> Iterator[int]:
+    def _fail_unstored(self) -> Iterator[int]:
         """Fails the refused messages that no queue has stored."""
         for place, refused in self.refused.items():
             route, data, _ = self.messages[place]

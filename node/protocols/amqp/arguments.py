@@ -1,4 +1,4 @@
-"""Converts the arguments of queue and exchange declarations to the broker's typed settings.
+"""Converts the arguments of queue and exchange declarations to typed settings, and back.
 
 As in RabbitMQ, unknown arguments are ignored. The functions are pure, and take the values of an
 AMQP table or of JSON.
@@ -180,3 +180,24 @@ def _converted(name: str, convert: Callable[[object], object], value: object) ->
         return convert(value)
     except ValueError as error:
         raise InvalidArgument(name, str(error)) from None
+
+
+def queue_type(config: pb.QueueConfig) -> str:
+    return "quorum" if config.shows_delivery_count else "classic"
+
+
+def declared_arguments(config: pb.QueueConfig) -> dict[str, Any]:
+    """Returns arguments for which `queue_config` gives these settings."""
+    return {"x-queue-type": queue_type(config), **_arguments(config)}
+
+
+def policy_definition(policy: pb.QueueConfig) -> dict[str, Any]:
+    return {name.removeprefix("x-"): value for name, value in _arguments(policy).items()}
+
+
+def _arguments(config: pb.QueueConfig) -> dict[str, Any]:
+    values = {field.name: value for field, value in config.ListFields()}
+    if "overflow" in values:
+        name = pb.QueueOverflow.Name(config.overflow).removeprefix("QUEUE_OVERFLOW_")
+        values["overflow"] = name.lower().replace("_", "-")
+    return {name: values[field] for field, name in ARGUMENT_OF_FIELD.items() if field in values}

@@ -37,11 +37,11 @@ from node.protocols.amqp.deliveries import (
     ChannelDeliveries,
     Delivery,
     NodeDeliveries,
+    watch_for_stall,
 )
 from node.protocols.amqp.method_codec import AmqpMethod
 from node.protocols.amqp.parts import AmqpParts, ChannelLink, Waiting
-from node.protocols.amqp.queue_lookup import find_queue, owner_of
-from node.protocols.amqp.stalls import watch_for_stall
+from node.protocols.amqp.queues import find_queue, owner_of
 from quorumq.v1 import connections_pb2 as pb
 from quorumq.v1.messaging_pb2 import AckRequest
 

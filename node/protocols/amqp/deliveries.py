@@ -14,6 +14,8 @@ from node.api.queues.ledger import (
 )
 from node.api.queues.named_queues import QueueHandle
 from node.base.rpc.errors import RequestRefused
+from node.protocols.amqp import methods as m
+from node.protocols.amqp.errors import precondition_failed
 from node.protocols.amqp.frames import (
     BASIC_CLASS,
     BODY_FRAME,
@@ -32,7 +34,7 @@ NO_PREFETCH_LIMIT = 1 << 62
 # Beyond the largest prefetch count, a consumer gets messages only while the node has room.
 PREFETCH_MAX = 65_535
 NODE_UNACKNOWLEDGED_MAX = 1_000_000
-# A consumer that holds this many messages is watched; see stalls.py.
+# A consumer that holds this many messages is watched; see `watch_for_stall`.
 WATCHED_FROM = 10_000
 
 _CHEAP_BYTES_MAX, _BYTES_PER_CONVERTED_BYTE = 1_024, 8
@@ -42,6 +44,9 @@ _TAG = struct.Struct(">Q?")  # the delivery tag and `redelivered`
 _TO_HEADER, _TO_BODY = struct.Struct(">cBHIHHQ"), struct.Struct(">cBHI")
 
 Delivery = tuple["ChannelConsumer", Any]  # the consumer and the receipt
+
+STALLED_S_MAX = 60
+_CHECK_S = 2
 
 
 @dataclass(slots=True)
@@ -184,3 +189,37 @@ class ChannelConsumer:
         self.ended = why
         if self.on_cancelled is not None:
             self.on_cancelled(self, why)
+
+
+async def watch_for_stall(
+    channel: ChannelLink, consumer: ChannelConsumer, is_watched: Callable[[], bool]
+) -> None:
+    """Closes the channel if ready messages are withheld from a consumer that settles nothing.
+
+    Any of several limits may be the cause, some of them at the queue's leader. A consumer that is
+    merely slow continues, because each settlement makes room.
+    """
+    stalled_s, before = 0, (0, 0)
+    while is_watched():
+        now = consumer.unacknowledged, consumer.settled
+        if now == before and consumer.wanted() and await _has_ready(consumer):
+            stalled_s += _CHECK_S
+        else:
+            stalled_s, before = 0, now
+        if stalled_s >= STALLED_S_MAX and is_watched():
+            text = (
+                f"consumer '{consumer.tag}' has {consumer.unacknowledged} unacknowledged messages,"
+                f" can be given no more, and has acknowledged none for {STALLED_S_MAX} s"
+            )
+            channel.fail(precondition_failed(text), m.BasicConsume)
+            return
+        assert consumer.consumption is not None
+        consumer.consumption.wake()  # Other channels may have made room on the node.
+        await asyncio.sleep(_CHECK_S)
+
+
+async def _has_ready(consumer: ChannelConsumer) -> bool:
+    try:
+        return await consumer.source.count_ready() > 0
+    except RequestRefused:  # The queue has no leader, which explains the pause.
+        return False

@@ -102,7 +102,7 @@ def error_of(failure: BaseException) -> AmqpError:
 
 
 def _code_of(refused: RequestRefused) -> ReplyCode:
-    reason, error = refused.reason, refused.error
+    reason = refused.reason
     if reason == "PERMISSION_DENIED":
         return ReplyCode.ACCESS_REFUSED
     if reason in ("UNAUTHENTICATED", "NODE_DRAINING"):
@@ -110,6 +110,6 @@ def _code_of(refused: RequestRefused) -> ReplyCode:
     if reason.endswith("_NOT_FOUND"):
         return ReplyCode.NOT_FOUND
     # Clients reconnect after a connection error, but treat a channel error as their own mistake.
-    if reason in ("INTERNAL", "CORRUPT") or error.retriable or not error.outcome_known:
+    if reason in ("INTERNAL", "CORRUPT") or refused.is_temporary:
         return ReplyCode.INTERNAL_ERROR
     return ReplyCode.PRECONDITION_FAILED

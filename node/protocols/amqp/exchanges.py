@@ -24,7 +24,7 @@ from node.protocols.amqp.errors import (
     resource,
 )
 from node.protocols.amqp.parts import AmqpParts, ChannelLink
-from node.protocols.amqp.queue_lookup import owns_queue
+from node.protocols.amqp.queues import owns_queue
 from node.protocols.amqp.record_headers import headers_of
 from quorumq.v1 import routing_pb2 as pb
 

@@ -16,7 +16,7 @@ from node.protocols.amqp.frames import (
     PROTOCOL_HEADER,
     whole_content,
 )
-from node.protocols.connection.intake import Intake
+from node.protocols.connection.intake import FrameBuffer, Intake
 
 LOGIN_FRAME_BYTES_MAX = 32 << 10
 # After this many frames, a connection lets others have a turn. The count spans reads, because an
@@ -26,34 +26,19 @@ _TABLE_BYTES_PER_FRAME = 64
 _KINDS = (METHOD_FRAME, HEADER_FRAME, BODY_FRAME, HEARTBEAT_FRAME)
 
 
-class FrameInput:
+class FrameInput(FrameBuffer):
     """Keeps the bytes that have not been taken. Frames without a channel go to `take_other`."""
 
     def __init__(
         self, take_other: Callable[[int, int, bytes], None], counted: ProtocolCounters
     ) -> None:
+        super().__init__()
         self.channels: dict[int, AmqpChannel] = {}
         # Like RabbitMQ, this tolerates clients that apply frame_max to the payload alone.
         self.payload_bytes_max = LOGIN_FRAME_BYTES_MAX
         self._take_other = take_other
         self._requests = counted.requests
-        self._data, self._at = b"", 0
-        self._later = bytearray()  # These follow `_data`, and are joined to it once they suffice.
-        self._needed = 0
         self._frames_left = _FRAMES_PER_TURN
-
-    @property
-    def size(self) -> int:
-        return len(self._data) + len(self._later)
-
-    def feed(self, data: bytes) -> None:
-        if self._data or self._later:
-            self._later += data
-        else:
-            self._data = data
-
-    def clear(self) -> None:
-        self._data, self._at, self._later, self._needed = b"", 0, bytearray(), 0
 
     def protocol_header(self) -> bytes | None:
         """Takes the first bytes of the connection, if they have arrived."""
@@ -62,23 +47,6 @@ class FrameInput:
             return None
         self._data, self._later = data[size:], bytearray()
         return data[:size]
-
-    def advance(self, intake: Intake) -> bool:
-        """Takes frames until the intake is stopped. Returns whether it wants another turn.
-
-        Raises AmqpError, after which the rest of the input has no meaning.
-        """
-        if len(self._data) - self._at + len(self._later) < self._needed:
-            return False
-        if self._later:
-            self._data, self._at = self._data[self._at :] + self._later, 0
-            self._later = bytearray()
-        data, self._needed = self._data, 0
-        at, wants_turn = self._take_frames(data, self._at, intake)
-        if self._data is data:  # Otherwise a handler has cleared the input.
-            is_exhausted = self._needed or at == len(data)
-            self._data, self._at = (data[at:], 0) if is_exhausted else (data, at)
-        return wants_turn
 
     def _take_frames(self, data: bytes, at: int, intake: Intake) -> tuple[int, bool]:
         channels, unpack, end = self.channels, FRAME_HEAD.unpack_from, len(data)

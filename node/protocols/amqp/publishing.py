@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from typing import TypeVar
 
 from node.api.exchanges.publishing import ExchangePublisher, RefusedByAll, Route, RoutedMessage
-from node.api.transactions.buffer import TransactionBudget
+from node.api.transactions.buffer import BufferFull, TransactionBudget, TransactionBuffer
 from node.base.records.wire_fields import field_head
 from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import LARGE_BYTES
 from node.protocols.amqp import methods as m
-from node.protocols.amqp.blocking import wait_as_blocked
 from node.protocols.amqp.confirms import ConfirmSequence
 from node.protocols.amqp.envelopes import PublishEnvelope, open_envelope
-from node.protocols.amqp.errors import ReplyCode, not_found, precondition_failed
+from node.protocols.amqp.errors import AmqpError, ReplyCode, not_found, precondition_failed
 from node.protocols.amqp.frames import METHOD_FRAME, content_frames, frame
 from node.protocols.amqp.method_codec import AmqpMethod
-from node.protocols.amqp.parts import AmqpParts, ChannelLink, Waiting
-from node.protocols.amqp.transactions import OpenTransaction, failed_commit
+from node.protocols.amqp.parts import AmqpParts, ChannelLink, ConnectionLink, Waiting
 from quorumq.v1.connections_pb2 import ChannelInfo
 from quorumq.v1.records_pb2 import Record
 
@@ -43,6 +43,11 @@ _CLIENT_ERRORS = frozenset(
 # encodes its basic.return, which is sent if every queue refuses the message.
 _Tag = int | Callable[[], bytes] | None
 
+# Shorter waits are ordinary flow control, about which clients need not hear.
+BLOCKED_AFTER_S = 1.0
+
+T = TypeVar("T")
+
 
 class ChannelPublishing:
     """Routes each message as it arrives, and submits the messages of a turn together."""
@@ -55,7 +60,8 @@ class ChannelPublishing:
         self._publisher: ExchangePublisher | None = None
         self._confirms: ConfirmSequence | None = None
         self._confirm_number = 0  # of the latest message in confirm mode
-        self._transaction: OpenTransaction | None = None
+        self._transaction: TransactionBuffer | None = None
+        self._returns: list[bytes] = []  # Its commit returns these unroutable messages.
         # Many publishers repeat their method and properties, so the last ones are kept parsed.
         self._last: tuple[bytes, bytes, PublishEnvelope] | None = None
 
@@ -91,7 +97,7 @@ class ChannelPublishing:
         elif isinstance(method, m.TxCommit):
             return self._commit(self._transaction)
         else:
-            self._transaction.end()
+            self._end_transaction(self._transaction)
             self._channel.consuming.rollback()
             self._channel.send_method(m.TxRollbackOk())
         return None
@@ -106,7 +112,7 @@ class ChannelPublishing:
     def close(self) -> None:
         """Releases the channel's state. It is the last call, and normally follows `stored`."""
         if self._transaction is not None:
-            self._transaction.end()
+            self._end_transaction(self._transaction)
         if self._publisher is not None:
             self._publisher.close()
 
@@ -136,7 +142,7 @@ class ChannelPublishing:
         address = envelope.exchange, envelope.routing_keys, envelope.headers, envelope.record
         try:
             if (route := publisher.route(*address)) is None:
-                route = await wait_as_blocked(connection, publisher.resolve(*address))
+                route = await _wait_as_blocked(connection, publisher.resolve(*address))
         except RequestRefused as refused:
             if refused.reason != "EXCHANGE_NOT_FOUND":
                 raise
@@ -152,7 +158,7 @@ class ChannelPublishing:
 
     async def _room(self, publisher: ExchangePublisher) -> None:
         if not publisher.has_room:
-            await wait_as_blocked(self._channel.connection, publisher.room())
+            await _wait_as_blocked(self._channel.connection, publisher.room())
 
     def _accept(self, route: Route, envelope: PublishEnvelope, method: bytes, body: bytes) -> None:
         # Serialized messages merge by concatenation.
@@ -166,7 +172,7 @@ class ChannelPublishing:
         if envelope.is_mandatory and not route.is_routed:
             returned = self._return_frames(method, envelope.properties, body)
         if self._transaction is not None:
-            self._transaction.add(message, returned)
+            self._buffer(self._transaction, message, returned)
             return
         if returned:
             self._channel.send(returned)
@@ -214,15 +220,29 @@ class ChannelPublishing:
         if self._confirms is not None:
             raise precondition_failed("cannot switch from confirm to tx mode")
         if self._transaction is None:
-            self._transaction = OpenTransaction(self._budget)
+            self._transaction = TransactionBuffer(self._budget)
             self._channel.consuming.hold()
         self._channel.send_method(m.TxSelectOk())
 
-    async def _commit(self, transaction: OpenTransaction) -> None:
-        if self._publisher is not None and transaction.has_messages:
+    def _buffer(self, buffer: TransactionBuffer, message: RoutedMessage, returned: bytes) -> None:
+        try:
+            buffer.add((message,), len(returned))
+        except BufferFull as full:
+            code = ReplyCode.RESOURCE_ERROR if full.is_shared else ReplyCode.PRECONDITION_FAILED
+            raise AmqpError(code, str(full)) from None
+        if returned:
+            self._returns.append(returned)
+
+    def _end_transaction(self, buffer: TransactionBuffer) -> tuple[list[RoutedMessage], bytes]:
+        """Returns the messages and the return frames, and begins the next transaction."""
+        returns, self._returns = self._returns, []
+        return buffer.clear(), b"".join(returns)
+
+    async def _commit(self, transaction: TransactionBuffer) -> None:
+        if self._publisher is not None and transaction.messages:
             await self._publisher.progress.wait()  # Messages from before tx.select come first.
             await self._room(self._publisher)
-        messages, returned = transaction.end()
+        messages, returned = self._end_transaction(transaction)
         self._client.published += len(messages)
         if self._api.transactions.is_available:
             await self._commit_atomically(messages, returned)
@@ -241,7 +261,7 @@ class ChannelPublishing:
                 if returned:
                     self._channel.send(returned)
         except RequestRefused as refused:
-            raise failed_commit(refused) from None
+            raise _failed_commit(refused) from None
         if (settling := consuming.settled()) is not None:
             with suppress(RequestRefused):  # It has committed, and the requeues are retried.
                 await settling
@@ -277,3 +297,28 @@ def _own_refusals(refusals: list[RequestRefused | None]) -> list[RequestRefused]
 def _is_overflow(refused: RequestRefused) -> bool:
     """Returns whether a queue refused the message because it is full."""
     return refused.error.limit.name.startswith(("queue_", "transient_"))
+
+
+async def _wait_as_blocked(connection: ConnectionLink, step: Awaitable[T]) -> T:
+    """Awaits the step, and sends connection.blocked if it takes long."""
+    is_blocked = False
+
+    def block() -> None:
+        nonlocal is_blocked
+        is_blocked = True
+        connection.count_blocked(1)
+
+    timer = asyncio.get_running_loop().call_later(BLOCKED_AFTER_S, block)
+    try:
+        return await step
+    finally:
+        timer.cancel()
+        if is_blocked:
+            connection.count_blocked(-1)
+
+
+def _failed_commit(refused: RequestRefused) -> AmqpError:
+    """Returns the channel error for a commit. The manual promises how its text begins."""
+    outcome = "tx aborted" if refused.error.outcome_known else "tx outcome unknown"
+    why = refused.error.message.removeprefix("the transaction was aborted: ")
+    return precondition_failed(f"{outcome}: {why}")

@@ -1,7 +1,9 @@
-"""Executes queue.declare, queue.purge and queue.delete."""
+"""Finds the queue that a client names, and executes queue.declare, purge and delete."""
 
 from __future__ import annotations
 
+from node.api.broker import BrokerApi
+from node.api.queues.named_queues import QueueHandle, QueueLocked, QueueOwner
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.arguments import queue_config
 from node.protocols.amqp.declarations import (
@@ -16,8 +18,7 @@ from node.protocols.amqp.errors import (
     not_found,
     queue_locked,
 )
-from node.protocols.amqp.parts import AmqpParts, ChannelLink, ConnectionLink
-from node.protocols.amqp.queue_lookup import owner_of, owns_queue
+from node.protocols.amqp.parts import AmqpParts, ChannelLink, ConnectionLink, Waiting
 from quorumq.v1 import queues_pb2 as pb
 
 _COUNT_MAX = 2**32 - 1
@@ -26,6 +27,42 @@ _COUNT_MAX = 2**32 - 1
 _NSERVICEBUS_PROBE = "nsb.v2.verify-stream-flag-enabled"
 
 _Counts = tuple[int, int]  # ready messages and consumers
+
+
+def owner_of(api: BrokerApi, connection: ConnectionLink) -> QueueOwner:
+    """Returns the owner of the connection's exclusive queues, which end when it closes."""
+    owner: QueueOwner | None = connection.state.get(QueueOwner)
+    if owner is not None:
+        return owner
+    new = connection.state[QueueOwner] = api.queues.new_owner(connection.close)
+
+    def release() -> Waiting:
+        new.close()
+        return new.released()
+
+    connection.on_close(release)
+    return new
+
+
+async def owns_queue(api: BrokerApi, connection: ConnectionLink, name: str) -> bool:
+    """Raises AmqpError RESOURCE_LOCKED if another connection has the queue."""
+    context = connection.new_context()
+    try:
+        return await api.queues.owns(name, context, owner_of(api, connection))
+    except QueueLocked:
+        raise queue_locked(name, context.namespace) from None
+
+
+async def find_queue(api: BrokerApi, connection: ConnectionLink, name: str) -> QueueHandle:
+    """Raises AmqpError NOT_FOUND or RESOURCE_LOCKED, or RequestRefused."""
+    context = connection.new_context()
+    try:
+        queue = await api.queues.open(name, context, owner_of(api, connection)) if name else None
+    except QueueLocked:
+        raise queue_locked(name, context.namespace) from None
+    if queue is None:
+        raise not_found("queue", name, context.namespace)
+    return queue
 
 
 class QueueMethods:

@@ -17,11 +17,12 @@ from node.protocols.connection.listener import Port
 from node.protocols.connection.server import ProtocolServer, ServerParts
 
 RECEIVING_BYTES_MAX = 128 << 20
-_DRAIN_S = 5.0
 
 
 class AmqpServer(ProtocolServer):
     """Serves AMQP 0-9-1. To the listener, a connection is idle until it is open."""
+
+    closes_on_drain = True
 
     def __init__(self, node: ServerParts, port: Port) -> None:
         budget = MemoryBudget(receiving_bytes_max=RECEIVING_BYTES_MAX)
@@ -34,7 +35,3 @@ class AmqpServer(ProtocolServer):
 
     def new_connection(self) -> AmqpConnection:
         return AmqpConnection(self, self.shared)
-
-    def start_draining(self) -> None:
-        """Closes each connection with 320 as soon as the messages that it has sent are stored."""
-        self.shut_down(_DRAIN_S)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from typing import Protocol
 
 from node.base.work.runners import InputTurns
@@ -174,3 +175,52 @@ class Intake:
         self._holders.pop(_TURN, None)
         self.is_stopped = self.is_discarding or bool(self._holders)
         self.advance()
+
+
+class FrameBuffer(ABC):
+    """Implements `Parser` for frames that state their length, and avoids copying their bytes."""
+
+    def __init__(self) -> None:
+        self.clear()
+
+    @property
+    def size(self) -> int:
+        return len(self._data) + len(self._later)
+
+    def clear(self) -> None:
+        self._data = b""
+        self._at = 0  # The next frame begins at this index of `_data`.
+        self._needed = 0  # If that frame is incomplete, it has at least so many bytes.
+        self._later = bytearray()  # These follow `_data`, and are joined to it once they suffice.
+        self._skipping = 0  # So many of the next received bytes are dropped.
+
+    def feed(self, data: bytes) -> None:
+        if self._skipping:
+            data, self._skipping = data[self._skipping :], max(self._skipping - len(data), 0)
+        if self._data or self._later:
+            self._later += data
+        else:
+            self._data = data
+
+    def advance(self, intake: Intake) -> bool:
+        """Takes frames until the intake is stopped. Returns whether it wants another turn.
+
+        After an exception, the rest of the input has no meaning.
+        """
+        if intake.is_stopped or len(self._data) - self._at + len(self._later) < self._needed:
+            return False
+        if self._later:
+            self._data, self._at = self._data[self._at :] + self._later, 0
+            self._later = bytearray()
+        data = self._data
+        self._needed = 0
+        at, wants_turn = self._take_frames(data, self._at, intake)
+        if self._data is data:  # Otherwise a handler has cleared the input.
+            is_exhausted = self._needed or at == len(data)
+            self._data, self._at = (data[at:], 0) if is_exhausted else (data, at)
+        return wants_turn
+
+    @abstractmethod
+    def _take_frames(self, data: bytes, at: int, intake: Intake) -> tuple[int, bool]:
+        """Handles the frames from `at` on, and sets `_needed` if the last is incomplete. Returns
+        where it has stopped, and whether it has used up its turn."""

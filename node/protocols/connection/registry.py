@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from itertools import count
+from weakref import WeakSet
 
 from node.api.admin.connections.calls import LiveConnection, TrafficCounts
-from node.protocols.connection.garbage import ClosedConnections
 
 SAMPLE_S = 5.0
 _SAMPLES_PER_TURN = 1_000
 _RATE_S_MIN = 1.0  # The handshake of a new connection would otherwise look like a high rate.
 
 _Sample = tuple[float, TrafficCounts]  # with the event loop's time
+
+UNFREED_MIN = 1_000
 
 
 @dataclass(slots=True)
@@ -78,3 +81,30 @@ class ConnectionRegistry:
             entry.older, entry.newer = entry.newer, (now, entry.connection.traffic())
         rest = due[_SAMPLES_PER_TURN:]
         self._timer = loop.call_later(0 if rest else SAMPLE_S, self._sample, rest)
+
+
+class ClosedConnections:
+    """Starts a collection when closed connections that are still in memory outnumber open ones.
+
+    Most connections form reference cycles, and a node collects its old objects very rarely, so
+    clients that keep reconnecting would otherwise grow it.
+
+    A full collection blocks the node in proportion to its connections. The bound therefore follows
+    their peak, and a single reconnection of all clients stays below it.
+    """
+
+    def __init__(self) -> None:
+        self._unfreed = WeakSet[object]()
+        self._open_peak = 0
+
+    def add(self, connection: object, open_count: int) -> None:
+        self._unfreed.add(connection)
+        self._open_peak = max(self._open_peak, open_count)
+        bound = UNFREED_MIN + self._open_peak
+        if len(self._unfreed) < bound:
+            return
+        gc.collect(1)  # This is cheap, and frees the connections that were short-lived.
+        if len(self._unfreed) >= bound // 2:
+            gc.collect()
+            self._unfreed.clear()  # Frozen objects must not cause another collection.
+            self._open_peak = open_count

@@ -20,6 +20,7 @@ from node.protocols.connection.listener import Listener, Port
 from node.protocols.connection.registry import ConnectionRegistry
 
 _LOG_INTERVAL_S = 10.0
+_DRAIN_S = 5.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,6 +57,9 @@ class ProtocolServer:
     Only `start` opens a socket. The simulator calls `start_tasks` and `new_connection` instead.
     """
 
+    # Clients of such a protocol move to another node only when their connection closes.
+    closes_on_drain = False
+
     def __init__(
         self, name: str, node: ServerParts, port: Port, *, idle_s: float, budget: MemoryBudget
     ) -> None:
@@ -90,6 +94,8 @@ class ProtocolServer:
 
     def start_draining(self) -> None:
         """Ends waiting requests or sends clients elsewhere, if the protocol can."""
+        if self.closes_on_drain:
+            self.shut_down(_DRAIN_S)
 
     def shut_down(self, within_s: float) -> None:
         """Closes the port, and each connection as soon as its accepted work is done."""

@@ -7,7 +7,7 @@ packet that has to wait for the cluster holds back the later ones, except for pi
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from math import inf
 
 from node.api.admin.connections.calls import ConsumerState
@@ -17,7 +17,6 @@ from node.protocols.connection.server import ProtocolServer
 from node.protocols.mqtt.conversation import Conversation
 from node.protocols.mqtt.encoder import Encoder
 from node.protocols.mqtt.handshake import RECEIVE_MAX
-from node.protocols.mqtt.keep_alive import KeepAlive
 from node.protocols.mqtt.packets import V5, Connect, Kind, Ping, Publish, Subscribe
 from node.protocols.mqtt.parser import PacketParser
 from node.protocols.mqtt.reasons import MqttError, Reason, error_of
@@ -30,6 +29,8 @@ _DECODED_AHEAD_MAX = 128  # steps before each search for a ping
 _FIELD_BYTES_PER_STEP = 16  # Apart from a message, a packet can have a field for every few bytes.
 _JOINED_BYTES_MAX = 8 << 10  # of the SUBSCRIBE packets that are executed together
 _KIND_NAMES = {kind.value: kind.name for kind in Kind}
+
+_LATE_S = 0.25
 
 
 class MqttConnection(PhasedConnection):
@@ -300,3 +301,49 @@ class MqttConnection(PhasedConnection):
         if not self.is_lost:
             self._give_up_at = inf
             self._give_up_in(GOODBYE_S)
+
+
+class KeepAlive:
+    """Detects a client that has been silent for one and a half times its keep-alive interval.
+
+    Input only updates `heard_at`. The timer is set again when it fires, which is cheaper.
+    """
+
+    __slots__ = (
+        *("_excused_at", "_is_excused", "_on_silence", "_presumed_at", "_silence_s", "_timer"),
+        "heard_at",
+    )
+
+    def __init__(
+        self, interval_s: int, is_excused: Callable[[], bool], on_silence: Callable[[], None]
+    ) -> None:
+        """`is_excused` returns whether it is the node that keeps the client from being heard."""
+        self._silence_s = interval_s * 1.5
+        self._is_excused = is_excused
+        self._on_silence = on_silence
+        self.heard_at = self._excused_at = self._presumed_at = asyncio.get_running_loop().time()
+        self._set(self.heard_at + self._silence_s)
+
+    def cancel(self) -> None:
+        self._timer.cancel()
+
+    def take_presumed_ping(self) -> bool:
+        """Returns True once in each half interval without input."""
+        now = asyncio.get_running_loop().time()
+        if is_due := now >= max(self.heard_at, self._presumed_at) + self._silence_s / 3:
+            self._presumed_at = now
+        return is_due
+
+    def _set(self, due_at: float) -> None:
+        self._timer = asyncio.get_running_loop().call_at(due_at, self._check, due_at)
+
+    def _check(self, due_at: float) -> None:
+        now = asyncio.get_running_loop().time()
+        if self._is_excused():
+            self._excused_at = now
+        if (silent_at := max(self.heard_at, self._excused_at) + self._silence_s) > due_at:
+            self._set(max(silent_at, now + _LATE_S))
+        elif now > due_at + _LATE_S:  # After a stall of the node, input may be waiting.
+            self._set(now + _LATE_S)
+        else:
+            self._on_silence()

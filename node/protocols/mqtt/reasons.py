@@ -86,6 +86,6 @@ def error_of(failure: BaseException) -> MqttError:
         return failure
     refused = refused_of(failure)
     reason = _OF_REFUSALS.get(refused.reason, Reason.SERVER_BUSY)
-    if reason in _ANSWERABLE and (refused.error.retriable or not refused.error.outcome_known):
+    if reason in _ANSWERABLE and refused.is_temporary:
         reason = Reason.SERVER_BUSY
     return MqttError(reason, refused.error.message)

@@ -7,15 +7,30 @@ from node.protocols.connection.listener import Port
 from node.protocols.connection.phased import LOGIN_S_MAX
 from node.protocols.connection.server import ProtocolServer, ServerParts
 from node.protocols.mqtt.connection import MqttConnection
-from node.protocols.mqtt.websocket_connection import MqttWebSocketConnection
+from node.protocols.websocket.connection import WebSocketConnection
 from node.protocols.websocket.origins import OriginPolicy
+from node.protocols.websocket.stream import Carried
 
 RECEIVING_BYTES_MAX = 128 << 20
-_DRAIN_S = 5.0
+
+
+class MqttWebSocketConnection(WebSocketConnection, MqttConnection):
+    """Sends each packet as one binary message."""
+
+    carried = Carried("MQTT", ("mqtt", "mqttv3.1"), allows_text=False)
+
+    def __init__(self, server: ProtocolServer, origins: OriginPolicy) -> None:
+        self._origins = origins
+        super().__init__(server)
+
+    def _write_packet(self, packet: bytes) -> None:
+        self._write(self._websocket.message(packet))
 
 
 class MqttServer(ProtocolServer):
     """Serves MQTT over TCP. To the listener, a connection is idle until it has logged in."""
+
+    closes_on_drain = True
 
     def __init__(self, node: ServerParts, port: Port, name: str = "mqtt") -> None:
         budget = MemoryBudget(receiving_bytes_max=RECEIVING_BYTES_MAX)
@@ -23,10 +38,6 @@ class MqttServer(ProtocolServer):
 
     def new_connection(self) -> MqttConnection:
         return MqttConnection(self)
-
-    def start_draining(self) -> None:
-        """Closes each connection as soon as its messages have been acknowledged."""
-        self.shut_down(_DRAIN_S)
 
 
 class MqttWebSocketServer(MqttServer):

@@ -190,7 +190,7 @@ class Session:
                 return self._release_later(storing, packet_id)
             self._release(packet_id)
         elif reason >= 0x80:
-            self.client.refuse(packet_id)
+            self.client.acknowledge(packet_id)
         elif not self.client.mark_received(packet_id):
             self._connection.send(self._encoder.acknowledgement(Kind.PUBREL, packet_id, _NOT_FOUND))
         return None
@@ -283,7 +283,7 @@ class Session:
             if packet:
                 connection.send(packet)
             elif message.qos:  # The specification treats a message that is too large as delivered.
-                (client.acknowledge if message.qos == 1 else client.refuse)(delivery.packet_id)
+                client.acknowledge(delivery.packet_id)
 
 
 def _error_in(outcome: asyncio.Future[Any], kind: Kind | None) -> MqttError | None:

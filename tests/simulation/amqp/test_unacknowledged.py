@@ -7,7 +7,7 @@ import pytest
 from node.api.queues import ledger
 from node.protocols.amqp import consuming, deliveries
 from node.protocols.amqp import methods as m
-from node.protocols.amqp.stalls import STALLED_S_MAX
+from node.protocols.amqp.deliveries import STALLED_S_MAX
 from tests.simulation.amqp.client import closes
 from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.amqp.test_consuming import fill, numbers, qos, received

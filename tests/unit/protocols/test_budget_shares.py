@@ -11,7 +11,7 @@ from node.api.auth.quotas import Traffic
 from node.base.rpc.errors import RequestRefused
 from node.base.shares import UserShares
 from node.base.work.runners import InputTurns
-from node.protocols.connection import request_pools
+from node.protocols.connection import budget as budget_module
 from node.protocols.connection.budget import MemoryBudget
 from node.protocols.connection.intake import Intake
 from node.protocols.connection.transit_bytes import TransitBytes
@@ -53,8 +53,8 @@ async def test_the_user_that_holds_the_most_is_evicted_however_it_spreads_its_in
 
 @pytest.mark.parametrize("traffic", [Traffic.PRODUCE, Traffic.CONSUME])
 async def test_running_requests_delay_only_their_own_user(traffic, monkeypatch):
-    monkeypatch.setattr(request_pools, "LINGERING_S", 0)
-    pools, size = request_pools.RequestPools(), 8 << 20
+    monkeypatch.setattr(budget_module, "LINGERING_S", 0)
+    pools, size = budget_module.RequestPools(), 8 << 20
     greedy, modest = Holder("greedy"), Holder("modest")
     pools.count(modest, "modest", traffic, 1 << 20)
     while pools.admits(greedy, traffic, size):

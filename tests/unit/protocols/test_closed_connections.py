@@ -6,8 +6,7 @@ from weakref import WeakSet
 import pytest
 
 from node.api.admin.connections.calls import LiveConnection
-from node.protocols.connection.garbage import UNFREED_MIN
-from node.protocols.connection.registry import ConnectionRegistry
+from node.protocols.connection.registry import UNFREED_MIN, ConnectionRegistry
 
 
 @pytest.fixture(autouse=True)

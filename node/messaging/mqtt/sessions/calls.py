@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
 from math import inf
 
 from google.protobuf.empty_pb2 import Empty
 
+from cluster.tasks import TaskGroup
 from node.base.rpc.errors import RequestRefused, of_reply
+from node.log.produce.publisher import BatchingPublisher
 from node.log.queue_opening import due_opening
-from node.messaging.mqtt.sessions.leader import SessionLeader, propose_change
-from node.messaging.mqtt.sessions.reading import RECORDS_MAX, read_records
+from node.messaging.mqtt.sessions.leader import (
+    RECORDS_MAX,
+    SessionLeader,
+    propose_change,
+    read_records,
+)
 from node.partition.commands import StageInputs
 from node.partition.mqtt_session import CONNECTED, ENDED, FENCED
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter, propose
@@ -18,6 +26,8 @@ from node.store.metadata.read_only import require_writable
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica
 from node.v1 import mqtt_sessions_pb2 as pb
+
+_LANES, _REQUESTS_PER_LANE = 61, 8
 
 
 class SessionCalls:
@@ -111,3 +121,26 @@ class SessionCalls:
 def _ignore(done: asyncio.Future[object]) -> None:
     if not done.cancelled():
         done.exception()
+
+
+@dataclass(eq=False)
+class SessionContext:
+    """Holds what all sessions of a node share, and paces their requests to the leaders."""
+
+    router: PartitionRouter
+    calls: SessionCalls
+    publisher: BatchingPublisher
+    tasks: TaskGroup
+    wall_ms: Callable[[], int]
+    buffered_bytes: int = 0  # of the records that wait for a client
+
+    def __post_init__(self) -> None:
+        self._lanes = [asyncio.Semaphore(_REQUESTS_PER_LANE) for _ in range(_LANES)]
+
+    def turn(self, group_id: int) -> asyncio.Semaphore:
+        """Returns what a request for a session must hold.
+
+        Each request may load an instance, so thousands at once would exhaust the leader's memory
+        and time out together. A Raft group without a leader holds up only its own lane.
+        """
+        return self._lanes[self.router.catalog.host_of(group_id) % _LANES]

@@ -11,8 +11,8 @@ from node.base.background.timing import RETRY_S, SLOW_RETRY_S
 from node.base.background.weak import ignore
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
-from node.messaging.mqtt.sessions.context import SessionContext, is_temporary
-from node.messaging.mqtt.sessions.reading import RECORDS_MAX
+from node.messaging.mqtt.sessions.calls import SessionContext
+from node.messaging.mqtt.sessions.leader import RECORDS_MAX
 from node.v1 import mqtt_sessions_pb2 as pb
 
 BUFFER_BYTES_MAX = 256 << 10  # One read may exceed it.
@@ -130,7 +130,7 @@ class RecordFeed:
             if self._is_open:
                 self._accept(read)
         except RequestRefused as refused:
-            if not is_temporary(refused):
+            if not refused.is_temporary:
                 self._failed(refused)
                 return
             self._is_behind = True

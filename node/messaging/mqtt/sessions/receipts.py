@@ -23,7 +23,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.log.produce.service import draining
 from node.messaging.mqtt.routing.matching import SLICE_QUEUES
-from node.messaging.mqtt.sessions.context import SessionContext, is_temporary
+from node.messaging.mqtt.sessions.calls import SessionContext
 from node.messaging.mqtt.sessions.names import SESSION_PREFIX
 from node.messaging.mqtt.sessions.writer import ProgressWriter
 from node.messaging.routing.copies import CopySender, RoutedMessage
@@ -90,7 +90,7 @@ class ReceiptStore:
 
     async def _store_slice(self, messages: Sequence[RoutedMessage], deadline: Deadline) -> None:
         for failure in await self._copies.store(messages, deadline):
-            if failure is not None and is_temporary(failure):
+            if failure is not None and failure.is_temporary:
                 raise failure
 
     async def _transact(
@@ -274,7 +274,7 @@ class Inbox:
             refused = RequestRefused("QUOTA", refused.error.message, retriable=False)
         if refused.error.cause == errors.REASON_STALE_GENERATION:
             self._writer.end(RequestRefused("STALE_GENERATION", refused.error.message))
-        elif is_temporary(refused) or refused.reason == "TRANSACTION_ABORTED":
+        elif refused.is_temporary or refused.reason == "TRANSACTION_ABORTED":
             self._writer.end(refused)  # The next connection finds out what has been stored.
         elif len(batch) > 1 and self._failure is None:
             # A client never repeats a refused message, so only those at fault may be refused.

@@ -20,8 +20,7 @@ from node.base.rpc.call import HOLD_S, Call, Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.log.events.service import EventLog
 from node.log.produce.publisher import BatchingPublisher
-from node.messaging.mqtt.sessions.calls import SessionCalls
-from node.messaging.mqtt.sessions.context import SessionContext, is_temporary
+from node.messaging.mqtt.sessions.calls import SessionCalls, SessionContext
 from node.messaging.mqtt.sessions.leader import PUSH, SessionLeader
 from node.messaging.mqtt.sessions.names import client_id_of, queue_name, session_key, session_spec
 from node.messaging.mqtt.sessions.receipts import ReceiptStore
@@ -79,12 +78,11 @@ class PersistentSessions:
     ) -> None:
         self._router = router
         self._declarations = declarations
-        self._publisher = publisher
         self._delete_unbound = delete_unbound
         self._events = events
         self._leader = SessionLeader(cluster, router, self._delete_ended, tasks)
         self._calls = SessionCalls(router, self._leader)
-        self._context = SessionContext(router, self._calls, tasks, cluster.time.now_ms)
+        self._context = SessionContext(router, self._calls, publisher, tasks, cluster.time.now_ms)
         self._receipts = ReceiptStore(self._context, steps, copies, cluster.platform.random)
         self.users = UserSessions(
             router.catalog,
@@ -136,7 +134,7 @@ class PersistentSessions:
                 if not expiry_s:
                     return None
             except RequestRefused as refused:
-                if not (refused.reason in _GONE or is_temporary(refused)) or not deadline.left_s():
+                if not (refused.reason in _GONE or refused.is_temporary) or not deadline.left_s():
                     self._abandoning.start((key, epoch), self._try_abandon, key, epoch)
                     raise
                 await asyncio.sleep(QUICK_RETRY_S)
@@ -203,7 +201,6 @@ class PersistentSessions:
             epoch,
             receiver,
             receipts=self._receipts,
-            publisher=self._publisher,
             on_end=partial(self._remove, group_id, epoch),
         )
         # A push can overtake the answer, and the leader would take the connection for lost.
@@ -289,7 +286,7 @@ class PersistentSessions:
             session = self._served.get(records.group_id, {}).get(records.epoch)
             if session is None:
                 answer.results.append(pb.MQTT_PUSH_RESULT_UNSPECIFIED)
-            elif session.push(records):
+            elif session.window.feed.push(records):
                 answer.results.append(pb.MQTT_PUSH_RESULT_ACCEPTED)
             else:
                 answer.results.append(pb.MQTT_PUSH_RESULT_BEHIND)

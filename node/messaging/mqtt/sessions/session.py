@@ -8,16 +8,14 @@ from functools import partial
 
 from node.base.background.timing import wait_at_most
 from node.base.rpc.errors import RequestRefused
-from node.log.produce.publisher import BatchingPublisher
 from node.messaging.mqtt.message import MqttMessage, record_of
-from node.messaging.mqtt.sessions.context import SessionContext
+from node.messaging.mqtt.sessions.calls import SessionContext
 from node.messaging.mqtt.sessions.in_flight import InFlightWindow
 from node.messaging.mqtt.sessions.in_flight import SessionReceiver as SessionReceiver
 from node.messaging.mqtt.sessions.receipts import Inbox, ReceiptStore
 from node.messaging.mqtt.sessions.writer import ProgressWriter
 from node.messaging.queues.replicated.directory import NamedQueue
 from node.messaging.queues.replicated.views import BrokerCall
-from node.messaging.routing.copies import RoutedMessage
 from node.v1 import mqtt_sessions_pb2 as pb
 
 _CLOSE_S = 5.0  # The closing report is repeated in the background afterwards.
@@ -26,13 +24,13 @@ _CLOSE_S = 5.0  # The closing report is repeated in the background afterwards.
 class PersistentSession:
     """Serves one connection. While it is idle, it has no task, no timer and no loaded partition.
 
-    The methods for acknowledgements return False for a packet id that does not await one.
+    `window` sends the stored messages to the client, and `inbox` stores those of QoS 2 from it.
     """
 
     __slots__ = (
         *("_context", "_ended", "_epoch", "_expiry_s", "_inbox", "_is_closing", "_is_started"),
-        *("_on_end", "_window", "_publisher", "_receipts", "_receiver", "_why", "_writer"),
-        *("_state", "unclean_epoch", "is_present", "queue"),
+        *("_on_end", "window", "_receipts", "_receiver", "_why", "_writer"),
+        *("_inbox_state", "unclean_epoch", "is_present", "queue"),
     )
 
     def __init__(
@@ -44,7 +42,6 @@ class PersistentSession:
         receiver: SessionReceiver,
         *,
         receipts: ReceiptStore,
-        publisher: BatchingPublisher,
         on_end: Callable[[], None],
     ) -> None:
         self.queue = queue
@@ -54,12 +51,11 @@ class PersistentSession:
         self._epoch = epoch
         self._receiver = receiver
         self._receipts = receipts
-        self._publisher = publisher
         self._on_end = on_end
         self._writer = ProgressWriter(context, group_id, epoch, self._end)
-        self._window = InFlightWindow(context, group_id, epoch, receiver, self._writer)
+        self.window = InFlightWindow(context, group_id, epoch, receiver, self._writer)
         self._inbox: Inbox | None = None  # Most clients never publish at QoS 2.
-        self._state = b""
+        self._inbox_state = b""  # serialized, which takes less memory until `inbox` needs it
         self._expiry_s = 0
         self._is_started = self._is_closing = False
         self._why: RequestRefused | None = None
@@ -71,55 +67,19 @@ class PersistentSession:
         if self._why is not None:
             asyncio.get_running_loop().call_soon(self._receiver.lost, self._why)
         elif not self._is_closing:
-            self._window.start()
-
-    def wake(self) -> None:
-        """Notes that the receiver's room may have grown."""
-        self._window.wake()
-
-    @property
-    def has_backlog(self) -> bool:
-        return self._window.has_backlog
-
-    def defer_live(self, count: int) -> bool:
-        """Returns whether so many new live messages must wait for the receiver's `release_live`."""
-        return self._window.defer_live(count)
-
-    def wait_reason(self) -> str:
-        return self._window.wait_reason()
-
-    def puback(self, packet_id: int) -> bool:
-        return self._window.settle(packet_id)
-
-    def pubrec(self, packet_id: int, is_refused: bool = False) -> bool:
-        return self._window.settle(packet_id) if is_refused else self._window.pubrec(packet_id)
-
-    def pubcomp(self, packet_id: int) -> bool:
-        return self._window.pubcomp(packet_id)
+            self.window.start()
 
     async def enqueue(self, messages: Sequence[MqttMessage]) -> None:
         """Stores messages for this session alone, before later live ones. Raises RequestRefused."""
         queue, records = self.queue, list(map(record_of, messages))
         encoded = [record.SerializeToString() for record in records]
-        await self._publisher.room(self._context.router.catalog.topic_by_id(queue.topic_id))
-        for outcome in await self._publisher.publish(
+        await self._context.publisher.room(self._context.router.catalog.topic_by_id(queue.topic_id))
+        for outcome in await self._context.publisher.publish(
             queue.topic, queue.topic_id, records, encoded, BrokerCall()
         ):
             if isinstance(outcome, RequestRefused):
                 raise outcome
-        self._window.catch_up()
-
-    def has_received(self, packet_id: int, is_duplicate: bool = True) -> bool:
-        """Returns whether a PUBLISH at QoS 2, with this DUP flag, repeats an earlier one."""
-        return self._incoming().has_received(packet_id, is_duplicate)
-
-    def receive(self, packet_id: int, copies: Sequence[RoutedMessage]) -> asyncio.Future[None]:
-        """Stores the copies of a QoS 2 message behind earlier ones, unless it is a repeat."""
-        return self._incoming().receive(packet_id, copies)
-
-    def release(self, packet_id: int) -> asyncio.Future[bool]:
-        """Handles a PUBREL. The result is whether the packet id was known."""
-        return self._incoming().release(packet_id)
+        self.window.catch_up()
 
     async def close(self, expiry_s: int | None = None) -> bool:
         """Stores the last acknowledgements and starts the expiry, by default that of the opening.
@@ -129,7 +89,7 @@ class PersistentSession:
         ended = self._ended = self._ended or asyncio.Event()
         if not self._is_closing:
             self._is_closing = True
-            self._window.stop()
+            self.window.stop()
             report = partial(self._writer.close, self._expiry_s if expiry_s is None else expiry_s)
             if self._inbox is None:
                 report()
@@ -145,25 +105,23 @@ class PersistentSession:
         state = status.state
         self.is_present, self._expiry_s = state.is_resumed, state.expiry_s
         self.unclean_epoch = state.doubtful_epoch
-        self._state = pb.MqttSessionState(
+        self._inbox_state = pb.MqttSessionState(
             received=state.received,
             received_count=state.received_count,
             is_inherited=state.is_inherited,
         ).SerializeToString()
         if not self._writer.has_ended:
-            self._window.resume(status)
-
-    def push(self, records: pb.MqttRecords) -> bool:
-        return self._window.feed.push(records)
+            self.window.resume(status)
 
     def end(self, why: RequestRefused | None) -> None:
         """Ends the connection's use of the session without telling the leader."""
         self._writer.end(why)
 
-    def _incoming(self) -> Inbox:
+    @property
+    def inbox(self) -> Inbox:
         if self._inbox is None:
-            state = pb.MqttSessionState.FromString(self._state)
-            state.epoch, self._state = self._epoch, b""
+            state = pb.MqttSessionState.FromString(self._inbox_state)
+            state.epoch, self._inbox_state = self._epoch, b""
             self._inbox = Inbox(
                 self._context, self._receipts, self._writer, self.queue.topic_id, state
             )
@@ -173,7 +131,7 @@ class PersistentSession:
 
     def _end(self, why: RequestRefused | None) -> None:
         self._why = why
-        self._window.stop()
+        self.window.stop()
         if self._inbox is not None:
             self._inbox.fail(why or _closed())
         self._on_end()

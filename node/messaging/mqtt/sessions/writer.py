@@ -12,7 +12,7 @@ from node.base.background.timing import RETRY_S
 from node.base.background.weak import ignore
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
-from node.messaging.mqtt.sessions.context import SessionContext, is_temporary
+from node.messaging.mqtt.sessions.calls import SessionContext
 from node.v1 import mqtt_sessions_pb2 as pb
 
 # Acknowledgements wait this long to share an entry. If the node dies, their messages are repeated.
@@ -155,6 +155,6 @@ class ProgressWriter:
                 return
             except RequestRefused as refused:
                 is_late = self._closes_by is not None and not self._closes_by.left_s()
-                if is_late or not is_temporary(refused):
+                if is_late or not refused.is_temporary:
                     raise
             await asyncio.sleep(RETRY_S)

@@ -5,17 +5,19 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Hashable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 
 from node.api.admin.connections.calls import ConsumerState
 from node.api.auth.permissions import Action
 from node.api.destinations.directory import Subscriber
+from node.api.queues.consuming import Disposition
+from node.api.queues.ledger import enlist
 from node.api.queues.named_queues import QueueLocked
 from node.api.transactions.buffer import TransactionBudget
 from node.base.filters.selector import Selector, SelectorError, admit_selector
 from node.base.rpc.errors import RequestRefused
-from node.protocols.activemq.destinations import committing, management
+from node.protocols.activemq.destinations import management
 from node.protocols.activemq.destinations.destination import Destination, Kind
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.activemq.destinations.message import Message
@@ -229,7 +231,27 @@ class Client:
     async def commit(self, transaction: Hashable) -> None:
         """Ends the transaction in any case. After a failure, its inputs are delivered again."""
         ended = self._transactions.pop(transaction)
-        await committing.commit(ended, self._parts, self._sender, self._settlements)
+        held = [one for settled in ended.settlements.values() for one in settled]
+        try:
+            if (failure := ended.failure) is not None:
+                raise DestinationError(Problem.ROLLED_BACK, failure.text, failure.refusal)
+            with ExitStack() as stack:
+                acks, afterwards = await enlist(held, stack, lambda one: one.feed.keeps_rejected())
+                await self._sender.commit(ended, acks)
+        except BaseException as error:
+            # This is safe even if the outcome is unknown: a release does not affect a prepared
+            # record, and one that arrives first makes the transaction abort.
+            for one in held:
+                self._settlements.settle(one.taken, Disposition.REQUEUE)
+            if not isinstance(error, RequestRefused):
+                raise
+            problem = Problem.ROLLED_BACK if error.error.outcome_known else Problem.OUTCOME_UNKNOWN
+            raise DestinationError(problem, error.error.message, error) from None
+        finally:
+            messages = ended.buffer.clear()
+        self._parts.new_context().client.published += len(messages)
+        for taken, disposition, cause in afterwards:
+            self._settlements.settle(taken, disposition, cause)
 
     def rollback(self, transaction: Hashable) -> None:
         """Discards the sends. Acknowledged messages are unacknowledged again, under their tags."""

@@ -69,7 +69,7 @@ class FeedOrigin(NamedTuple):
 class Feed:
     """Implements `PushReceiver`, and outlives its consumption while messages are unsettled.
 
-    If its queue `drops_rejected` messages, they have to be copied to ActiveMQ.DLQ instead.
+    Unless its queue `keeps_rejected` messages, they have to be copied to ActiveMQ.DLQ instead.
     """
 
     source: SettlingSource
@@ -93,10 +93,6 @@ class Feed:
         self._own_prefix = f"{parts.connection_id}:" if is_no_local else ""
         self._consumption: Attachment | None = None
         self._skipped: list[tuple[Any, bool]] = []  # receipts, and whether they have expired
-
-    @property
-    def drops_rejected(self) -> bool:
-        return not self.keeps_rejected()
 
     def attached(self, consumption: Attachment) -> None:
         self._consumption, self.source = consumption, consumption.source
@@ -122,7 +118,7 @@ class Feed:
             self._skip(receipt, has_expired=not is_own)
             return
         self.held += not self.is_auto_ack
-        kept = record if not self.origin.topic and self.drops_rejected else None
+        kept = record if not self.origin.topic and not self.keeps_rejected() else None
         delivered = Delivered(self, receipt, message.message_id, count, kept)
         self._sink.accept(message, delivered, count - 1)
 

@@ -47,9 +47,8 @@ class ClientParts:
             try:
                 return await call(self.new_context())
             except RequestRefused as refused:
-                is_passing = refused.error.retriable or not refused.error.outcome_known
                 is_over = loop.time() > give_up_at or self.owner.is_closed
-                if is_over or not is_passing or refused.reason == "NODE_DRAINING":
+                if is_over or not refused.is_temporary or refused.reason == "NODE_DRAINING":
                     raise
                 await asyncio.sleep(max(RETRY_S, refused.error.retry_after_ms / 1000))
 

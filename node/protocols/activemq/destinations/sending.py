@@ -25,6 +25,7 @@ from node.protocols.activemq.destinations.scheduling import (
 )
 from node.protocols.activemq.destinations.targets import Copy, SendTargets
 from node.protocols.activemq.destinations.transactions import Transaction
+from quorumq.v1.messaging_pb2 import AckRequest
 from quorumq.v1.queues_pb2 import QueueConfig
 from quorumq.v1.schedules_pb2 import CreateScheduleRequest
 
@@ -90,6 +91,25 @@ class Sender:
             for copy in copies:
                 await publisher.admit(copy.target.route)
         return copies
+
+    async def commit(self, transaction: Transaction, acks: list[AckRequest]) -> None:
+        """Stores a transaction's messages, schedules and acknowledgements, or none of them."""
+        parts, messages = self._parts, transaction.buffer.messages
+        if not (messages or acks or transaction.schedules):
+            return
+        publisher = await self.publisher()
+        if messages:
+            await self.progress.wait()
+            if not publisher.has_room:
+                await publisher.room()
+        api = parts.api.transactions
+        if transaction.schedules:
+            session = api.new_creating_session()
+            pending = parts.api.schedules.pending(session)
+            async with pending.committing(transaction.schedules, parts.patiently):
+                await api.commit_buffered(publisher, messages, acks, parts.new_context(), session)
+        else:
+            await api.commit_buffered(publisher, messages, acks, parts.new_context())
 
     async def publisher(self) -> ExchangePublisher:
         """Returns the connection's publisher, which the first call opens. Raises RequestRefused."""

@@ -69,11 +69,8 @@ class Settlements:
         for feed, deliveries in by_feed.items():
             feed.held -= len(deliveries)
             current = self.touch(feed.source)
-            if (
-                disposition is Disposition.REJECT
-                and cause != DISCARDED_EXPIRED
-                and feed.drops_rejected
-            ):
+            is_dead_letter = disposition is Disposition.REJECT and cause != DISCARDED_EXPIRED
+            if is_dead_letter and not feed.keeps_rejected():
                 work = self._copy_and_settle(feed, deliveries, cause, current)
                 current.add(self._parts.start(work, "dead letters"))
                 continue
@@ -95,7 +92,8 @@ class Settlements:
 
     def flush(self) -> Awaitable[DestinationError | None] | None:
         """Returns an awaitable for the failure of any settlement since the last call."""
-        earlier, (current, self._round) = self._flushes.so_far(), (self._round, None)
+        earlier = self._flushes.so_far()
+        current, self._round = self._round, None
         if current is None:
             return earlier
         task = self._parts.start(self._finish(current, earlier), "settlements")

@@ -261,7 +261,7 @@ class FeedAttacher:
     # --- browsing --------------------------------------------------------------------------------
 
     def _browse(self, found: dict[str, _FeedTarget], temporaries: OwnTemporaries) -> None:
-        browsers = []
+        browsers: list[Browser] = []
 
         def add(key: str, origin: FeedOrigin, messages: AsyncIterator[SourcedMessage]) -> None:
             feed = Feed(self._subscription, origin, self._parts)

@@ -137,7 +137,7 @@ class Subscription:
         """Treats messages that have expired in the client like those that expire in their queue."""
         taken = self._ledger.take(tag, cumulative, first)
         for one in taken:
-            cause = DISCARDED_EXPIRED if one[1].feed.drops_rejected else EXPIRED_CAUSE
+            cause = EXPIRED_CAUSE if one[1].feed.keeps_rejected() else DISCARDED_EXPIRED
             self._settlements.settle([one], Disposition.REJECT, cause)
         self.resume()
         return len(taken)

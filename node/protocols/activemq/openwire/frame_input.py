@@ -8,7 +8,7 @@ from node.protocols.activemq.openwire import commands as c
 from node.protocols.activemq.openwire.encoding import INT
 from node.protocols.activemq.openwire.errors import MalformedFrame
 from node.protocols.activemq.openwire.negotiation import ANNOUNCED_FRAME_BYTES_MAX
-from node.protocols.connection.intake import Intake
+from node.protocols.connection.intake import FrameBuffer, Intake
 from node.protocols.connection.reservations import LARGE_BODY_BYTES
 
 LOGIN_FRAME_BYTES_MAX = 32 << 10
@@ -22,58 +22,23 @@ _WORK_PER_TURN = 1_024
 BYTES_PER_WORK = 1_024
 
 
-class FrameInput:
+class FrameInput(FrameBuffer):
     """Passes each frame, without its size, to `take`.
 
     A message that is too large to keep is skipped, and its beginning and size go to `refuse`.
     """
 
     def __init__(self, take: Callable[[bytes], None], refuse: Callable[[bytes, int], None]) -> None:
-        self.is_trusted = False
+        super().__init__()
+        self.is_trusted = False  # Larger frames are allowed after the login.
         self.work_left = _WORK_PER_TURN  # A handler subtracts from this after costly work.
         self._take, self._refuse = take, refuse
-        self._data, self._at = b"", 0
-        self._later = bytearray()  # These follow `_data`, and are joined to it once they suffice.
-        self._needed = self._reserved = self._skipping = 0
+        self._reserved = 0  # the memory that the port has reserved for the incomplete frame
 
-    @property
-    def size(self) -> int:
-        return len(self._data) + len(self._later)
-
-    def feed(self, data: bytes) -> None:
-        if self._skipping:
-            data, self._skipping = data[self._skipping :], max(self._skipping - len(data), 0)
-        if self._data or self._later:
-            self._later += data
-        else:
-            self._data = data
-
-    def clear(self) -> None:
-        self._data, self._at, self._later, self._needed = b"", 0, bytearray(), 0
-
-    def advance(self, intake: Intake) -> bool:
-        """Takes frames until the intake is stopped. Returns whether it wants another turn.
-
-        Raises MalformedFrame, after which the rest of the input has no meaning.
-        """
-        if intake.is_stopped or len(self._data) - self._at + len(self._later) < self._needed:
-            return False
-        if self._later:
-            self._data, self._at = self._data[self._at :] + self._later, 0
-            self._later = bytearray()
+    def _take_frames(self, data: bytes, at: int, intake: Intake) -> tuple[int, bool]:
         if self._reserved:
             intake.release(self._reserved)
-        data, self._needed, self._reserved = self._data, 0, 0
-        at = self._take_frames(data, self._at, intake)
-        if self._data is data:  # Otherwise a handler has cleared the input.
-            is_exhausted = self._needed or at == len(data)
-            self._data, self._at = (data[at:], 0) if is_exhausted else (data, at)
-        if self.work_left > 0:
-            return False
-        self.work_left = _WORK_PER_TURN
-        return True
-
-    def _take_frames(self, data: bytes, at: int, intake: Intake) -> int:
+            self._reserved = 0
         unpack, take, end = INT.unpack_from, self._take, len(data)
         while at < end and self.work_left > 0 and not intake.is_stopped:
             start = at + 4
@@ -98,7 +63,10 @@ class FrameInput:
             at = stop
             self.work_left -= 1 + size // BYTES_PER_WORK
             take(data[start:stop])
-        return at
+        if self.work_left > 0:
+            return at, False
+        self.work_left = _WORK_PER_TURN
+        return at, True
 
     def _is_skipped(self, size: int, kind: int) -> bool:
         size_max = COMMAND_FRAME_BYTES_MAX if self.is_trusted else LOGIN_FRAME_BYTES_MAX

@@ -9,11 +9,12 @@ from node.protocols.connection.listener import Port
 from node.protocols.connection.server import ProtocolServer, ServerParts
 
 RECEIVING_BYTES_MAX = 128 << 20
-_DRAIN_S = 5.0
 
 
 class OpenWireServer(ProtocolServer):
     """To the listener, a connection is idle until it has logged in."""
+
+    closes_on_drain = True
 
     def __init__(self, node: ServerParts, port: Port) -> None:
         budget = MemoryBudget(receiving_bytes_max=RECEIVING_BYTES_MAX)
@@ -22,7 +23,3 @@ class OpenWireServer(ProtocolServer):
 
     def new_connection(self) -> OpenWireConnection:
         return OpenWireConnection(self, self.destinations)
-
-    def start_draining(self) -> None:
-        """Closes each connection once its sends are answered, so that it fails over."""
-        self.shut_down(_DRAIN_S)

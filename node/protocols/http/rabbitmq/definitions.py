@@ -6,8 +6,8 @@ import json
 from collections.abc import Callable
 
 from node.base.rpc.errors import RequestRefused
+from node.protocols.amqp.arguments import declared_arguments
 from node.protocols.amqp.handshake import RABBITMQ_VERSION
-from node.protocols.amqp.queue_arguments import declared_arguments
 from node.protocols.amqp.vhosts import vhost_of
 from node.protocols.http.exchange import JsonReply
 from node.protocols.http.json_input import JsonObject

@@ -7,8 +7,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 
 from node.base.rpc.errors import RequestRefused
-from node.protocols.amqp.arguments import ALTERNATE_EXCHANGE
-from node.protocols.amqp.queue_arguments import policy_definition
+from node.protocols.amqp.arguments import ALTERNATE_EXCHANGE, policy_definition
 from node.protocols.amqp.vhosts import vhost_of
 from node.protocols.http import json_input
 from node.protocols.http.exchange import JsonReply

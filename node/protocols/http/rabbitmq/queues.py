@@ -8,10 +8,14 @@ from functools import cache, partial
 from node.api.topics.topology import Topic
 from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.base.work.steps import slices
-from node.protocols.amqp.arguments import queue_config
+from node.protocols.amqp.arguments import (
+    declared_arguments,
+    policy_definition,
+    queue_config,
+    queue_type,
+)
 from node.protocols.amqp.declarations import RESERVED_PREFIX, rabbitmq_texts, reserved_text
 from node.protocols.amqp.errors import access_refused, not_found
-from node.protocols.amqp.queue_arguments import declared_arguments, policy_definition, queue_type
 from node.protocols.amqp.vhosts import vhost_of
 from node.protocols.http.exchange import JsonReply
 from node.protocols.http.json_input import JsonObject
