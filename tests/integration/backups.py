@@ -11,8 +11,9 @@ from node.cli.backup import reader
 from node.cli.backup.calls import BackupCalls
 from node.cli.backup.create import BackupCreation
 from node.cli.backup.manifest import Manifest
-from node.cli.backup.restore import BackupRestore, RestoredTopic
+from node.cli.backup.restore import BackupRestore
 from node.cli.backup.transfer import Pace, TransferProgress
+from node.cli.backup.upload import RestoredTopic
 from node.store.objects.folder import FolderStore
 from quorumq import Client
 

@@ -111,7 +111,10 @@ class GroupSink:
     ) -> None:
         """Leaves exactly these subscriptions, as the Kafka listener would create them with the
         present configs. Those of other groups than `groups` stay as they are."""
-        known, rows, wanted, sent = self._subscriptions(), [], set(), set()
+        known = self._subscriptions()
+        rows = []
+        wanted = set()
+        sent = set()
         topics = defaultdict[str, set[str]](set)
         for topic_id, key in sorted(places):
             old, topic = known.get((topic_id, key)), self._run.copy_of(topic_id)

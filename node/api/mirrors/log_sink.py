@@ -233,7 +233,9 @@ class PartitionSink:
     ) -> None:
         """Stores the offsets of all groups, where None keeps the former one. No offset passes the
         copied records, or a group would skip new ones after a forced promotion."""
-        topic_id, changed, commits = self.topic.source_id, {}, []
+        topic_id = self.topic.source_id
+        changed = {}
+        commits = []
         commands: list[Command] = []
         for name, given in offsets.items():
             one = given and self._storable(given)

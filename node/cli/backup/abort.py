@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 
 from node.base.rpc import backup_methods as methods
 from node.cli.backup.calls import BackupCalls
-from node.cli.backup.pack_restore import end_hidden
 from node.cli.backup.transfer import TransferProgress
+from node.cli.backup.upload import end_hidden
 from node.v1 import backup_pb2 as pb
 from node.v1.catalog_pb2 import Topic
 
@@ -18,7 +18,7 @@ _NAMED_SHARED_MAX = 100
 
 @dataclass(slots=True)
 class UnfinishedTopics:
-    """Has the first shared topics by name like the others, and of the rest only the numbers."""
+    """Collects hidden topics. Of many shared ones, only the first are kept by name."""
 
     names: list[str] = field(default_factory=list)
     unnamed_count: int = 0

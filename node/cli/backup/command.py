@@ -20,16 +20,15 @@ from node.base.encryption.key_source import KeySource
 from node.cli.backup import inventory, manifest, packs, reader
 from node.cli.backup.abort import unfinished_topics
 from node.cli.backup.calls import BackupCalls
-from node.cli.backup.comparison import compare
 from node.cli.backup.create import BackupCreation
 from node.cli.backup.encryption import unlock
 from node.cli.backup.errors import BackupDamaged, BackupFailed
-from node.cli.backup.manifest import Manifest
+from node.cli.backup.manifest import BackupStore, Manifest
 from node.cli.backup.prune import plan_pruning, prune
-from node.cli.backup.restore import BackupRestore, RestoredTopic
-from node.cli.backup.store import BackupStore
+from node.cli.backup.restore import BackupRestore
 from node.cli.backup.transfer import Pace, TransferProgress
-from node.cli.backup.verify import verify
+from node.cli.backup.upload import RestoredTopic
+from node.cli.backup.verify import compare, verify
 from node.cli.framework import failures
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.impacts import warn_of_losses
@@ -208,12 +207,12 @@ def _compare(store: BackupStore, backup: Manifest, catalog: BackupCatalog) -> bo
     except BackupFailed:
         raise
     except failures.CommandFailed as error:
-        obstacle = error.message
+        reason = error.message
     else:
         if cluster_id == backup.cluster_id:
             return True
-        obstacle = f"the servers belong to cluster {cluster_id}"
-    failures.warn(f"the backup was not compared with its cluster {backup.cluster_id}: {obstacle}")
+        reason = f"the servers belong to cluster {cluster_id}"
+    failures.warn(f"the backup was not compared with its cluster {backup.cluster_id}: {reason}")
     return False
 
 

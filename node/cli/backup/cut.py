@@ -37,12 +37,15 @@ from node.cli.backup.calls import BackupCalls, ClusterCatalog, PartitionId, plac
 from node.cli.backup.commit_hold import CommitHold
 from node.cli.backup.errors import BackupFailed
 from node.cli.backup.partition_copy import CopiedPartition, Destination, PartitionCopy
-from node.cli.backup.schedules import EarliestSchedules
 from node.cli.backup.small_topics import SmallTopics
 from node.cli.backup.transfer import CALLS_AT_ONCE, Pace, TransferProgress
 from node.cli.backup.unnumbered_letters import UnnumberedLetters
+from node.store.metadata.objects.model import SCHEDULE_KIND
+from node.store.metadata.objects.schedule_sessions import awaited_session
 from node.v1 import backup_pb2 as pb
+from node.v1.backup_pb2 import BackupCatalog
 from node.v1.catalog_pb2 import Topic
+from node.v1.objects_pb2 import StoredObject
 from quorumq.errors import QuorumqError, TopicNotFound
 
 COPIES_AT_ONCE = 4
@@ -113,7 +116,7 @@ class ConsistentCut:
         return await self._calls.steady_catalog(self.small.listed_rows)
 
     async def _copy_small(self) -> None:
-        """Also copies the shared topics that turn out to be large."""
+        """Copies the small shared topics, and those that turn out to be large."""
         for _ in range(_CATCH_UPS_MAX if self.small.places else 0):
             count = await self.small.copy_changed("copying small topics")
             topics = (await self._calls.catalog(("topics",), self.small.listed_rows)).rows.topics
@@ -124,7 +127,7 @@ class ConsistentCut:
                 return
 
     async def _keep_following(self) -> None:
-        """A shared group remembers only its latest transfers."""
+        """Polls the shared groups, because each remembers only its latest transfers."""
         async for _ in every(_FOLLOW_EVERY_S):
             with suppress(QuorumqError):
                 await self.small.inspect()
@@ -133,6 +136,7 @@ class ConsistentCut:
         return PartitionCopy(self._calls, self._destination, self._pace, place.message())
 
     async def _converge(self) -> ClusterCatalog:
+        """Runs rounds until no capture is outdated, and returns the catalog of the last round."""
         has_transactions = self._schedules.has_seen_any
         for number in range(_ROUNDS_MAX):
             has_transactions = has_transactions or self._has_transactions()
@@ -184,7 +188,7 @@ class ConsistentCut:
         raise _kept_changing(names, is_upgrading=bool(suspects))
 
     async def _end_holds(self, catalog: ClusterCatalog, *, has_transactions: bool) -> bool:
-        """Then copies the open captures. Returns whether commits were held as long as needed."""
+        """Ends the holds, and copies the open captures. Returns False if a commit hold was lost."""
         if has_transactions:
             # After the hold, these could receive a part of a transaction.
             places = places_of(catalog.rows.topics)
@@ -208,7 +212,8 @@ class ConsistentCut:
     def _misses_transactions(
         self, place: PartitionId, now: pb.InspectPartitionResponse | None
     ) -> bool:
-        """During a hold, only aborts and commits of a single command end transactions."""
+        """Returns whether a transaction has ended since a capture from before the commit hold.
+        During a hold, only aborts and commits of a single command end transactions."""
         if now is None or place in self._since_commit_hold:
             return False
         return now.last_transaction != self._summary(place).last_transaction
@@ -220,6 +225,7 @@ class ConsistentCut:
         now: pb.InspectPartitionResponse | None,
         round_number: int,
     ) -> bool:
+        """Returns whether a partition needs another capture. `now` is None if it is deleted."""
         if place in self._lost:
             return True
         if self._epochs.get(place, topic.partition_epoch) < topic.partition_epoch:
@@ -275,7 +281,8 @@ class ConsistentCut:
             catalog.rows.topics.extend(remaining)
 
     async def _capture(self, places: dict[PartitionId, Topic], machine_version: int) -> None:
-        """If there are too many to keep open, the earlier ones are copied while letters wait."""
+        """Captures partitions again. If there are too many to keep open, the earlier ones are
+        copied while letters wait."""
 
         async def capture(place: PartitionId) -> None:
             if (earlier := self._open.pop(place, None)) is not None:
@@ -315,7 +322,8 @@ class ConsistentCut:
             await for_each(places, copy, COPIES_AT_ONCE)
 
     async def _hold(self, places: Iterable[PartitionId]) -> None:
-        """Also repeats earlier holds, which a new leader or another backup may have ended."""
+        """Delays dead letters in these partitions too. It repeats the earlier holds, which a new
+        leader or another backup may have ended."""
         self._held.update(dict.fromkeys(places))
         await self._change_holds(pb.LETTER_HOLD_RENEW)
 
@@ -352,3 +360,35 @@ def _kept_changing(topics: Iterable[str], *, is_upgrading: bool) -> BackupFailed
         f"no backup was written, because {shown} kept receiving dead letters or transactions, or"
         f" changing leaders; {advice}",
     )
+
+
+class EarliestSchedules:
+    """Keeps each schedule as it was when a reading of the catalog first showed it in effect.
+
+    Partitions are captured between the readings. With its later progress, a restored schedule would
+    never publish the occurrences that followed the capture of its target. A pending schedule is
+    left out, like the rest of its transaction: the nodes export it as pending only if that
+    transaction has not committed.
+    """
+
+    def __init__(self) -> None:
+        self.has_seen_any = False
+        self._rows: dict[str, StoredObject] = {}
+
+    def note(self, catalog: BackupCatalog) -> None:
+        for row in catalog.objects:
+            if row.kind != SCHEDULE_KIND:
+                continue
+            self.has_seen_any = True
+            known = self._rows.get(row.name)
+            if (known is None or known.number != row.number) and not awaited_session(row.value):
+                self._rows[row.name] = kept = StoredObject()
+                kept.CopyFrom(row)
+
+    def apply_to(self, catalog: BackupCatalog) -> None:
+        """Replaces the catalog's schedules."""
+        others = [row for row in catalog.objects if row.kind != SCHEDULE_KIND]
+        ordered = sorted((*others, *self._rows.values()), key=lambda row: row.number)
+        objects = BackupCatalog(objects=ordered).objects  # a copy, which outlives the deletion
+        del catalog.objects[:]
+        catalog.objects.extend(objects)

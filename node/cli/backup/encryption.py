@@ -20,8 +20,9 @@ from node.base.encryption.sealer import OVERHEAD_BYTES, BrokenSeal, Sealer
 from node.base.startup import WrongKey
 from node.cli.backup.errors import BackupDamaged, BackupFailed
 from node.cli.backup.locks import LOCKS, StoreLock
-from node.cli.backup.manifest import BLOBS, MANIFESTS, RECORDS
-from node.cli.backup.store import TEMPORARY, BackupStore, StoredFile
+from node.cli.backup.manifest import BLOBS, MANIFESTS, RECORDS, BackupStore
+from node.store.objects.folder import TEMPORARY
+from node.store.objects.store import StoredFile
 
 ENCRYPTED = "encrypted/"
 # Every backup depends on the wrapped key, so it is stored twice.

@@ -1,7 +1,7 @@
 """Keeps pruning and the creation of backups apart.
 
 Files never change, so any number of backups may be written at once. Only pruning could delete a
-file that a running backup counts on. Each command therefore writes a lock file and then looks for
+file that a running backup counts on. Each command therefore writes a lock file and then checks for
 those of the other kind. Of two that start together, at least one sees the other.
 """
 
@@ -17,7 +17,7 @@ from typing import Literal
 from cluster.tasks import TaskGroup
 from node.base.background.timing import every
 from node.cli.backup.errors import BackupFailed
-from node.cli.backup.store import BackupStore
+from node.cli.backup.manifest import BackupStore
 from node.store.objects.store import StoreFailed
 
 LOCKS = "locks/"

@@ -1,4 +1,8 @@
-"""Defines the files of a store (see docs/operate/backups.md), which later releases must read."""
+"""Defines the files of a backup store, which later releases must read.
+
+A *chunk* holds records of one partition, and a *blob* any other data. Their names contain their
+size and checksum, so backups share them. A *manifest* lists the files of one backup.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,9 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from node.cli.backup.errors import BackupDamaged, BackupFailed
-from node.cli.backup.store import BackupStore
+from node.store.objects.store import WholeFileStore
+
+BackupStore = WholeFileStore
 
 # A backup has the lowest format that can hold it. The second adds shared topics.
 FORMAT, SHARED_FORMAT = 1, 2

@@ -10,9 +10,9 @@ from google.protobuf.message import DecodeError
 
 from node.cli.backup import manifest
 from node.cli.backup.errors import BackupDamaged
-from node.cli.backup.manifest import Manifest, Pack, PartitionFiles, TopicFiles
-from node.cli.backup.store import BackupStore, StoredFile
+from node.cli.backup.manifest import BackupStore, Manifest, Pack, PartitionFiles, TopicFiles
 from node.store.metadata.objects.model import QUEUE_KIND
+from node.store.objects.store import StoredFile
 from node.v1 import backup_pb2 as pb
 from node.v1.catalog_pb2 import Topic
 from quorumq.channel import M
@@ -92,7 +92,9 @@ class Unpacked:
         self._files: dict[str, bytes] = {}
 
     def add(self, packed: PackedTopic) -> TopicFiles:
-        topic, instance, chunks = packed.topic, packed.instance, []
+        topic = packed.topic
+        instance = packed.instance
+        chunks = []
         state = manifest.blob_of(instance.state)
         self._files[state] = instance.state
         if batches := instance.batches.batches:

@@ -15,8 +15,7 @@ from node.base.work.steps import slices
 from node.cli.backup import manifest, reader
 from node.cli.backup.calls import BackupCalls
 from node.cli.backup.errors import BackupFailed
-from node.cli.backup.manifest import Chunk, PartitionFiles
-from node.cli.backup.store import BackupStore
+from node.cli.backup.manifest import BackupStore, Chunk, PartitionFiles
 from node.cli.backup.transfer import Pace, TransferProgress
 from node.log.copying.capture_reader import CaptureOutdated, CaptureReader
 from node.partition.machine import PartitionMachine

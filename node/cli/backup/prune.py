@@ -11,7 +11,8 @@ from node.base.rpc.fan_out import for_each
 from node.cli.backup import manifest
 from node.cli.backup.errors import BackupDamaged, BackupFailed
 from node.cli.backup.locks import locked
-from node.cli.backup.store import TEMPORARY, BackupStore
+from node.cli.backup.manifest import BackupStore
+from node.store.objects.folder import TEMPORARY
 
 _AT_ONCE = 8
 
@@ -29,7 +30,9 @@ def plan_pruning(store: BackupStore, keep: int | None, named: Collection[str]) -
     ids = manifest.backup_ids(store)
     if unknown := set(named) - set(ids):
         raise BackupFailed("BACKUP_NOT_FOUND", f"{store.location} has no backup {min(unknown)!r}")
-    removed, needed, kept = set(named), set[str](), Counter[str]()
+    removed = set(named)
+    needed = set[str]()
+    kept = Counter[str]()
     for backup_id in reversed([one for one in ids if one not in removed]):
         try:
             backup = manifest.read_manifest(store, backup_id)

@@ -11,8 +11,7 @@ from google.protobuf.message import DecodeError
 
 from node.cli.backup import inventory, manifest, packs
 from node.cli.backup.errors import BackupDamaged, BackupFailed
-from node.cli.backup.manifest import Manifest, PartitionFiles
-from node.cli.backup.store import BackupStore
+from node.cli.backup.manifest import BackupStore, Manifest, PartitionFiles
 from node.partition.commands import NewerMachineVersion
 from node.partition.imports import unpack_segments
 from node.partition.machine import PartitionMachine

@@ -1,4 +1,8 @@
-"""Turns a topic that is restored under another name into an inert copy."""
+"""Turns a topic that is restored under another name into an inert copy.
+
+Such a copy must not act in the original's place: it sends no dead letters until it is activated,
+and has no schedules or subscribing sessions.
+"""
 
 from __future__ import annotations
 

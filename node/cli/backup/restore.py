@@ -7,35 +7,25 @@ progress, so an interrupted restore continues when it is run again, from any mac
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
-
-from google.protobuf.message import Message
 
 from cluster import features
 from cluster.controller.model import number_of
-from node.base.background.coalescer import batch_length
 from node.base.rpc import backup_methods as methods
 from node.base.rpc.fan_out import for_each
-from node.base.work.steps import slices
 from node.cli.backup import inventory, packs, reader, renaming
 from node.cli.backup.calls import BackupCalls, ClusterCatalog
-from node.cli.backup.decisions import TransactionKey, whole_transactions
 from node.cli.backup.errors import BackupFailed
-from node.cli.backup.manifest import Manifest, TopicFiles
-from node.cli.backup.pack_restore import PackRestore
-from node.cli.backup.store import BackupStore
+from node.cli.backup.manifest import BackupStore, Manifest, Pack, TopicFiles
 from node.cli.backup.topology import policies_in, promote_policies, restored_bindings
 from node.cli.backup.transfer import Pace, TransferProgress
-from node.cli.backup.translation import Translation, drop_compacted
+from node.cli.backup.translation import whole_transactions
+from node.cli.backup.upload import RestoredTopic, Upload, pages
 from node.cli.backup.verify import verify
 from node.store.metadata.holding_queues import holding_key, topic_of
-from node.store.metadata.objects.model import (
-    QUEUE_KIND,
-)
+from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.policies.matching import PolicySet, ResourceKind, stored_policy
 from node.store.metadata.policies.precedence import OWN
 from node.store.metadata.policies.subjects import named_subject
@@ -45,29 +35,14 @@ from node.store.metadata.topics.model import PRODUCER_ID_MARGIN
 from node.store.metadata.topics.topic_settings import asks_for_tiering
 from node.v1 import backup_pb2 as pb
 from node.v1.catalog_pb2 import Topic
-from node.v1.objects_pb2 import QueueDefinition
+from node.v1.objects_pb2 import QueueDefinition, StoredObject
 from quorumq.v1.admin_pb2 import TopicConfig
 from quorumq.v1.policies_pb2 import PolicyImpact
 
-Row = TypeVar("Row", bound=Message)
-
 _AT_ONCE = 4
-_PAGE_BYTES, _PAGE_BATCHES, _PAGE_ROWS = 1 << 20, 1_000, 200
 _ESTIMATED_MAX = 10_000  # small topics
-_STALLS_MAX = 100
 _PACK_WARNINGS_MAX = 10
 _NEEDS_EMPTY_CLUSTER = "A whole backup needs a cluster without topics; --topic restores single ones"
-
-
-@dataclass(slots=True)
-class RestoredTopic:
-    """Follows one topic through a restore. `row` has the new name and replication factor."""
-
-    files: TopicFiles
-    row: Topic
-    was_restored: bool = False  # by an earlier run
-    topic_id: str = ""
-    subscription_ids: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(eq=False)
@@ -86,9 +61,7 @@ class BackupRestore:
     _catalog: pb.BackupCatalog = field(default_factory=pb.BackupCatalog)
     _policies: PolicySet = field(default_factory=lambda: PolicySet(()))  # after the restore
     _files: list[TopicFiles] = field(default_factory=list)  # of the topics in `_catalog`
-    _committed: frozenset[TransactionKey] = frozenset()
     _promotions_ms: dict[int, set[int]] = field(default_factory=dict)  # by mirror
-    _omitted_warnings: int = 0
     restored_packed: int = 0  # how many topics of the packs this run has restored
     impact: PolicyImpact | None = None  # what the topics of this run lose once they are visible
 
@@ -119,35 +92,42 @@ class BackupRestore:
         known_producers = await verify(
             self.store, self.backup, files, self.progress, includes_packs=not self.names
         )
-        self._committed = await asyncio.to_thread(
+        committed = await asyncio.to_thread(
             whole_transactions, self.store, self.backup, self._catalog
         )
+        upload = Upload(
+            self.calls,
+            self.store,
+            self._restore_id,
+            self.pace,
+            self.progress,
+            self.warnings,
+            committed,
+        )
         await for_each(pending, self._begin, _AT_ONCE)
-        producer_ids = await self._import_producers(known_producers)
-        await self._import_partitions(pending, producer_ids)
+        producers = list(self._catalog.producers)
+        if self.names:
+            producers = [row for row in producers if row.producer_id in known_producers]
+        await upload.producers(producers, self._catalog.next_producer_id + PRODUCER_ID_MARGIN)
+        await upload.topics(pending)
         # Once a topic is visible the users are in place, and may have been changed since.
-        is_whole = not self.names and not is_started
-        if is_whole:
-            await self._import_security()
-        await self._import_objects(pending, includes_unowned=is_whole)
-        await self._import_topology(pending, includes_exchanges=is_whole)
-        packed = self._pack_restore(target, producer_ids)
-        await packed.fill(stored)
+        await self._import_rows(upload, pending, is_whole=not self.names and not is_started)
+        await self._import_packs(upload, stored, target)
         if target.machine_version >= features.ARRIVALS:
-            await self._estimate(pending, packed.hidden)
-        await packed.publish()
-        await for_each(pending, self._publish, _AT_ONCE)
-        self.restored_packed = len(packed.hidden)
-        if self._omitted_warnings:
-            self.warnings.append(f"small topics caused {self._omitted_warnings} more such warnings")
+            await self._estimate(pending, upload.hidden)
+        await upload.reveal_packed()
+        await for_each(pending, self._reveal, _AT_ONCE)
+        self.restored_packed = len(upload.hidden)
         return topics
 
     def _promote_topics(self, rows: pb.BackupCatalog) -> None:
+        """Keeps the topics of a standby's backup in the scope of their mirror's policies."""
         for row in rows.topics:
             row.promotions_ms.extend(sorted(self._promotions_ms.get(row.mirror, ())))
 
     async def _estimate(self, topics: list[RestoredTopic], packed: Sequence[int]) -> None:
-        """A loss needs no confirmation, because the backup remains."""
+        """Estimates what retention will delete. That needs no confirmation, as the backup
+        remains."""
         request = pb.EstimateRestoreRequest(count=len(topics) + len(packed))
         request.numbers.extend(number_of(topic.topic_id) for topic in topics)
         request.numbers.extend(packed[:_ESTIMATED_MAX])
@@ -171,33 +151,23 @@ class BackupRestore:
         named = pb.BackupCatalog(topics=self._catalog.topics, subscriptions=rows)
         unpack(inventory.target_names(named))
 
-    def _pack_restore(self, target: ClusterCatalog, producer_ids: dict[int, int]) -> PackRestore:
+    async def _import_packs(
+        self, upload: Upload, stored: list[Pack], target: ClusterCatalog
+    ) -> None:
+        omitted_warnings = 0
         warnings_max = len(self.warnings) + _PACK_WARNINGS_MAX
 
         def adapt(rows: pb.BackupCatalog) -> None:
+            nonlocal omitted_warnings
             self._promote_topics(rows)
             self._choose_replication(rows.topics[0], target)
             self._choose_retention(rows.topics[0], _queue_topics(rows))
-            self._omitted_warnings += len(self.warnings[warnings_max:])
+            omitted_warnings += len(self.warnings[warnings_max:])
             del self.warnings[warnings_max:]
 
-        async def import_rows(rows: pb.BackupCatalog) -> None:
-            for table in ("objects", "bindings"):
-                for page in _pages(getattr(rows, table), _PAGE_ROWS):
-                    await self._import(**{table: page})
-
-        return PackRestore(
-            calls=self.calls,
-            store=self.store,
-            restore_id=self._restore_id,
-            producer_ids=producer_ids,
-            committed=self._committed,
-            adapt=adapt,
-            import_rows=import_rows,
-            warnings=self.warnings,
-            pace=self.pace,
-            progress=self.progress,
-        )
+        await upload.packed(stored, adapt)
+        if omitted_warnings:
+            self.warnings.append(f"small topics caused {omitted_warnings} more such warnings")
 
     def _warn_of_omissions(self, target: ClusterCatalog) -> None:
         if not self.names:
@@ -238,8 +208,8 @@ class BackupRestore:
         )
 
     async def _plan(self, target: ClusterCatalog) -> tuple[list[RestoredTopic], bool]:
-        """Also returns whether an earlier run has made any topic visible. Raises BackupFailed if
-        the cluster has something that is in the way."""
+        """Returns the topics to restore, and whether an earlier run has made any visible. Raises
+        BackupFailed if the cluster has something that is in the way."""
         if self.backup.machine_version > target.machine_version:
             raise BackupFailed(
                 "FEATURE_NOT_ENABLED",
@@ -299,13 +269,15 @@ class BackupRestore:
         return False
 
     def _holding_queues(self) -> list[str]:
-        """Returns those of the single topics. Like schedules, they need the topic's own name."""
+        """Returns the queues that hold the delayed messages of single topics. Like schedules, they
+        are restored only under the topic's own name."""
         keys = {holding_key(old) for old, new in self.names.items() if old == new}
         queues = (row for row in self._catalog.objects if row.kind == QUEUE_KIND)
         return [row.name for row in queues if row.name in keys and topic_of(row.name, row.value)]
 
     def _choose_replication(self, row: Topic, target: ClusterCatalog) -> None:
-        """The settings hold the pending factor; see node/store/metadata/topics/replication.py."""
+        """Fits the replication factor to the cluster. A factor in the settings is pending, and
+        takes effect when there are enough nodes."""
         config = TopicConfig.FromString(row.settings)
         wanted = self.replication_factor or max(row.replication_factor, config.replication_factor)
         factor = min(wanted, target.active_nodes)
@@ -328,7 +300,7 @@ class BackupRestore:
         row.settings = config.SerializeToString(deterministic=True)
 
     def _choose_retention(self, row: Topic, queue_topics: set[str]) -> None:
-        """Records keep their append times, so retention may delete them at once."""
+        """Clears the retention on request, and warns if it would delete the records at once."""
         config = TopicConfig.FromString(row.settings)
         if self.clears_retention:
             config.ClearField("retention_ms")
@@ -348,8 +320,10 @@ class BackupRestore:
             )
 
     async def _begin(self, topic: RestoredTopic) -> None:
+        """Creates a hidden topic with its subscriptions, and notes their new ids."""
         rows = [row for row in self._catalog.subscriptions if row.topic == topic.row.number]
-        for page in list(_pages(rows, _PAGE_ROWS)) or [[]]:
+        topic.subscriptions = rows
+        for page in list(pages(rows)) or [[]]:
             request = pb.BeginRestoreRequest(
                 backup_id=self._restore_id, topic=topic.row, subscriptions=page
             )
@@ -361,28 +335,9 @@ class BackupRestore:
             old_ids = (row.subscription_id for row in page)
             topic.subscription_ids.update(zip(old_ids, response.subscription_ids, strict=True))
 
-    async def _import_producers(self, known_to_topics: set[int]) -> dict[int, int]:
-        """Returns the ids that the named producers have in the new cluster, by their old ids."""
-        rows = [
-            row
-            for row in self._catalog.producers
-            if not self.names or row.producer_id in known_to_topics
-        ]
-        next_id = self._catalog.next_producer_id + PRODUCER_ID_MARGIN
-        new_ids: list[int] = []
-        for page in list(_pages(rows, _PAGE_ROWS)) or [[]]:
-            imported = await self._import(producers=page, next_producer_id=next_id)
-            new_ids += imported.producer_ids
-        return dict(zip((row.producer_id for row in rows), new_ids, strict=True))
-
-    async def _import_security(self) -> None:
-        # An interrupted restore must not leave rights without the entries that limit them.
-        self._catalog.acls.sort(key=lambda row: not row.rule.is_deny)
-        for table in ("users", "tokens", "acls", "quotas"):
-            for page in _pages(getattr(self._catalog, table), _PAGE_ROWS):
-                await self._import(**{table: page})
-
-    async def _import_objects(self, topics: list[RestoredTopic], *, includes_unowned: bool) -> None:
+    def _objects(
+        self, topics: list[RestoredTopic], *, includes_unowned: bool
+    ) -> list[StoredObject]:
         """Binds the objects to the new ids. One that has its topic's name is renamed with it."""
         by_old_id = {topic.files.topic_id: topic for topic in topics}
         rows = []
@@ -397,96 +352,29 @@ class BackupRestore:
                 row.subscription_id = topic.subscription_ids.get(row.subscription_id, "")
             if topic is not None or (includes_unowned and not row.topic_id):
                 rows.append(row)
-        for page in _pages(rows, _PAGE_ROWS):
-            await self._import(objects=page)
+        return rows
 
-    async def _import_topology(
-        self, topics: list[RestoredTopic], *, includes_exchanges: bool
+    async def _import_rows(
+        self, upload: Upload, topics: list[RestoredTopic], *, is_whole: bool
     ) -> None:
-        """A renamed topic gets no bindings, so that it does not receive the original's messages."""
-        for exchanges in _pages(self._catalog.exchanges if includes_exchanges else [], _PAGE_ROWS):
-            await self._import(exchanges=exchanges)
+        """Imports the topics' objects and bindings and, if `is_whole`, the rows of no topic."""
+        if is_whole:
+            # An interrupted restore must not leave rights without the entries that limit them.
+            self._catalog.acls.sort(key=lambda row: not row.rule.is_deny)
+            for table in ("users", "tokens", "acls", "quotas"):
+                await upload.rows(table, getattr(self._catalog, table))
+        await upload.rows("objects", self._objects(topics, includes_unowned=is_whole))
+        if is_whole:
+            await upload.rows("exchanges", self._catalog.exchanges)
         ids: dict[str, str] = {}
         for topic in topics:
+            # A renamed topic gets no bindings, so that it does not receive the original's messages.
             if topic.row.name == topic.files.name:
                 ids.update(topic.subscription_ids)
-        rows = restored_bindings(self._catalog, ids, includes_exchanges=includes_exchanges)
-        for bindings in _pages(rows, _PAGE_ROWS):
-            await self._import(bindings=bindings)
+        bindings = restored_bindings(self._catalog, ids, includes_exchanges=is_whole)
+        await upload.rows("bindings", bindings)
 
-    async def _import(self, **tables: Any) -> pb.ImportCatalogResponse:
-        """Imports these fields of a BackupCatalog, and warns of the rows that exist already."""
-        rows = pb.BackupCatalog(**tables).SerializeToString()
-        request = pb.ImportCatalogRequest(backup_id=self._restore_id, rows=rows)
-        response = await self.calls.call(methods.IMPORT_CATALOG, request)
-        for name in response.existing_users:
-            kept = "password, tokens and rights"
-            self.warnings.append(f"user {name} exists already and keeps its present {kept}")
-        for name in response.existing_objects:
-            self.warnings.append(f"{name} exists already and keeps its present definition")
-        return response
-
-    async def _import_partitions(
-        self, topics: list[RestoredTopic], producer_ids: dict[int, int]
-    ) -> None:
-        async def restore(item: tuple[RestoredTopic, Translation, int]) -> None:
-            topic, translation, number = item
-            await self._import_partition(topic, number, translation)
-            self.progress.partitions_done += 1
-
-        by_id = {row.subscription_id: row for row in self._catalog.subscriptions}
-        items = []
-        for topic in topics:
-            rows = [by_id[old_id] for old_id in topic.subscription_ids]
-            translation = Translation(rows, topic.subscription_ids, producer_ids, self._committed)
-            items += [(topic, translation, number) for number in range(topic.row.partitions)]
-        self.progress.begin("restoring", len(items))
-        await for_each(items, restore, _AT_ONCE)
-
-    async def _import_partition(
-        self, topic: RestoredTopic, partition: int, translation: Translation
-    ) -> None:
-        place = pb.BackupPlace(topic_id=topic.topic_id, partition=partition)
-        files = topic.files.partitions[partition]
-        status = await self._send(pb.ImportPartitionRequest(place=place))
-        if status.is_complete:
-            return
-        machine = await asyncio.to_thread(reader.read_state, self.store, files)
-        translation = translation.of(machine)
-        added_by = [g for g in topic.row.growths if len(g.boundary_offsets) <= partition]
-        older_below = added_by[-1].next_subscription if added_by else 0
-        await asyncio.to_thread(translation.end_unfinished, machine, older_below)
-        chunks = reader.read_batches(self.store, files, machine.live_ranges(), status.next_offset)
-        while (batches := await asyncio.to_thread(next, chunks, None)) is not None:
-            for batch in batches:
-                translation.translate_batch(batch)
-            if machine.compacted:
-                await asyncio.to_thread(drop_compacted, machine, batches)
-            for page in _pages(batches, _PAGE_BATCHES):
-                await self._send_batches(place, page)
-        state = await asyncio.to_thread(translation.translate_state, machine)
-        for number, part in enumerate(slices(state, _PAGE_BYTES)):
-            await self.pace.spend(len(part))
-            await self._send(pb.ImportPartitionRequest(place=place, state=part, state_part=number))
-        sha256 = hashlib.sha256(state).hexdigest()
-        await self._send(pb.ImportPartitionRequest(place=place, state_sha256=sha256))
-
-    async def _send_batches(self, place: pb.BackupPlace, page: list[pb.BackupBatch]) -> None:
-        """Repeats the request while a busy or deposed leader stores only some of the batches."""
-        data = pb.BackupBatches(batches=page).SerializeToString()
-        await self.pace.spend(len(data), batches=len(page))
-        for stalls in range(_STALLS_MAX):
-            status = await self._send(pb.ImportPartitionRequest(place=place, batches=data))
-            if status.next_offset > page[-1].base_offset:
-                self.progress.moved_bytes += len(data)
-                return
-            await asyncio.sleep(0.01 * stalls)
-        raise BackupFailed("UNAVAILABLE", "the cluster stores no more records; run it again")
-
-    async def _send(self, request: pb.ImportPartitionRequest) -> pb.ImportPartitionResponse:
-        return await self.calls.call(methods.IMPORT_PARTITION, request)
-
-    async def _publish(self, topic: RestoredTopic) -> None:
+    async def _reveal(self, topic: RestoredTopic) -> None:
         request = pb.EndRestoreRequest(topic_id=topic.topic_id, topic=topic.row.name)
         await self.calls.call(methods.END_RESTORE, request)
 
@@ -506,11 +394,3 @@ def _in_the_way(topic: Topic, advice: str) -> BackupFailed:
         f"another restore of {topic.name} is unfinished. Repeat that command with --backup"
         f" {backup_id}, or run `quorumq backup abort`",
     )
-
-
-def _pages(rows: Sequence[Row], count_max: int) -> Iterator[list[Row]]:
-    """Yields runs of at most `count_max` rows and _PAGE_BYTES, or of one larger row."""
-    rest = list(rows)
-    while count := batch_length((row.ByteSize() for row in rest), count_max, _PAGE_BYTES):
-        yield rest[:count]
-        del rest[:count]

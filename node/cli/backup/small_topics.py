@@ -143,7 +143,9 @@ class SmallTopics:
             changed = {*self._small(group.letters), *self._small(group.transactions)}
             if group.is_lost:
                 changed.update(number for copy in group.copies for number in copy.numbers)
-                group.copies, group.repeated, group.is_lost = [], set(), False
+                group.copies = []
+                group.repeated = set()
+                group.is_lost = False
             elif group.copies:
                 group.repeated |= changed
             wanted.append((group, _numbers(sorted(changed.union(group.waiting)))))

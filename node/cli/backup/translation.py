@@ -6,16 +6,18 @@ producers are dropped, because their ids may belong to others in the new cluster
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 
 from node.base.records.sparse import shrunk
-from node.cli.backup.decisions import TransactionKey
-from node.partition.commands import ADDRESSED, PositionCommit
+from node.cli.backup import packs, reader
+from node.cli.backup.manifest import BackupStore, Manifest
+from node.partition.commands import ADDRESSED, LogPlace, PositionCommit, TransactionRef
 from node.partition.dead_letters import DeadLetterOrigins
 from node.partition.imports import RESTORED_QUEUE_NUMBER_MIN, pack_segments
 from node.partition.machine import PartitionMachine
+from node.partition.mirrors.promotion import has_decision
 from node.partition.mirrors.table import Role
 from node.partition.queues.idle_marks import IdleMarks
 from node.partition.succession import abort_open_transactions, take_ids
@@ -23,11 +25,13 @@ from node.partition.transaction_steps import end_transaction
 from node.store.metadata.topics.model import NUMBER_MAX
 from node.v1 import backup_pb2 as pb
 from node.v1 import command_pb2
+from node.v1.backup_pb2 import BackupCatalog
 from node.v1.catalog_pb2 import SUBSCRIPTION_KIND_QUEUE, Subscription
 from quorumq.v1.messaging_pb2 import StartPosition
 
 # These describe the old log, and the new partition has its own.
 _DROPPED_SEGMENTS = (b"holes", b"import/", b"mirror")
+TransactionKey = tuple[int, int]  # the producer id and the number
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +41,7 @@ class Translation:
     subscriptions: Sequence[Subscription]
     subscription_ids: Mapping[str, str]
     producer_ids: Mapping[int, int]
-    committed: Collection[TransactionKey] = ()  # See decisions.py.
+    committed: Collection[TransactionKey] = ()  # See `whole_transactions`.
 
     def of(self, machine: PartitionMachine) -> Translation:
         """Returns the translation of the ids in one partition. Those of a standby are its source's,
@@ -50,13 +54,23 @@ class Translation:
         ids.update({stored: ids[known] for stored, known in former if known in ids})
         return Translation(rows, ids, self.producer_ids, self.committed)
 
-    def translate_batch(self, batch: pb.BackupBatch) -> None:
-        """Addresses a redriven batch to the new id of its subscription."""
-        if batch.features & ADDRESSED:
-            columns = command_pb2.Columns.FromString(batch.columns)
-            old_id = columns.subscription_id
-            columns.subscription_id = self.subscription_ids.get(old_id, old_id)
-            batch.columns = columns.SerializeToString()
+    def translate_batches(
+        self, machine: PartitionMachine, batches: Iterable[pb.BackupBatch]
+    ) -> None:
+        """Addresses redriven batches to the new ids of their subscriptions, and cuts out the
+        compacted or aborted records whose space had not been freed yet."""
+        for batch in batches:
+            if batch.features & ADDRESSED:
+                columns = command_pb2.Columns.FromString(batch.columns)
+                old_id = columns.subscription_id
+                columns.subscription_id = self.subscription_ids.get(old_id, old_id)
+                batch.columns = columns.SerializeToString()
+            if not machine.compacted:
+                continue
+            if machine.live_offset(batch.base_offset) >= batch.base_offset + batch.record_count:
+                batch.batch = b""
+            elif removed := machine.compacted.bits(batch.base_offset, batch.record_count):
+                batch.batch = shrunk(batch.batch, removed) or batch.batch
 
     def end_unfinished(self, machine: PartitionMachine, older_below: int = 0) -> None:
         """Completes new subscriptions and undoes open transactions, before records are restored.
@@ -98,16 +112,6 @@ class Translation:
                 )
 
 
-def drop_compacted(machine: PartitionMachine, batches: Iterable[pb.BackupBatch]) -> None:
-    """Cuts out the records that were compacted or aborted, but whose space was not yet freed."""
-    for batch in batches:
-        first, count = batch.base_offset, batch.record_count
-        if machine.live_offset(first) >= first + count:
-            batch.batch = b""
-        elif removed := machine.compacted.bits(first, count):
-            batch.batch = shrunk(batch.batch, removed) or batch.batch
-
-
 def _start_offset(machine: PartitionMachine, row: Subscription) -> int:
     """A start at an earlier time becomes the first record, which skips nothing."""
     start = StartPosition.FromString(row.start)
@@ -119,3 +123,36 @@ def _start_offset(machine: PartitionMachine, row: Subscription) -> int:
         case "time_ms" if start.time_ms <= machine.wall_time_ms:
             return 0
     return machine.stable_offset
+
+
+def whole_transactions(
+    store: BackupStore, backup: Manifest, catalog: BackupCatalog
+) -> frozenset[TransactionKey]:
+    """Returns the open transactions of a standby's backup that a restore commits, by the rule of a
+    forced promotion. The first topics of `catalog` must be those of the manifest. Raises
+    BackupDamaged."""
+    decided: dict[TransactionKey, tuple[TransactionRef, tuple[LogPlace, ...]]] = {}
+    for _, machine in _copies(store, backup, catalog):
+        for key, places in machine.mirror.decisions.items():
+            if (unfinished := machine.transactions.open.get(key)) is not None:
+                decided[key] = unfinished.ref, places
+    for place, machine in _copies(store, backup, catalog) if decided else ():
+        for key, (ref, places) in list(decided.items()):
+            is_participant = place in ((one.topic_id, one.partition) for one in places)
+            if is_participant and not has_decision(machine, ref):
+                del decided[key]
+    return frozenset(decided)
+
+
+def _copies(
+    store: BackupStore, backup: Manifest, catalog: BackupCatalog
+) -> Iterator[tuple[tuple[str, int], PartitionMachine]]:
+    """Yields the partitions of mirrors, each with its topic id and its number at the source."""
+    for files, row in zip(backup.topics, catalog.topics, strict=False):
+        for number, partition in enumerate(files.partitions if row.mirror else ()):
+            yield (row.source_id, number), reader.read_state(store, partition)
+    for pack in backup.packs or ():
+        if any(row.mirror for row in packs.read_rows(store, pack).topics):
+            for one in packs.read_pack(store, pack):
+                if one.topic.mirror:
+                    yield (one.topic.source_id, 0), reader.parse_state(one.instance.state)

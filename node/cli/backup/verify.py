@@ -1,16 +1,20 @@
-"""Checks that a backup can be restored, by reading all of it."""
+"""Checks a backup, by reading all of it and by comparing it with its cluster."""
 
 from __future__ import annotations
 
 import asyncio
+from array import array
+from bisect import bisect_left
 from collections import deque
+from itertools import chain
 
 from node.base.rpc.fan_out import for_each
-from node.cli.backup import manifest, packs, reader
+from node.cli.backup import inventory, manifest, packs, reader
+from node.cli.backup.calls import BackupCalls
 from node.cli.backup.errors import BackupDamaged
-from node.cli.backup.manifest import Manifest, Pack, TopicFiles
-from node.cli.backup.store import BackupStore
+from node.cli.backup.manifest import BackupStore, Manifest, Pack, TopicFiles
 from node.cli.backup.transfer import TransferProgress
+from node.v1.backup_pb2 import BackupCatalog
 
 _AT_ONCE = 4
 _SHOWN_PROBLEMS_MAX = 10
@@ -29,6 +33,10 @@ async def verify(
     producer_ids: set[int] = set()
     problems: list[str] = []
 
+    async def report(subject: str, error: BackupDamaged, *names: str) -> None:
+        found = await asyncio.to_thread(_damaged_files, store, names)
+        problems.extend(f"{subject}: {problem}" for problem in found or [error.message])
+
     async def check(item: tuple[TopicFiles, int]) -> None:
         topic, number = item
         files = topic.partitions[number]
@@ -39,20 +47,14 @@ async def verify(
             while (batches := await asyncio.to_thread(next, chunks, None)) is not None:
                 progress.moved_bytes += sum(len(batch.batch) for batch in batches)
         except BackupDamaged as error:
-            found = await asyncio.to_thread(
-                _damaged_files, store, (*files.state, *files.chunks)
-            ) or [error.message]
-            problems.extend(f"{topic.name} partition {number}: {problem}" for problem in found)
+            await report(f"{topic.name} partition {number}", error, *files.state, *files.chunks)
         progress.partitions_done += 1
 
     async def check_pack(pack: Pack) -> None:
         try:
             await asyncio.to_thread(_check_pack, store, pack)
         except BackupDamaged as error:
-            found = await asyncio.to_thread(_damaged_files, store, (pack.rows, pack.instances))
-            problems.extend(
-                f"a pack of {pack.topics} topics: {one}" for one in found or [error.message]
-            )
+            await report(f"a pack of {pack.topics} topics", error, pack.rows, pack.instances)
         progress.partitions_done += pack.topics
         progress.moved_bytes += manifest.size_of(pack.instances)
 
@@ -80,7 +82,7 @@ def _check_pack(store: BackupStore, pack: Pack) -> None:
 
 
 def _damaged_files(store: BackupStore, names: tuple[str, ...]) -> list[str]:
-    """Finds all of them, so that they can be replaced in one go."""
+    """Describes every damaged file, so that an operator can replace them all at once."""
     problems = []
     for name in names:
         try:
@@ -88,3 +90,29 @@ def _damaged_files(store: BackupStore, names: tuple[str, ...]) -> list[str]:
         except BackupDamaged as error:
             problems.append(error.message)
     return problems
+
+
+async def compare(
+    calls: BackupCalls, store: BackupStore, backup: Manifest, catalog: BackupCatalog
+) -> str:
+    """Returns the cluster's id. If that is the backup's, raises BackupDamaged if the backup lacks
+    something that the cluster had. Of a packed topic, only the presence is checked."""
+    listed = {topic.number for topic in catalog.topics}
+    shared = [topic.number for topic in catalog.topics if topic.is_shared]
+    live = await calls.steady_catalog(lambda _: calls.topic_rows(numbers=shared))
+    if live.cluster_id != backup.cluster_id:
+        return live.cluster_id
+    packed = (topic.number for topic in packs.packed_topics(store, backup))
+    saved = array("Q", await asyncio.to_thread(sorted, chain(listed, packed)))
+
+    def is_saved(number: int) -> bool:
+        return (at := bisect_left(saved, number)) < len(saved) and saved[at] == number
+
+    for topic in live.rows.topics:
+        # This leaves out a packed topic that has since moved to a group of its own.
+        topic.is_hidden |= topic.number not in listed and is_saved(topic.number)
+    inventory.check_against_cluster(backup, catalog, live.rows)
+    if live.shared_factor:
+        async for page in calls.shared_topics():
+            inventory.check_shared_against_cluster(backup, catalog, page, is_saved)
+    return live.cluster_id

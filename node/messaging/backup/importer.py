@@ -188,7 +188,9 @@ class BackupImporter:
         return topic
 
     def _create_command(self, request: pb.BeginRestoreRequest) -> r.CreateHiddenTopic:
-        topic, cluster, catalog = request.topic, self._cluster, self._catalog
+        topic = request.topic
+        cluster = self._cluster
+        catalog = self._catalog
         factor, rotation = topic.replication_factor, catalog.numbers.next_topic
         if topic.is_shared:
             creation = shared_creation(cluster, catalog, topic.name, factor, topic.settings)
@@ -322,7 +324,9 @@ def _hidden_topics(
 ) -> tuple[r.HiddenSharedTopic, ...]:
     """Groups the rows by topic. A queue refers to its subscription by name, since the new ids are
     not known yet."""
-    subscriptions, queues, names = defaultdict(list), defaultdict(list), {}
+    subscriptions = defaultdict(list)
+    queues = defaultdict(list)
+    names = {}
     for row in _rows_of(rows.subscriptions):
         subscriptions[row.topic].append(_subscription_command("", row))
         names[row.subscription_id] = row.name

@@ -87,7 +87,9 @@ class SharedExporter:
     ) -> pb.ExportTopicsResponse:
         _check_count(len(request.numbers) + len(request.names))
         await self._access.current(Deadline.of(call))
-        catalog, response, size = self._catalog, pb.ExportTopicsResponse(), 0
+        catalog = self._catalog
+        response = pb.ExportTopicsResponse()
+        size = 0
         named = (catalog.topic_by_name(n) or catalog.hidden_topic(n) for n in request.names)
         for topic in chain(map(catalog.topic, request.numbers), named):
             response.count += 1

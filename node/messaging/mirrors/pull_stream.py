@@ -82,7 +82,10 @@ class PullStream:
         finally:
             if stream is not None:
                 stream.cancel()
-            waiting, self._waiting, self._unsent, self._is_open = self._waiting, {}, [], False
+            waiting = self._waiting
+            self._waiting = {}
+            self._unsent = []
+            self._is_open = False
             if waiting and isinstance(failure, CallFailed):
                 failure = self._failure_of(failure)
             for future in waiting.values():

@@ -271,7 +271,9 @@ class MirrorRun:
                 await self._copy(_Page(), drain_position(numbers), 0)
 
     async def _copy(self, page: _Page, position: bytes | None, next_producer_id: int) -> None:
-        cluster, catalog, row = self.context.cluster, self.context.catalog, self.current
+        cluster = self.context.cluster
+        catalog = self.context.catalog
+        row = self.current
         if row.revision != self.row.revision:
             raise RequestRefused("OPERATION_CONFLICT", "the mirror has changed meanwhile")
         factor = self.config.replication_factor or default_factor(catalog)

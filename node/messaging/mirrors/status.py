@@ -76,7 +76,9 @@ async def describe(
             f" {SET_ASIDE_NAMESPACE}"
         )
     _add_kept_topics(catalog, row, shown)
-    shown.name, shown.state, shown.created_at_ms = row.name, _STATES[row.phase], row.created_at_ms
+    shown.name = row.name
+    shown.state = _STATES[row.phase]
+    shown.created_at_ms = row.created_at_ms
     shown.config.ParseFromString(row.config)
     shown.peer_cluster_id = shown_peer(row)
     shown.topics, shown.set_aside_topics = row.topics, row.set_aside_topics

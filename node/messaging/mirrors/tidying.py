@@ -41,7 +41,9 @@ class Tidier:
 
     async def serve(self, run: MirrorRun) -> None:
         """Returns when the mirror is gone."""
-        catalog, number, examined = self._catalog, run.row.number, (0, 0)
+        catalog = self._catalog
+        number = run.row.number
+        examined = (0, 0)
         early_ms = run.keep_deleted_ms - KEEP_EMPTY_MS
         while number in catalog.mirrors:
             now_ms = self._context.now_ms()
@@ -83,7 +85,9 @@ class Tidier:
     async def _is_empty_here(self, local: LocalReplica, _request: Empty) -> BoolValue:
         """Ignores the records that consumed retention was about to delete."""
         await local.group.read_index()
-        machine, topic, first = local.store.machine, self._catalog.topic(local.topic), 0
+        machine = local.store.machine
+        topic = self._catalog.topic(local.topic)
+        first = 0
         if topic is not None and settings_of(topic).retention_consumed:
             rows = self._catalog.subscriptions_of(topic.number)
             first = min((machine.done_below(row.source_id) for row in rows), default=0)

@@ -103,7 +103,9 @@ def abandon(machine: Partition) -> tuple[c.Effect, ...]:
     """Removes the records of an unfinished copy, since only its state says which of them were
     aborted or settled. The partition is left as it was before."""
     table = machine.mirror
-    first_index, first, end = table.copy_index, table.copy_offset, machine.next_offset
+    first_index = table.copy_index
+    first = table.copy_offset
+    end = machine.next_offset
     table.copy_index = table.copy_offset = 0
     if not first_index or first == end:
         return ()

@@ -11,8 +11,8 @@ from typing import Any
 from node.cli.backup.create import BackupCreation
 from node.cli.backup.manifest import Manifest
 from node.cli.backup.restore import BackupRestore
-from node.cli.backup.store import StoredFile
 from node.cli.backup.transfer import Pace, TransferProgress
+from node.store.objects.store import StoredFile
 from node.v1 import backup_pb2 as pb
 from quorumq import Client
 from tests.conformance.delivery_backends import ClusterBackend, with_client

@@ -7,13 +7,12 @@ from random import Random
 
 import pytest
 
-from node.cli.backup import cut, manifest, pack_restore, reader, small_topics
+from node.cli.backup import cut, manifest, reader, small_topics, upload
 from node.cli.backup.abort import unfinished_topics
-from node.cli.backup.comparison import compare
 from node.cli.backup.errors import BackupDamaged, BackupFailed
 from node.cli.backup.prune import prune
 from node.cli.backup.transfer import TransferProgress
-from node.cli.backup.verify import verify
+from node.cli.backup.verify import compare, verify
 from node.messaging.backup import exporter, shared_exporter
 from node.store.replica import transfers
 from node.v1 import backup_pb2 as pb
@@ -32,7 +31,7 @@ NAMES = [f"q{number}" for number in range(8)]
 def small_packs(monkeypatch):
     monkeypatch.setattr(small_topics, "LISTED_MAX", 0)
     monkeypatch.setattr(small_topics, "PACK_TOPICS", 2)
-    monkeypatch.setattr(pack_restore, "REQUEST_TOPICS", 2)
+    monkeypatch.setattr(upload, "REQUEST_TOPICS", 2)
     monkeypatch.setattr(shared_exporter, "SMALL_BYTES_MAX", 4_000)
 
 

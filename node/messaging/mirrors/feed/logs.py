@@ -48,7 +48,9 @@ class LogFeed:
     async def read(self, local: LocalReplica, pull: pb.Pull) -> pb.Pulled:
         """Answers a pull, and waits for a new entry unless it is `at_once`. The caller converts its
         errors with `refused_of`."""
-        store, term, router = local.store, local.store.leader_term, self._context.router
+        store = local.store
+        term = local.store.leader_term
+        router = self._context.router
         if local.group is not local.raft or len(pull.probed) > PROBED_MAX:
             raise bad_request("pull", "names an instance, or probes too many")
         selection = await attached_selection(self._context, pull.mirror)
@@ -132,7 +134,9 @@ class _Page:
         self._unselected: dict[int, pb.PulledEntry] = {}  # by topic
 
     def fill(self, local: LocalReplica, pull: pb.Pull) -> None:
-        store, result, first = local.store, self._result, pull.after + 1
+        store = local.store
+        result = self._result
+        first = pull.after + 1
         shared = store if isinstance(store, SharedStore) else None
         if first > result.end_index:
             return

@@ -113,7 +113,9 @@ async def _compare_entries(store: PartitionStore, entries: pb.SourceEntries) -> 
 
 async def _deleted_ranges(store: PartitionStore, source: pb.SourceIds) -> list[int]:
     """Returns the bounds of the first ranges of offsets whose entries the source has deleted."""
-    machine, kept, pace = store.machine, set(unpack_ids(source.ids)), WorkPace()
+    machine = store.machine
+    kept = set(unpack_ids(source.ids))
+    pace = WorkPace()
     offset = index.offset_after(store, unpack_id(source.first_id) - 1)
     end = index.offset_after(store, unpack_id(source.last_id))
     removed, room = list[int](), deleted_at_once(len(machine.queues))
@@ -193,7 +195,9 @@ async def _add_pending(
     never above the offset that it had. No lower entry can need it later, because a deleted entry
     cannot become pending.
     """
-    search, pace, settled = _RisingSearch(store), WorkPace(), set(change.settled_offsets)
+    search = _RisingSearch(store)
+    pace = WorkPace()
+    settled = set(change.settled_offsets)
     previous, fetcher = _offset_before(group, unpack_id(source.first_id)), Fetcher()
     for row in source.group.pending:
         if (entry := known.get(entry_id := unpack_id(row.id))) is not None:

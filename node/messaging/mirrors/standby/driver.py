@@ -74,7 +74,9 @@ class StandbyDriver:
             return await _stored_id(link, await _identified(run, link))
 
     async def plan(self, run: MirrorRun) -> AsyncGenerator[MirrorPlanItem, None]:
-        catalog, listed, holders = run.context.catalog, dict[str, Any](), set[str]()
+        catalog = run.context.catalog
+        listed = dict[str, Any]()
+        holders = set[str]()
         async with SourceLink(run, self._connect) as link:
             is_older = (await _identified(run, link)).machine_version < features.MIRRORS
             async for response in _listing(run, link, is_older=is_older):
@@ -317,7 +319,9 @@ class _CatalogCopier:
         run.whole.is_copying = not self._position.is_older
         self._position.is_older = True
         await self._store_position()  # The followers need it first.
-        exported, copied, last = ExportedCatalog(run, self._link), dict[str, bytes](), None
+        exported = ExportedCatalog(run, self._link)
+        copied = dict[str, bytes]()
+        last = None
         async for _ in every(captures.INTERVAL_S, at_once=True):
             asked_at_ms = run.context.now_ms()
             current = await exported.read()
@@ -346,10 +350,8 @@ class _CatalogCopier:
     async def _drain(self, final_version: int) -> None:
         """Returns when every follower has the last entry of its log. Raises PromotionStuck."""
         if self._position.final_revision != self._run.row.revision:
-            self._position.final_version, self._position.final_revision = (
-                final_version,
-                self._run.row.revision,
-            )
+            self._position.final_version = final_version
+            self._position.final_revision = self._run.row.revision
             await self._store_position()
         watch = PromotionWatch(self._run)
         async for _ in every(RETRY_S, at_once=True):

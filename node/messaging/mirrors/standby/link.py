@@ -168,10 +168,8 @@ class SourceLink:
         return channel.bidi_stream(FOLLOW)
 
     def _failed(self, endpoint: str, failure: CallFailed) -> SourceError:
-        error, endpoints = (
-            from_status(failure.code, failure.details, failure.trailers),
-            self.endpoints,
-        )
+        error = from_status(failure.code, failure.details, failure.trailers)
+        endpoints = self.endpoints
         if error.reason not in _OF_ANY_NODE and endpoints[self._turn % len(endpoints)] == endpoint:
             self._turn += 1
         self._connected.discard(endpoint)

@@ -171,11 +171,9 @@ class _AmqpReader(QueueReader):
 def _taken(message: PartialMessage, has_unique_ids: bool) -> TakenMessage:
     method = message.method
     at = 5 + method[4]  # The tag follows the ids of the method and the consumer's name.
-    tag, is_redelivered, address = (
-        int.from_bytes(method[at : at + 8]),
-        method[at + 8],
-        method[at + 9 :],
-    )
+    tag = int.from_bytes(method[at : at + 8])
+    is_redelivered = method[at + 8]
+    address = method[at + 9 :]
     if message.is_too_large:
         text = f"its {message.body_size} bytes exceed the limit of {MESSAGE_BYTES_MAX}"
         return TakenMessage(tag, blocker=text)

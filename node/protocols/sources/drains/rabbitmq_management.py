@@ -67,7 +67,9 @@ class RabbitmqManagement:
         return plan, report
 
     async def _get(self, path: str) -> HttpAnswer:
-        user, secrets, headers = self._run.config.user, self._run.secrets, {}
+        user = self._run.config.user
+        secrets = self._run.secrets
+        headers = {}
         if secrets.token:
             headers["Authorization"] = f"Bearer {secrets.token}"
         elif user:

@@ -88,11 +88,9 @@ class _Sqs(SourceBroker):
     async def call(self, session: ClientSession, operation: str, **parameters: object) -> Any:
         """Sends every request to the mirror's address, whatever host the queue's URL has."""
         url = f"{self.url(self.port).removesuffix(':443' if self.tls else ':80')}/"
-        body, user, secrets = (
-            json.dumps(parameters).encode(),
-            self.run.config.user,
-            self.run.secrets,
-        )
+        body = json.dumps(parameters).encode()
+        user = self.run.config.user
+        secrets = self.run.secrets
         headers = {
             "Content-Type": "application/x-amz-json-1.0",
             "X-Amz-Target": f"AmazonSQS.{operation}",

@@ -160,7 +160,9 @@ class _StompConnection(JmsConnection[Frame]):
                 self._early.append(frame)
 
     async def _log_in(self) -> None:
-        broker, run, interval_ms = self.broker, self.broker.run, 1000 * HEARTBEAT_S
+        broker = self.broker
+        run = self.broker.run
+        interval_ms = 1000 * HEARTBEAT_S
         headers = {"accept-version": "1.2", "host": broker.path or broker.host}
         headers["heart-beat"] = f"{4 * interval_ms},{2 * interval_ms}"
         if (secret := run.secrets.password or run.secrets.token) or run.config.user:

@@ -108,7 +108,9 @@ class BatchConverter:
             end = min(self._end, self._base + _SPAN_MAX)
             times = self._last_ms, self._has_append_times
             self._emit(CopiedBatch(self._base, end, self._offsets, batch, *times))
-            self._offsets, self._records, self._size = [], [], 0
+            self._offsets = []
+            self._records = []
+            self._size = 0
             yield len(listed)
         while self._base < self._end:
             self._emit(CopiedBatch(self._base, min(self._end, self._base + _GAP_MAX)))
@@ -146,4 +148,6 @@ class BatchConverter:
             stop = bisect_left(offsets, self._base + _SPAN_MAX, at)
             self._offsets += offsets[at:stop]
             self._records += records[at:stop]
-            self._end, self._last_ms, at = offsets[stop - 1] + 1, max(self._last_ms, time_ms), stop
+            self._end = offsets[stop - 1] + 1
+            self._last_ms = max(self._last_ms, time_ms)
+            at = stop

@@ -64,7 +64,9 @@ class Login:
             _address(one) for one in config.source.partition("://")[2].rstrip("/").split(",")
         ]
         self.tls = run.ssl_context()
-        self.user, self.password, self.token = config.user, run.secrets.password, run.secrets.token
+        self.user = config.user
+        self.password = run.secrets.password
+        self.token = run.secrets.token
         # PLAIN would show the password to the network.
         default = "PLAIN" if config.tls else "SCRAM-SHA-256"
         default = "OAUTHBEARER" if self.token else default if self.user else ""

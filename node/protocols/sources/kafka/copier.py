@@ -114,7 +114,9 @@ class KafkaCopier:
         await self._assign(listed)
         notices = {topic.name: "; ".join(topic.omissions) for topic in listed if topic.omissions}
         self.topic_notes.show(problems, notices)
-        run.whole.problem, run.whole.behind_since_ms, run.whole.is_copying = "", None, False
+        run.whole.problem = ""
+        run.whole.behind_since_ms = None
+        run.whole.is_copying = False
 
     async def _check_position(self) -> None:
         """The mirror's position names the source's cluster, and the last rescan that was seen."""

@@ -82,7 +82,9 @@ class SourceConfigs:
                     if one.error_code
                     else self._translated(name, one.configs, groups.get(name, False))
                 )
-        self.by_name, self._groups, self._read_at = found, groups, now if is_old else self._read_at
+        self.by_name = found
+        self._groups = groups
+        self._read_at = now if is_old else self._read_at
 
     async def _listed(self) -> set[str] | None:
         """Returns the groups that have configs, unless the source cannot or will not say."""

@@ -99,7 +99,9 @@ class PartitionCopy:
         sink: PartitionSink,
         queued: QueuedBytes,
     ) -> None:
-        self.topic, self.index, self.sink = topic, index, sink
+        self.topic = topic
+        self.index = index
+        self.sink = sink
         self.progress = Progress(f"{topic.local_name}:{index}", is_copying=True)
         self.position: int | None = None
         self.epoch = NO_EPOCH

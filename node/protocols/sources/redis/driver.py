@@ -85,7 +85,9 @@ def _record_bytes_max(config: pb.MirrorConfig) -> int | None:
 async def plan_items(mirror: RedisMirror) -> AsyncGenerator[MirrorPlanItem, None]:
     """Yields the keys of other types first, because the list may be cut."""
     link, selection = mirror.link, mirror.run.selection
-    streams, others, listing = dict[bytes, None](), Counter[str](), Deadline(_LISTING_S)
+    streams = dict[bytes, None]()
+    others = Counter[str]()
+    listing = Deadline(_LISTING_S)
     async for page in scanned(link):
         keys = [key for key in page if selection.has_name(key.decode(errors="replace"))]
         kinds = await link.ask(*(("TYPE", key) for key in keys)) if keys else []
@@ -142,7 +144,9 @@ async def _check_sizes(
     mirror: RedisMirror, key: bytes, view: StreamView, reading: Deadline
 ) -> bool:
     """Returns False if the time is up. Raises StreamBlocked."""
-    first, count, bytes_max = 0, FIRST_PAGE_ENTRIES, mirror.sink.limits.record_bytes_max
+    first = 0
+    count = FIRST_PAGE_ENTRIES
+    bytes_max = mirror.sink.limits.record_bytes_max
     while view.length and first <= min(view.last_id, ID_MAX):
         if not reading.left_s():
             return False

@@ -132,7 +132,9 @@ class StreamCopier:
         except _Diverged as sign:
             self.replacement = f"has replaced the stream, or lost a part of it ({sign})"
             self._log(self.replacement)
-            replaced, self.changes, self.is_late = self._topic, self.changes + 1, False
+            replaced = self._topic
+            self.changes = self.changes + 1
+            self.is_late = False
             self._forget()
             await self.mirror.sink.create(name_of(self.key), self.key, replaced)
         except BaseException:
@@ -233,10 +235,8 @@ class StreamCopier:
         if is_all := is_all and end == view.last_id:
             part.missed_entries += unseen
         else:
-            part.head.last_id, part.head.max_deleted_id = (
-                pack_id(end),
-                self._copy.head.max_deleted_id,
-            )
+            part.head.last_id = pack_id(end)
+            part.head.max_deleted_id = self._copy.head.max_deleted_id
             part.head.entries_added = added + len(ids) - len(vacant)
         is_first_miss = part.missed_entries and not self._copy.missed_entries
         await self._send(pb.CopyStreamRequest(entries=part))
@@ -284,7 +284,9 @@ class StreamCopier:
     ) -> tuple[list[int], int]:
         """Returns the ids without an entry that a group has pending, and the id up to which that is
         all. They need offsets between those of their neighbours. No other can become pending."""
-        link, key, vacant = self.mirror.link, self.key, set[int]()
+        link = self.mirror.link
+        key = self.key
+        vacant = set[int]()
         (listed,) = await link.ask(("XINFO", "GROUPS", key))
         for group in replies.groups_of(listed):
             if group.pending:
@@ -345,7 +347,9 @@ class StreamCopier:
     async def _copy_group(self, group: Group, group_id: str) -> int:
         """Returns the number of pages. The position follows the pending entries, so that a forced
         promotion never takes one of them for acknowledged."""
-        link, run, key = self.mirror.link, self.mirror.run, self.key
+        link = self.mirror.link
+        run = self.mirror.run
+        key = self.key
         before, listed, after = await link.ask(TIME, ("XINFO", "CONSUMERS", key, group.name), TIME)
         at_ms = replies.time_of(before)
         consumers, mark = replies.consumers_of(listed, at_ms)
@@ -353,7 +357,9 @@ class StreamCopier:
             return 0
         if any(len(one.name) > CONSUMER_NAME_BYTES_MAX for one in consumers):
             raise StreamBlocked(f"a consumer's name has more than {CONSUMER_NAME_BYTES_MAX} bytes")
-        first, pages, spread_ms = 0, 0, replies.time_of(after) - at_ms
+        first = 0
+        pages = 0
+        spread_ms = replies.time_of(after) - at_ms
         while True:
             part, pages = pb.SourceGroup(first_id=pack_id(first)), pages + 1
             part.group.subscription_id, rows = group_id, part.group.pending

@@ -76,7 +76,9 @@ class SourceWatch:
 
     def __init__(self, mirror: RedisMirror) -> None:
         self._mirror = mirror
-        self._run, self._link, self._whole = mirror.run, mirror.link, mirror.run.whole
+        self._run = mirror.run
+        self._link = mirror.link
+        self._whole = mirror.run.whole
         self._now, self._now_ms = asyncio.get_running_loop().time, mirror.run.context.now_ms
         self._streams: dict[bytes, StreamCopier] = {}
         self._behind: dict[bytes, _Behind] = {}
@@ -163,7 +165,9 @@ class SourceWatch:
 
     async def _note_swept(self, began_ms: int) -> None:
         whole, sink = self._whole, self._mirror.sink
-        self._swept_ms, whole.behind_since_ms, whole.lag_records = began_ms, None, 0
+        self._swept_ms = began_ms
+        whole.behind_since_ms = None
+        whole.lag_records = 0
         whole.silence_ms = lambda: self._now_ms() - self._swept_ms
         whole.is_copying = whole.is_copying and self._has_unverified()
         for key, behind in self._behind.items():
@@ -275,7 +279,9 @@ class SourceWatch:
         while True:
             stream = await self._queue.get()
             behind, part = self._behind[stream.key], self._shown[stream.key].part
-            behind.phase, began_ms, changes = _Phase.RUNNING, self._now_ms(), stream.changes
+            behind.phase = _Phase.RUNNING
+            began_ms = self._now_ms()
+            changes = stream.changes
             try:
                 wait_s, part.problem = await stream.take_turn(), ""
             except StreamBlocked as blocker:

@@ -1,0 +1,245 @@
+"""Sends the content of a backup to the cluster that it is restored into.
+
+An ordinary partition takes several requests. The small shared topics of a pack are sent whole, a
+few dozen in each request. Both are first translated to their new ids.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from array import array
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+from google.protobuf.message import Message
+
+from node.base.background.coalescer import batch_length
+from node.base.rpc import backup_methods as methods
+from node.base.rpc.fan_out import for_each
+from node.base.work.steps import slices
+from node.cli.backup import packs, reader
+from node.cli.backup.calls import BackupCalls
+from node.cli.backup.errors import BackupFailed
+from node.cli.backup.manifest import BackupStore, Pack, TopicFiles
+from node.cli.backup.packs import PackedTopic
+from node.cli.backup.topology import restored_bindings
+from node.cli.backup.transfer import Pace, TransferProgress
+from node.cli.backup.translation import TransactionKey, Translation
+from node.store.metadata.objects.model import QUEUE_KIND
+from node.v1 import backup_pb2 as pb
+from node.v1.catalog_pb2 import NamedProducer, Subscription, Topic
+from quorumq.channel import Method, Q, R
+
+# Every node applies a request's catalog command in one step.
+REQUEST_TOPICS = 64
+_REQUEST_BYTES = 1 << 20
+_AT_ONCE = 8
+_PARTITIONS_AT_ONCE = 4
+_PAGE_BATCHES, _PAGE_ROWS = 1_000, 200
+_STALLS_MAX = 100
+
+Row = TypeVar("Row", bound=Message)
+
+
+@dataclass(slots=True)
+class RestoredTopic:
+    """Follows one topic through a restore. `row` has the new name and replication factor."""
+
+    files: TopicFiles
+    row: Topic
+    was_restored: bool = False  # by an earlier run
+    topic_id: str = ""
+    subscriptions: Sequence[Subscription] = ()  # as in the backup
+    subscription_ids: dict[str, str] = field(default_factory=dict)  # the new ones, by the old
+
+
+@dataclass(eq=False)
+class Upload:
+    """Serves one restore. Its methods raise BackupFailed and QuorumqError."""
+
+    calls: BackupCalls
+    store: BackupStore
+    restore_id: str
+    pace: Pace
+    progress: TransferProgress
+    warnings: list[str]
+    committed: frozenset[TransactionKey]  # See `whole_transactions`.
+    hidden: array[int] = field(default_factory=lambda: array("Q"))  # the filled topics of packs
+    _producer_ids: dict[int, int] = field(default_factory=dict)  # the new ones, by the old
+
+    async def producers(self, rows: Sequence[NamedProducer], next_id: int) -> None:
+        """Imports named producers. This comes first, since partitions need their new ids."""
+        for page in list(pages(rows)) or [[]]:
+            imported = await self._import(producers=page, next_producer_id=next_id)
+            old_ids = (row.producer_id for row in page)
+            self._producer_ids.update(zip(old_ids, imported.producer_ids, strict=True))
+
+    async def rows(self, table: str, rows: Sequence[Message]) -> None:
+        """Imports rows of the field of BackupCatalog that has this name."""
+        for page in pages(rows):
+            await self._import(**{table: page})
+
+    async def _import(self, **tables: Any) -> pb.ImportCatalogResponse:
+        """Imports these fields of a BackupCatalog, and warns of the rows that exist already."""
+        rows = pb.BackupCatalog(**tables).SerializeToString()
+        request = pb.ImportCatalogRequest(backup_id=self.restore_id, rows=rows)
+        response = await self.calls.call(methods.IMPORT_CATALOG, request)
+        for name in response.existing_users:
+            kept = "password, tokens and rights"
+            self.warnings.append(f"user {name} exists already and keeps its present {kept}")
+        self._warn_of_existing(response.existing_objects)
+        return response
+
+    def _warn_of_existing(self, names: Sequence[str]) -> None:
+        for name in names:
+            self.warnings.append(f"{name} exists already and keeps its present definition")
+
+    async def topics(self, topics: list[RestoredTopic]) -> None:
+        """Fills all partitions of hidden topics."""
+
+        async def fill(item: tuple[RestoredTopic, int]) -> None:
+            await self._fill_partition(*item)
+            self.progress.partitions_done += 1
+
+        items = [(topic, number) for topic in topics for number in range(topic.row.partitions)]
+        self.progress.begin("restoring", len(items))
+        await for_each(items, fill, _PARTITIONS_AT_ONCE)
+
+    async def _fill_partition(self, topic: RestoredTopic, partition: int) -> None:
+        place = pb.BackupPlace(topic_id=topic.topic_id, partition=partition)
+        files = topic.files.partitions[partition]
+        status = await self._send(pb.ImportPartitionRequest(place=place))
+        if status.is_complete:
+            return
+        machine = await asyncio.to_thread(reader.read_state, self.store, files)
+        rows, ids = topic.subscriptions, topic.subscription_ids
+        translation = Translation(rows, ids, self._producer_ids, self.committed).of(machine)
+        added_by = [g for g in topic.row.growths if len(g.boundary_offsets) <= partition]
+        older_below = added_by[-1].next_subscription if added_by else 0
+        await asyncio.to_thread(translation.end_unfinished, machine, older_below)
+        chunks = reader.read_batches(self.store, files, machine.live_ranges(), status.next_offset)
+        while (batches := await asyncio.to_thread(next, chunks, None)) is not None:
+            await asyncio.to_thread(translation.translate_batches, machine, batches)
+            for page in pages(batches, _PAGE_BATCHES):
+                await self._send_batches(place, page)
+        state = await asyncio.to_thread(translation.translate_state, machine)
+        for number, part in enumerate(slices(state, _REQUEST_BYTES)):
+            await self.pace.spend(len(part))
+            await self._send(pb.ImportPartitionRequest(place=place, state=part, state_part=number))
+        sha256 = hashlib.sha256(state).hexdigest()
+        await self._send(pb.ImportPartitionRequest(place=place, state_sha256=sha256))
+
+    async def _send_batches(self, place: pb.BackupPlace, page: list[pb.BackupBatch]) -> None:
+        data = pb.BackupBatches(batches=page).SerializeToString()
+        request = pb.ImportPartitionRequest(place=place, batches=data)
+        await self.pace.spend(len(data), batches=len(page))
+        last = page[-1].base_offset
+        await self._repeat(methods.IMPORT_PARTITION, request, lambda done: done.next_offset > last)
+        self.progress.moved_bytes += len(data)
+
+    async def packed(
+        self, stored: Sequence[Pack], adapt: Callable[[pb.BackupCatalog], None]
+    ) -> None:
+        """Creates and fills the topics of packs. `adapt` first changes the rows of each."""
+
+        async def fill(pack: Pack) -> None:
+            topics = await asyncio.to_thread(packs.read_pack, self.store, pack)
+            for one in topics:
+                adapt(one.rows)
+            while count := batch_length(map(_size, topics), REQUEST_TOPICS, _REQUEST_BYTES):
+                await self._fill_packed(topics[:count])
+                del topics[:count]
+                self.progress.partitions_done += count
+
+        if stored:
+            self.progress.begin("restoring small topics", sum(pack.topics for pack in stored))
+            await for_each(stored, fill, _AT_ONCE)
+
+    async def reveal_packed(self) -> None:
+        if self.hidden:
+            self.progress.begin("making small topics visible", len(self.hidden))
+            await end_hidden(self.calls, sorted(self.hidden), self.progress, discards=False)
+
+    async def _fill_packed(self, topics: list[PackedTopic]) -> None:
+        request, others = pb.ImportInstancesRequest(), pb.BackupCatalog()
+        for one, begun in zip(topics, await self._begin_packed(topics), strict=True):
+            if not begun.topic.is_hidden:
+                continue  # An earlier run has restored it.
+            self.hidden.append(begun.topic.number)
+            old_ids = (row.subscription_id for row in one.rows.subscriptions)
+            ids = dict(zip(old_ids, begun.subscription_ids, strict=True))
+            rows = one.rows.subscriptions
+            _translate(one.instance, Translation(rows, ids, self._producer_ids, self.committed))
+            one.instance.number = begun.topic.number
+            request.instances.append(one.instance)
+            for row in one.rows.objects:
+                if row.kind != QUEUE_KIND:
+                    row.topic_id = begun.topic.topic_id
+                    row.subscription_id = ids.get(row.subscription_id, "")
+                    others.objects.append(row)
+            others.bindings.extend(restored_bindings(one.rows, ids, includes_exchanges=False))
+        if request.instances:
+            await self.pace.spend(size := request.ByteSize())
+            await self._repeat(methods.IMPORT_INSTANCES, request, lambda done: done.is_complete)
+            self.progress.moved_bytes += size
+            await self.rows("objects", others.objects)
+            await self.rows("bindings", others.bindings)
+
+    async def _begin_packed(self, topics: list[PackedTopic]) -> Sequence[pb.BeginRestoreResponse]:
+        rows = pb.BackupCatalog()
+        for one in topics:
+            rows.topics.append(one.topic)
+            rows.subscriptions.extend(one.rows.subscriptions)
+            rows.objects.extend(row for row in one.rows.objects if row.kind == QUEUE_KIND)
+        request = pb.BeginSharedRestoreRequest(
+            backup_id=self.restore_id, rows=rows.SerializeToString()
+        )
+        response = await self.calls.call(methods.BEGIN_SHARED_RESTORE, request)
+        self._warn_of_existing(response.existing_objects)
+        return response.topics
+
+    async def _send(self, request: pb.ImportPartitionRequest) -> pb.ImportPartitionResponse:
+        return await self.calls.call(methods.IMPORT_PARTITION, request)
+
+    async def _repeat(self, method: Method[Q, R], request: Q, is_done: Callable[[R], bool]) -> None:
+        """Repeats a request while a busy or deposed leader stores only a part of it."""
+        for stalls in range(_STALLS_MAX):
+            if is_done(await self.calls.call(method, request)):
+                return
+            await asyncio.sleep(0.01 * stalls)
+        raise BackupFailed("UNAVAILABLE", "the cluster stores no more records; run it again")
+
+
+async def end_hidden(
+    calls: BackupCalls, numbers: Sequence[int], progress: TransferProgress, *, discards: bool
+) -> None:
+    """Reveals or discards hidden shared topics."""
+
+    async def end(part: Sequence[int]) -> None:
+        request = pb.EndSharedRestoreRequest(numbers=part, discards=discards)
+        await calls.call(methods.END_SHARED_RESTORE, request)
+        progress.partitions_done += len(part)
+
+    await for_each(slices(numbers, REQUEST_TOPICS), end, _AT_ONCE)
+
+
+def _size(one: PackedTopic) -> int:
+    return one.rows.ByteSize() + one.instance.ByteSize()
+
+
+def _translate(instance: pb.BackupInstance, translation: Translation) -> None:
+    machine = reader.parse_state(instance.state)
+    translation = translation.of(machine)
+    translation.end_unfinished(machine)
+    translation.translate_batches(machine, instance.batches.batches)
+    instance.state = translation.translate_state(machine)
+
+
+def pages(rows: Sequence[Row], count_max: int = _PAGE_ROWS) -> Iterator[list[Row]]:
+    """Yields runs of at most `count_max` rows and _REQUEST_BYTES, or of one larger row."""
+    rest = list(rows)
+    while count := batch_length((row.ByteSize() for row in rest), count_max, _REQUEST_BYTES):
+        yield rest[:count]
+        del rest[:count]
