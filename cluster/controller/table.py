@@ -8,6 +8,7 @@ rows and never stored.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
+from operator import attrgetter
 from typing import Generic, TypeVar
 
 Row = TypeVar("Row")
@@ -21,7 +22,7 @@ class Table(Generic[Row]):
         self,
         name: str,
         row_type: type[Row],
-        number: Callable[[Row], int],
+        number: Callable[[Row], int] = attrgetter("number"),
         *,
         block_rows: int,
         rows_max: int = 0,

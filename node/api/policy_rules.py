@@ -16,7 +16,9 @@ from node.store.metadata.policies.precedence import QUEUE_FIELDS, combine, value
 from node.store.metadata.policies.subjects import queue_kind as queue_kind
 from node.store.metadata.routing.model import BINDINGS_PER_COMMAND_MAX as BINDINGS_PER_COMMAND_MAX
 from node.store.metadata.topics.queue_settings import refuse_other_config as refuse_other_config
-from node.store.metadata.topics.subscription_settings import RETRY_DELAY_MS_MAX as RETRY_DELAY_MS_MAX
+from node.store.metadata.topics.subscription_settings import (
+    RETRY_DELAY_MS_MAX as RETRY_DELAY_MS_MAX,
+)
 from quorumq.v1 import policies_pb2 as pb
 from quorumq.v1.queues_pb2 import QueueConfig
 

@@ -29,14 +29,13 @@ from node.store.metadata.write_gate import WriteGate
 from node.store.replica.attention import Attention
 from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.replica.shared_store import SharedStore
-from node.store.replica.store import PartitionStore
+from node.store.replica.store import NodeTime, PartitionStore
 from node.store.replica.sweeper import CompactionSweeper
 from node.store.replica.tiered import Tiering
 from node.store.replica.time_corrector import TimeCorrector
 from node.store.replica.uptime import Uptime
-from node.store.shared.reconciler import wake_parked
 from node.store.shared.moves import Moves
-from node.store.shared.reconciler import SharedReconcilers
+from node.store.shared.reconciler import SharedReconcilers, wake_parked
 from node.store.storage.checkpoints import CheckpointStore
 from node.store.storage.raft_log import RaftLog
 from node.store.storage.reclaim import Reclaimer, ReclaimOptions
@@ -207,11 +206,13 @@ class Broker:
             is_only_partition=topic is not None and topic.partitions == 1,
             reader=self.engine,
             log=log,
-            clock=self.cluster.running_clock,
-            clock_offset_ms=self.cluster.time.offset_ms,
-            unconfirmed_ms=lambda: self.cluster.time.unconfirmed_ms,
-            uptime_since_ms=self._uptime.since_ms,
-            request_correction=self._corrector.request,
-            clock_skew_ms_max=self._options.clock_skew_ms_max,
+            time=NodeTime(
+                clock=self.cluster.running_clock,
+                offset_ms=self.cluster.time.offset_ms,
+                unconfirmed_ms=lambda: self.cluster.time.unconfirmed_ms,
+                uptime_since_ms=self._uptime.since_ms,
+                request_correction=self._corrector.request,
+                skew_ms_max=self._options.clock_skew_ms_max,
+            ),
             counters=self.counters,
         )

@@ -127,7 +127,7 @@ def test_memory_is_bounded_over_all_logs_and_nothing_is_lost(backend: Backend) -
             log.append(batch, [entries[log.last_index]])
             backend.engine.write(batch)
             assert budget.bytes <= 50_000 + 1_200, "beyond it is the last batch alone"
-            assert budget.bytes == sum(each.cache_bytes for each in logs)
+            assert budget.bytes == sum(each._cache.bytes for each in logs)
     for log in logs:
         assert log.entries(1, log.last_index, BIG) == entries[: log.last_index]
 

@@ -39,7 +39,7 @@ _CATALOG_MACHINE = _each(
     "node.store.metadata",
     "catalog holding_queues restore routing security objects.apply objects.commands objects.model "
     "copies events.model events.names events.tables kinds mirrors policies.scope renaming sweeps "
-    "shared topics.apply topics.commands topics.growth topics.model topics.tables",
+    "refusals shared topics.apply topics.commands topics.growth topics.model topics.tables",
 )
 
 # Deterministic code imports only what is listed here, and nothing of IMPURE.

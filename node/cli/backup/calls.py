@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from cluster import features
 from node.base.rpc import backup_methods as methods
+from node.store.metadata import kinds
 from node.v1 import backup_pb2 as pb
 from node.v1.catalog_pb2 import Topic
 from quorumq import Client
@@ -15,10 +16,7 @@ from quorumq.channel import Method, Q, R
 from quorumq.errors import FeatureNotEnabled
 
 # Rows refer only to tables before their own, and producer ids are read after the partitions.
-TABLES = (
-    *("topics", "subscriptions", "producers", "users", "tokens", "acls", "quotas", "objects"),
-    *("exchanges", "bindings"),
-)
+TABLES = tuple(kinds.BY_TABLE)
 _FIRST_VERSIONS = {
     "objects": features.PROTOCOLS,
     "exchanges": features.ROUTING,

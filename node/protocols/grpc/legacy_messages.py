@@ -7,22 +7,19 @@ legacy only if it has a shape that no valid current request has. Decoders raise 
 from __future__ import annotations
 
 from copy import copy
-from typing import Any
 
 from google.protobuf.message import DecodeError
 
+from node.base.legacy_positions import start_position
 from node.v1 import legacy_pb2 as legacy
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2
 from quorumq.v1 import messaging_pb2 as pb
-from node.base.legacy_positions import start_position
 
 # An encoded CommitPosition begins with one of these tags. A subscription id begins with a letter.
 _POSITION_TAGS = (b"\x08", b"\x10", b"\x18", b"\x22")
 # Longer lists are left untranslated, and then rejected. A topic has at most this many partitions.
 _ITEMS_MAX = 1_000
-
-
 
 
 def decode_read(data: bytes) -> pb.ReadRequest | legacy.LegacyReadRequest:

@@ -7,17 +7,15 @@ Permissions become ACL entries that allow no other names or actions. A password 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-
-from node.protocols.rabbitmq_import.definitions import Definition
-from node.protocols.rabbitmq_import.report import ImportItem, ImportReport
-from node.api.names import escape
-from quorumq.security import AclAction
 import secrets
 from base64 import b64encode
+from collections.abc import Iterator
+
 from node.api.auth.imported_hashes import DIGEST_BYTES, SALT_BYTES, SaltedHash
+from node.api.names import escape
 from node.protocols.rabbitmq_import.definitions import Definition
 from node.protocols.rabbitmq_import.report import ImportItem, ImportReport
+from quorumq.security import AclAction
 
 _EVERYTHING = re.compile(r"\^?\.[*+]\$?")
 # An unescaped dot is taken as a dot, which is what people mean and allows less.

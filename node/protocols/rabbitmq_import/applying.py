@@ -6,9 +6,9 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from math import inf
 from typing import Any, Protocol, TypeVar
 
+from node.api.policy_rules import BINDINGS_PER_COMMAND_MAX, lowers_limits, refuse_other_config
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import for_each
 from node.base.rpc.paging import PAGE_SIZE_MAX
@@ -36,7 +36,6 @@ from quorumq.security import Security
 from quorumq.v1.queues_pb2 import QueueConfig, QueueInfo
 from quorumq.v1.routing_pb2 import Binding, ExchangeConfig, ExchangeType
 from quorumq.v1.security_pb2 import AclAction
-from node.api.policy_rules import BINDINGS_PER_COMMAND_MAX, lowers_limits, refuse_other_config
 
 _BINDING_US = 4
 _CALLS_MAX = 8  # at a time

@@ -11,14 +11,13 @@ from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp import arguments as amqp
 from node.protocols.amqp.record_headers import headers_of
 from node.protocols.amqp.vhosts import namespace_of
-from node.protocols.rabbitmq_import.access import grants_of
+from node.protocols.rabbitmq_import.access import grants_of, password_hash_of
 from node.protocols.rabbitmq_import.definitions import (
     PREDECLARED,
     Definition,
     DefinitionsFile,
     InvalidDefinitions,
 )
-from node.protocols.rabbitmq_import.access import password_hash_of
 from node.protocols.rabbitmq_import.policies import (
     FORWARDING_ADVICE,
     PatternCompiler,

@@ -11,13 +11,12 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
+from node.api.policy_rules import check_policy, compile_pattern
 from node.base.rpc.errors import RequestRefused
 from node.protocols.rabbitmq_import.definitions import PREDECLARED, Definition, DefinitionsFile
 from node.protocols.rabbitmq_import.policy_json import EFFECTIVE_KEYS, STORAGE_KEYS, policy_of
 from node.protocols.rabbitmq_import.report import EDIT_ADVICE, ImportItem, ImportReport
 from quorumq.v1 import policies_pb2 as pb
-from quorumq.v1.queues_pb2 import QueueConfig
-from node.api.policy_rules import check_policy, compile_pattern
 
 FORWARDING_ADVICE = "Run a program that consumes from one side and publishes to the other."
 
@@ -25,7 +24,6 @@ FORWARDING_ADVICE = "Run a program that consumes from one side and publishes to 
 PatternCompiler = Callable[[str], Callable[[str], object]]
 
 _NOT_FOR_CLASSIC_QUEUES = {"delivery-limit", "dead-letter-strategy", "target-group-size", "max-age"}
-
 
 
 class PlannedPolicy(NamedTuple):
@@ -99,8 +97,6 @@ def by_precedence(policies: Iterable[PlannedPolicy]) -> list[PlannedPolicy]:
     return sorted(
         policies, key=lambda one: (not one.policy.is_operator, -one.policy.priority, one.item.name)
     )
-
-
 
 
 def _pattern_fault(pattern: str) -> str:

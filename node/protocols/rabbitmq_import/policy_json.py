@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
+from node.api.policy_rules import RETRY_DELAY_MS_MAX, merged_values
 from node.api.topics.topology import REPLICATION_FACTOR_MAX
 from node.protocols.amqp.arguments import TEN_YEARS_MS
 from node.protocols.amqp.vhosts import vhost_of
@@ -18,7 +19,6 @@ from node.protocols.rabbitmq_import.definitions import Definition, InvalidDefini
 from quorumq.arguments import PLACEMENTS
 from quorumq.routing import OVERFLOWS
 from quorumq.v1 import policies_pb2 as pb
-from node.api.policy_rules import RETRY_DELAY_MS_MAX, merged_values
 
 TARGETS = {
     "all": pb.POLICY_TARGET_ALL,
@@ -134,8 +134,6 @@ def effective_definition(policy: pb.Policy | None, operator: pb.Policy | None) -
     first, second = (definition_of(one) if one else {} for one in (policy, operator))
     merged = _keys_of(merged_values(policy, operator))
     return first | second | {key: merged[key] for key in merged if key in first and key in second}
-
-
 
 
 def own_policy_identity(kind: str, name: str) -> tuple[str, str]:

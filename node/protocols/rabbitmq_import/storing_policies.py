@@ -12,6 +12,7 @@ from copy import deepcopy
 from functools import partial
 from typing import Any
 
+from node.api.policy_rules import ResourceKind, folded_settings, queue_kind
 from node.base.impact_text import described_loss
 from node.base.work.runners import WorkPace
 from node.protocols.rabbitmq_import.definitions import PREDECLARED
@@ -22,7 +23,6 @@ from quorumq import errors
 from quorumq.policies import POLICY_TARGETS, Policies
 from quorumq.v1 import policies_pb2 as pb
 from quorumq.v1.routing_pb2 import ExchangeConfig
-from node.api.policy_rules import ResourceKind, folded_settings, queue_kind
 
 _MATCH_US = 100  # A pattern may use all its steps.
 _TARGET_NAMES: dict[int, Any] = {number: name for name, number in POLICY_TARGETS.items()}

@@ -21,8 +21,7 @@ from node.store.metadata.mirrors.tables import MirrorTables
 from node.store.metadata.mirrors.topics import unlist_deleted
 from node.store.metadata.objects import apply as apply_objects
 from node.store.metadata.objects import commands as o
-from node.store.metadata.renaming import rename_topic
-from node.store.metadata.renaming import RenameTopic
+from node.store.metadata.renaming import RenameTopic, rename_topic
 from node.store.metadata.restore import apply as apply_restore
 from node.store.metadata.routing import apply as apply_routing
 from node.store.metadata.routing import commands as x

@@ -121,7 +121,7 @@ class CatalogAccess:
         """Waits until the local catalog includes everything that was committed before the call.
         Raises RequestRefused NO_LEADER at the deadline."""
         try:
-            await _take_part(self._refreshes, deadline, deadline)
+            await _join_round(self._refreshes, deadline, deadline)
         except ControllerUnavailable as error:
             raise RequestRefused("NO_LEADER", str(error)) from error
 
@@ -282,7 +282,7 @@ class CatalogAccess:
             text = "too many queues and streams are being created or deleted through this node"
             raise RequestRefused("THROTTLED", text, retry_after_ms=1_000) from None
         try:
-            return await _take_part(self._batches, (command, deadline), deadline)
+            return await _join_round(self._batches, (command, deadline), deadline)
         finally:
             self._turns.release()
 
@@ -309,7 +309,7 @@ def _has_many_filters(value: bytes) -> bool:
     return len(value) > _BATCHED_FILTER_BYTES_MAX and has_filters(value)
 
 
-async def _take_part(rounds: SharedRounds[Q, T], item: Q, deadline: Deadline) -> T:
+async def _join_round(rounds: SharedRounds[Q, T], item: Q, deadline: Deadline) -> T:
     """Tries again if a round has ended at the earlier deadline of another caller."""
     try:
         async with asyncio.timeout_at(deadline.at + _LATE_S):

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from cluster.api import Codec
+from node.store.metadata import renaming
 from node.store.metadata.events import model as event_model
 from node.store.metadata.mirrors import commands as mirror_commands
 from node.store.metadata.mirrors import model as mirror_model
 from node.store.metadata.objects import commands as object_commands
 from node.store.metadata.objects import model as object_model
-from node.store.metadata import renaming
 from node.store.metadata.restore import commands as restore_commands
 from node.store.metadata.routing import commands as routing_commands
 from node.store.metadata.routing import model as routing_model

@@ -44,13 +44,13 @@ class Instances:
     - Each of `rests` returns for how many milliseconds a service has no work in an instance that
       is led here, unless it changes. It is 0 while the instance has to stay loaded.
     - `led_watchers` receive the id of an instance whose leadership here may have begun or ended.
-    - `parked` receives the group, the topic's number and the due time of each unloaded leader.
+    - `on_parked` receives the group, the topic's number and the due time of each unloaded leader.
     """
 
     def __init__(self, cluster: Cluster, catalog: TopicCatalog, replicas: LocalReplicas) -> None:
         self.rests: list[Callable[[LocalReplica], float]] = []
         self.led_watchers: list[Callable[[int], None]] = []
-        self.parked: Callable[[int, int, int], None] = lambda _group, _number, _due_at_ms: None
+        self.on_parked: Callable[[int, int, int], None] = lambda _group, _number, _due_at_ms: None
         self._cluster = cluster
         self._catalog = catalog
         self._replicas = replicas
@@ -92,7 +92,9 @@ class Instances:
         group.gate = partial(self._replicas.gate, number, shared)
         local = LocalReplica(group, group.store, host.log, number, 0)
         idle_s = BRIEF_IDLE_S if is_brief or self._is_crowded else IDLE_S
-        self._loaded[group_id] = _Loaded(local, group, self._check_in(idle_s, group_id), is_brief)
+        self._loaded[group_id] = _Loaded(
+            local, group, self._check_later(idle_s, group_id), is_brief
+        )
         self._replicas.instances[group_id] = local
         if shared.leader_term:
             self._notify(group_id)
@@ -106,7 +108,7 @@ class Instances:
     def _is_crowded(self) -> bool:
         return len(self._loaded) - self._busy_count > LOADED_MAX
 
-    def _check_in(self, delay_s: float, group_id: int) -> asyncio.Handle:
+    def _check_later(self, delay_s: float, group_id: int) -> asyncio.Handle:
         return asyncio.get_running_loop().call_later(delay_s, self._check, group_id)
 
     def _check(self, group_id: int) -> None:
@@ -118,16 +120,17 @@ class Instances:
         if group.failure is not None:
             group.end()
         elif left_s > 0.001:
-            loaded.timer = self._check_in(left_s, group_id)
+            loaded.timer = self._check_later(left_s, group_id)
         elif (rest_ms := self._rest_ms(loaded)) <= WAKE_EARLY_MS + 2_000 * BRIEF_IDLE_S:
+            # It has work now, or would be loaded again almost at once.
             self._set_busy(loaded, min(max(2 * pause_s, BRIEF_IDLE_S), _BUSY_PAUSE_S_MAX))
-            loaded.timer = self._check_in(loaded.busy_pause_s, group_id)
+            loaded.timer = self._check_later(loaded.busy_pause_s, group_id)
         else:
             if group.is_leader:
                 time, due_at_ms = self._cluster.time, 0
                 if rest_ms != inf:
                     due_at_ms = time.now_ms() + int(time.real_wait_ms(rest_ms)) - WAKE_EARLY_MS
-                self.parked(group.host.group_id, group.store.number, due_at_ms)
+                self.on_parked(group.host.group_id, group.store.number, due_at_ms)
             group.end()
 
     def _set_busy(self, loaded: _Loaded, pause_s: float) -> None:
@@ -151,7 +154,7 @@ class Instances:
             except OF_ONE_GROUP as error:
                 logger.warning("instance %d stays loaded: %r", group.group_id, error)
                 return 0
-        group.used_at, loaded.is_brief = used_at, is_brief  # Maintenance is no use.
+        group.used_at, loaded.is_brief = used_at, is_brief  # These queries do not count as use.
         return 0 if group.last_index > group.applied_index else rest_ms
 
     def _ended(self, group: InstanceGroup) -> None:

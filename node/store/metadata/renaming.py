@@ -4,14 +4,22 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
+from cluster.controller.commands import (
+    CatalogCommand,
+    CatalogRefused,
+    CatalogReply,
+    Done,
+)
 from node.store.metadata.holding_queues import holding_topic
+from node.store.metadata.refusals import (
+    bad_name,
+    conflict,
+    stale,
+)
 from node.store.metadata.routing.tables import RoutingTables
 from node.store.metadata.topics.apply import LONG_SETTINGS, delete_topic
-from node.store.metadata.topics.commands import DeleteTopic, TopicReason
+from node.store.metadata.topics.commands import DeleteTopic
 from node.store.metadata.topics.model import SETTINGS_BYTES_MAX, Topic, is_topic_name, namespace_of
-from cluster.controller.commands import CatalogCommand
-
 
 
 class RenameTopic(CatalogCommand):
@@ -34,9 +42,9 @@ def rename_topic(tables: RoutingTables, command: RenameTopic) -> CatalogReply:
     if topic is not None and (topic.name, topic.settings) == (command.name, command.settings):
         return Done()
     if topic is None or topic.settings_version != command.settings_version:
-        return CatalogRefused(reason=CatalogReason.STALE, message="the topic has changed")
+        return stale("the topic has changed")
     if command.replaced_id != (replaced.topic_id if replaced else ""):
-        return CatalogRefused(reason=CatalogReason.STALE, message=f"{command.name} has changed")
+        return stale(f"{command.name} has changed")
     if refused := _refuse(tables, topic, command):
         return refused
     if replaced is not None:
@@ -54,8 +62,7 @@ def _refuse(tables: RoutingTables, topic: Topic, command: RenameTopic) -> Catalo
     name = command.name
     is_neighbour = name != topic.name and namespace_of(name) == namespace_of(topic.name)
     if not (is_topic_name(name) and is_neighbour):
-        message = f"{topic.name} cannot become {name[:401]!r}"
-        return CatalogRefused(reason=TopicReason.BAD_NAME, message=message)
+        return bad_name(f"{topic.name} cannot become {name[:401]!r}")
     if len(command.settings) > SETTINGS_BYTES_MAX:
         return LONG_SETTINGS
     if topic.is_hidden or tables.hidden_topic(name) is not None:
@@ -64,7 +71,7 @@ def _refuse(tables: RoutingTables, topic: Topic, command: RenameTopic) -> Catalo
         message = f"{topic.name} has queues, bindings or schedules of another protocol"
     else:
         return None
-    return CatalogRefused(reason=CatalogReason.OPERATION_CONFLICT, message=message)
+    return conflict(message)
 
 
 def _is_named_elsewhere(tables: RoutingTables, topic: Topic) -> bool:

@@ -21,7 +21,6 @@ from cluster.controller.model import (
     Replica,
     number_of,
 )
-from cluster.v1 import catalog_pb2
 from node.base.legacy_positions import start_position
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_codec import CATALOG_CODEC

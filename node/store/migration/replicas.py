@@ -6,10 +6,9 @@ import json
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-from cluster.api import MEMBERSHIP_KEY
+from cluster.api import MEMBERSHIP_KEY, Membership
 from cluster.controller.commands import Announcement
 from cluster.controller.model import CONTROLLER_GROUP_ID
-from cluster.api import Membership
 from cluster.interfaces import Engine, Entry, EntryKind, WriteBatch
 from node.partition.commands import Append, Command
 from node.partition.machine import PartitionMachine

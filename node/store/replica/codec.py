@@ -16,65 +16,9 @@ from typing import Any, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from cluster import features
+from node.partition import commands as c
 from node.partition.accounts.account import Cause
 from node.partition.cleanup.holes import Hole
-from node.partition.commands import (
-    Append,
-    AssignPartition,
-    AwaitPlaces,
-    BeginCopy,
-    CancelRecords,
-    ChangeEntries,
-    ChangeGroup,
-    ChangeGroupRows,
-    ChangeMqttSession,
-    Command,
-    CommitPositions,
-    Compact,
-    Configure,
-    Coordinate,
-    CorrectTime,
-    DeadLetterOrigin,
-    DedupOverflow,
-    Deliver,
-    DropPositions,
-    EndCompaction,
-    EndRedrive,
-    EndTransaction,
-    ExpireProducers,
-    FenceSlotMap,
-    FinishCopy,
-    FinishImport,
-    GroupMark,
-    LogPlace,
-    MarkIdle,
-    MirroredStamp,
-    MoveCursor,
-    NoteDecision,
-    Offload,
-    OpenProducer,
-    OpenQueue,
-    PositionCommit,
-    ProducerSequence,
-    Promote,
-    PurgeQueue,
-    Redrive,
-    RememberIds,
-    RemoteBlock,
-    RemoteSegment,
-    RequireCatalog,
-    SeekQueue,
-    SequenceRules,
-    SetMachineVersion,
-    Settings,
-    SkipOffsets,
-    StageInputs,
-    StageState,
-    Stamp,
-    TransactionRef,
-    Trim,
-    check_machine_version,
-)
 from node.partition.commands.positions import NO_LEADER_EPOCH
 from node.partition.offset_bits import bytes_of
 from node.partition.queues.turn import (
@@ -96,7 +40,7 @@ _BATCH_TAG = 0x7A  # field 15, length-delimited
 _BATCH_HEAD_BYTES = 6  # the tag and a length of always five bytes
 _MIRRORED_TAG = b"\xe1\x03"  # field 60, fixed64
 _MIRRORED_HEADER = struct.Struct("<BI2sQ")
-_SEQUENCE_RULES = {rules.value: rules for rules in SequenceRules}
+_SEQUENCE_RULES = {rules.value: rules for rules in c.SequenceRules}
 _TURN_FIELDS = QueueTurn.__match_args__
 _turn_values = attrgetter(*_TURN_FIELDS)
 
@@ -108,11 +52,11 @@ class UnknownCommand(ValueError):
     stops."""
 
 
-def encode(command: Command) -> bytes:
+def encode(command: c.Command) -> bytes:
     """Returns the data of a COMMAND entry."""
     data = _encode(command)
     stamp = command.stamp
-    return mirrored(data, stamp.source_index) if type(stamp) is MirroredStamp else data
+    return mirrored(data, stamp.source_index) if type(stamp) is c.MirroredStamp else data
 
 
 def mirrored(data: bytes, source_index: int = 0) -> bytes:
@@ -140,8 +84,8 @@ def header_of(data: bytes | memoryview) -> pb.Command:
         raise UnknownCommand(f"not a command: {error}") from error
 
 
-def _encode(command: Command) -> bytes:
-    if type(command) is Append:
+def _encode(command: c.Command) -> bytes:
+    if type(command) is c.Append:
         return encode_append(command)
     message = pb.Command(
         log_time_ms=command.stamp.log_time_ms, wall_time_ms=command.stamp.wall_time_ms
@@ -151,7 +95,7 @@ def _encode(command: Command) -> bytes:
     return _HEADER.pack(_HEADER_TAG, _HEADER.size + len(header)) + header
 
 
-def encode_append(append: Append) -> bytes:
+def encode_append(append: c.Append) -> bytes:
     """Encodes an append, the most frequent command. The batch is copied only once."""
     stamp = append.stamp
     message = pb.Command(log_time_ms=stamp.log_time_ms, wall_time_ms=stamp.wall_time_ms)
@@ -220,7 +164,7 @@ def _with_batch(header: bytes, batch: bytes | memoryview) -> bytes:
     )
 
 
-def decode(data: bytes | memoryview) -> Command:
+def decode(data: bytes | memoryview) -> c.Command:
     """Decodes an entry, with an append's batch as a slice of `data`. Raises UnknownCommand or
     NewerMachineVersion."""
     header_bytes = _header_bytes(data)
@@ -228,10 +172,10 @@ def decode(data: bytes | memoryview) -> Command:
         message = pb.Command.FromString(bytes(data[_HEADER.size : header_bytes]))
     except DecodeError as error:
         raise UnknownCommand(f"not a command: {error}") from error
-    check_machine_version(message.machine_version)
-    stamp = Stamp(message.log_time_ms, message.wall_time_ms)
+    c.check_machine_version(message.machine_version)
+    stamp = c.Stamp(message.log_time_ms, message.wall_time_ms)
     if message.HasField("source_index"):
-        stamp = MirroredStamp(message.log_time_ms, message.wall_time_ms, message.source_index)
+        stamp = c.MirroredStamp(message.log_time_ms, message.wall_time_ms, message.source_index)
     kind = message.WhichOneof("kind")
     if kind == "append":
         batch = data[header_bytes + _BATCH_HEAD_BYTES :]
@@ -275,15 +219,15 @@ def _header_bytes(data: bytes | memoryview) -> int:
     return int(header_bytes)
 
 
-def _decode_append(body: pb.Append, stamp: Stamp, batch: bytes | memoryview) -> Append:
+def _decode_append(body: pb.Append, stamp: c.Stamp, batch: bytes | memoryview) -> c.Append:
     producer_id = body.producer_id
     if (rules := _SEQUENCE_RULES.get(body.sequence_rules)) is None:
         raise UnknownCommand(f"sequence_rules {body.sequence_rules} is not known")
-    append = Append(
+    append = c.Append(
         stamp,
         batch,
         body.record_count,
-        ProducerSequence(producer_id, body.producer_epoch, body.base_sequence, rules)
+        c.ProducerSequence(producer_id, body.producer_epoch, body.base_sequence, rules)
         if producer_id
         else None,
         body.producer_state,
@@ -295,7 +239,7 @@ def _decode_append(body: pb.Append, stamp: Stamp, batch: bytes | memoryview) -> 
         body.features,
         body.columns,
         tuple(body.grants),
-        _read(DeadLetterOrigin, body.dead_letter_origin)
+        _read(c.DeadLetterOrigin, body.dead_letter_origin)
         if body.HasField("dead_letter_origin")
         else None,
         partition_epoch=body.partition_epoch,
@@ -342,7 +286,7 @@ def _read(kind: type[T], body: Message, *values: object) -> T:
 # --- turns ---------------------------------------------------------------------------------------
 
 
-def _encode_deliver(message: pb.Command, command: Deliver) -> None:
+def _encode_deliver(message: pb.Command, command: c.Deliver) -> None:
     is_newer = any(turn.dropped_reason or turn.keeps_attempts for turn in command.turns)
     message.machine_version = features.FAILED_ATTEMPTS if is_newer else features.QUEUES
     message.deliver.SetInParent()
@@ -430,24 +374,24 @@ _TURN_LISTS: dict[str, tuple[Callable[[Any], object], Callable[[Any], object]]] 
 # --- transactions --------------------------------------------------------------------------------
 
 
-def encode_transaction(ref: TransactionRef) -> bytes:
+def encode_transaction(ref: c.TransactionRef) -> bytes:
     """Returns a serialized TransactionRef message, as nodes forward it with a batch."""
     body = pb.TransactionRef()
     _fill_transaction(body, ref)
     return body.SerializeToString()
 
 
-def decode_transaction(data: bytes) -> TransactionRef:
+def decode_transaction(data: bytes) -> c.TransactionRef:
     return _read_transaction(pb.TransactionRef.FromString(data))
 
 
-def _fill_transaction(body: pb.TransactionRef, ref: TransactionRef) -> None:
+def _fill_transaction(body: pb.TransactionRef, ref: c.TransactionRef) -> None:
     body.producer_id, body.number = ref.producer_id, ref.number
     body.started_ms, body.name = ref.started_ms, ref.name
 
 
-def _read_transaction(body: pb.TransactionRef) -> TransactionRef:
-    return TransactionRef(body.producer_id, body.number, body.started_ms, body.name)
+def _read_transaction(body: pb.TransactionRef) -> c.TransactionRef:
+    return c.TransactionRef(body.producer_id, body.number, body.started_ms, body.name)
 
 
 def acks_message(acks: QueueAcks) -> pb.QueueAcks:
@@ -461,7 +405,7 @@ def acks_of(body: pb.QueueAcks) -> QueueAcks:
     )
 
 
-def _encode_inputs(message: pb.Command, command: StageInputs) -> None:
+def _encode_inputs(message: pb.Command, command: c.StageInputs) -> None:
     message.machine_version = max(features.TRANSACTIONS, _version_of_marks(command.positions))
     body = message.stage_inputs
     _fill_transaction(body.transaction, command.transaction)
@@ -472,13 +416,13 @@ def _encode_inputs(message: pb.Command, command: StageInputs) -> None:
         message.machine_version, body.mqtt_receipt = features.MQTT, command.mqtt_receipt
 
 
-def _decode_inputs(body: pb.StageInputs, stamp: Stamp) -> StageInputs:
+def _decode_inputs(body: pb.StageInputs, stamp: c.Stamp) -> c.StageInputs:
     acks, positions = tuple(map(acks_of, body.acks)), tuple(map(position_of, body.positions))
     ref = _read_transaction(body.transaction)
-    return StageInputs(stamp, ref, acks, positions, body.commits, body.mqtt_receipt)
+    return c.StageInputs(stamp, ref, acks, positions, body.commits, body.mqtt_receipt)
 
 
-def _encode_end(message: pb.Command, command: EndTransaction) -> None:
+def _encode_end(message: pb.Command, command: c.EndTransaction) -> None:
     message.machine_version = features.TRANSACTIONS
     _fill_transaction(message.end_transaction.transaction, command.transaction)
     message.end_transaction.commit = command.commit
@@ -487,21 +431,21 @@ def _encode_end(message: pb.Command, command: EndTransaction) -> None:
 # --- other commands ------------------------------------------------------------------------------
 
 
-def _encode_commits(message: pb.Command, command: CommitPositions) -> None:
+def _encode_commits(message: pb.Command, command: c.CommitPositions) -> None:
     message.commit_positions.SetInParent()
     message.commit_positions.commits.extend(map(position_message, command.commits))
     if version := _version_of_marks(command.commits):
         message.machine_version = version
 
 
-def _version_of_marks(commits: tuple[PositionCommit, ...]) -> int:
+def _version_of_marks(commits: tuple[c.PositionCommit, ...]) -> int:
     epochs = [commit.mark.leader_epoch for commit in commits if commit.mark is not None]
     if any(epoch != NO_LEADER_EPOCH for epoch in epochs):
         return features.COMMITTED_EPOCHS
     return features.GROUPS if epochs else 0
 
 
-def position_message(commit: PositionCommit) -> pb.PositionCommit:
+def position_message(commit: c.PositionCommit) -> pb.PositionCommit:
     body = pb.PositionCommit(
         subscription_id=commit.subscription_id,
         position=commit.position,
@@ -518,20 +462,20 @@ def position_message(commit: PositionCommit) -> pb.PositionCommit:
     return body
 
 
-def position_of(body: pb.PositionCommit) -> PositionCommit:
+def position_of(body: pb.PositionCommit) -> c.PositionCommit:
     generation = body.generation if body.HasField("generation") else None
     mark = None
     if body.HasField("mark"):
-        mark = GroupMark(body.mark.epoch, body.mark.sequence, body.mark.offset)
+        mark = c.GroupMark(body.mark.epoch, body.mark.sequence, body.mark.offset)
         if body.mark.HasField("leader_epoch"):
             mark.leader_epoch = body.mark.leader_epoch
     cause = Cause(body.cause) if body.cause else Cause.UNSPECIFIED
-    return PositionCommit(
+    return c.PositionCommit(
         body.subscription_id, body.position, generation, body.metadata, mark, cause
     )
 
 
-def _encode_trim(message: pb.Command, command: Trim) -> None:
+def _encode_trim(message: pb.Command, command: c.Trim) -> None:
     message.trim.SetInParent()
     message.trim.first_offset = command.first_offset
     message.trim.is_purge = command.is_purge
@@ -539,83 +483,85 @@ def _encode_trim(message: pb.Command, command: Trim) -> None:
     message.machine_version = features.QUEUES if command.holes else 0  # Holes came with queues.
 
 
-def _decode_trim(body: pb.Trim, stamp: Stamp) -> Trim:
-    return Trim(stamp, body.first_offset, tuple(map(Hole, *[iter(body.holes)] * 5)), body.is_purge)
+def _decode_trim(body: pb.Trim, stamp: c.Stamp) -> c.Trim:
+    return c.Trim(
+        stamp, body.first_offset, tuple(map(Hole, *[iter(body.holes)] * 5)), body.is_purge
+    )
 
 
-def encode_segment(segment: RemoteSegment) -> bytes:
+def encode_segment(segment: c.RemoteSegment) -> bytes:
     return _segment_message(segment).SerializeToString()
 
 
-def decode_segment(data: bytes) -> RemoteSegment:
+def decode_segment(data: bytes) -> c.RemoteSegment:
     return _segment_of(pb.RemoteSegment.FromString(data))
 
 
-def _segment_message(segment: RemoteSegment) -> pb.RemoteSegment:
+def _segment_message(segment: c.RemoteSegment) -> pb.RemoteSegment:
     numbers = [number for block in segment.blocks for number in block]
     return pb.RemoteSegment(**_values(segment) | {"blocks": numbers})
 
 
-def _segment_of(body: pb.RemoteSegment) -> RemoteSegment:
-    blocks = tuple(map(RemoteBlock, *[iter(body.blocks[:])] * len(RemoteBlock._fields)))
-    return RemoteSegment(body.name, body.key, body.base_offset, blocks)
+def _segment_of(body: pb.RemoteSegment) -> c.RemoteSegment:
+    blocks = tuple(map(c.RemoteBlock, *[iter(body.blocks[:])] * len(c.RemoteBlock._fields)))
+    return c.RemoteSegment(body.name, body.key, body.base_offset, blocks)
 
 
-def _encode_offload(message: pb.Command, command: Offload) -> None:
+def _encode_offload(message: pb.Command, command: c.Offload) -> None:
     message.machine_version = features.TIERING
     message.offload.CopyFrom(_segment_message(command.segment))
 
 
-def _decode_configure(body: pb.Configure, stamp: Stamp) -> Configure:
-    settings = _read(Settings, body)
+def _decode_configure(body: pb.Configure, stamp: c.Stamp) -> c.Configure:
+    settings = _read(c.Settings, body)
     try:
-        settings.dedup_overflow = DedupOverflow(body.dedup_overflow)
+        settings.dedup_overflow = c.DedupOverflow(body.dedup_overflow)
     except ValueError as error:
         raise UnknownCommand(f"dedup_overflow {body.dedup_overflow} is not known") from error
-    return Configure(stamp, settings)
+    return c.Configure(stamp, settings)
 
 
-def _encode_places(message: pb.Command, command: AwaitPlaces | NoteDecision) -> None:
+def _encode_places(message: pb.Command, command: c.AwaitPlaces | c.NoteDecision) -> None:
     message.machine_version = features.MIRRORS
-    is_awaiting = isinstance(command, AwaitPlaces)
+    is_awaiting = isinstance(command, c.AwaitPlaces)
     body: Message = message.await_places if is_awaiting else message.note_decision
     body.SetInParent()
     body.MergeFrom(type(body)(**_values(command) | {"places": place_messages(command.places)}))
 
 
-def place_messages(places: Iterable[LogPlace]) -> list[pb.LogPlace]:
+def place_messages(places: Iterable[c.LogPlace]) -> list[pb.LogPlace]:
     return [pb.LogPlace(**_values(place)) for place in places]
 
 
-def places_of(messages: Iterable[pb.LogPlace]) -> tuple[LogPlace, ...]:
-    return tuple(LogPlace(one.topic_id, one.partition, one.index) for one in messages)
+def places_of(messages: Iterable[pb.LogPlace]) -> tuple[c.LogPlace, ...]:
+    return tuple(c.LogPlace(one.topic_id, one.partition, one.index) for one in messages)
 
 
 _ENCODERS: dict[type, Callable[..., None]] = {
-    CommitPositions: _encode_commits,
-    Deliver: _encode_deliver,
-    Trim: _encode_trim,
-    Offload: _encode_offload,
-    AwaitPlaces: _encode_places,
-    NoteDecision: _encode_places,
-    StageInputs: _encode_inputs,
-    EndTransaction: _encode_end,
-    Configure: lambda message, command: _fill(message.configure, command.settings),
+    c.CommitPositions: _encode_commits,
+    c.Deliver: _encode_deliver,
+    c.Trim: _encode_trim,
+    c.Offload: _encode_offload,
+    c.AwaitPlaces: _encode_places,
+    c.NoteDecision: _encode_places,
+    c.StageInputs: _encode_inputs,
+    c.EndTransaction: _encode_end,
+    c.Configure: lambda message, command: _fill(message.configure, command.settings),
 }
-_DECODERS: dict[str, Callable[[Any, Stamp], Command]] = {
-    "commit_positions": lambda body, stamp: CommitPositions(
+_DECODERS: dict[str, Callable[[Any, c.Stamp], c.Command]] = {
+    "commit_positions": lambda body, stamp: c.CommitPositions(
         stamp, tuple(map(position_of, body.commits))
     ),
-    "deliver": lambda body, stamp: Deliver(stamp, tuple(map(_decode_turn, body.turns))),
+    "deliver": lambda body, stamp: c.Deliver(stamp, tuple(map(_decode_turn, body.turns))),
     "trim": _decode_trim,
-    "offload": lambda body, stamp: Offload(stamp, _segment_of(body)),
+    "offload": lambda body, stamp: c.Offload(stamp, _segment_of(body)),
     "stage_inputs": _decode_inputs,
-    "end_transaction": lambda body, stamp: EndTransaction(
+    "end_transaction": lambda body, stamp: c.EndTransaction(
         stamp, _read_transaction(body.transaction), body.commit
     ),
     "configure": _decode_configure,
-    "await_places": lambda body, stamp: AwaitPlaces(stamp, places_of(body.places)),
-    "note_decision": lambda body, stamp: NoteDecision(
+    "await_places": lambda body, stamp: c.AwaitPlaces(stamp, places_of(body.places)),
+    "note_decision": lambda body, stamp: c.NoteDecision(
         stamp, body.producer_id, body.number, places_of(body.places)
     ),
 }
@@ -624,40 +570,40 @@ _DECODERS: dict[str, Callable[[Any, Stamp], Command]] = {
 def _register(kind: type[Any], name: str, machine_version: int = 0) -> None:
     """Registers a command whose fields, after its stamp, are those of the message `name`."""
 
-    def encode_fields(message: pb.Command, command: Command) -> None:
+    def encode_fields(message: pb.Command, command: c.Command) -> None:
         message.machine_version = machine_version
         _fill(getattr(message, name), command)
 
     _ENCODERS[kind], _DECODERS[name] = encode_fields, partial(_read, kind)
 
 
-_register(OpenProducer, "open_producer")
-_register(DropPositions, "drop_positions")
-_register(ExpireProducers, "expire_producers")
-_register(SetMachineVersion, "set_machine_version")
-_register(AssignPartition, "assign_partition", features.STREAM_OWNERS)
-_register(OpenQueue, "open_queue", features.QUEUES)
-_register(SeekQueue, "seek_queue", features.QUEUES)
-_register(CancelRecords, "cancel_records", features.QUEUES)
-_register(Redrive, "redrive", features.QUEUES)
-_register(EndRedrive, "end_redrive", features.QUEUES)
-_register(SkipOffsets, "skip_offsets", features.RESTORE)
-_register(StageState, "stage_state", features.RESTORE)
-_register(FinishImport, "finish_import", features.RESTORE)
-_register(PurgeQueue, "purge_queue", features.LEASE_OPTIONS)
-_register(Compact, "compact", features.COMPACTION)
-_register(EndCompaction, "end_compaction", features.COMPACTION)
-_register(FenceSlotMap, "fence_slot_map", features.GROWTH)
-_register(ChangeEntries, "change_entries", features.REDIS_STREAMS)
-_register(CorrectTime, "correct_time", features.TIME_CORRECTION)
-_register(ChangeGroup, "change_group", features.REDIS_STREAMS)
-_register(MarkIdle, "mark_idle", features.QUEUE_IDLE_MARKS)
-_register(Coordinate, "coordinate", features.TRANSACTIONS)
-_register(RequireCatalog, "require_catalog", features.MIRRORS)
-_register(MoveCursor, "move_cursor", features.MIRRORS)
-_register(BeginCopy, "begin_copy", features.MIRRORS)
-_register(FinishCopy, "finish_copy", features.MIRRORS)
-_register(Promote, "promote", features.MIRRORS)
-_register(ChangeGroupRows, "change_group_rows", features.GROUP_COORDINATORS)
-_register(ChangeMqttSession, "change_mqtt_session", features.MQTT)
-_register(RememberIds, "remember_ids", features.DRAINED_HISTORY)
+_register(c.OpenProducer, "open_producer")
+_register(c.DropPositions, "drop_positions")
+_register(c.ExpireProducers, "expire_producers")
+_register(c.SetMachineVersion, "set_machine_version")
+_register(c.AssignPartition, "assign_partition", features.STREAM_OWNERS)
+_register(c.OpenQueue, "open_queue", features.QUEUES)
+_register(c.SeekQueue, "seek_queue", features.QUEUES)
+_register(c.CancelRecords, "cancel_records", features.QUEUES)
+_register(c.Redrive, "redrive", features.QUEUES)
+_register(c.EndRedrive, "end_redrive", features.QUEUES)
+_register(c.SkipOffsets, "skip_offsets", features.RESTORE)
+_register(c.StageState, "stage_state", features.RESTORE)
+_register(c.FinishImport, "finish_import", features.RESTORE)
+_register(c.PurgeQueue, "purge_queue", features.LEASE_OPTIONS)
+_register(c.Compact, "compact", features.COMPACTION)
+_register(c.EndCompaction, "end_compaction", features.COMPACTION)
+_register(c.FenceSlotMap, "fence_slot_map", features.GROWTH)
+_register(c.ChangeEntries, "change_entries", features.REDIS_STREAMS)
+_register(c.CorrectTime, "correct_time", features.TIME_CORRECTION)
+_register(c.ChangeGroup, "change_group", features.REDIS_STREAMS)
+_register(c.MarkIdle, "mark_idle", features.QUEUE_IDLE_MARKS)
+_register(c.Coordinate, "coordinate", features.TRANSACTIONS)
+_register(c.RequireCatalog, "require_catalog", features.MIRRORS)
+_register(c.MoveCursor, "move_cursor", features.MIRRORS)
+_register(c.BeginCopy, "begin_copy", features.MIRRORS)
+_register(c.FinishCopy, "finish_copy", features.MIRRORS)
+_register(c.Promote, "promote", features.MIRRORS)
+_register(c.ChangeGroupRows, "change_group_rows", features.GROUP_COORDINATORS)
+_register(c.ChangeMqttSession, "change_mqtt_session", features.MQTT)
+_register(c.RememberIds, "remember_ids", features.DRAINED_HISTORY)

@@ -24,6 +24,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
+from typing import NamedTuple
 
 from cluster.api import OF_ONE_GROUP, Changes, Cluster, ControllerUnavailable, Group
 from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup
@@ -102,6 +103,17 @@ class LocalReplica:
     def is_moving_back(self) -> bool:
         """Whether that proposal is pending, so a subscription may need settled records again."""
         return self.store.machine.applied_index < min(self.moved_index, self.group.last_index)
+
+
+class _Identity(NamedTuple):
+    """Names the last replica of a group that this node has held. The id is 0 if there was none."""
+
+    replica_id: int = 0
+    is_deleted: bool = False
+
+    @property
+    def is_stored(self) -> bool:
+        return self.replica_id > 0 and not self.is_deleted
 
 
 class LocalReplicas:
@@ -205,7 +217,7 @@ class LocalReplicas:
             if count % _GROUPS_PER_YIELD == 0:
                 await asyncio.sleep(0)
             try:
-                if group_id in self._replicas or not self._is_stored(self._identity(group_id)):
+                if group_id in self._replicas or not self._identity(group_id).is_stored:
                     continue
             except CorruptEntry:
                 pass  # `_reconcile` reads it again and raises the error.
@@ -249,12 +261,12 @@ class LocalReplicas:
             self._delete(local)  # It was assigned earlier, so this change is not a replay.
         identity = self._identity(group_id)
         if row is None or not assigned:
-            if self.is_catalog_current and self._is_stored(identity):
-                self._purge(self._engine.new_batch(), group_id, identity[0], deleted=True)
+            if self.is_catalog_current and identity.is_stored:
+                self._purge(self._engine.new_batch(), group_id, identity.replica_id, deleted=True)
             return
-        if assigned in self._unopened or identity >= (assigned, True):
+        if assigned in self._unopened or identity >= _Identity(assigned, is_deleted=True):
             return  # In the second case, the catalog is replaying a deleted replica.
-        if identity[0] != assigned and self.prepares(row, assigned):
+        if identity.replica_id != assigned and self.prepares(row, assigned):
             return
         try:
             await self._create(row, assigned)
@@ -315,22 +327,16 @@ class LocalReplicas:
         self._cluster.remove_replica(local.group_id, batch)
         self._purge(batch, local.group_id, local.group.replica_id, deleted=True)
 
-    def _identity(self, group_id: int) -> tuple[int, bool]:
+    def _identity(self, group_id: int) -> _Identity:
         """Returns the group's last replica id on this node, and whether it was deleted. Raises
         CorruptEntry if that is unreadable, since a deleted replica could then vote again."""
         try:
             stored = self._engine.get(keys.group_key(group_id, keys.IDENTITY))
-            replica_id, deleted = (0, False) if stored is None else REPLICA_IDENTITY.unpack(stored)
+            return _Identity() if stored is None else _Identity(*REPLICA_IDENTITY.unpack(stored))
         except (CorruptRow, struct.error) as error:
             raise CorruptEntry(
                 f"the last replica of group {group_id} is not known: {error}"
             ) from error
-        return replica_id, deleted
-
-    @staticmethod
-    def _is_stored(identity: tuple[int, bool]) -> bool:
-        replica_id, deleted = identity
-        return replica_id > 0 and not deleted
 
     def _claim_storage(self, group_id: int, replica_id: int) -> None:
         """Claims the group's storage for a replica, and deletes the data of any earlier one."""

@@ -16,15 +16,15 @@ from cluster.interfaces import CorruptRow
 from cluster.pages import Pages, PageStore
 from node.partition.commands import RemoteSegment
 from node.store.replica import codec
+from node.store.storage import keys
 from node.store.tiering.errors import DamagedDescriptor
 
-DESCRIPTOR = b"o"
 _DROPS_PER_STEP = 256
 _SCAN_DROPS = 4  # A scan costs about as much as this many deletions.
 
 
 def page_name(next_offset: int) -> bytes:
-    return DESCRIPTOR + next_offset.to_bytes(8)
+    return keys.DESCRIPTOR_PAGE + next_offset.to_bytes(8)
 
 
 class SegmentList:

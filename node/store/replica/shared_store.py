@@ -259,7 +259,7 @@ class SharedStore(PartitionStore):
                 else:
                     self.unload_unused()
             store = self._loaded[number] = self._read(number)
-        store.used_at_ms = self._clock.monotonic_ms()
+        store.used_at_ms = self._time.clock.monotonic_ms()
         return store
 
     def may_serve(self, number: int) -> bool:
@@ -316,7 +316,7 @@ class SharedStore(PartitionStore):
         """Unloads the least recently used of the instances that are saved and not held."""
         needed = self.held, self._changed, self._saving
         unused = [one for n, one in self._loaded.items() if not any(n in among for among in needed)]
-        kept_since_ms = self._clock.monotonic_ms() - _LARGE_KEPT_MS
+        kept_since_ms = self._time.clock.monotonic_ms() - _LARGE_KEPT_MS
         older = unused[: max(0, len(unused) - SPARE_INSTANCES)]
         large = (one for one in older if one.used_at_ms >= kept_since_ms and one.paged_names)
         kept = set(nlargest(SPARE_INSTANCES, large, key=lambda one: len(one.paged_names)))

@@ -113,15 +113,28 @@ class CreatedSearch:
     resume_offset: int | None
 
 
+@dataclass(frozen=True, slots=True)
+class NodeTime:
+    """Gives a partition the clocks of its node. The *cluster's time* is the wall time that the
+    nodes agree on, and a leader uses it if its own clock differs by more than `skew_ms_max`."""
+
+    clock: Clock
+    skew_ms_max: int
+    # This returns the node's wall clock minus the cluster's time.
+    offset_ms: Callable[[], int]
+    # This returns how much of a recent jump of the cluster's time must not count as age yet.
+    unconfirmed_ms: Callable[[], int] = lambda: 0
+    # This returns for how long the node has served since a wall time.
+    uptime_since_ms: Callable[[int], int] = lambda _time_ms: 0
+    # A partition calls this with its id when `due_correction` may return a command.
+    request_correction: Callable[[int], None] = lambda _group_id: None
+
+
 class PartitionStore:
     """Applies a partition's entries and serves its records. It runs on the event loop only.
 
     - `machine` is read-only for callers, and changes only through `apply`.
-    - `clock_offset_ms()` returns this node's wall clock minus the cluster's time.
-    - `unconfirmed_ms()` returns how much of the cluster's time must not count as age yet.
-    - `uptime_since_ms(time)` returns for how long this node has served since that wall time.
-    - `request_correction(group_id)` is called when `due_correction` may return a command.
-    - `corrections` counts the applied ones, and `is_correcting` holds while one is in flight.
+    - `corrections` counts the corrections of wall time. `is_correcting` means one is in flight.
     - `machine_version` is the version under which the log's first entry is applied.
     - `listeners` are called after offsets or leadership have changed. They may only wake tasks.
     - `apply_listeners` are called after any entry or change of leadership, on the same terms.
@@ -133,8 +146,7 @@ class PartitionStore:
 
     # With over 30 attributes in it, each store's dictionary would take 1.3 KB more.
     __slots__ = (
-        *("__dict__", "__weakref__", "_attention", "_clock", "_clock_offset_ms", "_counters"),
-        *("_log", "_reader", "_request_correction", "_unconfirmed_ms", "_uptime_since_ms"),
+        *("__dict__", "__weakref__", "_attention", "_counters", "_log", "_reader", "_time"),
         *("apply_listeners", "group_id", "index", "leader_term", "machine"),
         *("_tiered", "_tiering", "remote"),
     )
@@ -145,16 +157,11 @@ class PartitionStore:
         group_id: int,
         reader: EngineReader,
         log: LogStore,
-        clock: Clock,
-        clock_offset_ms: Callable[[], int],
-        clock_skew_ms_max: int,
+        time: NodeTime,
         counters: NodeCounters,
         machine_version: int,
         attention: Attention,
         is_only_partition: bool = False,
-        unconfirmed_ms: Callable[[], int] = lambda: 0,
-        uptime_since_ms: Callable[[int], int] = lambda _time_ms: 0,
-        request_correction: Callable[[int], None] = lambda _group_id: None,
         machine: PartitionMachine | None = None,
         index: RecordIndex | None = None,
         finished: FinishedEntries | None = None,
@@ -177,20 +184,14 @@ class PartitionStore:
         self._counters = counters
         self._log = log
         self._reader = reader
-        self._clock = clock
-        self._clock_offset_ms = clock_offset_ms
-        self._clock_skew_ms_max = clock_skew_ms_max
-        self._ahead_ms_max = _AHEAD_MS_MAX + 2 * clock_skew_ms_max
-        self._unconfirmed_ms = unconfirmed_ms
-        self._uptime_since_ms = uptime_since_ms
-        self._request_correction = request_correction
+        self._time = time
+        self._ahead_ms_max = _AHEAD_MS_MAX + 2 * time.skew_ms_max
         self.corrections = 0
         self.is_correcting = False
         self._live_index = 1
         self._finished = finished or FinishedEntries()
         self._restored_holes: tuple[Hole, ...] = ()
-        self._log_time_base_ms = 0
-        self._monotonic_base_ms = 0
+        self._log_time_offset_ms = 0  # log time minus monotonic time, while this replica leads
         self._stamped_wall_ms = 0
         self._expiry_cursor = itertools.count()
         self._drop_cursor = itertools.count()
@@ -200,7 +201,7 @@ class PartitionStore:
 
     def apply(self, entries: Sequence[Entry], batch: WriteBatch) -> list[object]:
         """Applies entries. UnknownCommand must stop the replica, NewerMachineVersion the node."""
-        machine, replies, moved = self.machine, list[object](), False
+        machine, replies, wakes_readers = self.machine, list[object](), False
         for entry in entries:
             if entry.kind != _COMMAND:
                 machine.skip(entry.index)
@@ -215,7 +216,7 @@ class PartitionStore:
             replies.append(reply)
             if not effects or type(command) is not Append:
                 self._finished.add(entry.index, entry.size)
-            moved |= type(command) in _AFFECTS_CONSUMERS
+            wakes_readers |= type(command) in _AFFECTS_CONSUMERS
             if type(command) is FinishImport:
                 self._continue_clocks()  # the log time jumps to that of the backup
             elif type(command) is CorrectTime:
@@ -223,9 +224,9 @@ class PartitionStore:
             elif type(command) is FinishCopy or type(command) is Promote:
                 self._continue_clocks()
                 self._follow_corrections()
-                moved = True
+                wakes_readers = True
             for effect in effects:
-                moved = True
+                wakes_readers = True
                 if type(effect) is RecordsAppended:
                     self.index.put(batch, index_row(effect))
                 elif type(effect) is Trimmed:
@@ -241,7 +242,7 @@ class PartitionStore:
             self._report_removals()
         self._counters.partition_changes += 1
         self._note_change()
-        if moved:
+        if wakes_readers:
             self._notify_listeners()
         else:
             self._notify_applied()
@@ -391,7 +392,7 @@ class PartitionStore:
 
     def count_delivery(self, row: RecordRow) -> None:
         """Records the latency of the first delivery of a row's records."""
-        age_ms = self._clock.wall_ms() - row.append_time_ms
+        age_ms = self._time.clock.wall_ms() - row.append_time_ms
         self._counters.delivery_seconds.observe(max(0, age_ms) / 1000)
 
     def leadership_changed(self, *, term: int, is_leader: bool) -> None:
@@ -407,14 +408,13 @@ class PartitionStore:
         self.count_deliveries()
         if term:
             self._continue_clocks()
-            self._log_time_base_ms += self._unlogged_ms()
+            self._log_time_offset_ms += self._unlogged_ms()
         self.leader_term = term
         self._note_change()
         self._notify_listeners()
 
     def _continue_clocks(self) -> None:
-        self._log_time_base_ms = self.machine.log_time_ms
-        self._monotonic_base_ms = self._clock.monotonic_ms()
+        self._log_time_offset_ms = self.machine.log_time_ms - self._time.clock.monotonic_ms()
         self._stamped_wall_ms = self.machine.wall_time_ms
         self.is_correcting = False
 
@@ -422,12 +422,12 @@ class PartitionStore:
         """Returns the time since the last command, which an idle partition would otherwise lose at
         every election, and an instance at every load. Part of it may have passed without a leader,
         so it ends no lease."""
-        machine, offset_ms = self.machine, self._clock_offset_ms()
+        machine, offset_ms = self.machine, self._time.offset_ms()
         if not machine.wall_time_ms:
             return 0
         # This node has usually stamped that command, and its skew would add up over many loads.
-        skew_ms = offset_ms if abs(offset_ms) <= self._clock_skew_ms_max else 0
-        idle_ms = self._uptime_since_ms(machine.wall_time_ms - skew_ms)
+        skew_ms = offset_ms if abs(offset_ms) <= self._time.skew_ms_max else 0
+        idle_ms = self._time.uptime_since_ms(machine.wall_time_ms - skew_ms)
         ends_ms = (lease.expires_at_ms for one in machine.queues for lease in one.leases.values())
         if end_ms := min(filter(None, ends_ms), default=0):
             idle_ms = min(idle_ms, end_ms - machine.log_time_ms - _LEASE_LEFT_MS)
@@ -440,17 +440,17 @@ class PartitionStore:
         even across leaders with different clocks, except after a correction. Raises NotLeader."""
         if not self.leader_term:
             raise NotLeader("leadership was lost meanwhile")
-        elapsed_ms = self._clock.monotonic_ms() - self._monotonic_base_ms
-        wall_ms = self._clock.wall_ms()
-        offset_ms = self._clock_offset_ms()
-        if abs(offset_ms) > self._clock_skew_ms_max:
+        log_time_ms = self._time.clock.monotonic_ms() + self._log_time_offset_ms
+        wall_ms = self._time.clock.wall_ms()
+        offset_ms = self._time.offset_ms()
+        if abs(offset_ms) > self._time.skew_ms_max:
             wall_ms -= offset_ms
             self._counters.skewed_stamps += 1
         if wall_ms > self._stamped_wall_ms:
             self._stamped_wall_ms = wall_ms
         elif wall_ms < self._stamped_wall_ms - self._ahead_ms_max:
-            self._request_correction(self.group_id)
-        return Stamp(self._log_time_base_ms + elapsed_ms, self._stamped_wall_ms)
+            self._time.request_correction(self.group_id)
+        return Stamp(log_time_ms, self._stamped_wall_ms)
 
     def confirmed_ms(self) -> int:
         """Returns the wall time by which records may be deleted for their age. It lags after a
@@ -459,14 +459,14 @@ class PartitionStore:
             return 0
         now = self.stamp()
         if self.machine.time_corrections.has_refuted(now):
-            self._request_correction(self.group_id)
+            self._time.request_correction(self.group_id)
             return 0
         if self._cluster_ms() < now.wall_time_ms - self._ahead_ms_max:
             now.wall_time_ms = self._cluster_ms()
-        return now.wall_time_ms - self._unconfirmed_ms()
+        return now.wall_time_ms - self._time.unconfirmed_ms()
 
     def _cluster_ms(self) -> int:
-        return self._clock.wall_ms() - self._clock_offset_ms()
+        return self._time.clock.wall_ms() - self._time.offset_ms()
 
     def is_behind(self, cluster_ms: int) -> bool:
         """Returns True only if no correction is due at that time. It reads no clock."""
@@ -480,8 +480,8 @@ class PartitionStore:
             return None
         now_ms, corrections = self._cluster_ms(), self.machine.time_corrections
         if now_ms < max(self._stamped_wall_ms, self.machine.wall_time_ms) - self._ahead_ms_max:
-            elapsed_ms = self._clock.monotonic_ms() - self._monotonic_base_ms
-            return CorrectTime(Stamp(self._log_time_base_ms + elapsed_ms, now_ms))
+            log_time_ms = self._time.clock.monotonic_ms() + self._log_time_offset_ms
+            return CorrectTime(Stamp(log_time_ms, now_ms))
         is_due = corrections and corrections.has_refuted(now := self.stamp())
         return CorrectTime(now) if is_due else None
 
@@ -521,7 +521,9 @@ class PartitionStore:
         if self.remote is not None:
             start_bytes = self.machine.stored_bytes_ever - retention_bytes if retention_bytes else 0
             first_offset = trim.first_offset if trim else self.machine.first_offset
-            self.remote.refine(first_offset, cutoff_ms, start_bytes, self._clock.monotonic_ms())
+            self.remote.refine(
+                first_offset, cutoff_ms, start_bytes, self._time.clock.monotonic_ms()
+            )
         return trim
 
     @property

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from enum import Enum, auto
 
 from cluster import features
 from cluster.api import CatalogMachine
@@ -29,7 +30,6 @@ from node.store.metadata.topics.topic_settings import FEATURE_LEVEL
 from node.store.salvage.catalog_pages import CatalogPages, bare_topic, plain_settings, raise_counter
 from node.store.salvage.pages import StoredPages
 from node.store.salvage.replica import StoredReplica
-from enum import Enum, auto
 
 _UNKNOWN_ENDPOINT = "unknown:0"  # The node announces its addresses when it starts.
 

@@ -32,8 +32,8 @@ from node.store.replica.instance import (
     stored_segments,
     unswept_name,
 )
+from node.store.replica.rows import row_bytes, row_start_bytes
 from node.store.replica.shared_store import decode_entry
-from node.store.replica.store import row_bytes
 from node.store.salvage.pages import StoredPages
 from node.store.salvage.partition import missing_records, restored, row_of
 from node.store.salvage.replica import StoredReplica
@@ -269,8 +269,8 @@ class StoredInstance:
             return
         scratch, following = PartitionMachine(FIRST_VERSION), self.index.find(lone[-1][0])
         index = previous.entry_index if previous else min(1, lone[0][0])
-        end_bytes = saved.stored_bytes_ever if following is None else _start_bytes(following)
-        least = _start_bytes(previous) + row_bytes(previous) if previous else 0
+        end_bytes = saved.stored_bytes_ever if following is None else row_start_bytes(following)
+        least = row_start_bytes(previous) + row_bytes(previous) if previous else 0
         start_bytes = max(least, end_bytes - sum(size for _, size in lone))
         if previous is not None and (entry := self.entry_of(previous)) is not None:
             row_of(scratch, entry.data, previous.base_offset)  # Redis ids continue from its own.
@@ -293,8 +293,3 @@ def _batch_of(source: RecordRow | c.Append) -> Batch:
     if isinstance(source, RecordRow):
         return source.append_time_ms, row_bytes(source)
     return source.stamp.wall_time_ms, len(source.batch)
-
-
-def _start_bytes(row: RecordRow) -> int:
-    """Returns the bytes that were stored before the row's batch, with which its columns begin."""
-    return int.from_bytes(row.columns[:8], "little")

@@ -31,8 +31,7 @@ from node.store.metadata.topics.model import Subscription
 from node.store.replica import codec
 from node.store.replica.rows import index_row, row_bytes, row_start_bytes
 from node.store.salvage.mirrors import SALVAGED_LINEAGE, apply_after_gap
-from node.store.salvage.replica import StoredSegments
-from node.store.salvage.replica import StoredReplica
+from node.store.salvage.replica import StoredReplica, StoredSegments
 from node.store.storage.record_index import RecordIndex, RecordRow
 
 # These refer to leases or generations by numbers that a lost entry may have used up. Applying them
@@ -126,6 +125,7 @@ def salvage_partition(
     checkpoint, machine = stored.checkpoint, restored(stored, machine_version)
     replay = _Replay(stored, machine, index, loss)
     if checkpoint is not None and any(_unindexed(machine, index)):
+        # The checkpoint has records without index rows, which only their entries can restore.
         history = _Replay(stored, PartitionMachine(machine_version), index, loss)
         history.follow(machine, checkpoint.live_index)
         history.run(until=checkpoint.index, next_offset=machine.next_offset)
@@ -134,7 +134,8 @@ def salvage_partition(
             expiry.change(machine.entries.expiry.committed_ms, 0)
             replay, machine = history, history.machine
         else:
-            replay = _Replay(stored, machine, index, loss := PartitionLoss())
+            loss = PartitionLoss()
+            replay = _Replay(stored, machine, index, loss)
     replay.run()
     replay.reach_remote_end()
     if loss.repeats_deliveries:
@@ -286,7 +287,7 @@ class _Replay:
         self.machine.first_offset = checkpoint.first_offset
         self._live_offset = checkpoint.live_offset
         self.machine.remote.move(checkpoint.remote.end_offset, checkpoint.remote.last_index)
-        self._pass(live_index - 1, checkpoint.local_offset)
+        self._skip_lost(live_index - 1, checkpoint.local_offset)
         self._knows_offset = True
 
     def run(self, until: int = 2**64, next_offset: int = 0) -> None:
@@ -297,9 +298,9 @@ class _Replay:
         entries = self._stored.entries(machine.applied_index + 1)
         for entry in (one for one in entries if one.index <= until):
             while row is not None and row.entry_index < entry.index:
-                self._pass_row(row)
+                self._skip_row(row)
                 row = next(rows, None)
-            self._pass(entry.index - 1, machine.next_offset)
+            self._skip_lost(entry.index - 1, machine.next_offset)
             for _ in range(self._stored.recoveries(entry, self._term)):
                 machine.lost_majority()
             command, self._term = _command(entry), entry.term
@@ -321,11 +322,11 @@ class _Replay:
                 self._restored_rows = self._rejected_batches = 0
                 row = next(rows, None)
         while row is not None:
-            self._pass_row(row)
+            self._skip_row(row)
             row = next(rows, None)
         if next_offset:
             self._align(next_offset)
-            self._pass(until, next_offset)
+            self._skip_lost(until, next_offset)
 
     def reach_remote_end(self) -> None:
         """Makes the offsets and sizes include the remote records, whose entries are deleted."""
@@ -333,12 +334,12 @@ class _Replay:
         if block is None:
             return
         if machine.next_offset < block.next_offset:
-            self._pass(block.last_index, block.next_offset)
+            self._skip_lost(block.last_index, block.next_offset)
         row = self._index.last()
         end_bytes = row_start_bytes(row) + row_bytes(row) if row else 0
         machine.stored_bytes_ever = max(machine.stored_bytes_ever, block.end_bytes, end_bytes)
 
-    def _pass(self, index: int, offset: int) -> None:
+    def _skip_lost(self, index: int, offset: int) -> None:
         """Moves over lost entries up to `index`, and over the offsets below `offset`."""
         machine = self.machine
         if index > machine.applied_index:
@@ -346,13 +347,17 @@ class _Replay:
             self._loss.repeats_deliveries = self._has_gap = True
             self._knows_offset = False
             machine.skip(index)
+        self._skip_offsets(offset)
+
+    def _skip_offsets(self, offset: int) -> None:
+        machine = self.machine
         if offset > machine.next_offset:
             machine.next_offset = offset
             machine.stable_offset = machine.transactions.stable_offset(offset)
 
-    def _pass_row(self, row: RecordRow) -> None:
+    def _skip_row(self, row: RecordRow) -> None:
         self._align(row.base_offset)
-        self._pass(row.entry_index, row.next_offset)
+        self._skip_lost(row.entry_index, row.next_offset)
         self._knows_offset = True
 
     def _align(self, offset: int) -> None:
@@ -364,7 +369,7 @@ class _Replay:
         if self._restored_rows and (self._rejected_batches or not is_filled):
             self._loss.guessed_offsets.append((self._restored_from, offset))
         self._restored_rows = self._rejected_batches = 0
-        self._pass(0, offset)
+        self._skip_offsets(offset)
         self._knows_offset = True
 
     def _apply(self, entry: Entry, command: c.Command | None) -> None:
@@ -391,7 +396,7 @@ class _Replay:
             if append.record_count != row.record_count:  # Some of its records were repeats.
                 append = replace(append, record_count=row.record_count, dedup_ids=(), entries=b"")
             self._force(entry, append)
-            self._pass(0, row.next_offset)
+            self._skip_offsets(row.next_offset)
         elif append.dedup_id and machine.dedup.find(append.dedup_id, machine.settings, 0):
             machine.skip(entry.index)
         elif (row is not None or end) and machine.next_offset + append.record_count > end:
@@ -399,7 +404,7 @@ class _Replay:
             machine.skip(entry.index)
         else:
             if self._live_offset(machine.next_offset) + append.record_count <= end:
-                self._pass(0, self._live_offset(machine.next_offset))
+                self._skip_offsets(self._live_offset(machine.next_offset))
             if not self._restored_rows:
                 self._restored_from = machine.next_offset
             self._restored_rows += 1

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import cached_property
 from itertools import pairwise
@@ -17,21 +17,18 @@ from cluster.interfaces import (
     FrozenState,
     HardState,
 )
+from node.partition import commands as c
+from node.partition.partition import Partition
+from node.store.replica import codec
+from node.store.replica.segment_list import page_name
 from node.store.replica.store import is_recovery
+from node.store.salvage.pages import StoredPages
 from node.store.storage import keys, log_meta
 from node.store.storage.checkpoints import CheckpointStore, CorruptCheckpoint
 from node.store.storage.log_meta import LogMeta, Segment
 from node.store.storage.log_sizes import STORED_OVERHEAD_BYTES, LogSizes
 from node.store.storage.raft_log import RaftLog
 from node.store.storage.record_index import RecordIndex, RecordRow
-from collections.abc import Iterable, Iterator
-from cluster.interfaces import Engine
-from node.partition import commands as c
-from node.partition.partition import Partition
-from node.store.replica import codec
-from node.store.replica.segment_list import DESCRIPTOR, page_name
-from node.store.salvage.pages import StoredPages
-from node.store.storage import keys
 
 _REWRITTEN_KINDS = (
     keys.CONFIGURATION,
@@ -40,7 +37,6 @@ _REWRITTEN_KINDS = (
     keys.STAGED_BYTES,
     keys.RECLAIMED,
 )
-
 
 
 class StoredReplica:
@@ -205,7 +201,9 @@ class StoredSegments:
             yield at, end
 
     def last_block(self) -> c.RemoteBlock | None:
-        name = self._pages.first_name(DESCRIPTOR, keys.prefix_end(DESCRIPTOR), reverse=True)
+        name = self._pages.first_name(
+            keys.DESCRIPTOR_PAGE, keys.prefix_end(keys.DESCRIPTOR_PAGE), reverse=True
+        )
         data = None if name is None else self._pages.page(name)
         return None if data is None else codec.decode_segment(data).blocks[-1]
 

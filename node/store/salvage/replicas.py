@@ -9,9 +9,8 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from itertools import islice
 
-from cluster.api import MEMBERSHIP_KEY
+from cluster.api import MEMBERSHIP_KEY, Membership
 from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup, Member
-from cluster.api import Membership
 from cluster.interfaces import Engine
 from cluster.salvaged import mark_salvaged
 from node.store.metadata.catalog import TopicCatalog

@@ -17,7 +17,6 @@ from node.store.metadata.topics.model import Subscription
 from node.store.replica import codec
 from node.store.replica.instance import InstanceIndex, head_name, unswept_name
 from node.store.replica.instance_sizes import Figure
-from node.store.replica.segment_list import DESCRIPTOR
 from node.store.replica.shared_store import STATE, decode_entry, due_name
 from node.store.replica.store import is_recovery
 from node.store.salvage.instance import FIRST_VERSION, GroupLog, Logged, StoredInstance
@@ -33,7 +32,7 @@ def is_shared_group(engine: Engine, group_id: int) -> bool:
     """Recognizes a shared group that the catalog does not list."""
     pages = keys.group_key(group_id, keys.CHECKPOINT_PAGE)
     rows, name_at = engine.scan(pages, keys.prefix_end(pages)), len(keys.page_prefix(0, 0))
-    if any(not key.startswith(DESCRIPTOR, name_at) for key, _ in rows):
+    if any(not key.startswith(keys.DESCRIPTOR_PAGE, name_at) for key, _ in rows):
         return True
     return any(decode_entry(one) is not None for one in StoredReplica(engine, group_id).entries())
 

@@ -23,23 +23,20 @@ from cluster.api import (
 )
 from cluster.interfaces import CorruptRow, StorageError
 from cluster.tasks import TaskGroup, TaskGroupClosing
-from node.base.background.timing import wait_at_most
+from node.base.background.timing import SLOW_RETRY_S, retry, wait_at_most
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.instances import Instances
 from node.store.metadata.read_only import id_in
 from node.store.metadata.shared.commands import BeginMove, ForgetNotices
 from node.store.metadata.shared.model import slot_of_instance
 from node.store.metadata.shared.moving import refuse_move, staying_voters
+from node.store.metadata.sweeps.model import WakeAll
 from node.store.metadata.topics.model import Topic, namespace_of
 from node.store.replica.instance import head_name
 from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.replica.progress import read_progress
 from node.store.replica.shared_store import SharedStore, encode_changes
 from node.v1.shared_pb2 import InstanceChanges, InstanceSize
-from cluster.api import Cluster, ControllerUnavailable
-from node.base.background.timing import SLOW_RETRY_S, retry
-from node.store.metadata.catalog import TopicCatalog
-from node.store.metadata.sweeps.model import WakeAll
 
 _PAUSE_S = 0.1  # Changes that arrive within it share an entry.
 _WAIT_S_MAX = 60.0  # The clock may jump meanwhile.
@@ -53,7 +50,6 @@ _UNSETTLED_MAX = 64
 _SETTLE_S = 10.0
 _SAME_DUE_MS = 1_000
 FORGET_NOTICES_MIN = 128
-
 
 
 class SharedReconcilers:
@@ -73,7 +69,7 @@ class SharedReconcilers:
         self._instances = instances
         self._tasks = tasks
         self._reconcilers: dict[int, _Reconciler] = {}  # by group
-        instances.parked = self._park
+        instances.on_parked = self._park
         cluster.watch_leaders(self._leader_changed)
         cluster.on_change(self._catalog_changed)
 

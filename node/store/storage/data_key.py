@@ -7,7 +7,6 @@ replaced atomically. The line also says whether the database may still hold clea
 from __future__ import annotations
 
 import contextlib
-import os
 import zlib
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,7 +15,7 @@ from cluster.interfaces import CorruptRow, Engine, EngineReader
 from node.base.encryption.keys import Key, Keyring, wrapping_key_id
 from node.base.encryption.sealer import BrokenSeal, Sealer
 from node.base.startup import DataFolderUnusable, StartupError, WrongKey
-from node.store.storage.durability import sync_directory
+from node.store.storage.durability import write_durably
 from node.store.storage.engine_sealed import SealedEngine
 from node.store.storage.value_cipher import DATA_KEY_ID
 
@@ -161,9 +160,4 @@ def _store(folder: Path, wrapped: WrappedKey) -> None:
         with contextlib.suppress(OSError):
             if (folder / name).read_bytes() == content:
                 continue
-        with (folder / _TEMPORARY).open("wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        (folder / _TEMPORARY).rename(folder / name)
-        sync_directory(folder)
+        write_durably(folder / name, content, via=folder / _TEMPORARY)

@@ -96,14 +96,10 @@ class DiskWatch:
     async def run(self) -> None:
         """Polls in two tasks, because the disk can fill during a handover, which takes seconds."""
         async with TaskGroup("disk watch") as tasks:
-            tasks.start(_poll(self._check_space), name="room")
-            tasks.start(_poll(self._check_latency), name="speed")
+            tasks.start(_poll(self.check_space), name="room")
+            tasks.start(_poll(self.check_latency), name="speed")
 
-    async def check(self) -> None:
-        await self._check_space()
-        await self._check_latency()
-
-    async def _check_space(self) -> None:
+    async def check_space(self) -> None:
         self.free_bytes = self._disk.disk_free_bytes()
         if not self.full and self.free_bytes < self._free_min:
             self.full = True
@@ -123,15 +119,12 @@ class DiskWatch:
             )
             self._disk.restore_ballast()
 
-    async def _check_latency(self) -> None:
+    async def check_latency(self) -> None:
         self._log_stall()
         flushes, mean_ms = self._disk.flush_mean_ms()
         now = asyncio.get_running_loop().time()
-        if (
-            self._is_slow()
-            and mean_ms >= self._flush_slow_ms
-            and flushes > self._flushes_before_slow
-        ):
+        has_slow_flush = mean_ms >= self._flush_slow_ms and flushes > self._flushes_before_slow
+        if self._is_slow() and has_slow_flush:
             self._slow_until = now + _SLOW_COOLDOWN_S
         self._set_avoids_leadership(self.full or self._is_slow())
         if mean_ms < self._flush_slow_ms or self._is_slow():

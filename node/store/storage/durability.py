@@ -245,3 +245,14 @@ def sync_directory(path: Path) -> None:
         os.fsync(directory)
     finally:
         os.close(directory)
+
+
+def write_durably(path: Path, content: bytes, *, via: Path | None = None) -> None:
+    """Writes and syncs a file. With a temporary path `via`, that is atomic. Raises OSError."""
+    with (via or path).open("wb") as file:
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
+    if via is not None:
+        via.rename(path)
+    sync_directory(path.parent)

@@ -46,7 +46,7 @@ from node.base.startup import (
 from node.base.system_calls import allocate, birth_time_ns
 from node.store.storage import data_key
 from node.store.storage.data_key import DataKey
-from node.store.storage.durability import has_legacy_layout, sync_directory
+from node.store.storage.durability import has_legacy_layout, sync_directory, write_durably
 from node.store.storage.engine import EngineSettings, RocksEngine
 from node.store.storage.page_tree import hide_names
 
@@ -451,12 +451,7 @@ def write_identity(folder: Path, identity: FolderIdentity) -> None:
     if data_key.has_key_file(folder):
         version = FORMAT_ENCRYPTED
     content = asdict(replace(identity, format_version=version))
-    with temporary.open("w") as file:
-        file.write(json.dumps(content, indent=2) + "\n")
-        file.flush()
-        os.fsync(file.fileno())
-    temporary.rename(path)
-    sync_directory(folder)
+    write_durably(path, json.dumps(content, indent=2).encode() + b"\n", via=temporary)
 
 
 def needs_migration(folder: Path) -> bool:

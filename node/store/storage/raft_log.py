@@ -71,10 +71,7 @@ class RaftLog:
     def _initialize(self, engine: Engine, group_id: int, budget: TailBudget | None) -> None:
         self.group_id = group_id
         self._engine = engine
-        self._meta_key = keys.group_key(group_id, keys.LOG_META)
         self._last_index_key = keys.group_key(group_id, keys.LAST_INDEX)
-        self._sizes_key = keys.group_key(group_id, keys.LOG_SIZES)
-        self._staged_key = keys.group_key(group_id, keys.STAGED_BYTES)
         self._hard_state_key = keys.group_key(group_id, keys.HARD_STATE)
         self._configuration_prefix = keys.group_key(group_id, keys.CONFIGURATION)
         self._snapshot: EngineSnapshot | None = None  # the snapshot that was read last
@@ -92,7 +89,7 @@ class RaftLog:
         self.configurations = [meta.base]
         self._terms = TermRuns()
         self._sizes = LogSizes(meta.first_index)
-        self._staged_from = self.staged_index = self._staged_bytes = 0
+        self._staged_from = self.staged_index = self.staged_bytes = 0
         self._cache.restart(meta.first_index)
         self._set_prefixes()
 
@@ -104,15 +101,6 @@ class RaftLog:
     def log_bytes(self) -> int:
         """The approximate size of the history and the tail, without staged entries."""
         return self._sizes.bytes
-
-    @property
-    def staged_bytes(self) -> int:
-        return self._staged_bytes
-
-    @property
-    def cache_bytes(self) -> int:
-        """The memory that this log's cached entries take from the `TailBudget`."""
-        return self._cache.bytes
 
     # Reading
 
@@ -268,13 +256,13 @@ class RaftLog:
         for entry in entries:
             batch.put(keys.index_key(self._staged_prefix, entry.index), entry.encoded)
             self.staged_index = max(self.staged_index, entry.index)
-        self._staged_bytes += _stored_bytes(entries)
-        batch.put(self._staged_key, self._staged_bytes.to_bytes(8, "big"))
+        self.staged_bytes += _stored_bytes(entries)
+        batch.put(self._key(keys.STAGED_BYTES), self.staged_bytes.to_bytes(8, "big"))
 
     def unstage(self, batch: WriteBatch) -> None:
         self._delete_range(batch, self._meta.generation + 1, 0, None)
-        batch.delete(self._staged_key)
-        self._staged_from = self.staged_index = self._staged_bytes = 0
+        batch.delete(self._key(keys.STAGED_BYTES))
+        self._staged_from = self.staged_index = self.staged_bytes = 0
 
     def switch(self, batch: WriteBatch, meta: CheckpointMeta, applied_index: int) -> None:
         assert applied_index < meta.index, f"checkpoint {meta.index} is not above {applied_index}"
@@ -286,10 +274,10 @@ class RaftLog:
         self._delete_range(batch, staged, 0, above)
         self._delete_range(batch, staged, meta.index + 1, None)
         batch.delete_range(self._configuration_prefix, keys.prefix_end(self._configuration_prefix))
-        batch.delete(self._staged_key)
+        batch.delete(self._key(keys.STAGED_BYTES))
         kept = tuple(segment for segment in old.segments if segment.first_index < above)
         segments = (*kept, Segment(staged, above if kept else 1))
-        sizes, staged_from, staged_bytes = self._sizes, self._staged_from, self._staged_bytes
+        sizes, staged_from, staged_bytes = self._sizes, self._staged_from, self.staged_bytes
         sizes.truncate(above)
         hard_state = self.hard_state
         base = (meta.index, meta.configuration)
@@ -308,9 +296,12 @@ class RaftLog:
             prefix = keys.group_key(self.group_id, kind)
             delete_all(self._engine, batch, prefix, keys.prefix_end(prefix))
         for kind in (keys.LOG_META, keys.LAST_INDEX, keys.LOG_SIZES, keys.HARD_STATE):
-            batch.delete(keys.group_key(self.group_id, kind))
-        batch.delete(self._staged_key)
+            batch.delete(self._key(kind))
+        batch.delete(self._key(keys.STAGED_BYTES))
         self._reset(LogMeta())
+
+    def _key(self, kind: bytes) -> bytes:
+        return keys.group_key(self.group_id, kind)
 
     def _set_prefixes(self) -> None:
         generation = self._meta.generation
@@ -328,11 +319,11 @@ class RaftLog:
 
     def _load_rows(self) -> None:
         engine = self._engine
-        if (row := engine.get(self._meta_key)) is not None:
+        if (row := engine.get(self._key(keys.LOG_META))) is not None:
             self._reset(LogMeta.decode(row))
         if (row := engine.get(self._hard_state_key)) is not None:
             self.hard_state = log_meta.decode_hard_state(row)
-        if (row := engine.get(self._sizes_key)) is not None:
+        if (row := engine.get(self._key(keys.LOG_SIZES))) is not None:
             self._sizes = LogSizes.decode(row)
         if (row := engine.get(self._last_index_key)) is not None:
             self.last_index = log_meta.decode_last_index(row)
@@ -353,11 +344,11 @@ class RaftLog:
                 self._staged_from = int.from_bytes(key[-8:], "big")
                 last, _ = next(self._engine.scan(begin, end, reverse=True))
                 self.staged_index = int.from_bytes(last[-8:], "big")
-                size = self._engine.get(self._staged_key) or b""
-                self._staged_bytes = int.from_bytes(size, "big")
+                size = self._engine.get(self._key(keys.STAGED_BYTES)) or b""
+                self.staged_bytes = int.from_bytes(size, "big")
                 break
         except CorruptRow:
-            self._staged_from = self.staged_index = self._staged_bytes = 0
+            self._staged_from = self.staged_index = self.staged_bytes = 0
 
     def _load_tail(self) -> Iterator[None]:
         """Verifies every entry of the tail. Raises ValueError at a gap or a bad CRC."""
@@ -423,7 +414,7 @@ class RaftLog:
 
     def _meta_in(self, snapshot: EngineSnapshot) -> LogMeta:
         if snapshot is not self._snapshot:
-            row = snapshot.get(self._meta_key)
+            row = snapshot.get(self._key(keys.LOG_META))
             self._snapshot_meta = LogMeta() if row is None else LogMeta.decode(row)
             self._snapshot = snapshot
         return self._snapshot_meta
@@ -472,10 +463,10 @@ class RaftLog:
     def _put_meta(self, batch: WriteBatch, meta: LogMeta) -> None:
         self._meta = meta
         self._set_prefixes()
-        batch.put(self._meta_key, meta.encode())
+        batch.put(self._key(keys.LOG_META), meta.encode())
 
     def _put_sizes(self, batch: WriteBatch) -> None:
-        batch.put(self._sizes_key, self._sizes.encode(self._meta.first_index))
+        batch.put(self._key(keys.LOG_SIZES), self._sizes.encode(self._meta.first_index))
 
 
 def _stored_bytes(entries: Sequence[Entry]) -> int:

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
-from cluster.interfaces import StorageError
+from cluster.interfaces import Engine, StorageError
 from cluster.pages import PageUsage
 from node.base.background.timing import every
 from node.base.config import default_of
@@ -38,19 +38,6 @@ DELETED_GROUPS_MAX = 20_000  # remembered for compaction
 _DELETED_PAGES_MAX, _DELETED_PAGES_MIN = 50_000, 1_000
 _REWRITTEN_BYTES_PER_PAGE = 512  # Each of them justifies rewriting this much live data.
 _ALL_GROUPS = 0  # stands for all groups; no group has this id
-
-
-class Files(Protocol):
-    """Lists what `Reclaimer` needs from the engine."""
-
-    def stored_bytes(self) -> int: ...
-    def garbage_bytes(self) -> int: ...
-    def disk_free_bytes(self) -> int: ...
-    def compaction_bytes(self) -> int: ...
-    async def compact_range(
-        self, begin: bytes, end: bytes, *, rewritten_bytes_max: int | None = None
-    ) -> None: ...
-    async def collect_garbage(self, is_due: bool) -> None: ...
 
 
 class ReclaimableLog(Protocol):
@@ -104,7 +91,11 @@ class Reclaimer:
     """
 
     def __init__(
-        self, files: Files, *, logs: Callable[[], Iterable[ReclaimableLog]], options: ReclaimOptions
+        self,
+        files: Engine,
+        *,
+        logs: Callable[[], Iterable[ReclaimableLog]],
+        options: ReclaimOptions,
     ) -> None:
         self._files = files
         self._logs = logs

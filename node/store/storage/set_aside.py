@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import shutil
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -13,7 +12,7 @@ from pathlib import Path
 from node.base.encryption.keys import Keyring
 from node.base.startup import StartupError
 from node.store.storage.data_key import load_key, open_note, seal_note
-from node.store.storage.durability import sync_directory
+from node.store.storage.durability import write_durably
 from node.store.storage.folder import ENGINE, REASON, SET_ASIDE, FolderIdentity, read_identity
 
 _FINDINGS = "salvage.txt"
@@ -75,11 +74,7 @@ def write_findings(aside: Path, findings: Sequence[str], keyring: Keyring | None
     """Records durably what a salvage of the directory has found. Raises OSError and
     StartupError."""
     content = seal_note("".join(f"{one}\n" for one in findings), load_key(aside, keyring))
-    with (aside / _FINDINGS).open("wb") as file:
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())
-    sync_directory(aside)
+    write_durably(aside / _FINDINGS, content)
 
 
 def _directories(folder: Path) -> list[Path]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from node.api.policy_rules import ExchangePolicies
 from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp.arguments import DECLARABLE_TYPES, exchange_config, exchange_declaration
 from node.protocols.amqp.declarations import RESERVED_PREFIX, rabbitmq_texts, reserved_text
@@ -14,7 +15,6 @@ from node.protocols.http.rabbitmq.call import ManagementCall, no_content
 from node.protocols.rabbitmq_import.definitions import PREDECLARED
 from node.protocols.rabbitmq_import.policy_json import effective_definition
 from quorumq.v1 import routing_pb2 as pb
-from node.api.policy_rules import ExchangePolicies
 
 
 def exchange_named(segment: str) -> str:

@@ -27,7 +27,7 @@ class EventTables(Tables):
 
     def _clear(self) -> None:
         super()._clear()
-        table = Table("events", StoredEvent, lambda row: row.number, block_rows=64)
+        table = Table("events", StoredEvent, block_rows=64)
         writers = Table("event_writers", EventWriter, lambda row: row.node_id, block_rows=64)
         self._events = self._add(table)
         self._event_writers = self._add(writers)

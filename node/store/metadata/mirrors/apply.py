@@ -7,7 +7,6 @@ from dataclasses import replace
 from cluster.controller.catalog import Handlers
 from cluster.controller.commands import (
     CatalogCommand,
-    CatalogReason,
     CatalogRefused,
     CatalogReply,
     Done,
@@ -40,6 +39,11 @@ from node.store.metadata.mirrors.tables import (
 from node.store.metadata.mirrors.topics import delete_copy, expire, release, set_aside
 from node.store.metadata.objects import commands as o
 from node.store.metadata.objects.model import SCHEDULE_KIND
+from node.store.metadata.refusals import (
+    over_limit,
+    refusal,
+    stale,
+)
 from node.store.metadata.renaming import RenameTopic
 from node.store.metadata.shared.commands import BeginMove
 from node.store.metadata.shared.model import SHARED_GROUPS
@@ -50,7 +54,7 @@ from node.store.metadata.topics.model import Topic, namespace_of
 
 _TIDIED_TOPICS, _TIDIED_PAGES = 32, 1_000  # by one command
 _TIDIED_DEFINITIONS = 100
-_KEYS_OF_TOPICS = b'["topic",', b'["subscription",', b'["object","queue",'
+_KEYS_OF_TOPICS = b'["topic",', b'["subscription",', b'["object","queue",'  # see keys.py
 _ENDED_PHASES = MirrorPhase.PROMOTED, MirrorPhase.DELETING
 _ENDED_PAGES = COPIED, PRODUCER, PROBLEM
 
@@ -59,10 +63,9 @@ def put_mirror(tables: MirrorTables, command: m.PutMirror) -> CatalogReply:
     new = command.mirror
     old = tables.mirror_by_name.get(new.name)
     if (new.number, new.revision) != ((old.number, old.revision) if old else (0, 0)):
-        return CatalogRefused(reason=CatalogReason.STALE, message=f"mirror {new.name} has changed")
+        return stale(f"mirror {new.name} has changed")
     if old is None and len(tables.mirrors) >= MIRRORS_MAX:
-        message = f"the limit mirrors_max of {MIRRORS_MAX} is reached"
-        return CatalogRefused(reason=CatalogReason.QUOTA, message=message)
+        return over_limit(f"the limit mirrors_max of {MIRRORS_MAX} is reached")
     if confines_copies(tables):
         definitions.record_older_origins(tables)
         if old is not None and old.is_unpromoted and new.phase is MirrorPhase.RELEASING:
@@ -205,7 +208,7 @@ def refuse_read_only(tables: MirrorTables, command: CatalogCommand) -> CatalogRe
     updated_kind = command.kind if isinstance(command, o.PutObject) and command.revision else ""
     if updated_kind == SCHEDULE_KIND and not topic.mirror:
         return None  # A source that has handed over still records what its schedules published.
-    return CatalogRefused(reason=t.TopicReason.READ_ONLY, message=why)
+    return refusal(t.TopicReason.READ_ONLY, why)
 
 
 def _is_lost(tables: MirrorTables, topic: Topic) -> bool:

@@ -28,8 +28,7 @@ from node.store.metadata.mirrors.tables import COPIED, FORMER_MIRRORS, UNRECORDE
 from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.model import (
     GROUP_KIND,
-    OPERATOR_POLICY_KIND,
-    POLICY_KIND,
+    POLICY_KINDS,
     QUEUE_KIND,
     StoredObject,
 )
@@ -42,7 +41,6 @@ from node.store.metadata.topics.model import NamedProducer, namespace_of
 from node.v1.groups_pb2 import GroupRecord
 from quorumq.v1.policies_pb2 import Policy
 
-_POLICY_KINDS = POLICY_KIND, OPERATOR_POLICY_KIND
 _Handler = Callable[[Any, Any], CatalogReply]
 
 
@@ -81,7 +79,7 @@ def may_change(tables: MirrorTables, mirror: StoredMirror, row: object) -> bool:
             outward = tables.bindings_from(namespace, name).values()
             inward = tables.bindings_to_exchange(namespace, name).values()
             return not any(_is_own_binding(tables, mirror, one) for one in (*outward, *inward))
-        case StoredObject() if row.kind in _POLICY_KINDS and not tables.mirrors_of(row):
+        case StoredObject() if row.kind in POLICY_KINDS and not tables.mirrors_of(row):
             return not has_own_topics(tables, mirror, namespace_of(row.name))
         case StoredObject() if row.kind == GROUP_KIND and origin is Origin.MIRRORED:
             topics = map(tables.topic_by_name, _topics_of_group(row))
@@ -131,7 +129,7 @@ def conflicts(local: Any, source: object) -> bool:
 
 
 def _content(row: StoredObject) -> object:
-    if row.kind not in _POLICY_KINDS:
+    if row.kind not in POLICY_KINDS:
         return row.value
     try:
         policy = Policy.FromString(row.value)
@@ -154,7 +152,7 @@ def promote_policies(tables: MirrorTables, mirror: StoredMirror) -> None:
     now_ms = tables.counters.wall_ms
     added_field = Policy(promotions_ms=[now_ms]).SerializeToString()
     is_mixed = cache(partial(has_own_topics, tables, mirror))
-    rows = (row for kind in _POLICY_KINDS for row in tables.objects_of(kind))
+    rows = (row for kind in POLICY_KINDS for row in tables.objects_of(kind))
     for row in sorted(rows, key=lambda row: row.number):
         mirrors = tables.mirrors_of(row)
         is_copied = any(one.number == mirror.number for one in mirrors)
@@ -168,7 +166,7 @@ def promote_policies(tables: MirrorTables, mirror: StoredMirror) -> None:
 
 def exported_scope(tables: MirrorTables, row: StoredObject) -> bytes:
     """Returns the fields that a backup adds to a mirrored policy, since a restore promotes it."""
-    is_policy = row.kind in _POLICY_KINDS and confines_copies(tables)
+    is_policy = row.kind in POLICY_KINDS and confines_copies(tables)
     mirrors = tables.mirrors_of(row) if is_policy else []
     if not mirrors or not has_own_topics(tables, mirrors[0], namespace_of(row.name)):
         return b""

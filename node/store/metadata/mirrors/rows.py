@@ -5,16 +5,15 @@ A local topic, queue or user is never taken over, and definitions.py decides on 
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
 
-from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
+from cluster.controller.commands import CatalogReply, Done
 from node.store.metadata import kinds
 from node.store.metadata.copies import confines_copies
 from node.store.metadata.mirrors import definitions, keys
 from node.store.metadata.mirrors.commands import CopyRows, MirroredRow
 from node.store.metadata.mirrors.model import COPYING_PHASES, DIFFERS, Origin, StoredMirror
-from node.store.metadata.mirrors.tables import COPIED, PROBLEM, PRODUCER, MirrorTables
+from node.store.metadata.mirrors.tables import COPIED, PROBLEM, PRODUCER, MirrorTables, RowProblem
 from node.store.metadata.mirrors.topics import NotCopied, TopicCopier, require, set_aside
 from node.store.metadata.objects.apply import put_object
 from node.store.metadata.objects.commands import PutObject
@@ -23,6 +22,9 @@ from node.store.metadata.objects.model import (
     GROUP_KIND,
     QUEUE_KIND,
     StoredObject,
+)
+from node.store.metadata.refusals import (
+    conflict,
 )
 from node.store.metadata.restore.apply import refuse_rows
 from node.store.metadata.routing.apply import import_topology
@@ -56,8 +58,7 @@ class _NoParent(Exception):
 def copy_rows(tables: MirrorTables, command: CopyRows) -> CatalogReply:
     mirror = tables.mirrors.get(command.mirror)
     if mirror is None or mirror.phase not in COPYING_PHASES or mirror.step != command.step:
-        message = "the mirror has changed meanwhile"
-        return CatalogRefused(reason=CatalogReason.OPERATION_CONFLICT, message=message)
+        return conflict("the mirror has changed meanwhile")
     tables.update_mirror(mirror.number, step=mirror.step + 1, position=command.position)
     if command.next_producer_id > mirror.end_producer_id:
         _reserve_producer_ids(tables, mirror, command.next_producer_id)
@@ -87,7 +88,7 @@ class _RowCopier:
     def apply(self, one: MirroredRow) -> None:
         tables = self._tables
         name = one.key.encode()
-        row = problem = None
+        row = None
         try:
             row = tables.decode_page(one.row) if one.row else None
             if kinds.is_definition(row) and confines_copies(tables):
@@ -104,8 +105,10 @@ class _RowCopier:
             subject = f"{keys.parts_of(one.key)[0]} {getattr(row, 'name', '')}".strip()
             if str(error) == DIFFERS and not isinstance(row, StoredExchange):
                 subject = " ".join(keys.label_of(one.key, row))
-            problem = json.dumps((subject, str(error), error.topic_id)).encode()
-        tables.put_mirror_page(self._mirror, PROBLEM, name, problem)
+            problem = RowProblem(subject, str(error), error.topic_id)
+            tables.put_problem(self._mirror, one.key, problem)
+            return
+        tables.put_mirror_page(self._mirror, PROBLEM, name, None)
 
     def _put_definition(self, source: object, one: MirroredRow) -> None:
         tables = self._tables

@@ -38,7 +38,10 @@ from node.store.metadata.mirrors.model import (
     StoredMirror,
 )
 from node.store.metadata.mirrors.selection import selection_of
-from node.store.metadata.objects.model import OPERATOR_POLICY_KIND, POLICY_KIND, StoredObject
+from node.store.metadata.objects.model import (
+    POLICY_KINDS,
+    StoredObject,
+)
 from node.store.metadata.routing.model import StoredBinding
 from node.store.metadata.sweeps.tables import SweepTables
 from node.store.metadata.topics.model import Subscription, Topic
@@ -69,9 +72,7 @@ class MirrorTables(SweepTables, EventTables):
         super()._clear()
         counters = Table("mirror_numbers", MirrorCounters, lambda _: 0, block_rows=1)
         self._mirror_counters = self._add(counters)
-        self._mirrors = self._add(
-            Table("mirrors", StoredMirror, lambda row: row.number, block_rows=1)
-        )
+        self._mirrors = self._add(Table("mirrors", StoredMirror, block_rows=1))
         self.mirrors: Mapping[int, StoredMirror] = self._mirrors.rows
         self.mirror_by_name: Mapping[str, StoredMirror] = self._mirrors.unique(lambda row: row.name)
         self._mirrors_by_phase = self._mirrors.grouped(lambda row: row.phase)
@@ -203,7 +204,7 @@ class MirrorTables(SweepTables, EventTables):
             self.put_mirror_page(mirror, COPIED, name, page)
             self.note_change(row)
             self.edits += 1
-            if isinstance(row, StoredObject) and row.kind in (POLICY_KIND, OPERATOR_POLICY_KIND):
+            if isinstance(row, StoredObject) and row.kind in POLICY_KINDS:
                 self._forget_policies()
                 self._policy_changed(row)
 

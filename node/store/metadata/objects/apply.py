@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from cluster import features
-from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
+from cluster.controller.commands import CatalogRefused, CatalogReply, Done
 from node.store.metadata.objects import commands as o
 from node.store.metadata.objects.model import (
     ALL_OBJECTS_BYTES_MAX,
@@ -15,6 +15,14 @@ from node.store.metadata.objects.model import (
     ObjectCounters,
     StoredObject,
     is_object_kind,
+)
+from node.store.metadata.refusals import (
+    bad_config,
+    bad_name,
+    conflict,
+    over_limit,
+    refusal,
+    stale,
 )
 from node.store.metadata.routing.filter_index import FILTERS_BYTES_MAX, has_filters, session_owner
 from node.store.metadata.routing.tables import RoutingTables
@@ -32,7 +40,7 @@ def put_object(tables: TopicTables, command: o.PutObject) -> CatalogReply:
 def delete_object(tables: TopicTables, command: o.DeleteObject) -> CatalogReply:
     if (row := tables.object_by_name(command.kind, command.name)) is not None:
         if row.revision != command.revision:
-            return _stale(f"{row.kind} {row.name} is at revision {row.revision}")
+            return stale(f"{row.kind} {row.name} is at revision {row.revision}")
         tables.drop(row)
     return Done()
 
@@ -45,11 +53,11 @@ def declare_queue(tables: RoutingTables, command: o.DeclareQueue) -> CatalogRepl
         return refused
     topic = tables.topic_by_id(put.topic_id)
     if topic is None and tables.topic_by_name(command.topic.name) is not None:
-        return _stale(f"topic {command.topic.name} exists")
+        return stale(f"topic {command.topic.name} exists")
     if not put.subscription_id:
         number = 0 if topic is None else topic.number
         if tables.subscription_by_name(number, command.subscription.name) is not None:
-            return _stale(f"subscription {command.subscription.name} exists")
+            return stale(f"subscription {command.subscription.name} exists")
         if refused := apply_topics.refuse_subscription(
             tables, number, command.subscription, is_shared=command.topic.is_shared
         ):
@@ -74,12 +82,10 @@ def _refuse_session(tables: RoutingTables, owner: str) -> CatalogRefused | None:
         return None
     user = tables.users.get(owner)
     if is_user_principal(owner) and (user is None or user.is_disabled):
-        message = f"user {owner} is disabled or was deleted"
-        return CatalogRefused(reason="PERMISSION_DENIED", message=message)
+        return refusal("PERMISSION_DENIED", f"user {owner} is disabled or was deleted")
     limit = tables.principal_limit(owner, "mqtt_sessions_max")
     if 0 < limit <= tables.filters.count_sessions(owner):
-        message = f"{owner} has reached its quota of {limit} MQTT sessions"
-        return CatalogRefused(reason=CatalogReason.QUOTA, message=message)
+        return over_limit(f"{owner} has reached its quota of {limit} MQTT sessions")
     return None
 
 
@@ -88,7 +94,7 @@ def change_queue(tables: TopicTables, command: o.ChangeQueue) -> CatalogReply:
         return reply
     row = tables.subscription_by_id(command.subscription.subscription_id)
     if row is None or row.settings_version != command.subscription.settings_version:
-        return _stale("the subscription has changed")
+        return stale("the subscription has changed")
     if len(command.subscription.settings) > SETTINGS_BYTES_MAX:
         return apply_topics.LONG_SETTINGS
     # Altering the topic is the last step that can be refused.
@@ -106,7 +112,7 @@ def import_objects(tables: TopicTables, command: o.ImportObjects) -> CatalogRepl
             return refused
         if not _has_owner(tables, row):
             message = f"the topic or subscription of {row.kind} {row.name} was deleted"
-            return CatalogRefused(reason=TopicReason.TOPIC_NOT_FOUND, message=message)
+            return refusal(TopicReason.TOPIC_NOT_FOUND, message)
     if refused := _refuse_growth(tables, len(rows), sum(len(row.value) for row in rows)):
         return refused
     for row in rows:
@@ -124,12 +130,11 @@ def _early_reply(
     if old is not None and old.request_id == put.request_id:
         return o.ObjectStored(row=old)
     if old is not None and tables.object_by_name(put.kind, put.name) is None:
-        message = f"{put.kind} {put.name} is being restored from a backup"
-        return CatalogRefused(reason=CatalogReason.OPERATION_CONFLICT, message=message)
+        return conflict(f"{put.kind} {put.name} is being restored from a backup")
     if put.revision != (0 if old is None else old.revision):
-        return _stale(f"{put.kind} {put.name} is not at revision {put.revision}")
+        return stale(f"{put.kind} {put.name} is not at revision {put.revision}")
     if not _has_owner(tables, put):
-        return _stale(f"the topic or subscription of {put.kind} {put.name} was deleted")
+        return stale(f"the topic or subscription of {put.kind} {put.name} was deleted")
     if is_shared or tables.is_paged(put.kind, put.topic_id):
         return _refuse_content(tables, put)
     added_bytes = len(put.value) - (0 if old is None else len(old.value))
@@ -146,15 +151,13 @@ def _has_owner(tables: TopicTables, row: o.PutObject | StoredObject) -> bool:
 
 def _refuse_content(tables: TopicTables, row: o.PutObject | StoredObject) -> CatalogRefused | None:
     if not is_object_kind(row.kind) or not is_topic_name(row.name):
-        message = f"not an object's kind and name: {row.kind[:64]!r} {row.name[:401]!r}"
-        return CatalogRefused(reason=TopicReason.BAD_NAME, message=message)
+        return bad_name(f"not an object's kind and name: {row.kind[:64]!r} {row.name[:401]!r}")
     bytes_max = OBJECT_BYTES_MAX
     may_be_large = row.kind == QUEUE_KIND and tables.counters.machine_version >= features.MQTT_HUBS
     if may_be_large and has_filters(row.value):
         bytes_max += FILTERS_BYTES_MAX
     if len(row.value) > bytes_max:
-        message = f"{row.kind} {row.name} has more than {bytes_max} bytes"
-        return CatalogRefused(reason=CatalogReason.BAD_CONFIG, message=message)
+        return bad_config(f"{row.kind} {row.name} has more than {bytes_max} bytes")
     return None
 
 
@@ -165,7 +168,7 @@ def _refuse_growth(tables: TopicTables, count: int, size: int) -> CatalogRefused
         message = f"all catalog objects together can have {ALL_OBJECTS_BYTES_MAX} bytes at most"
     else:
         return None
-    return CatalogRefused(reason=CatalogReason.QUOTA, message=message)
+    return over_limit(message)
 
 
 def _store(tables: TopicTables, put: o.PutObject) -> o.ObjectStored:
@@ -184,7 +187,3 @@ def _store(tables: TopicTables, put: o.PutObject) -> o.ObjectStored:
     )
     tables.put(row)
     return o.ObjectStored(row=row)
-
-
-def _stale(message: str) -> CatalogRefused:
-    return CatalogRefused(reason=CatalogReason.STALE, message=message)

@@ -17,6 +17,7 @@ GROUP_CONFIG_KIND = "group-config"
 SCHEDULE_KIND = "schedule"
 POLICY_KIND = "policy"
 OPERATOR_POLICY_KIND = "operator-policy"
+POLICY_KINDS = POLICY_KIND, OPERATOR_POLICY_KIND
 MQTT_INBOUND_KIND = "mqtt-inbound"
 MQTT_OUTBOUND_KIND = "mqtt-outbound"
 

@@ -11,7 +11,12 @@ from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from node.store.metadata.objects.model import OPERATOR_POLICY_KIND, POLICY_KIND, StoredObject
+from node.store.metadata.objects.model import (
+    OPERATOR_POLICY_KIND,
+    POLICY_KIND,
+    POLICY_KINDS,
+    StoredObject,
+)
 from node.store.metadata.policies.patterns import NamePattern, compile_pattern
 from node.store.metadata.policies.scope import Provenance, reaches
 from node.store.metadata.topics.model import namespace_of
@@ -160,7 +165,7 @@ def _with_mirrors(catalog: TopicTables, row: StoredObject) -> pb.Policy | None:
 
 def stored_policy(kind: str, key: str, value: bytes) -> pb.Policy | None:
     """Decodes a catalog object. Returns None unless it is a policy."""
-    if kind not in (POLICY_KIND, OPERATOR_POLICY_KIND):
+    if kind not in POLICY_KINDS:
         return None
     try:
         policy = pb.Policy.FromString(value)

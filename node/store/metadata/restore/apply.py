@@ -8,11 +8,16 @@ from dataclasses import replace
 from functools import reduce
 
 from cluster.controller.catalog import Handlers
-from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
+from cluster.controller.commands import CatalogRefused, CatalogReply, Done
 from node.store.metadata import kinds
 from node.store.metadata.copies import history_of
 from node.store.metadata.objects.apply import import_objects
 from node.store.metadata.objects.commands import ImportObjects
+from node.store.metadata.refusals import (
+    already_exists,
+    over_limit,
+    refusal,
+)
 from node.store.metadata.restore import commands as r
 from node.store.metadata.routing.tables import RoutingTables
 from node.store.metadata.security.model import (
@@ -41,9 +46,7 @@ def create_hidden_topic(tables: RoutingTables, command: r.CreateHiddenTopic) -> 
     if existing is not None:
         if existing.restored_by == mark:
             return TopicCreated(topic_id=existing.topic_id, already_existed=True)
-        return CatalogRefused(
-            reason=CatalogReason.ALREADY_EXISTS, message=f"topic {name} exists already"
-        )
+        return already_exists(f"topic {name} exists already")
     reply = create_topic(tables, command.topic)
     if (topic := tables.topic_by_name(name)) is not None:
         if command.growths:
@@ -64,13 +67,12 @@ def end_hidden_topic(tables: RoutingTables, command: r.EndHiddenTopic) -> Catalo
     topic = tables.topic_by_id(command.topic_id)
     if command.discards:
         if topic is not None and not topic.is_hidden:
-            message = f"topic {topic.name} has been restored completely"
-            return CatalogRefused(reason=CatalogReason.ALREADY_EXISTS, message=message)
+            return already_exists(f"topic {topic.name} has been restored completely")
         if topic is not None:
             _count_hidden(tables, topic, -1)
         return delete_topic(tables, DeleteTopic(topic_id=command.topic_id))
     if topic is None:
-        return CatalogRefused(reason=TopicReason.TOPIC_NOT_FOUND, message="the restore was aborted")
+        return refusal(TopicReason.TOPIC_NOT_FOUND, "the restore was aborted")
     if topic.is_hidden:
         # A subscription that the backup caught before it opened in an added partition opens now.
         number = tables.numbers.next_subscription
@@ -201,8 +203,7 @@ def refuse_rows(
             usage.append((len(tables.rows_of(kind.row_type)) + added[kind.row_type], *kind.limit))
     for count, limit, what in usage:
         if count > limit:
-            message = f"a cluster can have {limit} {what} at most"
-            return CatalogRefused(reason=CatalogReason.QUOTA, message=message)
+            return over_limit(f"a cluster can have {limit} {what} at most")
     return None
 
 

@@ -6,8 +6,13 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 
-from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply
+from cluster.controller.commands import CatalogReason, CatalogReply
 from node.store.metadata.objects.model import QUEUE_KIND
+from node.store.metadata.refusals import (
+    over_limit,
+    refusal,
+    stale,
+)
 from node.store.metadata.routing import commands as r
 from node.store.metadata.routing.model import (
     ALL_BINDINGS_BYTES_MAX,
@@ -25,9 +30,7 @@ from node.store.metadata.routing.model import (
 from node.store.metadata.routing.tables import RoutingTables
 from node.store.metadata.topics.model import is_short_name, is_topic_name, namespace_of
 
-_INVALID = CatalogRefused(
-    reason=CatalogReason.BAD_REQUEST, message="an exchange or a binding is not valid"
-)
+_INVALID = refusal(CatalogReason.BAD_REQUEST, "an exchange or a binding is not valid")
 
 
 def put_exchange(tables: RoutingTables, command: r.PutExchange) -> CatalogReply:
@@ -37,7 +40,7 @@ def put_exchange(tables: RoutingTables, command: r.PutExchange) -> CatalogReply:
     if (old := tables.exchange(new.namespace, new.name)) is None:
         return _add(tables, [new], [])
     if old.difference(new):
-        return _stale(f"exchange {new.name} has other settings")
+        return stale(f"exchange {new.name} has other settings")
     if new.default_alternate not in ((), old.default_alternate):
         tables.put(replace(old, default_alternate=new.default_alternate))
     return r.TopologyChanged(count=0)
@@ -47,7 +50,7 @@ def drop_exchange(tables: RoutingTables, command: r.DropExchange) -> CatalogRepl
     if (row := tables.exchanges.get(command.number)) is None:
         return r.TopologyChanged(count=0)
     if command.if_unused and tables.bindings_from(row.namespace, row.name):
-        return _stale(f"exchange {row.name} has bindings")
+        return stale(f"exchange {row.name} has bindings")
     tables.drop(row)
     return r.TopologyChanged(count=1)
 
@@ -59,7 +62,7 @@ def add_bindings(tables: RoutingTables, command: r.AddBindings) -> CatalogReply:
         if not _has_exchanges(tables, row, ()) or not _has_queue(
             tables, row, command.queue_objects
         ):
-            return _stale(f"{row.source} or {row.destination} was deleted")
+            return stale(f"{row.source} or {row.destination} was deleted")
     return _add(tables, [], _missing(tables, command.bindings))
 
 
@@ -117,8 +120,7 @@ def _add(
     bindings: Collection[StoredBinding],
 ) -> CatalogReply:
     if (limit := full_routing_limit(tables, len(exchanges), bindings)) is not None:
-        message = f"the cluster can have at most {limit[1]} {limit[0].replace('_', ' ')}"
-        return CatalogRefused(reason=CatalogReason.QUOTA, message=message)
+        return over_limit(f"the cluster can have at most {limit[1]} {limit[0].replace('_', ' ')}")
     for exchange in exchanges:
         number = tables.take_number("next_exchange", of=RoutingCounters)
         tables.put(replace(exchange, number=number))
@@ -179,7 +181,3 @@ def _is_valid_binding(row: StoredBinding) -> bool:
 
 def _fits(text: str) -> bool:
     return len(text.encode()) <= ROUTING_NAME_BYTES_MAX
-
-
-def _stale(message: str) -> CatalogRefused:
-    return CatalogRefused(reason=CatalogReason.STALE, message=message)

@@ -49,12 +49,8 @@ class RoutingTables(SecurityTables):
     def _clear(self) -> None:
         super()._clear()
         self._add(Table("routing_numbers", RoutingCounters, lambda _: 0, block_rows=1))
-        exchanges = self._add(
-            Table("routing_exchanges", StoredExchange, lambda row: row.number, block_rows=64)
-        )
-        bindings = self._add(
-            Table("routing_bindings", StoredBinding, lambda row: row.number, block_rows=64)
-        )
+        exchanges = self._add(Table("routing_exchanges", StoredExchange, block_rows=64))
+        bindings = self._add(Table("routing_bindings", StoredBinding, block_rows=64))
         self.exchanges: Mapping[int, StoredExchange] = exchanges.rows
         self.bindings: Mapping[int, StoredBinding] = bindings.rows
         self.binding_by_identity: Mapping[BindingIdentity, StoredBinding] = bindings.unique(
@@ -108,6 +104,7 @@ class RoutingTables(SecurityTables):
         return sorted({name for name, _ in (*self._exchange_by_name, *self._by_source)})
 
     def has_persistent_members(self, row: Subscription) -> bool:
+        """Returns whether this is the queue of an MQTT share that a persistent session is in."""
         stored = self.queue_object_of(row.subscription_id)
         return stored is not None and self.filters.has_members(stored.name)
 

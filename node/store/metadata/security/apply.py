@@ -5,7 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
-from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
+from cluster.controller.commands import CatalogRefused, CatalogReply, Done
+from node.store.metadata.refusals import (
+    already_exists,
+    over_limit,
+    refusal,
+)
 from node.store.metadata.security import commands as s
 from node.store.metadata.security.model import (
     ACLS_MAX,
@@ -29,8 +34,7 @@ def add_user(tables: SecurityTables, command: s.AddUser) -> CatalogReply:
     if (existing := tables.users.get(command.name)) is not None:
         if existing.request_id == command.request_id:
             return Done()
-        message = f"user {command.name} exists already"
-        return CatalogRefused(reason=CatalogReason.ALREADY_EXISTS, message=message)
+        return already_exists(f"user {command.name} exists already")
     if len(tables.users) >= USERS_MAX:
         return _full(f"a cluster can have {USERS_MAX} users")
     tables.put(
@@ -171,8 +175,8 @@ def change_quota(tables: SecurityTables, command: s.ChangeQuota) -> CatalogReply
 
 
 def _no_user(name: str) -> CatalogRefused:
-    return CatalogRefused(reason="USER_NOT_FOUND", message=f"there is no user {name[:200]!r}")
+    return refusal("USER_NOT_FOUND", f"there is no user {name[:200]!r}")
 
 
 def _full(message: str) -> CatalogRefused:
-    return CatalogRefused(reason=CatalogReason.QUOTA, message=f"{message} at most")
+    return over_limit(f"{message} at most")

@@ -32,10 +32,10 @@ class SecurityTables(TopicTables):
         super()._clear()
         self.access_changes += 1
         self._add(Table("security_numbers", SecurityCounters, lambda _: 0, block_rows=1))
-        users = self._add(Table("users", StoredUser, lambda row: row.number, block_rows=64))
-        tokens = self._add(Table("tokens", StoredToken, lambda row: row.number, block_rows=128))
-        acls = self._add(Table("user_acls", StoredAcl, lambda row: row.number, block_rows=128))
-        quotas = self._add(Table("quotas", StoredQuota, lambda row: row.number, block_rows=128))
+        users = self._add(Table("users", StoredUser, block_rows=64))
+        tokens = self._add(Table("tokens", StoredToken, block_rows=128))
+        acls = self._add(Table("user_acls", StoredAcl, block_rows=128))
+        quotas = self._add(Table("quotas", StoredQuota, block_rows=128))
         self.users_by_number: Mapping[int, StoredUser] = users.rows
         self.users: Mapping[str, StoredUser] = users.unique(lambda row: row.name)
         self.tokens: Mapping[str, StoredToken] = tokens.unique(lambda row: row.token_id)

@@ -5,8 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 from cluster.controller.apply_groups import create_groups, refuse_groups
-from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
+from cluster.controller.commands import CatalogRefused, CatalogReply, Done
 from cluster.controller.model import identity
+from node.store.metadata.refusals import (
+    bad_config,
+    over_limit,
+)
 from node.store.metadata.shared.commands import ForgetNotices, ReplaceSharedGroup
 from node.store.metadata.shared.model import SHARED_GROUPS, SHARED_TOPICS_MAX, TOPICS_PER_RUN
 from node.store.metadata.topics.commands import CreateTopic
@@ -23,10 +27,9 @@ def choose_slot(
     command's assignment. This is the last step of a creation that can be refused."""
     counters, pool = tables.shared.counters, tables.shared_groups()
     if command.partitions != 1:
-        return CatalogRefused(reason=CatalogReason.BAD_CONFIG, message="it has several partitions")
+        return bad_config("it has several partitions")
     if counters.topics >= SHARED_TOPICS_MAX:
-        message = f"the limit shared_topics_max of {SHARED_TOPICS_MAX} is reached"
-        return CatalogRefused(reason=CatalogReason.QUOTA, message=message)
+        return over_limit(f"the limit shared_topics_max of {SHARED_TOPICS_MAX} is reached")
     if given is not None:
         return given
     factor = command.replication_factor

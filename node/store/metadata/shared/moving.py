@@ -8,9 +8,14 @@ from __future__ import annotations
 from dataclasses import replace
 
 from cluster.controller.apply_operations import refuse_replica_move
-from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
+from cluster.controller.commands import CatalogRefused, CatalogReply, Done
 from cluster.controller.model import PARTITIONS_MAX, REPLICAS_MAX, CatalogGroup, ObservedReplicas
 from node.store.metadata.objects.model import ALL_OBJECTS_BYTES_MAX, OBJECTS_MAX
+from node.store.metadata.refusals import (
+    conflict,
+    over_limit,
+    stale,
+)
 from node.store.metadata.shared.commands import BeginMove, FinishMove
 from node.store.metadata.topics.apply import unknown_topic
 from node.store.metadata.topics.model import (
@@ -33,8 +38,7 @@ def begin_move(tables: TopicTables, command: BeginMove) -> CatalogReply:
     host = tables.host_group(topic.group_ids[0])
     assert host is not None, f"{topic.name} has no shared group"
     if not (voters := staying_voters(host)):
-        message = f"the replicas of the shared group of {topic.name} are being moved"
-        return CatalogRefused(reason=CatalogReason.STALE, message=message)
+        return stale(f"the replicas of the shared group of {topic.name} are being moved")
     first = tables.take_number("next_replica_id", len(voters))
     founders = tuple(range(first, first + len(voters)))
     sources = filter(None, map(host.replica, voters))
@@ -75,14 +79,13 @@ def finish_move(tables: TopicTables, command: FinishMove) -> CatalogReply:
 def refuse_move(tables: TopicTables, topic: Topic) -> CatalogRefused | None:
     """Returns a refusal if a shared topic cannot get a group of its own."""
     if topic.is_hidden:
-        message = f"topic {topic.name} is being restored from a backup"
-        return CatalogRefused(reason=CatalogReason.OPERATION_CONFLICT, message=message)
+        return conflict(f"topic {topic.name} is being restored from a backup")
     if (full := exceeded_limit(tables, topic)) is not None:
         message = (
             f"{topic.name} needs a Raft group of its own, but the limit {full[0]}_max of {full[1]}"
             " is reached"
         )
-        return CatalogRefused(reason=CatalogReason.QUOTA, message=message)
+        return over_limit(message)
     return None
 
 

@@ -11,12 +11,13 @@ from dataclasses import dataclass
 from cluster.controller.commands import CatalogCommand
 from node.store.metadata.objects.model import StoredObject
 
+RUNNING, QUEUED = range(2)  # the numbers of the two sweeps that can exist
 CHANGED_POLICIES_MAX = 256  # With more, a sweep wakes every topic.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sweep:
-    """Describes the running sweep, which has number 0, or the one that follows it, which has 1.
+    """Describes the RUNNING sweep, or the QUEUED one that will follow it.
 
     `policies` has the old and the new form of each changed policy, unless it `wakes_all`. The
     topics up to the name `after` are done. `version` is the catalog's when the sweep began.

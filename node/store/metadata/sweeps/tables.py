@@ -7,12 +7,20 @@ from dataclasses import replace
 
 from cluster.controller.commands import CatalogReply, Done
 from cluster.controller.table import Table
-from node.store.metadata.objects.model import OPERATOR_POLICY_KIND, POLICY_KIND, StoredObject
+from node.store.metadata.objects.model import (
+    POLICY_KINDS,
+    StoredObject,
+)
 from node.store.metadata.routing.tables import RoutingTables
-from node.store.metadata.sweeps.model import CHANGED_POLICIES_MAX, AdvanceSweep, Sweep, WakeAll
+from node.store.metadata.sweeps.model import (
+    CHANGED_POLICIES_MAX,
+    QUEUED,
+    RUNNING,
+    AdvanceSweep,
+    Sweep,
+    WakeAll,
+)
 from node.store.metadata.topics.model import namespace_of
-
-_POLICY_KINDS = POLICY_KIND, OPERATOR_POLICY_KIND
 
 
 class SweepTables(RoutingTables):
@@ -20,16 +28,16 @@ class SweepTables(RoutingTables):
 
     def _clear(self) -> None:
         super()._clear()
-        self._sweeps = self._add(Table("sweeps", Sweep, lambda row: row.number, block_rows=1))
+        self._sweeps = self._add(Table("sweeps", Sweep, block_rows=1))
         self.sweeps: Mapping[int, Sweep] = self._sweeps.rows
 
     def put(self, row: object) -> None:
-        if isinstance(row, StoredObject) and row.kind in _POLICY_KINDS:
+        if isinstance(row, StoredObject) and row.kind in POLICY_KINDS:
             self._policy_changed(row)
         super().put(row)
 
     def drop(self, row: object) -> None:
-        if isinstance(row, StoredObject) and row.kind in _POLICY_KINDS:
+        if isinstance(row, StoredObject) and row.kind in POLICY_KINDS:
             self._policy_changed(row)
         super().drop(row)
 
@@ -39,12 +47,12 @@ class SweepTables(RoutingTables):
 
     def move_sweep(self, after: str) -> None:
         """Does not count among the `edits`, each of which makes services review their caches."""
-        self._sweeps.put(replace(self.sweeps[0], after=after))
+        self._sweeps.put(replace(self.sweeps[RUNNING], after=after))
         self.changed = True
 
     def request_sweep(self, policies: Iterable[StoredObject], *, wakes_all: bool = False) -> None:
         """Leaves the running sweep alone, so that frequent changes cannot keep it from ending."""
-        number = min(len(self.sweeps), 1)
+        number = QUEUED if self.sweeps else RUNNING
         sweep = self.sweeps.get(number) or Sweep(number=number, version=self.version)
         changed = tuple(dict.fromkeys((*sweep.policies, *policies)))
         if wakes_all or sweep.wakes_all or len(changed) > CHANGED_POLICIES_MAX:
@@ -60,7 +68,7 @@ def wake_all(tables: SweepTables, _command: WakeAll) -> CatalogReply:
 
 
 def advance_sweep(tables: SweepTables, command: AdvanceSweep) -> CatalogReply:
-    sweep = tables.sweeps.get(0)
+    sweep = tables.sweeps.get(RUNNING)
     if sweep is None or (sweep.version, sweep.after) != (command.version, command.before):
         return Done()
     for topic in map(tables.topic, command.topics):
@@ -68,9 +76,9 @@ def advance_sweep(tables: SweepTables, command: AdvanceSweep) -> CatalogReply:
             tables.shared.add_notice(topic)
     if command.after:
         tables.move_sweep(command.after)
-    elif (following := tables.sweeps.get(1)) is not None:
+    elif (following := tables.sweeps.get(QUEUED)) is not None:
         tables.drop(following)
-        tables.put(replace(following, number=0, version=tables.version))
+        tables.put(replace(following, number=RUNNING, version=tables.version))
     else:
         tables.drop(sweep)
     return Done()

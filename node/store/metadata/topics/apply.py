@@ -15,29 +15,19 @@ from cluster.controller.apply_operations import start_replication_change
 from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
 from cluster.controller.model import identity
 from node.store.metadata.holding_queues import holding_topic
+from node.store.metadata.refusals import (
+    already_exists,
+    bad_config,
+    bad_name,
+    conflict,
+    over_limit,
+    refusal,
+    stale,
+)
 from node.store.metadata.security.tables import SecurityTables
 from node.store.metadata.shared.apply import choose_slot
 from node.store.metadata.shared.model import instance_id
-from node.store.metadata.topics.commands import (
-    AdvanceVersion,
-    AllocateProducerIds,
-    AlterSubscription,
-    AlterTopic,
-    CreateSubscription,
-    CreateTopic,
-    DeleteSubscription,
-    DeleteTopic,
-    NamedProducerOpened,
-    OpenNamedProducer,
-    ProducerIdsAllocated,
-    RaiseReplication,
-    SetIdleMarks,
-    SubscriptionAltered,
-    SubscriptionCreated,
-    TopicAltered,
-    TopicCreated,
-    TopicReason,
-)
+from node.store.metadata.topics import commands as t
 from node.store.metadata.topics.model import (
     COORDINATOR_VERSIONS,
     EPOCH_MAX,
@@ -65,14 +55,11 @@ from node.store.metadata.topics.model import (
 )
 from node.store.metadata.topics.tables import TopicTables
 
-LONG_SETTINGS = CatalogRefused(
-    reason=CatalogReason.BAD_CONFIG,
-    message=f"the settings have more than {SETTINGS_BYTES_MAX} bytes",
-)
+LONG_SETTINGS = bad_config(f"the settings have more than {SETTINGS_BYTES_MAX} bytes")
 
 
 def create_topic(
-    tables: SecurityTables, command: CreateTopic, given_slot: int | None = None
+    tables: SecurityTables, command: t.CreateTopic, given_slot: int | None = None
 ) -> CatalogReply:
     """`given_slot` names an existing shared group for a shared topic."""
     version = COORDINATOR_VERSIONS.get(command.name)
@@ -112,10 +99,10 @@ def create_topic(
             is_shared=command.is_shared,
         )
     )
-    return TopicCreated(topic_id=topic_id, already_existed=False)
+    return t.TopicCreated(topic_id=topic_id, already_existed=False)
 
 
-def _refuse_groups(tables: TopicTables, command: CreateTopic) -> CatalogRefused | None:
+def _refuse_groups(tables: TopicTables, command: t.CreateTopic) -> CatalogRefused | None:
     return refuse_groups(
         tables,
         partitions=command.partitions,
@@ -124,24 +111,21 @@ def _refuse_groups(tables: TopicTables, command: CreateTopic) -> CatalogRefused 
     )
 
 
-def alter_topic(tables: TopicTables, command: AlterTopic) -> CatalogReply:
+def alter_topic(tables: TopicTables, command: t.AlterTopic) -> CatalogReply:
     topic = tables.topic_by_id(command.topic_id)
     if topic is None:
         return unknown_topic(tables, command.topic_id)
     factor = command.replication_factor or topic.replication_factor
     if (topic.settings, topic.replication_factor) == (command.settings, factor):
-        return TopicAltered(settings_version=topic.settings_version, operation_id="")
+        return t.TopicAltered(settings_version=topic.settings_version, operation_id="")
     if command.settings_version != topic.settings_version:
-        return _refused(
-            CatalogReason.STALE,
-            f"topic {topic.name} is at settings version {topic.settings_version}",
-        )
+        return stale(f"topic {topic.name} is at settings version {topic.settings_version}")
     if len(command.settings) > SETTINGS_BYTES_MAX:
         return LONG_SETTINGS
     operation_id = ""
     if factor != topic.replication_factor:
         if topic.is_shared:  # The factor of the shared groups has changed meanwhile.
-            return _refused(CatalogReason.STALE, f"{topic.name} has the factor of its shared group")
+            return stale(f"{topic.name} has the factor of its shared group")
         started = start_replication_change(tables, topic, factor)
         if isinstance(started, CatalogRefused):
             return started
@@ -155,7 +139,7 @@ def alter_topic(tables: TopicTables, command: AlterTopic) -> CatalogReply:
             replication_factor=factor,
         )
     )
-    return TopicAltered(settings_version=version, operation_id=operation_id)
+    return t.TopicAltered(settings_version=version, operation_id=operation_id)
 
 
 def may_raise_replication(tables: TopicTables, topic: Topic, factor: int) -> bool:
@@ -166,7 +150,7 @@ def may_raise_replication(tables: TopicTables, topic: Topic, factor: int) -> boo
     return not topic.is_shared and refuse_replication(tables, factor, added=added) is None
 
 
-def raise_replication(tables: TopicTables, command: RaiseReplication) -> CatalogReply:
+def raise_replication(tables: TopicTables, command: t.RaiseReplication) -> CatalogReply:
     """Starts no operations, because thousands of topics would fill their list for a day."""
     factor = command.replication_factor
     for topic_id, version in zip(command.topic_ids, command.settings_versions, strict=False):
@@ -179,17 +163,17 @@ def raise_replication(tables: TopicTables, command: RaiseReplication) -> Catalog
     return Done()
 
 
-def delete_topic(tables: TopicTables, command: DeleteTopic) -> CatalogReply:
+def delete_topic(tables: TopicTables, command: t.DeleteTopic) -> CatalogReply:
     topic = tables.topic_by_id(command.topic_id)
     if topic is None:
         if tables.was_deleted(command.topic_id):
             return Done()
         return unknown_topic(tables, command.topic_id)
     if topic.name == SHARED_TOPIC:
-        return _refused(CatalogReason.OPERATION_CONFLICT, f"{topic.name} holds the shared topics")
+        return conflict(f"{topic.name} holds the shared topics")
     has_holding_queues = tables.counters.machine_version >= features.DELAYED_TOPICS
     if has_holding_queues and (holding := holding_topic(tables, topic.name)) is not None:
-        delete_topic(tables, DeleteTopic(topic_id=holding.topic_id))
+        delete_topic(tables, t.DeleteTopic(topic_id=holding.topic_id))
     if not topic.is_shared:
         delete_groups(tables, topic)
     for row in tables.objects_of_topic(topic.topic_id):
@@ -201,19 +185,17 @@ def delete_topic(tables: TopicTables, command: DeleteTopic) -> CatalogReply:
     return Done()
 
 
-def create_subscription(tables: TopicTables, command: CreateSubscription) -> CatalogReply:
+def create_subscription(tables: TopicTables, command: t.CreateSubscription) -> CatalogReply:
     topic = tables.topic_by_id(command.topic_id)
     if topic is None:
         return unknown_topic(tables, command.topic_id)
     existing = tables.subscription_by_name(topic.number, command.name)
     if existing is not None:
         if (existing.kind, existing.settings) == (command.kind, command.settings):
-            return SubscriptionCreated(
+            return t.SubscriptionCreated(
                 subscription_id=existing.subscription_id, already_existed=True
             )
-        return _refused(
-            CatalogReason.ALREADY_EXISTS, f"subscription {command.name} has other settings"
-        )
+        return already_exists(f"subscription {command.name} has other settings")
     if (refused := refuse_subscription(tables, topic.number, command)) is not None:
         return refused
     number = tables.take_number("next_subscription", of=TopicCounters)
@@ -231,20 +213,20 @@ def create_subscription(tables: TopicTables, command: CreateSubscription) -> Cat
             created_at_ms=tables.counters.wall_ms,
         )
     )
-    return SubscriptionCreated(subscription_id=subscription_id, already_existed=False)
+    return t.SubscriptionCreated(subscription_id=subscription_id, already_existed=False)
 
 
 def refuse_subscription(
-    tables: TopicTables, topic: int, command: CreateSubscription, *, is_shared: bool = False
+    tables: TopicTables, topic: int, command: t.CreateSubscription, *, is_shared: bool = False
 ) -> CatalogRefused | None:
     """Returns a refusal if the subscription cannot be added to the topic with this number."""
     if not is_short_name(command.name):
-        return _refused(TopicReason.BAD_NAME, f"not a subscription name: {command.name[:200]!r}")
+        return bad_name(f"not a subscription name: {command.name[:200]!r}")
     if max(len(command.settings), len(command.start)) > SETTINGS_BYTES_MAX:
         return LONG_SETTINGS
     for name, limit, count in subscription_limits(tables, topic, command.kind, is_shared=is_shared):
         if count >= limit:
-            return _refused(CatalogReason.QUOTA, f"the limit {name}_max of {limit} is reached")
+            return over_limit(f"the limit {name}_max of {limit} is reached")
     return None
 
 
@@ -271,27 +253,25 @@ def subscription_limits(
     ]
 
 
-def alter_subscription(tables: TopicTables, command: AlterSubscription) -> CatalogReply:
+def alter_subscription(tables: TopicTables, command: t.AlterSubscription) -> CatalogReply:
     old = tables.subscription_by_id(command.subscription_id)
     if old is None:
-        return _refused(TopicReason.SUBSCRIPTION_NOT_FOUND, f"no {command.subscription_id}")
+        return refusal(t.TopicReason.SUBSCRIPTION_NOT_FOUND, f"no {command.subscription_id}")
     if old.settings == command.settings:
-        return SubscriptionAltered(settings_version=old.settings_version)
+        return t.SubscriptionAltered(settings_version=old.settings_version)
     if command.settings_version != old.settings_version:
-        return _refused(
-            CatalogReason.STALE, f"{old.name} is at settings version {old.settings_version}"
-        )
+        return stale(f"{old.name} is at settings version {old.settings_version}")
     if len(command.settings) > SETTINGS_BYTES_MAX:
         return LONG_SETTINGS
     version = old.settings_version + 1
     tables.put(replace(old, settings=command.settings, settings_version=version))
-    return SubscriptionAltered(settings_version=version)
+    return t.SubscriptionAltered(settings_version=version)
 
 
-def delete_subscription(tables: TopicTables, command: DeleteSubscription) -> CatalogReply:
+def delete_subscription(tables: TopicTables, command: t.DeleteSubscription) -> CatalogReply:
     old = tables.subscription_by_id(command.subscription_id)
     if old is None:
-        return _refused(TopicReason.SUBSCRIPTION_NOT_FOUND, f"no {command.subscription_id}")
+        return refusal(t.TopicReason.SUBSCRIPTION_NOT_FOUND, f"no {command.subscription_id}")
     topic = tables.topic(old.topic)
     assert topic is not None, f"{old.subscription_id} has no topic"
     for row in tables.objects_of_topic(topic.topic_id):
@@ -301,7 +281,7 @@ def delete_subscription(tables: TopicTables, command: DeleteSubscription) -> Cat
     return Done()
 
 
-def set_idle_marks(tables: TopicTables, command: SetIdleMarks) -> CatalogReply:
+def set_idle_marks(tables: TopicTables, command: t.SetIdleMarks) -> CatalogReply:
     for mark in command.marks:
         if mark.digest and tables.subscription(mark.subscription) is not None:
             tables.put(mark)
@@ -316,30 +296,27 @@ def _drop_subscription(tables: TopicTables, row: Subscription) -> None:
     tables.drop(row)
 
 
-def allocate_producer_ids(tables: TopicTables, command: AllocateProducerIds) -> CatalogReply:
+def allocate_producer_ids(tables: TopicTables, command: t.AllocateProducerIds) -> CatalogReply:
     if not 1 <= command.count <= PRODUCER_IDS_MAX:
-        return _refused(
+        return refusal(
             CatalogReason.BAD_REQUEST, f"count {command.count} not in 1..{PRODUCER_IDS_MAX}"
         )
     if tables.numbers.next_producer_id + command.count > NUMBER_MAX:
-        return _refused(CatalogReason.QUOTA, "producer ids are used up")
+        return over_limit("producer ids are used up")
     first = tables.take_number("next_producer_id", command.count, of=TopicCounters)
-    return ProducerIdsAllocated(first=first, count=command.count)
+    return t.ProducerIdsAllocated(first=first, count=command.count)
 
 
-def open_named_producer(tables: TopicTables, command: OpenNamedProducer) -> CatalogReply:
+def open_named_producer(tables: TopicTables, command: t.OpenNamedProducer) -> CatalogReply:
     known = tables.producer(command.name)
     if known is None and not is_topic_name(command.name):
-        return _refused(TopicReason.BAD_NAME, f"not a producer name: {command.name[:200]!r}")
+        return bad_name(f"not a producer name: {command.name[:200]!r}")
     if known is None and tables.producer_count >= NAMED_PRODUCERS_MAX:
-        return _refused(
-            CatalogReason.QUOTA,
-            f"the cluster has {NAMED_PRODUCERS_MAX} named producers, the maximum",
-        )
+        return over_limit(f"the cluster has {NAMED_PRODUCERS_MAX} named producers, the maximum")
     owner = known.owner if known is not None else ""
     if command.owner and owner not in ("", command.owner) and not command.takes_over:
-        return _refused(
-            TopicReason.PERMISSION_DENIED,
+        return refusal(
+            t.TopicReason.PERMISSION_DENIED,
             f"the producer name {command.name} belongs to another principal",
         )
     if known is not None and known.epoch < EPOCH_MAX:
@@ -347,7 +324,7 @@ def open_named_producer(tables: TopicTables, command: OpenNamedProducer) -> Cata
     elif tables.numbers.next_producer_id < NUMBER_MAX:
         producer_id, epoch = tables.take_number("next_producer_id", of=TopicCounters), 1
     else:
-        return _refused(CatalogReason.QUOTA, "producer ids are used up")
+        return over_limit("producer ids are used up")
     if known is not None:
         tables.drop(known)  # The name gets a new id if its epochs are exhausted.
     tables.put(
@@ -359,38 +336,35 @@ def open_named_producer(tables: TopicTables, command: OpenNamedProducer) -> Cata
             owner=command.owner or owner,
         )
     )
-    return NamedProducerOpened(producer_id=producer_id, epoch=epoch)
+    return t.NamedProducerOpened(producer_id=producer_id, epoch=epoch)
 
 
-def advance_version(tables: TopicTables, command: AdvanceVersion) -> CatalogReply:
+def advance_version(tables: TopicTables, command: t.AdvanceVersion) -> CatalogReply:
     tables.put(tables.counters)
     return Done()
 
 
-def _existing_topic(topic: Topic, command: CreateTopic) -> CatalogReply:
+def _existing_topic(topic: Topic, command: t.CreateTopic) -> CatalogReply:
     stored = (topic.partitions, topic.replication_factor, topic.settings)
     if stored == (command.partitions, command.replication_factor, command.settings):
-        return TopicCreated(topic_id=topic.topic_id, already_existed=True)
-    return _refused(CatalogReason.ALREADY_EXISTS, f"topic {topic.name} has other settings")
+        return t.TopicCreated(topic_id=topic.topic_id, already_existed=True)
+    return already_exists(f"topic {topic.name} has other settings")
 
 
-def _refuse_topic(tables: SecurityTables, command: CreateTopic) -> CatalogRefused | None:
+def _refuse_topic(tables: SecurityTables, command: t.CreateTopic) -> CatalogRefused | None:
     if not is_topic_name(command.name):
-        return _refused(TopicReason.BAD_NAME, f"not a topic name: {command.name[:401]!r}")
+        return bad_name(f"not a topic name: {command.name[:401]!r}")
     if tables.hidden_topic(command.name) is not None:
-        return _refused(
-            CatalogReason.OPERATION_CONFLICT,
+        return conflict(
             f"topic {command.name} is being restored from a backup; complete the restore, or end"
-            " it with `quorumq backup abort`",
+            " it with `quorumq backup abort`"
         )
     if not 1 <= command.partitions <= PARTITIONS_PER_TOPIC_MAX:
-        return _refused(
-            CatalogReason.BAD_CONFIG, f"partitions is not within 1 to {PARTITIONS_PER_TOPIC_MAX}"
-        )
+        return bad_config(f"partitions is not within 1 to {PARTITIONS_PER_TOPIC_MAX}")
     if len(command.settings) > SETTINGS_BYTES_MAX:
         return LONG_SETTINGS
     if tables.topic_count >= TOPICS_MAX and not command.is_shared:
-        return _refused(CatalogReason.QUOTA, f"the cluster has {TOPICS_MAX} topics, the maximum")
+        return over_limit(f"the cluster has {TOPICS_MAX} topics, the maximum")
     return refuse_over_quota(tables, command.name, command.partitions)
 
 
@@ -401,19 +375,14 @@ def refuse_over_quota(tables: SecurityTables, topic_name: str, added: int) -> Ca
     if quota is not None and quota.partitions_max:
         used = tables.partitions_in(namespace)
         if used + added > quota.partitions_max:
-            return _refused(
-                CatalogReason.QUOTA,
+            return over_limit(
                 f"namespace {namespace} has {used} partitions, and its quota is"
-                f" {quota.partitions_max}",
+                f" {quota.partitions_max}"
             )
     return None
 
 
 def unknown_topic(tables: TopicTables, topic_id: str) -> CatalogRefused:
     if tables.was_deleted(topic_id):
-        return _refused(TopicReason.TOPIC_REPLACED, f"topic {topic_id} was deleted")
-    return _refused(TopicReason.TOPIC_NOT_FOUND, f"there is no topic {topic_id}")
-
-
-def _refused(reason: CatalogReason | TopicReason, message: str) -> CatalogRefused:
-    return CatalogRefused(reason=reason, message=message)
+        return refusal(t.TopicReason.TOPIC_REPLACED, f"topic {topic_id} was deleted")
+    return refusal(t.TopicReason.TOPIC_NOT_FOUND, f"there is no topic {topic_id}")

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import struct
 from dataclasses import replace
 
 from cluster.controller.apply_groups import create_groups, refuse_groups
 from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
+from node.store.metadata.refusals import (
+    bad_config,
+    conflict,
+    over_limit,
+)
 from node.store.metadata.security.tables import SecurityTables
 from node.store.metadata.topics.apply import refuse_over_quota, unknown_topic
 from node.store.metadata.topics.commands import BeginGrowth, FinishGrowth
@@ -16,7 +22,7 @@ from node.store.metadata.topics.model import (
     Topic,
     TopicGrowth,
 )
-import struct
+
 _SLOTS_PER_PARTITION_MIN = 32  # so that the shares of two partitions differ by 3% at most
 
 
@@ -27,8 +33,7 @@ def begin_growth(tables: SecurityTables, command: BeginGrowth) -> CatalogReply:
     if topic.pending_partitions or command.partitions <= topic.partitions:
         return Done()
     if topic.is_shared or topic.name == SHARED_TOPIC:
-        message = f"partitions cannot be added to {topic.name} while it uses shared groups"
-        return CatalogRefused(reason=CatalogReason.OPERATION_CONFLICT, message=message)
+        return conflict(f"partitions cannot be added to {topic.name} while it uses shared groups")
     if refused := refuse_growth(tables, topic, command.partitions, command.assignment):
         return refused
     tables.put(replace(topic, pending_partitions=command.partitions))
@@ -93,11 +98,10 @@ def refuse_growth(
 ) -> CatalogRefused | None:
     """Returns a refusal if the topic cannot grow to this many partitions."""
     if partitions > PARTITIONS_PER_TOPIC_MAX:
-        message = f"partitions is not within 1 to {PARTITIONS_PER_TOPIC_MAX}"
-        return CatalogRefused(reason=CatalogReason.BAD_CONFIG, message=message)
+        return bad_config(f"partitions is not within 1 to {PARTITIONS_PER_TOPIC_MAX}")
     if len(topic.growths) >= GROWTHS_MAX:
         message = f"partitions have been added to {topic.name} {GROWTHS_MAX} times, the maximum"
-        return CatalogRefused(reason=CatalogReason.QUOTA, message=message)
+        return over_limit(message)
     added = partitions - topic.partitions
     return refuse_over_quota(tables, topic.name, added) or refuse_groups(
         tables, partitions=added, replication_factor=topic.replication_factor, assignment=assignment

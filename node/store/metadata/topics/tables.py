@@ -9,8 +9,7 @@ from cluster.controller.table import Table
 from cluster.controller.tables import Changes, Tables
 from node.store.metadata.mirrors.model import StoredMirror
 from node.store.metadata.objects.model import (
-    OPERATOR_POLICY_KIND,
-    POLICY_KIND,
+    POLICY_KINDS,
     QUEUE_KIND,
     ObjectCounters,
     StoredObject,
@@ -77,19 +76,11 @@ class TopicTables(Tables):
         self._forget_policies()
         self._numbers = self._add(Table("numbers", TopicCounters, lambda _: 0, block_rows=1))
         self._sorted_names: list[str] | None = None
-        self._topics = self._add(Table("topics", Topic, lambda row: row.number, block_rows=16))
+        self._topics = self._add(Table("topics", Topic, block_rows=16))
         self._deleted_topics = self._add(
-            Table(
-                "deleted_topics",
-                DeletedTopic,
-                lambda row: row.number,
-                block_rows=256,
-                rows_max=DELETED_TOPICS_MAX,
-            )
+            Table("deleted_topics", DeletedTopic, block_rows=256, rows_max=DELETED_TOPICS_MAX)
         )
-        self._subscriptions = self._add(
-            Table("subscriptions", Subscription, lambda row: row.number, block_rows=32)
-        )
+        self._subscriptions = self._add(Table("subscriptions", Subscription, block_rows=32))
         self._producers = self._add(
             Table("producers", NamedProducer, lambda row: row.producer_id, block_rows=1024)
         )
@@ -122,7 +113,7 @@ class TopicTables(Tables):
 
     def _add_objects(self) -> None:
         self._add(Table("object_numbers", ObjectCounters, lambda _: 0, block_rows=1))
-        objects = self._add(Table("objects", StoredObject, lambda row: row.number, block_rows=16))
+        objects = self._add(Table("objects", StoredObject, block_rows=16))
         # By kind and name. This includes the objects of hidden topics.
         self.objects: Mapping[tuple[str, str], StoredObject] = _Objects(
             objects.unique(lambda row: (row.kind, row.name)), self.shared
@@ -159,7 +150,7 @@ class TopicTables(Tables):
         self.object_bytes += len(new.value if new else b"") - len(old.value if old else b"")
         self.object_changes += 1
         for row in filter(None, (old, new)):
-            if row.kind in (POLICY_KIND, OPERATOR_POLICY_KIND):
+            if row.kind in POLICY_KINDS:
                 self._forget_policies()
             elif row.kind == QUEUE_KIND:
                 self._sorted_names = None
@@ -178,10 +169,6 @@ class TopicTables(Tables):
         """Returns the mirrors to whose copies a definition is confined, or the mirror of a topic.
         There are none for what is this cluster's own."""
         return []
-
-    def has_persistent_members(self, row: Subscription) -> bool:
-        """Returns whether this is the queue of an MQTT share that a persistent session is in."""
-        return False
 
     def put(self, row: object) -> None:
         self.note_change(row)

@@ -30,7 +30,7 @@ from node.partition.commands import (
 )
 from node.store.replica import codec
 from node.store.replica.attention import Attention
-from node.store.replica.store import PartitionStore, row_bytes, row_columns, row_features
+from node.store.replica.store import NodeTime, PartitionStore, row_bytes, row_columns, row_features
 from node.store.storage.checkpoints import CheckpointStore
 from node.store.storage.engine import RocksEngine
 from node.store.storage.raft_log import RaftLog
@@ -72,9 +72,9 @@ class Node:
             group_id=GROUP,
             reader=self.engine,
             log=self.log,
-            clock=self.clock,
-            clock_offset_ms=lambda: self.clock_offset_ms,
-            clock_skew_ms_max=500,
+            time=NodeTime(
+                clock=self.clock, offset_ms=lambda: self.clock_offset_ms, skew_ms_max=500
+            ),
             counters=self.counters,
             machine_version=features.MACHINE_VERSION,
             attention=Attention(),

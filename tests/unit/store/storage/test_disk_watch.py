@@ -17,6 +17,11 @@ FREE_MIN = 1_000
 SLOW_MS = 1_500
 
 
+async def check(watch):
+    await watch.check_space()
+    await watch.check_latency()
+
+
 class FakeDisk:
     def __init__(self) -> None:
         self.free = 10 * FREE_MIN
@@ -78,7 +83,7 @@ class Harness:
         """One a second, as `run` does."""
         for _ in range(count):
             before_each()
-            await self.watch.check()
+            await check(self.watch)
             await asyncio.sleep(1)
 
 
@@ -86,7 +91,7 @@ def test_a_full_disk_takes_no_appends_and_leads_nothing_until_there_is_room_agai
     async def scenario(_: Random) -> None:
         harness = Harness()
         disk, watch = harness.disk, harness.watch
-        await watch.check()
+        await check(watch)
         assert (watch.full, harness.avoids_leadership, harness.hand_overs) == (False, False, 0)
 
         disk.free = FREE_MIN - 1
@@ -95,11 +100,11 @@ def test_a_full_disk_takes_no_appends_and_leads_nothing_until_there_is_room_agai
         assert harness.disk_full, "the others are to know"
 
         disk.free = FREE_MIN + 1  # not enough to count as room again
-        await watch.check()
+        await check(watch)
         assert watch.full
 
         disk.free = 2 * FREE_MIN
-        await watch.check()
+        await check(watch)
         assert (watch.full, harness.avoids_leadership, disk.ballasts_restored) == (False, False, 1)
         assert not harness.disk_full
 
@@ -182,7 +187,7 @@ def test_the_log_tells_of_a_disk_that_hangs(caplog: pytest.LogCaptureFixture) ->
         harness = Harness()
         for running_s in (0.0, 4.0, 6.0, 7.0, 0.0, 1.0):
             harness.disk.running_s = running_s
-            await harness.watch.check()
+            await check(harness.watch)
 
     run_simulation(scenario, 1)
     assert [record.getMessage() for record in caplog.records] == [

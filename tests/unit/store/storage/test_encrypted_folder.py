@@ -18,7 +18,7 @@ from node.base.rpc.call import Deadline
 from node.base.startup import DataFolderUnusable, NewerFormat, WrongKey
 from node.store.salvage.checksums import Damage
 from node.store.salvage.rows import SurvivingRows
-from node.store.storage import conversion, data_key, keys
+from node.store.storage import conversion, data_key, durability, keys
 from node.store.storage import folder as folders
 from node.store.storage.encryption import Encryption
 from node.store.storage.engine import EngineSettings, RocksEngine
@@ -270,7 +270,7 @@ async def test_a_conversion_continues_after_a_crash(path, tmp_path, source, step
 async def test_turning_it_on_survives_a_crash_between_its_files(path, source, syncs, monkeypatch):
     rows, count = clear_folder(path, 4), itertools.count()
     with monkeypatch.context() as patch:
-        for module in (data_key, folders):
+        for module in (durability, folders):
             patch.setattr(module, "sync_directory", lambda _: 1 / (syncs - next(count)))
         with pytest.raises(ZeroDivisionError):
             opened(path, source)

@@ -11,7 +11,7 @@ from node.base.records.ingest import FEATURES
 from node.partition import commands as c
 from node.store.replica import codec, offloads
 from node.store.replica.attention import Attention
-from node.store.replica.store import PartitionStore
+from node.store.replica.store import NodeTime, PartitionStore
 from node.store.replica.tiered import Tiering
 from node.store.storage.checkpoints import CheckpointStore
 from node.store.storage.raft_log import RaftLog
@@ -44,9 +44,7 @@ class Replica:
             group_id=GROUP,
             reader=self.engine,
             log=self.log,
-            clock=self.clock,
-            clock_offset_ms=int,
-            clock_skew_ms_max=500,
+            time=NodeTime(clock=self.clock, offset_ms=int, skew_ms_max=500),
             counters=NodeCounters(),
             machine_version=features.MACHINE_VERSION,
             attention=Attention(),
