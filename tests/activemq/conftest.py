@@ -1,53 +1,26 @@
-"""Provides the cluster that the tests share, and a real ActiveMQ for those in `parity/`.
-
-All tests share one event loop, because the poller of grpc.aio keeps closed loops alive.
-"""
+"""Provides the cluster that the tests share, and a real ActiveMQ for those in `parity/`."""
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import AsyncIterator
-from pathlib import Path
-from uuid import uuid4
 
 import pytest
 import pytest_asyncio
 
 from bench.compare.activemq_server import ActivemqServer, activemq_server
-from node.local_cluster import LocalCluster
 from node.local_node import free_ports
-from quorumq import Client, connect
 from tests.integration.forks import forked_nodes
 from tests.kafka.java_tools import JAVA
 from tests.operations.programs import CACHE
+from tests.real_nodes import client, cluster, cluster_fixture, in_one_event_loop, name
 
-__all__ = ["forked_nodes"]
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    for item in items:
-        is_async = inspect.iscoroutinefunction(getattr(item, "function", None))
-        if is_async and item.path.is_relative_to(Path(__file__).parent):
-            item.add_marker(pytest.mark.asyncio(loop_scope="session"), append=False)
+__all__ = ["client", "cluster", "forked_nodes", "name"]
 
 
-@pytest_asyncio.fixture(scope="session", loop_scope="session")
-async def shared_cluster() -> AsyncIterator[LocalCluster]:
-    async with LocalCluster(activemq=True, amqp=True) as cluster:
-        yield cluster
+pytest_collection_modifyitems = in_one_event_loop(__file__)
 
 
-@pytest_asyncio.fixture(loop_scope="session")
-async def cluster(shared_cluster: LocalCluster) -> LocalCluster:
-    """Three running nodes with default settings."""
-    await shared_cluster.start()
-    return shared_cluster
-
-
-@pytest_asyncio.fixture(loop_scope="session")
-async def client(cluster: LocalCluster) -> AsyncIterator[Client]:
-    async with await connect(cluster.servers) as client:
-        yield client
+shared_cluster = cluster_fixture(activemq=True, amqp=True, scope="session")
 
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
@@ -56,9 +29,3 @@ async def activemq(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Ac
     folder = tmp_path_factory.mktemp("activemq")
     async with activemq_server(CACHE, folder, free_ports(2), JAVA) as server:
         yield server
-
-
-@pytest.fixture
-def name() -> str:
-    """A name for destinations that no other test has."""
-    return f"t{uuid4().hex[:12]}"

@@ -1,41 +1,27 @@
-"""Clusters of real processes. A shared one is reset before each test that uses it.
-
-All tests here run in one event loop: grpc.aio's poller, one for the process, does not forget a loop
-that is closed.
-"""
+"""Clusters of real processes. A shared one is reset before each test that uses it."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
-from pathlib import Path
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 import pytest_asyncio
 
 from node.local_cluster import LocalCluster
-from quorumq import Client, connect
+from quorumq import connect
 from tests.integration.forks import forked_nodes
+from tests.real_nodes import client, cluster_fixture, in_one_event_loop, name
 
-__all__ = ["forked_nodes"]
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    for item in items:
-        if item.path.is_relative_to(Path(__file__).parent):
-            item.add_marker(pytest.mark.asyncio(loop_scope="session"), append=False)
+__all__ = ["client", "forked_nodes", "name"]
 
 
-@pytest_asyncio.fixture(scope="session", loop_scope="session")
-async def shared_cluster() -> AsyncIterator[LocalCluster]:
-    async with LocalCluster(http=True) as cluster:
-        yield cluster
+pytest_collection_modifyitems = in_one_event_loop(__file__)
 
 
-@pytest_asyncio.fixture(scope="session", loop_scope="session")
-async def shared_node() -> AsyncIterator[LocalCluster]:
-    async with LocalCluster(1) as cluster:
-        yield cluster
+shared_cluster = cluster_fixture(http=True, scope="session")
+shared_node = cluster_fixture(1, scope="session")
+shared_secure_node = cluster_fixture(1, secure=True, mqtt=True, scope="session")
 
 
 async def _reset(cluster: LocalCluster) -> LocalCluster:
@@ -43,7 +29,7 @@ async def _reset(cluster: LocalCluster) -> LocalCluster:
     for node_id in cluster.running:
         cluster.resume(node_id)
     await cluster.start()
-    async with await connect(cluster.servers) as client:
+    async with await connect(cluster.servers, **cluster.client_options) as client:
         for topic in await client.admin.list_topics():
             await client.admin.delete_topic(topic.name)
     return cluster
@@ -68,9 +54,11 @@ async def three_nodes(shared_cluster: LocalCluster) -> LocalCluster:
 
 
 @pytest_asyncio.fixture(loop_scope="session")
-async def client(cluster: LocalCluster) -> AsyncIterator[Client]:
-    async with await connect(cluster.servers) as client:
-        yield client
+async def secure_node(shared_secure_node: LocalCluster) -> LocalCluster:
+    """Returns one node without topics that requires TLS and a login. Users and their quotas remain,
+    so a test creates its own. One that repeats failed logins needs its own node, which throttles
+    them."""
+    return await _reset(shared_secure_node)
 
 
 @pytest.fixture
@@ -86,7 +74,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Iterator[None]:
     report = outcome.get_result()
     if not report.failed or not isinstance(item, pytest.Function):
         return
-    for name, value in item.funcargs.items():
-        if isinstance(value, LocalCluster) and not name.startswith("shared_"):
+    for fixture, value in item.funcargs.items():
+        if isinstance(value, LocalCluster) and not fixture.startswith("shared_"):
             words = "\n".join(node.last_words() for node in value.nodes.values())
-            report.sections.append((f"nodes of {name}", words))
+            report.sections.append((f"nodes of {fixture}", words))

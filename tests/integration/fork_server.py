@@ -33,7 +33,9 @@ def preload():
 
 def preload_protocols(arguments):
     """Imports the optional protocols that a node with these arguments would import."""
-    for name in re.findall(r"--(http|sqs|kafka|amqp)-listen=", " ".join(arguments)):
+    listeners = r"--(http|sqs|kafka|amqp|redis|mqtt|openwire)-listen="
+    for listener in re.findall(listeners, " ".join(arguments)):
+        name = "activemq" if listener == "openwire" else listener
         package = importlib.import_module(f"node.protocols.{name}")
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             importlib.import_module(module.name)

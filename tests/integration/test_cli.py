@@ -308,12 +308,11 @@ async def test_a_cluster_under_control_ends_at_a_signal_and_says_so() -> None:
     assert not Path(f"/proc/{ready['nodes']['1']['pid']}").exists()
 
 
-async def test_a_topic_with_few_replicas_is_warned_of(topic: str) -> None:
-    async with LocalCluster(1) as cluster:
-        created = await quorumq(cluster, "topic", "create", topic)
-        assert created.err == (
-            "warning: the cluster has nodes for 1 of 3 replicas. The topic gets the others when the"
-            " cluster has 3 nodes\n"
-        )
-        wanted = ("topic", "create", f"{topic}.one", "--replication-factor", "1")
-        assert (await quorumq(cluster, *wanted)).err == ""
+async def test_a_topic_with_few_replicas_is_warned_of(single_node: LocalCluster, topic: str):
+    created = await quorumq(single_node, "topic", "create", topic)
+    assert created.err == (
+        "warning: the cluster has nodes for 1 of 3 replicas. The topic gets the others when the"
+        " cluster has 3 nodes\n"
+    )
+    wanted = ("topic", "create", f"{topic}.one", "--replication-factor", "1")
+    assert (await quorumq(single_node, *wanted)).err == ""

@@ -9,12 +9,10 @@ import shlex
 import stat
 import sys
 import termios
-from collections.abc import AsyncIterator
 from pathlib import Path
 from subprocess import PIPE
 
 import pytest
-import pytest_asyncio
 
 from node.cli.framework import failures
 from node.cli.framework.context_file import FILE_VARIABLE
@@ -22,12 +20,9 @@ from node.local_cluster import LocalCluster
 from quorumq import connect
 from tests.integration.command import WITHIN_S, Ended, quorumq
 from tests.integration.watching import until_none
+from tests.real_nodes import cluster_fixture
 
-
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def secured() -> AsyncIterator[LocalCluster]:
-    async with LocalCluster(nodes=1, secure=True) as cluster:
-        yield cluster
+secured = cluster_fixture(nodes=1, secure=True, scope="module")
 
 
 @pytest.fixture(autouse=True)

@@ -19,6 +19,7 @@ from quorumq.errors import PermissionDenied, Unauthenticated
 from quorumq.v1.security_pb2 import CreateTokenResponse
 from tests.integration.programs import stored_values
 from tests.integration.watching import until_none
+from tests.real_nodes import cluster_fixture
 
 pytestmark = pytest.mark.longer
 
@@ -52,10 +53,7 @@ async def repeat(step: Callable[[], Awaitable[object]]) -> None:
         await step()
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def secured() -> AsyncIterator[LocalCluster]:
-    async with LocalCluster(secure=True) as cluster:
-        yield cluster
+secured = cluster_fixture(secure=True, scope="module")
 
 
 @pytest.fixture

@@ -7,7 +7,6 @@ import asyncio
 import grpc.aio
 import pytest
 
-from node.local_cluster import LocalCluster
 from quorumq import connect
 from quorumq.v1 import admin_pb2, admin_pb2_grpc, connections_pb2
 
@@ -40,19 +39,18 @@ async def test_an_idle_connection_is_listed_until_it_is_closed(single_node):
 
 
 @pytest.mark.longer
-async def test_a_connection_with_tls_shows_its_user():
-    async with LocalCluster(1, secure=True) as cluster:
-        trusted = grpc.ssl_channel_credentials(cluster.tls.ca_file.read_bytes())
-        async with (
-            connect(cluster.servers, **cluster.client_options) as client,
-            grpc.aio.secure_channel(cluster.servers, trusted, OPTIONS) as channel,
-        ):
-            await client.security.create_user("ada")
-            await client.security.grant("ada", "admin", cluster=True)
-            token = (await client.security.create_token("ada")).secret
-            metadata = [("authorization", f"Bearer {token}")]
-            found = await check_listing_and_closing(client, channel, metadata)
-            assert (found.user, found.is_encrypted) == ("ada", True)
+async def test_a_connection_with_tls_shows_its_user(secure_node, name):
+    trusted = grpc.ssl_channel_credentials(secure_node.tls.ca_file.read_bytes())
+    async with (
+        connect(secure_node.servers, **secure_node.client_options) as client,
+        grpc.aio.secure_channel(secure_node.servers, trusted, OPTIONS) as channel,
+    ):
+        await client.security.create_user(name)
+        await client.security.grant(name, "admin", cluster=True)
+        token = (await client.security.create_token(name)).secret
+        metadata = [("authorization", f"Bearer {token}")]
+        found = await check_listing_and_closing(client, channel, metadata)
+        assert (found.user, found.is_encrypted) == (name, True)
 
 
 @pytest.mark.longer

@@ -8,17 +8,14 @@ import time
 import pytest_asyncio
 from confluent_kafka import KafkaError, KafkaException, Producer
 
-from node.local_cluster import LocalCluster
 from quorumq import connect
+from tests.real_nodes import cluster_fixture
 
 PASSWORD = "correct horse"
 WAIT_S = 60
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def cluster():
-    async with LocalCluster(1, kafka=True, secure=True) as started:
-        yield started
+cluster = cluster_fixture(1, kafka=True, secure=True, scope="module")
 
 
 @pytest_asyncio.fixture(loop_scope="session")

@@ -88,19 +88,18 @@ async def test_the_stream_stays_if_the_light_channel_cannot_connect(single_node,
 
 @pytest.mark.longer
 @pytest.mark.parametrize("quota", [0, 5])
-async def test_with_tls_the_stream_moves_unless_connections_have_a_quota(quota):
-    async with LocalCluster(1, secure=True) as cluster:
-        async with connect(cluster.servers, **cluster.client_options) as root:
-            await root.security.create_user("ada")
-            await root.security.grant("ada", "consume", topic="default/jobs")
-            if quota:
-                await root.security.set_quota(principal="ada", connections_max=quota)
-            token = (await root.security.create_token("ada")).secret
-        async with working(cluster, token=token, token_file=None) as (worker, node):
-            if not quota:
-                await worker.move()
-            await worker.work(100)
-            assert (node.channel._light is None) == bool(quota)
+async def test_with_tls_the_stream_moves_unless_connections_have_a_quota(secure_node, name, quota):
+    async with connect(secure_node.servers, **secure_node.client_options) as root:
+        await root.security.create_user(name)
+        await root.security.grant(name, "consume", topic="default/jobs")
+        if quota:
+            await root.security.set_quota(principal=name, connections_max=quota)
+        token = (await root.security.create_token(name)).secret
+    async with working(secure_node, token=token, token_file=None) as (worker, node):
+        if not quota:
+            await worker.move()
+        await worker.work(100)
+        assert (node.channel._light is None) == bool(quota)
 
 
 async def test_an_http_proxy_is_not_bypassed(monkeypatch):

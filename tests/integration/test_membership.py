@@ -18,14 +18,12 @@ from quorumq import Client, connect
 from quorumq.v1 import admin_pb2
 from tests.integration.load import PARTITIONS, WITHIN_S, ClientLoad
 from tests.integration.watching import ended, in_sync, nodes
+from tests.real_nodes import cluster_fixture
 
 SUCCEEDED = admin_pb2.OPERATION_STATE_SUCCEEDED
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def changing_cluster() -> AsyncIterator[LocalCluster]:
-    async with LocalCluster(settings={"dead_after_ms": 3_000}) as cluster:
-        yield cluster
+changing_cluster = cluster_fixture(settings={"dead_after_ms": 3_000}, scope="module")
 
 
 @pytest_asyncio.fixture(loop_scope="session")

@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from node.local_cluster import LocalCluster
 from quorumq import connect
 from tests.mqtt.device import Device
 
@@ -26,10 +25,9 @@ def use_certificates(cluster):
             device(holder, "valve")
 
 
-async def test_a_certificate_names_the_user_and_can_fix_the_client_id():
-    async with LocalCluster(1, mqtt=True, secure=True) as cluster:
-        async with connect(cluster.servers, **cluster.client_options) as root:
-            await root.security.create_user("fleet")
-            own = "mqtt-topic:default/dev/${client_id}/#"
-            await root.security.grant("fleet", ["produce", "consume"], topic=own)
-        await asyncio.to_thread(use_certificates, cluster)
+async def test_a_certificate_names_the_user_and_can_fix_the_client_id(secure_node):
+    async with connect(secure_node.servers, **secure_node.client_options) as root:
+        await root.security.create_user("fleet")
+        own = "mqtt-topic:default/dev/${client_id}/#"
+        await root.security.grant("fleet", ["produce", "consume"], topic=own)
+    await asyncio.to_thread(use_certificates, secure_node)

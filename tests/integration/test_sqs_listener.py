@@ -8,20 +8,17 @@ from xml.etree import ElementTree
 
 import aiohttp
 import pytest
-import pytest_asyncio
 
 from node.local_cluster import LocalCluster
 from node.protocols.sqs.exchange import REQUEST_BYTES_MAX
 from quorumq import connect
 from tests.integration.command import quorumq
+from tests.real_nodes import cluster_fixture
 
 ACCOUNT = "111122223333"
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def cluster():
-    async with LocalCluster(1, sqs=True, settings={"sqs_account": ACCOUNT}) as started:
-        yield started
+cluster = cluster_fixture(1, sqs=True, settings={"sqs_account": ACCOUNT}, scope="module")
 
 
 @pytest.fixture

@@ -23,6 +23,7 @@ from node.local_cluster import LocalCluster
 from quorumq import connect
 from tests.integration.backups import create, restore
 from tests.integration.command import quorumq
+from tests.real_nodes import cluster_fixture
 
 pytestmark = pytest.mark.longer
 
@@ -40,10 +41,7 @@ def isolated_from_aws():
         yield
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def cluster():
-    async with LocalCluster(sqs=True, secure=True) as started:
-        yield started
+cluster = cluster_fixture(sqs=True, secure=True, scope="module")
 
 
 @pytest_asyncio.fixture(loop_scope="session")

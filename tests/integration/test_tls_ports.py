@@ -6,14 +6,12 @@ import asyncio
 import os
 import socket
 import ssl
-from collections.abc import AsyncIterator
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 from pathlib import Path
 
 import grpc
 import pytest
-import pytest_asyncio
 
 from cluster.frames import address_of
 from node.base.startup import EXIT_CONFIG, PortInUse
@@ -26,14 +24,14 @@ from quorumq.v1 import security_pb2, security_pb2_grpc
 from tests.integration.load import WITHIN_S
 from tests.integration.metrics import get, metrics
 from tests.integration.watching import until_none
+from tests.real_nodes import cluster_fixture
 
 CONNECTIONS_MAX = 20
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def secured() -> AsyncIterator[LocalCluster]:
-    async with LocalCluster(1, secure=True, settings={"connections_max": CONNECTIONS_MAX}) as one:
-        yield one
+secured = cluster_fixture(
+    1, secure=True, settings={"connections_max": CONNECTIONS_MAX}, scope="module"
+)
 
 
 async def whoami(

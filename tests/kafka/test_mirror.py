@@ -29,16 +29,14 @@ from tests.kafka.mirroring import (
 )
 from tests.kafka.test_security import PASSWORD, USER, secure, settings
 from tests.kafka.waiting import until
+from tests.real_nodes import cluster_fixture
 
 __all__ = ["secure"]
 
 QUICK = {"quiet_ms": "300"}
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def destination() -> AsyncIterator[LocalCluster]:
-    async with LocalCluster(1, kafka=True) as cluster:
-        yield cluster
+destination = cluster_fixture(1, kafka=True, scope="module")
 
 
 @pytest_asyncio.fixture(loop_scope="session")

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from itertools import count
-from pathlib import Path
 
 import pytest
 import pytest_asyncio
@@ -20,6 +19,7 @@ from quorumq import connect
 from tests.integration.forks import forked_nodes
 from tests.languages.interceptor import Interceptor
 from tests.languages.steps import Library
+from tests.real_nodes import cluster_fixture, in_one_event_loop
 
 __all__ = ["forked_nodes"]
 
@@ -39,10 +39,7 @@ def pytest_generate_tests(metafunc):
         metafunc.parametrize("language", chosen_languages(metafunc.config))
 
 
-def pytest_collection_modifyitems(items):
-    for item in items:
-        if item.path.is_relative_to(Path(__file__).parent):
-            item.add_marker(pytest.mark.asyncio(loop_scope="session"), append=False)
+pytest_collection_modifyitems = in_one_event_loop(__file__)
 
 
 def pytest_runtest_setup(item):
@@ -51,10 +48,7 @@ def pytest_runtest_setup(item):
             pytest.skip("not in --languages")
 
 
-@pytest_asyncio.fixture(scope="session", loop_scope="session")
-async def shared_cluster() -> AsyncIterator[LocalCluster]:
-    async with LocalCluster() as cluster:
-        yield cluster
+shared_cluster = cluster_fixture(scope="session")
 
 
 @pytest_asyncio.fixture(loop_scope="session")

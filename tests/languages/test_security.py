@@ -6,7 +6,6 @@ import pytest_asyncio
 
 from clients.conformance.driver import running_adapter
 from node.base.tls.directory import TlsDirectory
-from node.local_cluster import LocalCluster
 from quorumq import connect
 from tests.languages.steps import (
     assert_error,
@@ -21,14 +20,12 @@ from tests.languages.steps import (
     settle,
     store,
 )
+from tests.real_nodes import cluster_fixture
 
 PASSWORD = "correct hörse: battery"
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def secured():
-    async with LocalCluster(2, secure=True) as cluster:
-        yield cluster
+secured = cluster_fixture(2, secure=True, scope="module")
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")

@@ -1,8 +1,5 @@
 """The fixtures are those of tests/integration, and so is the single event loop."""
 
-from pathlib import Path
-
-import pytest
 import pytest_asyncio
 
 from bench.object_store import SEAWEED_PORTS, seaweed
@@ -10,6 +7,7 @@ from node.local_node import free_ports
 from tests.integration.conftest import client, cluster, shared_cluster, topic
 from tests.integration.forks import forked_nodes
 from tests.operations.programs import CACHE
+from tests.real_nodes import in_one_event_loop
 
 __all__ = ["client", "cluster", "forked_nodes", "shared_cluster", "topic"]
 
@@ -21,7 +19,4 @@ async def s3(tmp_path_factory):
         yield store
 
 
-def pytest_collection_modifyitems(items):
-    for item in items:
-        if item.path.is_relative_to(Path(__file__).parent):
-            item.add_marker(pytest.mark.asyncio(loop_scope="session"), append=False)
+pytest_collection_modifyitems = in_one_event_loop(__file__)

@@ -1,44 +1,25 @@
-"""Provides the cluster that the tests share.
-
-All tests share one event loop, because the poller of grpc.aio keeps closed loops alive.
-"""
+"""Provides the cluster that the tests share."""
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
-from pathlib import Path
 from uuid import uuid4
 
 import pytest
-import pytest_asyncio
 from redis import Redis
 
 from node.local_cluster import LocalCluster
 from tests.integration.forks import forked_nodes
+from tests.real_nodes import cluster, cluster_fixture, in_one_event_loop
 
-__all__ = ["forked_nodes"]
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    for item in items:
-        is_async = inspect.iscoroutinefunction(getattr(item, "function", None))
-        if is_async and item.path.is_relative_to(Path(__file__).parent):
-            item.add_marker(pytest.mark.asyncio(loop_scope="session"), append=False)
+__all__ = ["cluster", "forked_nodes"]
 
 
-@pytest_asyncio.fixture(scope="session", loop_scope="session")
-async def shared_cluster() -> AsyncIterator[LocalCluster]:
-    async with LocalCluster(redis=True) as cluster:
-        yield cluster
+pytest_collection_modifyitems = in_one_event_loop(__file__)
 
 
-@pytest_asyncio.fixture(loop_scope="session")
-async def cluster(shared_cluster: LocalCluster) -> LocalCluster:
-    """Three running nodes with default settings."""
-    await shared_cluster.start()
-    return shared_cluster
+shared_cluster = cluster_fixture(redis=True, scope="session")
 
 
 @pytest.fixture

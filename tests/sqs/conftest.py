@@ -1,33 +1,23 @@
-"""Provides shared clusters, and keeps the SDKs away from AWS and from a developer's credentials.
-
-All tests share one event loop, because the poller of grpc.aio keeps closed loops alive.
-"""
+"""Provides shared clusters, and keeps the SDKs away from AWS and from a developer's credentials."""
 
 from __future__ import annotations
 
-import inspect
 import os
-from collections.abc import AsyncIterator, Iterator
-from pathlib import Path
+from collections.abc import Iterator
 from typing import Any
-from uuid import uuid4
 
 import pytest
 import pytest_asyncio
 
 from node.local_cluster import LocalCluster
-from quorumq import Client, connect
 from tests.integration.forks import forked_nodes
+from tests.real_nodes import client, cluster_fixture, in_one_event_loop, name
 from tests.sqs.nodes import DUMMY_KEY, REGION, sqs_clients
 
-__all__ = ["forked_nodes"]
+__all__ = ["client", "forked_nodes", "name"]
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    for item in items:
-        is_async = inspect.iscoroutinefunction(getattr(item, "function", None))
-        if is_async and item.path.is_relative_to(Path(__file__).parent):
-            item.add_marker(pytest.mark.asyncio(loop_scope="session"), append=False)
+pytest_collection_modifyitems = in_one_event_loop(__file__)
 
 
 @pytest.fixture(scope="package", autouse=True)
@@ -46,10 +36,7 @@ def aws_environment() -> Iterator[None]:
         yield
 
 
-@pytest_asyncio.fixture(scope="session", loop_scope="session")
-async def shared_cluster() -> AsyncIterator[LocalCluster]:
-    async with LocalCluster(sqs=True) as cluster:
-        yield cluster
+shared_cluster = cluster_fixture(sqs=True, scope="session")
 
 
 @pytest_asyncio.fixture(loop_scope="session")
@@ -60,16 +47,7 @@ async def cluster(shared_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch)
     return shared_cluster
 
 
-@pytest_asyncio.fixture(scope="session", loop_scope="session")
-async def secure_cluster() -> AsyncIterator[LocalCluster]:
-    async with LocalCluster(sqs=True, secure=True) as cluster:
-        yield cluster
-
-
-@pytest_asyncio.fixture(loop_scope="session")
-async def client(cluster: LocalCluster) -> AsyncIterator[Client]:
-    async with await connect(cluster.servers) as client:
-        yield client
+secure_cluster = cluster_fixture(sqs=True, secure=True, scope="session")
 
 
 @pytest.fixture
@@ -82,9 +60,3 @@ def protocol() -> str:
 def nodes(cluster: LocalCluster, protocol: str) -> list[Any]:
     """A boto3 client of each node."""
     return sqs_clients(cluster, protocol=protocol)
-
-
-@pytest.fixture
-def name() -> str:
-    """A queue name that no other test has."""
-    return f"q{uuid4().hex[:12]}"

@@ -229,17 +229,22 @@ def test_what_comments_refer_to_is_in_the_pages() -> None:
             assert f"| {number} |" in classes, f"bug class {number}"
 
 
-def test_the_messages_that_troubleshooting_quotes_are_in_the_code() -> None:
-    strings = "\n".join(
-        node.value
+def is_in_a_string(text: str) -> bool:
+    """Parses only the files that have all words of the text, which may span several lines."""
+    words = re.findall(r"\w+", text)
+    return any(
+        isinstance(node, ast.Constant) and isinstance(node.value, str) and text in node.value
         for source in product_sources()
+        if all(word in source.text for word in words)
         for node in ast.walk(source.tree)
-        if isinstance(node, ast.Constant) and isinstance(node.value, str)
     )
+
+
+def test_the_messages_that_troubleshooting_quotes_are_in_the_code() -> None:
     text = (ROOT / "docs/operate/troubleshooting.md").read_text(encoding="utf-8")
     parts = [part.strip() for quote in re.findall(r'"(.+?)"', text) for part in quote.split("…")]
     assert len(parts) > 20
-    assert [part for part in parts if part not in strings] == []
+    assert [part for part in parts if not is_in_a_string(part)] == []
 
 
 # --- deploy/ --------------------------------------------------------------------------------------

@@ -12,6 +12,7 @@ import quorumq
 from node.console import libraries
 from node.local_cluster import LocalCluster
 from tests.operations.console.driver import PATIENCE_MS, TRACK_ROUTES, Console
+from tests.real_nodes import cluster_fixture
 
 _FLAGS = (
     "--disable-gpu",
@@ -37,10 +38,7 @@ async def browser() -> AsyncIterator[Browser]:
         await launched.close()
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def cluster() -> AsyncIterator[LocalCluster]:
-    async with LocalCluster(http=True) as started:
-        yield started
+cluster = cluster_fixture(http=True, scope="module")
 
 
 @pytest_asyncio.fixture(loop_scope="session")

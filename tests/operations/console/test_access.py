@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import pytest
-import pytest_asyncio
 from playwright.async_api import expect
 
-from node.local_cluster import LocalCluster
+from tests.real_nodes import cluster_fixture
 
 pytestmark = pytest.mark.timeout(300)
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def cluster():
-    async with LocalCluster(http=True, secure=True) as started:
-        yield started
+cluster = cluster_fixture(http=True, secure=True, scope="module")
 
 
 async def sign_in(console, fields):

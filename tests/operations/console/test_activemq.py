@@ -4,25 +4,21 @@ import asyncio
 import zlib
 from contextlib import closing
 
-import pytest_asyncio
 from playwright.async_api import expect
 
 from node.base.filters.java_values import JavaFloat
-from node.local_cluster import LocalCluster
 from node.protocols.activemq.openwire import commands as c
 from node.protocols.activemq.openwire.command_codec import encode_frame
 from node.protocols.activemq.openwire.primitive_maps import write_map
 from tests.activemq.stomp.peer import peers
+from tests.real_nodes import cluster_fixture
 from tests.simulation.openwire.client import text_content, wire_format
 
 MARKUP = "<b>eu</b>"
 SELECTOR = f"region = '{MARKUP}'"
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def cluster():
-    async with LocalCluster(1, http=True, activemq=True) as started:
-        yield started
+cluster = cluster_fixture(1, http=True, activemq=True, scope="module")
 
 
 async def jms_consumer(endpoint, queue):

@@ -11,14 +11,13 @@ import aio_pika
 import aiohttp
 import grpc.aio
 import pytest
-import pytest_asyncio
 from confluent_kafka import Consumer, Producer
 from playwright.async_api import expect
 
-from node.local_cluster import LocalCluster
 from quorumq.errors import NotFound
 from quorumq.v1 import messaging_pb2, messaging_pb2_grpc
 from tests.integration.command import quorumq
+from tests.real_nodes import cluster_fixture
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -26,10 +25,7 @@ QUEUE = "mail:outbound"
 MARKUP = "<b>mailer</b>"
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def cluster():
-    async with LocalCluster(http=True, amqp=True, kafka=True, sqs=True) as started:
-        yield started
+cluster = cluster_fixture(http=True, amqp=True, kafka=True, sqs=True, scope="module")
 
 
 async def consumer_of(client, *, held=0, **filters):

@@ -1,16 +1,11 @@
 """The charts show what happened before the console was opened, also after a restart."""
 
-import pytest_asyncio
 from playwright.async_api import expect
 
-from node.local_cluster import LocalCluster
 from tests.integration.watching import until_none
+from tests.real_nodes import cluster_fixture
 
-
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def cluster():
-    async with LocalCluster(1, http=True) as started:
-        yield started
+cluster = cluster_fixture(1, http=True, scope="module")
 
 
 async def test_a_past_backlog_is_shown_after_a_restart(console, client, cluster):

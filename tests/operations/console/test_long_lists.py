@@ -2,16 +2,11 @@
 
 import asyncio
 
-import pytest_asyncio
 from playwright.async_api import expect
 
-from node.local_cluster import LocalCluster
+from tests.real_nodes import cluster_fixture
 
-
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def cluster():
-    async with LocalCluster(1, http=True) as started:
-        yield started
+cluster = cluster_fixture(1, http=True, scope="module")
 
 
 async def test_the_node_pages_and_searches_a_long_list(console, client):

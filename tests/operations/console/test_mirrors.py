@@ -1,18 +1,15 @@
 """An operator watches, pauses, resumes and promotes a mirror in the console."""
 
-import pytest_asyncio
 from playwright.async_api import expect
 
 import quorumq
 from node.local_cluster import LocalCluster
+from tests.real_nodes import cluster_fixture
 
 PATTERN = "orders|<b>x</b>"
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def cluster():
-    async with LocalCluster(1, http=True) as started:
-        yield started
+cluster = cluster_fixture(1, http=True, scope="module")
 
 
 async def test_a_mirror_is_paused_resumed_and_promoted_after_its_source_is_lost(console, client):

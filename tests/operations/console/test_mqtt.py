@@ -3,19 +3,15 @@
 import asyncio
 
 import pytest
-import pytest_asyncio
 from playwright.async_api import expect
 
-from node.local_cluster import LocalCluster
 from tests.mqtt.device import Device
+from tests.real_nodes import cluster_fixture
 
 MARKUP = "<b>lamp</b>"
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def cluster():
-    async with LocalCluster(1, http=True, mqtt=True) as started:
-        yield started
+cluster = cluster_fixture(1, http=True, mqtt=True, scope="module")
 
 
 def leave_behind(url):

@@ -7,18 +7,14 @@ import re
 
 import aiohttp
 import pytest
-import pytest_asyncio
 from playwright.async_api import expect
 
-from node.local_cluster import LocalCluster
+from tests.real_nodes import cluster_fixture
 
 pytestmark = pytest.mark.timeout(300)
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def cluster():
-    async with LocalCluster(1, http=True, sqs=True) as started:
-        yield started
+cluster = cluster_fixture(1, http=True, sqs=True, scope="module")
 
 
 async def keep_sending(url):

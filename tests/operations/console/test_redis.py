@@ -1,16 +1,11 @@
 """The console distinguishes the live consumers of a Redis group from those that have left."""
 
-import pytest_asyncio
 from playwright.async_api import expect
 from redis.asyncio import Redis
 
-from node.local_cluster import LocalCluster
+from tests.real_nodes import cluster_fixture
 
-
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def cluster():
-    async with LocalCluster(1, http=True, redis=True) as started:
-        yield started
+cluster = cluster_fixture(1, http=True, redis=True, scope="module")
 
 
 async def test_a_consumer_is_present_until_it_disconnects(console, cluster):

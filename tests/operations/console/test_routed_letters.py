@@ -1,20 +1,16 @@
 """The console and `quorumq dlq` show the unsettled dead letters of an exchange."""
 
 import pytest
-import pytest_asyncio
 from playwright.async_api import expect
 
-from node.local_cluster import LocalCluster
 from tests.integration.command import quorumq
 from tests.integration.watching import until_none
+from tests.real_nodes import cluster_fixture
 
 pytestmark = pytest.mark.timeout(300)
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def cluster():
-    async with LocalCluster(1, http=True) as started:
-        yield started
+cluster = cluster_fixture(1, http=True, scope="module")
 
 
 async def test_routed_letters_are_listed_explained_and_redriven(console, cluster, client):

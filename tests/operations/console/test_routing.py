@@ -9,11 +9,10 @@ import asyncio
 import re
 
 import pytest
-import pytest_asyncio
 from confluent_kafka import Consumer, ShareConsumer, TopicPartition
 from playwright.async_api import expect
 
-from node.local_cluster import LocalCluster
+from tests.real_nodes import cluster_fixture
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -22,10 +21,7 @@ LONG = "очередь/" * 17
 ESCAPED = re.compile(r"\.(esc|sha)\b")
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def cluster():
-    async with LocalCluster(1, http=True, amqp=True, kafka=True) as started:
-        yield started
+cluster = cluster_fixture(1, http=True, amqp=True, kafka=True, scope="module")
 
 
 async def publish(console, routing_key):

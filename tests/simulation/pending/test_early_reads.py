@@ -4,9 +4,8 @@ import asyncio
 
 from node.delivery.redis_groups.early_read import EarlyRead
 from tests.simulation.entries.harness import leading
-from tests.simulation.loop import run_simulation
 from tests.simulation.pending.harness import Member
-from tests.simulation.pending.test_failovers import started
+from tests.simulation.pending.test_failovers import with_group
 
 
 def test_a_read_returns_what_its_command_has_delivered_whatever_was_prepared(monkeypatch):
@@ -18,8 +17,7 @@ def test_a_read_returns_what_its_command_has_delivered_whatever_was_prepared(mon
 
     monkeypatch.setattr(EarlyRead, "take", noting)
 
-    async def scenario(random):
-        cluster = await started(random)
+    async def scenario(cluster):
         await Member(cluster).fill(100)
         redis = Member(cluster, leading(cluster, "s")[0])
         reply = await redis("XREADGROUP GROUP g a COUNT 20 STREAMS s >")
@@ -33,23 +31,18 @@ def test_a_read_returns_what_its_command_has_delivered_whatever_was_prepared(mon
         assert await deleting == 1
         assert read == [number for number in range(61, 81) if number != 65]
         assert not guesses[-1]
-        await cluster.close()
 
-    run_simulation(scenario, seed=1)
+    with_group.run(scenario)
 
 
-def test_prepared_entries_are_not_sent_without_a_majority():
-    async def scenario(random):
-        cluster = await started(random)
-        await Member(cluster).fill(20)
-        node_id, _ = leading(cluster, "s")
-        cluster.network.isolate(node_id, cluster.nodes)
-        reading = asyncio.ensure_future(Member(cluster, node_id).read("a"))
-        await asyncio.sleep(2)
-        assert not reading.done()
-        assert await Member(cluster, node_id % 3 + 1).read("b", "COUNT 2") == [1, 2]
-        cluster.network.heal()
-        assert await reading == list(range(3, 21))
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+@with_group
+async def test_prepared_entries_are_not_sent_without_a_majority(cluster):
+    await Member(cluster).fill(20)
+    node_id, _ = leading(cluster, "s")
+    cluster.network.isolate(node_id, cluster.nodes)
+    reading = asyncio.ensure_future(Member(cluster, node_id).read("a"))
+    await asyncio.sleep(2)
+    assert not reading.done()
+    assert await Member(cluster, node_id % 3 + 1).read("b", "COUNT 2") == [1, 2]
+    cluster.network.heal()
+    assert await reading == list(range(3, 21))

@@ -1,28 +1,23 @@
 """Tests blocked reads that follow an XADD into the log before it is applied."""
 
 import asyncio
-from contextlib import asynccontextmanager
 
 import pytest
 
 from tests.simulation.admin_harness import produce
 from tests.simulation.entries.harness import leading
-from tests.simulation.harness import Simulation
 from tests.simulation.network import NetworkFaults
 from tests.simulation.pending.harness import Member
-from tests.simulation.pending.test_failovers import started
+from tests.simulation.pending.test_failovers import with_group
 
 ROUND_S = 0.04
 
 
-@Simulation
-@asynccontextmanager
-async def on_slow_links(random):
-    cluster = await started(random)
+@with_group.extend
+async def on_slow_links(cluster):
     await asyncio.sleep(0.5)
     cluster.network.faults = NetworkFaults.fixed_delay(1000 * ROUND_S / 2)
     yield cluster, Member(cluster, leading(cluster, "s")[0])
-    await cluster.close()
 
 
 async def blocked(redis):

@@ -18,7 +18,7 @@ from tests.simulation.replication.test_cluster import (
     agreed,
     check_exactly_once,
     first_group,
-    with_topic,
+    with_partition,
 )
 
 ROOM_MIN = 1_000_000
@@ -33,27 +33,23 @@ async def following(cluster: SimCluster, group_id: int) -> int:
 
 
 @pytest.mark.longer
-def test_r19_a_follower_under_pressure_takes_no_entries() -> None:
-    async def scenario(random: Random) -> None:
-        cluster, group_id = await with_topic(random)
-        writer = Writer(cluster, group_id, 1)
-        await writer.write(5)
-        await agreed(cluster, group_id)
-        node = cluster.nodes[await following(cluster, group_id)]
-        following_group = replica_of(node, group_id).group
-        last, term = following_group.last_index, following_group.term
-        node.engine.pressure = 1.0
-        more = Writer(cluster, group_id, 2)
-        await more.write(30)
-        await asyncio.sleep(5.0)
-        assert following_group.last_index == last
-        assert following_group.term == term, "it hears its leader all the same"
-        node.engine.pressure = 0.0
-        await agreed(cluster, group_id)
-        check_exactly_once(cluster, group_id, [writer, more])
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+@with_partition
+async def test_r19_a_follower_under_pressure_takes_no_entries(cluster, group_id):
+    writer = Writer(cluster, group_id, 1)
+    await writer.write(5)
+    await agreed(cluster, group_id)
+    node = cluster.nodes[await following(cluster, group_id)]
+    following_group = replica_of(node, group_id).group
+    last, term = following_group.last_index, following_group.term
+    node.engine.pressure = 1.0
+    more = Writer(cluster, group_id, 2)
+    await more.write(30)
+    await asyncio.sleep(5.0)
+    assert following_group.last_index == last
+    assert following_group.term == term, "it hears its leader all the same"
+    node.engine.pressure = 0.0
+    await agreed(cluster, group_id)
+    check_exactly_once(cluster, group_id, [writer, more])
 
 
 def without_room(random: Random) -> SimCluster:
@@ -97,23 +93,19 @@ def test_r19_a_follower_without_disk_room_lives_on_and_takes_small_entries_only(
 
 
 @pytest.mark.longer
-def test_r19_nothing_commits_while_two_of_three_are_under_pressure() -> None:
-    async def scenario(random: Random) -> None:
-        cluster, group_id = await with_topic(random)
-        await Writer(cluster, group_id, 1).write(5)
-        for node in cluster.nodes.values():
-            node.engine.pressure = 1.0
-        writer = Writer(cluster, group_id, 2)
-        writing = asyncio.ensure_future(writer.write(3))
-        await asyncio.sleep(10.0)
-        assert writer.acked == []
-        for node in cluster.nodes.values():
-            node.engine.pressure = 0.0
-        await writing
-        await agreed(cluster, group_id)
-        await cluster.close()
-
-    run_simulation(scenario, seed=2)
+@with_partition(seed=2)
+async def test_r19_nothing_commits_while_two_of_three_are_under_pressure(cluster, group_id):
+    await Writer(cluster, group_id, 1).write(5)
+    for node in cluster.nodes.values():
+        node.engine.pressure = 1.0
+    writer = Writer(cluster, group_id, 2)
+    writing = asyncio.ensure_future(writer.write(3))
+    await asyncio.sleep(10.0)
+    assert writer.acked == []
+    for node in cluster.nodes.values():
+        node.engine.pressure = 0.0
+    await writing
+    await agreed(cluster, group_id)
 
 
 async def with_node_away(random: Random, **host: int) -> tuple[SimCluster, dict[int, Writer]]:
@@ -205,13 +197,11 @@ def test_r19_a_catch_up_waits_for_the_disk_of_its_reader(lacks: str) -> None:
 
 
 def test_postponed_flushes_store_each_record_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario(random: Random) -> None:
-        cluster, group_id = await with_topic(random)
+    async def scenario(cluster, group_id):
         writers = [Writer(cluster, group_id, number) for number in (1, 2, 3)]
         await asyncio.gather(*(writer.write(10) for writer in writers))
         await agreed(cluster, group_id)
         check_exactly_once(cluster, group_id, writers)
-        await cluster.close()
 
     monkeypatch.setattr(host, "_LONG_TURN_BYTES", 0)
-    run_simulation(scenario, seed=1)
+    with_partition.run(scenario)

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from random import Random
 
 import pytest
 
 from node.log.read.local import TURN_BYTES
-from node.server.services import ServiceOptions
 from quorumq.channel import CallFailed, ResponseStream
 from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import simulated
 from tests.simulation.reading_harness import Response, batch_of, open_read, read, record, store
 
 BYTES_MAX = 2 * TURN_BYTES
@@ -19,15 +17,13 @@ BATCHES, BATCH_BYTES = 300, 2_000
 RELAY = 4  # has no replica
 
 
-async def with_records(random: Random) -> SimCluster:
+@simulated(nodes=4, services={"read_inflight_bytes_max": BYTES_MAX, "records_history": True}).extend
+async def with_records(cluster: SimCluster):
     """Of a reader that takes nothing, the connection holds 64 messages and the node a turn."""
-    cluster = SimCluster(random, nodes=4)
-    cluster.service_options = ServiceOptions(read_inflight_bytes_max=BYTES_MAX)
-    await cluster.start()
     await cluster.create_topic("default/t", partitions=1, replication_factor=3)
     for _ in range(BATCHES):
         await store(cluster, batch_of([record(bytes(BATCH_BYTES))]))
-    return cluster
+    yield cluster
 
 
 def held_bytes(cluster: SimCluster, node_id: int) -> int:
@@ -47,48 +43,36 @@ async def received(stream: ResponseStream[Response]) -> int:
 
 @pytest.mark.longer
 @pytest.mark.parametrize("node_id", [1, RELAY])
-def test_readers_that_take_nothing_hold_no_more_than_the_budget(node_id: int) -> None:
-    async def scenario(random: Random) -> None:
-        cluster = await with_records(random)
-        idle = [open_read(cluster, node_id, follow=True) for _ in range(40)]
-        most = 0
-        for _ in range(400):
-            await asyncio.sleep(0.1)
-            most = max(most, *(held_bytes(cluster, number) for number in cluster.nodes))
-        assert TURN_BYTES < most < BYTES_MAX + 2 * TURN_BYTES
-        for stream in idle:
-            stream.cancel()
-        await asyncio.sleep(1.0)
-        assert [held_bytes(cluster, number) for number in cluster.nodes] == [0] * 4
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+@with_records
+async def test_readers_that_take_nothing_hold_no_more_than_the_budget(cluster, *, node_id):
+    idle = [open_read(cluster, node_id, follow=True) for _ in range(40)]
+    most = 0
+    for _ in range(400):
+        await asyncio.sleep(0.1)
+        most = max(most, *(held_bytes(cluster, number) for number in cluster.nodes))
+    assert TURN_BYTES < most < BYTES_MAX + 2 * TURN_BYTES
+    for stream in idle:
+        stream.cancel()
+    await asyncio.sleep(1.0)
+    assert [held_bytes(cluster, number) for number in cluster.nodes] == [0] * 4
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("node_id", [1, RELAY])
-def test_who_reads_has_its_turn_among_those_that_do_not(node_id: int) -> None:
-    async def scenario(random: Random) -> None:
-        cluster = await with_records(random)
-        idle = [open_read(cluster, node_id, follow=True) for _ in range(10)]
-        await asyncio.sleep(1.0)
-        async with asyncio.timeout(120):
-            responses = await read(cluster, node_id)
-        assert sum(response.HasField("delivery") for response in responses) == BATCHES
-        counts = [await received(stream) for stream in idle[:1]]
-        assert counts[0] < BATCHES, "it was ended to make room"
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+@with_records
+async def test_who_reads_has_its_turn_among_those_that_do_not(cluster, *, node_id):
+    idle = [open_read(cluster, node_id, follow=True) for _ in range(10)]
+    await asyncio.sleep(1.0)
+    async with asyncio.timeout(120):
+        responses = await read(cluster, node_id)
+    assert sum(response.HasField("delivery") for response in responses) == BATCHES
+    counts = [await received(stream) for stream in idle[:1]]
+    assert counts[0] < BATCHES, "it was ended to make room"
 
 
 @pytest.mark.longer
-def test_readers_may_be_slow_as_long_as_nobody_waits() -> None:
-    async def scenario(random: Random) -> None:
-        cluster = await with_records(random)
-        stream = open_read(cluster, 1)
-        await asyncio.sleep(300.0)
-        assert await received(stream) == BATCHES
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+@with_records
+async def test_readers_may_be_slow_as_long_as_nobody_waits(cluster):
+    stream = open_read(cluster, 1)
+    await asyncio.sleep(300.0)
+    assert await received(stream) == BATCHES

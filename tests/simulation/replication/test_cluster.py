@@ -71,12 +71,11 @@ def first_group(cluster: SimCluster, topic: str) -> int:
     return row.group_ids[0]
 
 
-async def with_topic(random: Random) -> tuple[SimCluster, int]:
+@simulated.extend
+async def with_partition(cluster: SimCluster):
     """Three nodes and the only group of a topic."""
-    cluster = SimCluster(random)
-    await cluster.start()
     await cluster.create_topic("default/t", partitions=1)
-    return cluster, first_group(cluster, "default/t")
+    yield cluster, first_group(cluster, "default/t")
 
 
 def state_of(local: LocalReplica) -> dict[bytes, object]:
@@ -137,41 +136,38 @@ async def test_three_empty_nodes_found_one_cluster_and_replicate(cluster):
     assert len({node.cluster_id for node in cluster.nodes.values()}) == 1
 
 
-def test_r15_a_leader_that_applies_what_it_proposed_agrees_with_those_that_read_it() -> None:
+@with_partition
+async def test_r15_a_leader_that_applies_what_it_proposed_agrees_with_those_that_read_it(
+    cluster, group_id
+):
     """A leader's machine is given the command itself, a follower's and a restarted one what its
     bytes say. Every kind of command, with every field."""
-
-    async def scenario(random: Random) -> None:
-        cluster, group_id = await with_topic(random)
-        await cluster.until(lambda: cluster.leader(group_id), "a leader")
-        local = cluster.leader(group_id)
-        assert local is not None
-        now = local.store.stamp()
-        in_order = ProducerSequence(7, 1, 0)
-        commands: list[Command] = [
-            Configure(now, Settings(9, 1_000, dedup_window_ms=60_000, producer_expiry_ms=60_000)),
-            OpenProducer(now, 7, 1),
-            Append(now, b"a" * 10_000, 3, in_order, b"state", b"", 0, 3, 5, 6, 1 << 8, b"columns"),
-            Append(now, b"b", 1, dedup_id=b"id", created_min_ms=8, created_max_ms=9),
-            CommitPositions(now, (PositionCommit("s", 1, 2, "m"), PositionCommit("gone", 2))),
-            DropPositions(now, ("gone",)),
-            ExpireProducers(now, (7,), 1),
-            Trim(now, 1),
-            SetMachineVersion(now, 1),
-        ]
-        for command in commands:
-            reply = await local.group.propose(codec.encode(command), command)
-            assert not isinstance(reply, CommandRefused), f"{command}: {reply}"
-        entries = local.group.log.entries(2, local.group.last_index, 1 << 20)
-        assert all(entry.command is None for entry in entries), "commands are kept"
-        await agreed(cluster, group_id)
-        for node in cluster.nodes.values():
-            await node.crash()
-            node.start()
-        await agreed(cluster, group_id)
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+    await cluster.until(lambda: cluster.leader(group_id), "a leader")
+    local = cluster.leader(group_id)
+    assert local is not None
+    now = local.store.stamp()
+    in_order = ProducerSequence(7, 1, 0)
+    commands: list[Command] = [
+        Configure(now, Settings(9, 1_000, dedup_window_ms=60_000, producer_expiry_ms=60_000)),
+        OpenProducer(now, 7, 1),
+        Append(now, b"a" * 10_000, 3, in_order, b"state", b"", 0, 3, 5, 6, 1 << 8, b"columns"),
+        Append(now, b"b", 1, dedup_id=b"id", created_min_ms=8, created_max_ms=9),
+        CommitPositions(now, (PositionCommit("s", 1, 2, "m"), PositionCommit("gone", 2))),
+        DropPositions(now, ("gone",)),
+        ExpireProducers(now, (7,), 1),
+        Trim(now, 1),
+        SetMachineVersion(now, 1),
+    ]
+    for command in commands:
+        reply = await local.group.propose(codec.encode(command), command)
+        assert not isinstance(reply, CommandRefused), f"{command}: {reply}"
+    entries = local.group.log.entries(2, local.group.last_index, 1 << 20)
+    assert all(entry.command is None for entry in entries), "commands are kept"
+    await agreed(cluster, group_id)
+    for node in cluster.nodes.values():
+        await node.crash()
+        node.start()
+    await agreed(cluster, group_id)
 
 
 @pytest.mark.longer

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from random import Random
 
 import pytest
 
@@ -23,7 +22,6 @@ from node.store.storage import keys
 from tests.simulation.cluster import SimCluster
 from tests.simulation.damage import change_checkpoint_version, replica_of
 from tests.simulation.harness import simulated
-from tests.simulation.loop import run_simulation
 from tests.simulation.memory_engine import MemoryEngine
 from tests.simulation.replica.test_repairing import lead
 from tests.simulation.replication.test_cluster import Writer, agreed, first_group
@@ -31,11 +29,10 @@ from tests.simulation.replication.test_cluster import Writer, agreed, first_grou
 BEHIND = 250  # records; the logs keep about 100 for laggards in these clusters
 
 
-async def one_behind(random: Random) -> tuple[SimCluster, int]:
+@simulated.extend
+async def one_behind(cluster: SimCluster):
     """A cluster whose node 3 was down while BEHIND records were written to the only group of a
     topic, until no log serves it any more."""
-    cluster = SimCluster(random)
-    await cluster.start()
     await cluster.create_topic("default/t", partitions=1)
     group_id = first_group(cluster, "default/t")
     await Writer(cluster, group_id, 1).write(5)
@@ -44,7 +41,7 @@ async def one_behind(random: Random) -> tuple[SimCluster, int]:
     await Writer(cluster, group_id, 2).write(BEHIND)
     first = [local.group.log.first_index for local in cluster.replicas(group_id)]
     assert min(first) > stopped_at + 1, f"logs from {first} still serve {stopped_at}"
-    return cluster, group_id
+    yield cluster, group_id
 
 
 def caught_up(cluster: SimCluster, group_id: int) -> bool:
@@ -55,41 +52,34 @@ def caught_up(cluster: SimCluster, group_id: int) -> bool:
 
 @pytest.mark.longer
 @pytest.mark.parametrize("seed", range(4))
-def test_r10_a_broken_catch_up_goes_on_until_it_is_done(seed: int) -> None:
+@one_behind
+async def test_r10_a_broken_catch_up_goes_on_until_it_is_done(cluster, group_id, *, seed):
     """Bug class 32: snapshots that break must neither wedge the replica nor leave half of one."""
-
-    async def scenario(random: Random) -> None:
-        cluster, group_id = await one_behind(random)
-        cluster.network.faults.catch_up_break = 0.4
-        cluster.nodes[3].start()
-        await cluster.until(lambda: caught_up(cluster, group_id), "a catch-up")
-        cluster.network.faults.catch_up_break = 0.0
-        await agreed(cluster, group_id)
-        await cluster.close()
-
-    run_simulation(scenario, seed=seed)
+    cluster.network.faults.catch_up_break = 0.4
+    cluster.nodes[3].start()
+    await cluster.until(lambda: caught_up(cluster, group_id), "a catch-up")
+    cluster.network.faults.catch_up_break = 0.0
+    await agreed(cluster, group_id)
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("seed", range(4))
-def test_r10_a_crash_during_a_catch_up_leaves_the_old_replica_or_the_new_one(seed: int) -> None:
+@one_behind
+async def test_r10_a_crash_during_a_catch_up_leaves_the_old_replica_or_the_new_one(
+    cluster, group_id, *, seed
+):
     """Bug class 18: a crash in the middle of an installation, at either end."""
-
-    async def scenario(random: Random) -> None:
-        cluster, group_id = await one_behind(random)
-        for _ in range(4):
-            cluster.nodes[3].start()
-            await asyncio.sleep(random.uniform(0.05, 0.8))
-            if random.random() < 0.4:
-                other = cluster.nodes[random.choice((1, 2))]
-                await other.crash()
-                other.start()
-            await cluster.nodes[3].crash()
+    random = cluster.random
+    for _ in range(4):
         cluster.nodes[3].start()
-        await agreed(cluster, group_id)
-        await cluster.close()
-
-    run_simulation(scenario, seed=seed)
+        await asyncio.sleep(random.uniform(0.05, 0.8))
+        if random.random() < 0.4:
+            other = cluster.nodes[random.choice((1, 2))]
+            await other.crash()
+            other.start()
+        await cluster.nodes[3].crash()
+    cluster.nodes[3].start()
+    await agreed(cluster, group_id)
 
 
 @pytest.mark.longer
@@ -170,28 +160,23 @@ def catch_up_server(
 
 
 @pytest.mark.longer
-def test_r10_the_log_stays_for_each_catch_up_that_is_served() -> None:
+@one_behind
+async def test_r10_the_log_stays_for_each_catch_up_that_is_served(cluster, group_id):
     """One that ends takes nothing from another of the same group."""
-
-    async def scenario(random: Random) -> None:
-        cluster, group_id = await one_behind(random)
-        group, server = catch_up_server(cluster, group_id, served_max=2)
-        first, second = (server.serve(group, request_to(group)) for _ in range(2))
-        meta = (await anext(first)).meta
-        assert meta is not None
-        await anext(second)
-        async for _ in first:
-            pass
-        await Writer(cluster, group_id, 3).write(BEHIND)
-        assert group.checkpoint_index > meta.index + 100
-        assert group.log.first_index <= meta.index + 1
-        async for _ in second:
-            pass
-        await Writer(cluster, group_id, 4).write(BEHIND)
-        assert group.log.first_index > meta.index + 1
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+    group, server = catch_up_server(cluster, group_id, served_max=2)
+    first, second = (server.serve(group, request_to(group)) for _ in range(2))
+    meta = (await anext(first)).meta
+    assert meta is not None
+    await anext(second)
+    async for _ in first:
+        pass
+    await Writer(cluster, group_id, 3).write(BEHIND)
+    assert group.checkpoint_index > meta.index + 100
+    assert group.log.first_index <= meta.index + 1
+    async for _ in second:
+        pass
+    await Writer(cluster, group_id, 4).write(BEHIND)
+    assert group.log.first_index > meta.index + 1
 
 
 class Sender:
@@ -245,30 +230,25 @@ class Forger(Sender):
 
 
 @pytest.mark.longer
-def test_r10_a_sender_writes_nothing_but_rows_of_its_group() -> None:
+@one_behind
+async def test_r10_a_sender_writes_nothing_but_rows_of_its_group(cluster, group_id):
     """Rows come with their keys: one of them could be another group's vote."""
-
-    async def scenario(random: Random) -> None:
-        cluster, group_id = await one_behind(random)
-        cluster.network.faults.catch_up_break = 1.0
-        cluster.nodes[3].start()
-        await cluster.until(lambda: ordered(cluster, [group_id]), "an order to fetch")
-        broker, group = cluster.nodes[3].broker, replica_of(cluster.nodes[3], group_id).group
-        assert broker is not None
-        begin, end = group.machine.row_range()
-        for key in (begin[:-1] + b"h", end, b"", b"\xff" * 8 + b"n"):
-            before = broker.engine.get(key)
-            forger = Forger(cluster, key)
-            async with TaskGroup("forged") as tasks:
-                fetch_from(forger, group, tasks)
-                await cluster.until(lambda forger=forger: forger.forged > 1, "two tries")
-                tasks.cancel()
-            assert broker.engine.get(key) == before
-        cluster.network.faults.catch_up_break = 0.0
-        await agreed(cluster, group_id)
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+    cluster.network.faults.catch_up_break = 1.0
+    cluster.nodes[3].start()
+    await cluster.until(lambda: ordered(cluster, [group_id]), "an order to fetch")
+    broker, group = cluster.nodes[3].broker, replica_of(cluster.nodes[3], group_id).group
+    assert broker is not None
+    begin, end = group.machine.row_range()
+    for key in (begin[:-1] + b"h", end, b"", b"\xff" * 8 + b"n"):
+        before = broker.engine.get(key)
+        forger = Forger(cluster, key)
+        async with TaskGroup("forged") as tasks:
+            fetch_from(forger, group, tasks)
+            await cluster.until(lambda forger=forger: forger.forged > 1, "two tries")
+            tasks.cancel()
+        assert broker.engine.get(key) == before
+    cluster.network.faults.catch_up_break = 0.0
+    await agreed(cluster, group_id)
 
 
 class DamagedDisk(Sender):
@@ -289,46 +269,36 @@ class DamagedDisk(Sender):
 
 
 @pytest.mark.longer
-def test_r10_a_damaged_checkpoint_is_written_anew_for_who_needs_it() -> None:
+@one_behind
+async def test_r10_a_damaged_checkpoint_is_written_anew_for_who_needs_it(cluster, group_id):
     """Its node has the state in memory."""
-
-    async def scenario(random: Random) -> None:
-        cluster, group_id = await one_behind(random)
-        prefix = keys.group_key(group_id, keys.CHECKPOINT_SEGMENT)
-        leader = cluster.leader(group_id)
-        assert leader is not None
-        engine = leader.group.engine
-        assert isinstance(engine, MemoryEngine)
-        for key, _ in list(engine.scan(prefix, keys.prefix_end(prefix))):
-            engine.flip_bit(key, 50)
-        cluster.nodes[3].start()
-        await cluster.until(lambda: caught_up(cluster, group_id), "a catch-up")
-        await agreed(cluster, group_id)
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+    prefix = keys.group_key(group_id, keys.CHECKPOINT_SEGMENT)
+    leader = cluster.leader(group_id)
+    assert leader is not None
+    engine = leader.group.engine
+    assert isinstance(engine, MemoryEngine)
+    for key, _ in list(engine.scan(prefix, keys.prefix_end(prefix))):
+        engine.flip_bit(key, 50)
+    cluster.nodes[3].start()
+    await cluster.until(lambda: caught_up(cluster, group_id), "a catch-up")
+    await agreed(cluster, group_id)
 
 
 @pytest.mark.longer
-def test_r10_a_damaged_row_of_a_catch_up_costs_another_fetch() -> None:
+@one_behind
+async def test_r10_a_damaged_row_of_a_catch_up_costs_another_fetch(cluster, group_id):
     """Nobody was promised it yet: neither the replica nor its node has lost anything."""
-
-    async def scenario(random: Random) -> None:
-        cluster, group_id = await one_behind(random)
-        cluster.network.faults.catch_up_break = 1.0
-        cluster.nodes[3].start()
-        await cluster.until(lambda: ordered(cluster, [group_id]), "an order to fetch")
-        broker, group = cluster.nodes[3].broker, replica_of(cluster.nodes[3], group_id).group
-        assert broker is not None
-        disk = DamagedDisk(cluster, keys.group_key(group_id, keys.CHECKPOINT_SEGMENT))
-        async with TaskGroup("damaged") as tasks:
-            fetch_from(disk, group, tasks)
-            await cluster.until(lambda: caught_up(cluster, group_id), "a catch-up")
-        assert disk.damaged
-        await agreed(cluster, group_id)
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+    cluster.network.faults.catch_up_break = 1.0
+    cluster.nodes[3].start()
+    await cluster.until(lambda: ordered(cluster, [group_id]), "an order to fetch")
+    broker, group = cluster.nodes[3].broker, replica_of(cluster.nodes[3], group_id).group
+    assert broker is not None
+    disk = DamagedDisk(cluster, keys.group_key(group_id, keys.CHECKPOINT_SEGMENT))
+    async with TaskGroup("damaged") as tasks:
+        fetch_from(disk, group, tasks)
+        await cluster.until(lambda: caught_up(cluster, group_id), "a catch-up")
+    assert disk.damaged
+    await agreed(cluster, group_id)
 
 
 def knows_its_size(cluster: SimCluster, group_id: int) -> bool:
@@ -400,78 +370,64 @@ class Dying(Sender):
 
 
 @pytest.mark.longer
-def test_what_a_broken_catch_up_left_is_nothing_to_a_replica_that_goes_on_alone() -> None:
+@one_behind
+async def test_what_a_broken_catch_up_left_is_nothing_to_a_replica_that_goes_on_alone(
+    cluster, group_id
+):
     """The others are lost for good, and with them the records that it had fetched a part of. It
     gives their offsets to others."""
-
-    async def scenario(random: Random) -> None:
-        cluster, group_id = await one_behind(random)
-        cluster.network.faults.catch_up_break = 1.0
-        cluster.nodes[3].start()
-        await cluster.until(lambda: ordered(cluster, [group_id]), "an order to fetch")
-        broker, local = cluster.nodes[3].broker, replica_of(cluster.nodes[3], group_id)
-        assert broker is not None
-        async with TaskGroup("dying") as tasks:
-            fetch_from(Dying(cluster, b""), local.group, tasks)
-            await cluster.until(lambda: local.log.staged_index, "some entries")
-            tasks.cancel()
-        for node_id in (1, 2):
-            await cluster.nodes[node_id].crash()
-        await asyncio.sleep(5.0)
-        assert local.store.machine.next_offset == 5
-        await broker.cluster.recovery.go_on(group_id, 3)
-        await cluster.until(lambda: local.group.is_leader, "a leader")
-        for number in range(3):
-            command = Append(local.store.stamp(), b"%d" % number, 10)
-            await local.group.propose(codec.encode_append(command), command)
-        found = [local.store.read(offset, bytes_max=1)[0] for offset in range(5, 35)]
-        assert [batch.batch for batch in found] == [b"%d" % (at // 10) for at in range(30)]
-        assert not local.log.staged_index, "a later catch-up would go on from there"
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+    cluster.network.faults.catch_up_break = 1.0
+    cluster.nodes[3].start()
+    await cluster.until(lambda: ordered(cluster, [group_id]), "an order to fetch")
+    broker, local = cluster.nodes[3].broker, replica_of(cluster.nodes[3], group_id)
+    assert broker is not None
+    async with TaskGroup("dying") as tasks:
+        fetch_from(Dying(cluster, b""), local.group, tasks)
+        await cluster.until(lambda: local.log.staged_index, "some entries")
+        tasks.cancel()
+    for node_id in (1, 2):
+        await cluster.nodes[node_id].crash()
+    await asyncio.sleep(5.0)
+    assert local.store.machine.next_offset == 5
+    await broker.cluster.recovery.go_on(group_id, 3)
+    await cluster.until(lambda: local.group.is_leader, "a leader")
+    for number in range(3):
+        command = Append(local.store.stamp(), b"%d" % number, 10)
+        await local.group.propose(codec.encode_append(command), command)
+    found = [local.store.read(offset, bytes_max=1)[0] for offset in range(5, 35)]
+    assert [batch.batch for batch in found] == [b"%d" % (at // 10) for at in range(30)]
+    assert not local.log.staged_index, "a later catch-up would go on from there"
 
 
 @pytest.mark.longer
-def test_a_catch_up_begins_anew_when_a_recovery_looks_at_its_replica() -> None:
+@one_behind
+async def test_a_catch_up_begins_anew_when_a_recovery_looks_at_its_replica(cluster, group_id):
     """Another replica may be the one that goes on, and know nothing of what was fetched."""
-
-    async def scenario(random: Random) -> None:
-        cluster, group_id = await one_behind(random)
-        cluster.network.faults.bytes_per_ms = 100.0
-        cluster.nodes[3].start()
-        await cluster.until(lambda: ordered(cluster, [group_id]), "an order to fetch")
-        broker, local = cluster.nodes[3].broker, replica_of(cluster.nodes[3], group_id)
-        assert broker is not None
-        await cluster.until(lambda: local.log.staged_index, "some entries")
-        assert list(local.store.index.rows(5)), "rows came with them"
-        await broker.cluster.recovery._probe(RecoveryRequest(group_id=group_id))
-        assert not local.log.staged_index
-        assert not list(local.store.index.rows(5))
-        await cluster.until(lambda: caught_up(cluster, group_id), "a catch-up")
-        await agreed(cluster, group_id)
-        assert len(local.store.read(0, bytes_max=1 << 20)) == BEHIND + 5
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+    cluster.network.faults.bytes_per_ms = 100.0
+    cluster.nodes[3].start()
+    await cluster.until(lambda: ordered(cluster, [group_id]), "an order to fetch")
+    broker, local = cluster.nodes[3].broker, replica_of(cluster.nodes[3], group_id)
+    assert broker is not None
+    await cluster.until(lambda: local.log.staged_index, "some entries")
+    assert list(local.store.index.rows(5)), "rows came with them"
+    await broker.cluster.recovery._probe(RecoveryRequest(group_id=group_id))
+    assert not local.log.staged_index
+    assert not list(local.store.index.rows(5))
+    await cluster.until(lambda: caught_up(cluster, group_id), "a catch-up")
+    await agreed(cluster, group_id)
+    assert len(local.store.read(0, bytes_max=1 << 20)) == BEHIND + 5
 
 
 @pytest.mark.longer
 @pytest.mark.logs_exception("UnknownFormat")
-def test_r10_a_checkpoint_that_this_code_can_not_read_stops_one_replica() -> None:
-    async def scenario(random: Random) -> None:
-        cluster, group_id = await one_behind(random)
-        for node_id in (1, 2):
-            change_checkpoint_version(cluster.nodes[node_id], group_id)
-        cluster.nodes[3].start()
-        await cluster.until(
-            lambda: caught_up_or_stopped(cluster, group_id), "the end of a catch-up"
-        )
-        assert isinstance(replica_of(cluster.nodes[3], group_id).group.failure, ValueError)
-        await Writer(cluster, group_id, 3).write(5)
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+@one_behind
+async def test_r10_a_checkpoint_that_this_code_can_not_read_stops_one_replica(cluster, group_id):
+    for node_id in (1, 2):
+        change_checkpoint_version(cluster.nodes[node_id], group_id)
+    cluster.nodes[3].start()
+    await cluster.until(lambda: caught_up_or_stopped(cluster, group_id), "the end of a catch-up")
+    assert isinstance(replica_of(cluster.nodes[3], group_id).group.failure, ValueError)
+    await Writer(cluster, group_id, 3).write(5)
 
 
 def caught_up_or_stopped(cluster: SimCluster, group_id: int) -> bool:
@@ -481,20 +437,15 @@ def caught_up_or_stopped(cluster: SimCluster, group_id: int) -> bool:
 
 
 @pytest.mark.longer
-def test_r10_catch_ups_served_at_a_time_are_bounded() -> None:
+@one_behind
+async def test_r10_catch_ups_served_at_a_time_are_bounded(cluster, group_id):
     """The one that finds no place is told BUSY and tries again (rule R19)."""
-
-    async def scenario(random: Random) -> None:
-        cluster, group_id = await one_behind(random)
-        group, server = catch_up_server(cluster, group_id, served_max=1)
-        request = request_to(group)
-        first = server.serve(group, request)
-        await anext(first)
-        with pytest.raises(PeerError, match="BUSY"):
-            await anext(server.serve(group, request))
-        async for _ in first:
-            pass
+    group, server = catch_up_server(cluster, group_id, served_max=1)
+    request = request_to(group)
+    first = server.serve(group, request)
+    await anext(first)
+    with pytest.raises(PeerError, match="BUSY"):
         await anext(server.serve(group, request))
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+    async for _ in first:
+        pass
+    await anext(server.serve(group, request))

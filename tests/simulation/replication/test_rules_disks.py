@@ -21,34 +21,29 @@ from tests.simulation.replication.test_cluster import (
     check_exactly_once,
     first_group,
     stored,
-    with_topic,
+    with_partition,
 )
 
 
 @pytest.mark.longer
 @pytest.mark.parametrize("seed", range(5))
-def test_r1_a_power_cut_at_the_moment_of_an_answer_loses_nothing(seed: int) -> None:
+@with_partition
+async def test_r1_a_power_cut_at_the_moment_of_an_answer_loses_nothing(cluster, group_id, *, seed):
     """Bug classes 1 and 2: every disk forgets what it had not synced when the answer came."""
-
-    async def scenario(random: Random) -> None:
-        cluster, group_id = await with_topic(random)
-        for number in range(4):
-            await cluster.until(lambda: cluster.leader(group_id), "a leader")
-            leader = cluster.leader(group_id)
-            assert leader is not None
-            body = b"%d" % number
-            command = Append(leader.store.stamp(), body, 1, None)
-            reply = await leader.group.propose(codec.encode_append(command))
-            assert isinstance(reply, Appended)
-            for node in cluster.nodes.values():
-                await node.crash()
-            for node in cluster.nodes.values():
-                node.start()
-            await cluster.until(lambda: cluster.leader(group_id), "a leader after the power cut")
-            assert (reply.base_offset, body) in stored(cluster, group_id)
-        await cluster.close()
-
-    run_simulation(scenario, seed=seed)
+    for number in range(4):
+        await cluster.until(lambda: cluster.leader(group_id), "a leader")
+        leader = cluster.leader(group_id)
+        assert leader is not None
+        body = b"%d" % number
+        command = Append(leader.store.stamp(), body, 1, None)
+        reply = await leader.group.propose(codec.encode_append(command))
+        assert isinstance(reply, Appended)
+        for node in cluster.nodes.values():
+            await node.crash()
+        for node in cluster.nodes.values():
+            node.start()
+        await cluster.until(lambda: cluster.leader(group_id), "a leader after the power cut")
+        assert (reply.base_offset, body) in stored(cluster, group_id)
 
 
 async def failure_of(cluster: SimCluster) -> BaseException:
@@ -62,36 +57,31 @@ async def failure_of(cluster: SimCluster) -> BaseException:
 @pytest.mark.longer
 @pytest.mark.parametrize("fault", ["sync", "write"])
 @pytest.mark.parametrize("victim", ["leader", "follower"])
-def test_r13_after_a_disk_error_a_node_stops_and_answers_for_nothing(
-    fault: str, victim: str
-) -> None:
+@with_partition(seed=13)
+async def test_r13_after_a_disk_error_a_node_stops_and_answers_for_nothing(
+    cluster, group_id, *, fault, victim
+):
     """Bug class 14: a retried fsync "succeeds" though pages were dropped. So nothing is retried,
     all replicas of the node stop, the others go on, and it comes back with what its disk has."""
-
-    async def scenario(random: Random) -> None:
-        cluster, group_id = await with_topic(random)
-        await cluster.until(lambda: cluster.leader(group_id), "a leader")
-        node = one_node(cluster, group_id, leads=victim == "leader")
-        broker, before = node.broker, node.engine.syncs
-        assert broker is not None
-        writer = Writer(cluster, group_id, 1)
-        writing = asyncio.ensure_future(writer.write(60))
-        if fault == "sync":
-            node.engine.fail_next_sync()
-        else:
-            node.engine.fail_next_write()
-        assert isinstance(await failure_of(cluster), StorageError)
-        assert all(group.failure is not None for group in broker.cluster.host.groups.values())
-        await asyncio.sleep(5.0)
-        assert node.engine.syncs - before <= 1, "no sync after the one that failed"
-        await node.crash()
-        node.start()
-        await writing
-        await agreed(cluster, group_id)
-        check_exactly_once(cluster, group_id, [writer])
-        await cluster.close()
-
-    run_simulation(scenario, seed=13)
+    await cluster.until(lambda: cluster.leader(group_id), "a leader")
+    node = one_node(cluster, group_id, leads=victim == "leader")
+    broker, before = node.broker, node.engine.syncs
+    assert broker is not None
+    writer = Writer(cluster, group_id, 1)
+    writing = asyncio.ensure_future(writer.write(60))
+    if fault == "sync":
+        node.engine.fail_next_sync()
+    else:
+        node.engine.fail_next_write()
+    assert isinstance(await failure_of(cluster), StorageError)
+    assert all(group.failure is not None for group in broker.cluster.host.groups.values())
+    await asyncio.sleep(5.0)
+    assert node.engine.syncs - before <= 1, "no sync after the one that failed"
+    await node.crash()
+    node.start()
+    await writing
+    await agreed(cluster, group_id)
+    check_exactly_once(cluster, group_id, [writer])
 
 
 def one_node(cluster: SimCluster, group_id: int, *, leads: bool) -> SimNode:
@@ -106,43 +96,39 @@ def one_node(cluster: SimCluster, group_id: int, *, leads: bool) -> SimNode:
 
 @pytest.mark.longer
 @pytest.mark.parametrize("seed", range(3))
-def test_r14_a_flipped_bit_in_the_synced_log_makes_a_node_start_anew_and_never_with_less(
-    seed: int,
-) -> None:
+@with_partition
+async def test_r14_a_flipped_bit_in_the_synced_log_makes_a_node_start_anew_and_never_with_less(
+    cluster, group_id, *, seed
+):
     """Bug classes 9 and 12: a damaged log must not vote or acknowledge as if it were shorter. It is
     noticed before the replica exists; the server then sets the folder aside, which is a wipe,
     and the node gets everything again under other replica ids (rule R12)."""
-
-    async def scenario(random: Random) -> None:
-        cluster, group_id = await with_topic(random)
-        writer = Writer(cluster, group_id, 1)
-        await writer.write(30)
-        replicas = cluster.replicas(group_id)
-        await cluster.until(
-            lambda: len({local.group.applied_index for local in replicas}) == 1, "equal replicas"
-        )
-        node = random.choice(list(cluster.nodes.values()))
-        assert node.broker is not None
-        group = node.broker.cluster.host.groups[group_id]
-        former = group.replica_id
-        index = random.randint(group.log.first_index, group.log.last_index)
-        await node.crash()
-        entry_key = keys.index_key(keys.entry_prefix(group_id, 0), index)
-        node.engine.flip_bit(entry_key, random.randrange(1 << 16))
-        node.start()
-        assert isinstance(await failure_of(cluster), CorruptEntry)
-        assert group_id not in node.broker.cluster.host.groups, "no replica with the shorter log"
-        await node.crash(wipe=True)
-        node.start()
-        await cluster.until(lambda: three_voters(cluster, group_id), "three voters again")
-        await agreed(cluster, group_id)
-        check_exactly_once(cluster, group_id, [writer])
-        leader = cluster.leader(group_id)
-        assert leader is not None
-        assert former not in leader.group.configuration.members()
-        await cluster.close()
-
-    run_simulation(scenario, seed=seed)
+    random = cluster.random
+    writer = Writer(cluster, group_id, 1)
+    await writer.write(30)
+    replicas = cluster.replicas(group_id)
+    await cluster.until(
+        lambda: len({local.group.applied_index for local in replicas}) == 1, "equal replicas"
+    )
+    node = random.choice(list(cluster.nodes.values()))
+    assert node.broker is not None
+    group = node.broker.cluster.host.groups[group_id]
+    former = group.replica_id
+    index = random.randint(group.log.first_index, group.log.last_index)
+    await node.crash()
+    entry_key = keys.index_key(keys.entry_prefix(group_id, 0), index)
+    node.engine.flip_bit(entry_key, random.randrange(1 << 16))
+    node.start()
+    assert isinstance(await failure_of(cluster), CorruptEntry)
+    assert group_id not in node.broker.cluster.host.groups, "no replica with the shorter log"
+    await node.crash(wipe=True)
+    node.start()
+    await cluster.until(lambda: three_voters(cluster, group_id), "three voters again")
+    await agreed(cluster, group_id)
+    check_exactly_once(cluster, group_id, [writer])
+    leader = cluster.leader(group_id)
+    assert leader is not None
+    assert former not in leader.group.configuration.members()
 
 
 @pytest.mark.longer

@@ -19,7 +19,12 @@ from node.store.storage import keys
 from tests.simulation.cluster import SimCluster, SimNode
 from tests.simulation.harness import simulated
 from tests.simulation.loop import run_simulation
-from tests.simulation.replication.test_cluster import Writer, agreed, check_exactly_once, with_topic
+from tests.simulation.replication.test_cluster import (
+    Writer,
+    agreed,
+    check_exactly_once,
+    with_partition,
+)
 
 
 def members_of(cluster: SimCluster) -> list[int]:
@@ -88,90 +93,73 @@ async def test_r12_an_unknown_peer_learns_that_there_is_a_cluster_and_not_which(
         assert (await greeted(**known)).membership.cluster_id == founder.cluster_id
 
 
-def test_r12_a_node_is_not_heard_as_a_replica_that_is_not_on_it() -> None:
+@with_partition(seed=5)
+async def test_r12_a_node_is_not_heard_as_a_replica_that_is_not_on_it(cluster, group_id):
     """Messages for or from a replica that is not where it should be are dropped: a wiped node can
     neither vote nor acknowledge as its former self."""
-
-    async def scenario(random: Random) -> None:
-        cluster, group_id = await with_topic(random)
-        await cluster.until(lambda: cluster.leader(group_id), "a leader")
-        leader = cluster.leader(group_id)
-        assert leader is not None
-        broker = next(b for b in cluster.brokers() if b.replicas.get(group_id) is leader)
-        group, peers = leader.group, broker.cluster.host.peers
-        me = group.replica_id
-        one, other = (v for v in group.configuration.voters if v != me)
-        liar = Peer(peers.node_of(other), "i.9", "i.9.1")
-        ahead = group.last_index + 1
-        for message in (
-            AppendEntriesReply(one, me, group.term, True, ahead),  # from a replica elsewhere
-            RequestVote(one, me, group.term + 9, ahead, 99, True),
-            RequestVote(other, me + 1_000, group.term + 9, ahead, 99, True),  # for one that was
-        ):
-            before = (group.term, group.match_index(one), group.leader_replica)
-            broker.cluster.receive(liar, Envelope(None, [(group_id, message)]))
-            assert (group.term, group.match_index(one), group.leader_replica) == before
-        await cluster.close()
-
-    run_simulation(scenario, seed=5)
+    await cluster.until(lambda: cluster.leader(group_id), "a leader")
+    leader = cluster.leader(group_id)
+    assert leader is not None
+    broker = next(b for b in cluster.brokers() if b.replicas.get(group_id) is leader)
+    group, peers = leader.group, broker.cluster.host.peers
+    me = group.replica_id
+    one, other = (v for v in group.configuration.voters if v != me)
+    liar = Peer(peers.node_of(other), "i.9", "i.9.1")
+    ahead = group.last_index + 1
+    for message in (
+        AppendEntriesReply(one, me, group.term, True, ahead),  # from a replica elsewhere
+        RequestVote(one, me, group.term + 9, ahead, 99, True),
+        RequestVote(other, me + 1_000, group.term + 9, ahead, 99, True),  # for one that was
+    ):
+        before = (group.term, group.match_index(one), group.leader_replica)
+        broker.cluster.receive(liar, Envelope(None, [(group_id, message)]))
+        assert (group.term, group.match_index(one), group.leader_replica) == before
 
 
 @pytest.mark.longer
-def test_r12_an_emptied_node_is_added_as_a_new_incarnation() -> None:
+@with_partition(seed=2)
+async def test_r12_an_emptied_node_is_added_as_a_new_incarnation(cluster, group_id):
     """Dissertation §11.2: a server that lost its disk may not come back under its identity."""
-
-    async def scenario(random: Random) -> None:
-        cluster, group_id = await with_topic(random)
-        writer = Writer(cluster, group_id, 1)
-        await writer.write(20)
-        former = {local.group.replica_id for local in cluster.replicas(group_id)}
-        await cluster.nodes[2].crash(wipe=True)
-        cluster.nodes[2].start()
-        await cluster.until(lambda: len(cluster.replicas(group_id)) == 3, "three replicas")
-        await agreed(cluster, group_id)
-        present = {local.group.replica_id for local in cluster.replicas(group_id)}
-        assert len(former & present) == 2
-        assert max(present) > max(former), "replica ids are never given out again"
-        row = cluster.brokers()[0].controller.catalog.member(2)
-        assert row is not None
-        assert row.incarnation == cluster.nodes[2].incarnation == "i2.2"
-        check_exactly_once(cluster, group_id, [writer])
-        await cluster.close()
-
-    run_simulation(scenario, seed=2)
+    writer = Writer(cluster, group_id, 1)
+    await writer.write(20)
+    former = {local.group.replica_id for local in cluster.replicas(group_id)}
+    await cluster.nodes[2].crash(wipe=True)
+    cluster.nodes[2].start()
+    await cluster.until(lambda: len(cluster.replicas(group_id)) == 3, "three replicas")
+    await agreed(cluster, group_id)
+    present = {local.group.replica_id for local in cluster.replicas(group_id)}
+    assert len(former & present) == 2
+    assert max(present) > max(former), "replica ids are never given out again"
+    row = cluster.brokers()[0].controller.catalog.member(2)
+    assert row is not None
+    assert row.incarnation == cluster.nodes[2].incarnation == "i2.2"
+    check_exactly_once(cluster, group_id, [writer])
 
 
 @pytest.mark.longer
-def test_an_empty_node_does_not_take_the_place_of_one_that_lives(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+@with_partition(seed=3)
+async def test_an_empty_node_does_not_take_the_place_of_one_that_lives(cluster, _, *, caplog):
     """Two machines were given one node id. The second one is told, and waits until the first is
     gone for long: then it may be the same node that lost its disk. A restart is not that."""
-
-    async def scenario(random: Random) -> None:
-        cluster, _ = await with_topic(random)
-        double = SimNode(cluster, 2)
-        double.endpoint, double.client_endpoint = "elsewhere:9500", "elsewhere:9400"
-        double.incarnation = "i2.9"
-        double.start()
-        await asyncio.sleep(30.0)
-        await cluster.nodes[2].crash()
-        await asyncio.sleep(20.0)
-        cluster.nodes[2].start()
-        await asyncio.sleep(20.0)
-        members = [broker.controller.catalog.member(2) for broker in cluster.brokers()]
-        assert [member.incarnation for member in members if member] == ["i2.1"] * 3
-        assert "node 2 is a member already, at node-2:9500" in caplog.text
-        assert "silent for 30 s" in caplog.text
-        await cluster.nodes[2].crash()
-        cluster.nodes[2] = double
-        await cluster.until(
-            lambda: all(b.controller.catalog.is_gone(2, "i2.1") for b in cluster.brokers()),
-            "the other one in its place",
-        )
-        await cluster.close()
-
-    run_simulation(scenario, seed=3)
+    double = SimNode(cluster, 2)
+    double.endpoint, double.client_endpoint = "elsewhere:9500", "elsewhere:9400"
+    double.incarnation = "i2.9"
+    double.start()
+    await asyncio.sleep(30.0)
+    await cluster.nodes[2].crash()
+    await asyncio.sleep(20.0)
+    cluster.nodes[2].start()
+    await asyncio.sleep(20.0)
+    members = [broker.controller.catalog.member(2) for broker in cluster.brokers()]
+    assert [member.incarnation for member in members if member] == ["i2.1"] * 3
+    assert "node 2 is a member already, at node-2:9500" in caplog.text
+    assert "silent for 30 s" in caplog.text
+    await cluster.nodes[2].crash()
+    cluster.nodes[2] = double
+    await cluster.until(
+        lambda: all(b.controller.catalog.is_gone(2, "i2.1") for b in cluster.brokers()),
+        "the other one in its place",
+    )
 
 
 @pytest.mark.longer
@@ -189,30 +177,25 @@ async def test_an_empty_node_waits_where_the_last_copy_would_be_lost(cluster, *,
     await cluster.until(lambda: cluster.nodes[2].cluster_id, "the emptied node to join")
 
 
-def test_a_node_whose_peers_are_all_of_another_cluster_stops() -> None:
+@with_partition(seed=3)
+async def test_a_node_whose_peers_are_all_of_another_cluster_stops(cluster, _):
     """It joined a cluster, saw nothing of it yet, and was then told the peers of another one."""
-
-    async def scenario(random: Random) -> None:
-        cluster, _ = await with_topic(random)
-        await cluster.nodes[3].crash()
-        lost = cluster.nodes[3] = SimNode(cluster, 3)
-        batch = lost.engine.new_batch()
-        batch.put(MEMBERSHIP_KEY, Membership("other", 3).encode())
-        lost.engine.write(batch)
-        lost.start()
-        await asyncio.sleep(10.0)
-        assert cluster.failures
-        assert {type(error) for _, error in cluster.failures} == {NotAMember}
-        assert {name for name, _ in cluster.failures} == {"the broker of node 3"}
-        cluster.failures.clear()
-        await cluster.close()
-
-    run_simulation(scenario, seed=3)
+    await cluster.nodes[3].crash()
+    lost = cluster.nodes[3] = SimNode(cluster, 3)
+    batch = lost.engine.new_batch()
+    batch.put(MEMBERSHIP_KEY, Membership("other", 3).encode())
+    lost.engine.write(batch)
+    lost.start()
+    await asyncio.sleep(10.0)
+    assert cluster.failures
+    assert {type(error) for _, error in cluster.failures} == {NotAMember}
+    assert {name for name, _ in cluster.failures} == {"the broker of node 3"}
+    cluster.failures.clear()
 
 
-async def with_a_lone_cluster(random: Random) -> tuple[SimCluster, SimNode]:
+@with_partition.extend
+async def with_a_lone_cluster(cluster, _):
     """A cluster whose node 3 is down; and a node 3 that leads a cluster of its own, stopped."""
-    cluster, _ = await with_topic(random)
     await cluster.nodes[3].crash()
     alone = SimNode(cluster, 3)
     alone.incarnation = "x"
@@ -222,120 +205,102 @@ async def with_a_lone_cluster(random: Random) -> tuple[SimCluster, SimNode]:
     await cluster.until(lambda: alone.broker and alone.broker.controller.catalog.members(), "it")
     await alone.stop()
     alone.endpoint, alone.initial_peers = address, {3: address}
-    return cluster, alone
+    yield cluster, alone
 
 
-def test_a_node_with_the_data_of_another_cluster_stops_before_it_serves() -> None:
+@with_a_lone_cluster(seed=6)
+async def test_a_node_with_the_data_of_another_cluster_stops_before_it_serves(cluster, alone):
     """It would lead all that its old cluster had, and take what clients send to the other one."""
-
-    async def scenario(random: Random) -> None:
-        cluster, alone = await with_a_lone_cluster(random)
-        cluster.nodes[3] = alone
-        alone.initial_peers = {}
-        await cluster.nodes[1].crash()  # one that answers is enough
-        alone.start()
-        assert alone.starting is not None
-        await alone.starting
-        assert [type(error) for _, error in cluster.failures] == [NotAMember]
-        assert "another cluster than node 2 at node-2:9500" in str(cluster.failures[0][1])
-        cluster.failures.clear()
-        await cluster.close()
-
-    run_simulation(scenario, seed=6)
+    cluster.nodes[3] = alone
+    alone.initial_peers = {}
+    await cluster.nodes[1].crash()  # one that answers is enough
+    alone.start()
+    assert alone.starting is not None
+    await alone.starting
+    assert [type(error) for _, error in cluster.failures] == [NotAMember]
+    assert "another cluster than node 2 at node-2:9500" in str(cluster.failures[0][1])
+    cluster.failures.clear()
 
 
-def test_a_node_with_the_data_of_another_cluster_stops_when_it_meets_its_peers() -> None:
-    async def scenario(random: Random) -> None:
-        cluster, alone = await with_a_lone_cluster(random)
-        cluster.nodes[3] = alone
-        alone.initial_peers = {}
-        for node_id in (1, 2):
-            await cluster.nodes[node_id].crash()
-        alone.start()
-        await asyncio.sleep(20.0)
-        assert not cluster.failures, "nobody can tell yet"
-        cluster.nodes[1].start()
-        await asyncio.sleep(10.0)
-        assert [type(error) for _, error in cluster.failures] == [NotAMember]
-        cluster.failures.clear()
-        await cluster.close()
-
-    run_simulation(scenario, seed=7)
+@with_a_lone_cluster(seed=7)
+async def test_a_node_with_the_data_of_another_cluster_stops_when_it_meets_its_peers(
+    cluster, alone
+):
+    cluster.nodes[3] = alone
+    alone.initial_peers = {}
+    for node_id in (1, 2):
+        await cluster.nodes[node_id].crash()
+    alone.start()
+    await asyncio.sleep(20.0)
+    assert not cluster.failures, "nobody can tell yet"
+    cluster.nodes[1].start()
+    await asyncio.sleep(10.0)
+    assert [type(error) for _, error in cluster.failures] == [NotAMember]
+    cluster.failures.clear()
 
 
 @pytest.mark.longer
-def test_a_former_address_of_a_member_that_moved_keeps_nobody_from_starting() -> None:
+@with_a_lone_cluster(seed=8)
+async def test_a_former_address_of_a_member_that_moved_keeps_nobody_from_starting(cluster, alone):
     """Another cluster has it now. Node 1's settings are out of date, its catalog is not."""
-
-    async def scenario(random: Random) -> None:
-        cluster, alone = await with_a_lone_cluster(random)
-        moved = cluster.nodes[3]
-        moved.endpoint = "elsewhere:9500"
-        moved.initial_peers = {**cluster.initial_peers, 3: moved.endpoint}
-        moved.start()
-        await cluster.until(
-            lambda: all(
-                (member := broker.controller.catalog.member(3)) is not None
-                and member.peer_endpoint == moved.endpoint
-                for broker in cluster.brokers()
-            ),
-            "the new address in the catalog",
-        )
-        alone.start()
-        await cluster.nodes[2].crash()  # it could vouch for node 1
-        await cluster.nodes[1].crash()
-        cluster.nodes[1].start()
-        await cluster.until(lambda: cluster.nodes[1].starting.done(), "node 1 at work")  # type: ignore[union-attr]
-        await asyncio.sleep(20.0)
-        await alone.crash()
-        await cluster.close()
-
-    run_simulation(scenario, seed=8)
+    moved = cluster.nodes[3]
+    moved.endpoint = "elsewhere:9500"
+    moved.initial_peers = {**cluster.initial_peers, 3: moved.endpoint}
+    moved.start()
+    await cluster.until(
+        lambda: all(
+            (member := broker.controller.catalog.member(3)) is not None
+            and member.peer_endpoint == moved.endpoint
+            for broker in cluster.brokers()
+        ),
+        "the new address in the catalog",
+    )
+    alone.start()
+    await cluster.nodes[2].crash()  # it could vouch for node 1
+    await cluster.nodes[1].crash()
+    cluster.nodes[1].start()
+    await cluster.until(lambda: cluster.nodes[1].starting.done(), "node 1 at work")  # type: ignore[union-attr]
+    await asyncio.sleep(20.0)
+    await alone.crash()
 
 
-def test_a_foreign_node_at_a_former_members_address_ends_nobody() -> None:
-    async def scenario(random: Random) -> None:
-        cluster, _ = await with_topic(random)
-        await cluster.nodes[3].crash()
-        foreign = cluster.nodes[3] = SimNode(cluster, 3)
-        foreign.incarnation = "x"
-        foreign.initial_peers = {3: foreign.endpoint}
-        me = c.Announcement(
-            node_id=3, incarnation="x", peer_endpoint="founded-here:9500", advertised="node-3:9400"
-        )
-        batch = foreign.engine.new_batch()
-        batch.put(MEMBERSHIP_KEY, Membership("other", 1, (me,)).encode())
-        foreign.engine.write(batch)
-        foreign.start()
-        await cluster.nodes[1].crash()
-        await asyncio.sleep(10.0)  # node 2 is without a controller, and asks its peers
-        cluster.nodes[1].start()
-        await cluster.nodes[2].crash()
-        await asyncio.sleep(10.0)  # node 1 as well, from its start on
-        cluster.nodes[2].start()
-        await cluster.until(
-            lambda: all(cluster.nodes[n].broker.controller.leader_node in (1, 2) for n in (1, 2)),  # type: ignore[union-attr]
-            "a controller",
-        )
-        await cluster.close()
-
-    run_simulation(scenario, seed=3)
+@with_partition(seed=3)
+async def test_a_foreign_node_at_a_former_members_address_ends_nobody(cluster, _):
+    await cluster.nodes[3].crash()
+    foreign = cluster.nodes[3] = SimNode(cluster, 3)
+    foreign.incarnation = "x"
+    foreign.initial_peers = {3: foreign.endpoint}
+    me = c.Announcement(
+        node_id=3, incarnation="x", peer_endpoint="founded-here:9500", advertised="node-3:9400"
+    )
+    batch = foreign.engine.new_batch()
+    batch.put(MEMBERSHIP_KEY, Membership("other", 1, (me,)).encode())
+    foreign.engine.write(batch)
+    foreign.start()
+    await cluster.nodes[1].crash()
+    await asyncio.sleep(10.0)  # node 2 is without a controller, and asks its peers
+    cluster.nodes[1].start()
+    await cluster.nodes[2].crash()
+    await asyncio.sleep(10.0)  # node 1 as well, from its start on
+    cluster.nodes[2].start()
+    await cluster.until(
+        lambda: all(cluster.nodes[n].broker.controller.leader_node in (1, 2) for n in (1, 2)),  # type: ignore[union-attr]
+        "a controller",
+    )
 
 
-def test_r14_a_node_that_can_not_tell_which_replica_was_here_has_lost_its_data() -> None:
-    async def scenario(random: Random) -> None:
-        cluster, group_id = await with_topic(random)
-        node = cluster.nodes[3]
-        await cluster.until(lambda: len(cluster.replicas(group_id)) == 3, "three replicas")
-        await node.crash()
-        batch = node.engine.new_batch()
-        batch.put(keys.group_key(group_id, keys.IDENTITY), b"short")
-        node.engine.write(batch)
-        node.start()
-        with pytest.raises(AssertionError, match="is not known"):
-            await cluster.until(lambda: False, "a failure")
-        assert [type(error) for _, error in cluster.failures] == [CorruptEntry]
-        cluster.failures.clear()
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+@with_partition
+async def test_r14_a_node_that_can_not_tell_which_replica_was_here_has_lost_its_data(
+    cluster, group_id
+):
+    node = cluster.nodes[3]
+    await cluster.until(lambda: len(cluster.replicas(group_id)) == 3, "three replicas")
+    await node.crash()
+    batch = node.engine.new_batch()
+    batch.put(keys.group_key(group_id, keys.IDENTITY), b"short")
+    node.engine.write(batch)
+    node.start()
+    with pytest.raises(AssertionError, match="is not known"):
+        await cluster.until(lambda: False, "a failure")
+    assert [type(error) for _, error in cluster.failures] == [CorruptEntry]
+    cluster.failures.clear()

@@ -4,12 +4,11 @@ down for hours must not keep thousands of them awake."""
 from __future__ import annotations
 
 import asyncio
-from random import Random
 
 import pytest
 
 from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import run_simulation
+from tests.simulation.harness import simulated
 from tests.simulation.replication.test_cluster import Writer
 
 PARTITIONS = 60
@@ -22,65 +21,50 @@ def all_sleep(cluster: SimCluster) -> bool:
     return all(group.is_quiesced and group.leader_replica for group in replicas)
 
 
-async def asleep(random: Random) -> SimCluster:
-    cluster = SimCluster(random)
-    await cluster.start()
+@simulated.extend
+async def asleep(cluster: SimCluster):
     await cluster.create_topic("default/t", partitions=PARTITIONS)
     await asyncio.sleep(1.0)
     assert all_sleep(cluster)
-    return cluster
+    yield cluster
 
 
 @pytest.mark.longer
-def test_groups_sleep_while_a_node_is_down_and_soon_after_it_is_back() -> None:
-    async def scenario(random: Random) -> None:
-        cluster = await asleep(random)
-        await cluster.nodes[3].crash()
-        await asyncio.sleep(2.0)
-        assert all_sleep(cluster)
-        cluster.nodes[3].start()
-        replicas = cluster.nodes[3].broker.replicas  # type: ignore[union-attr]
-        await cluster.until(lambda: len(replicas.all()) == PARTITIONS, "its replicas")
-        await asyncio.sleep(2.0)
-        assert all_sleep(cluster)
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+@asleep
+async def test_groups_sleep_while_a_node_is_down_and_soon_after_it_is_back(cluster):
+    await cluster.nodes[3].crash()
+    await asyncio.sleep(2.0)
+    assert all_sleep(cluster)
+    cluster.nodes[3].start()
+    replicas = cluster.nodes[3].broker.replicas  # type: ignore[union-attr]
+    await cluster.until(lambda: len(replicas.all()) == PARTITIONS, "its replicas")
+    await asyncio.sleep(2.0)
+    assert all_sleep(cluster)
 
 
 @pytest.mark.longer
-def test_a_node_that_stood_still_is_told_what_it_missed() -> None:
+@asleep
+async def test_a_node_that_stood_still_is_told_what_it_missed(cluster):
     """Its replicas sleep, and it saw no silence of the others: it does not ask."""
-
-    async def scenario(random: Random) -> None:
-        cluster = await asleep(random)
-        cluster.brokers()[2].cluster.host.peers.tick = lambda: []  # type: ignore[method-assign]
-        leader = next(local.group for local in cluster.brokers()[0].replicas.led())
-        cluster.network.isolate(3, cluster.nodes)
-        await asyncio.sleep(1.0)
-        await Writer(cluster, leader.group_id, 1).write(1)
-        await asyncio.sleep(1.0)
-        assert leader.is_quiesced
-        cluster.network.heal()
-        await asyncio.sleep(1.0)
-        members = leader.configuration.members()
-        assert {leader.match_index(member) for member in members} == {leader.last_index}
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+    cluster.brokers()[2].cluster.host.peers.tick = lambda: []  # type: ignore[method-assign]
+    leader = next(local.group for local in cluster.brokers()[0].replicas.led())
+    cluster.network.isolate(3, cluster.nodes)
+    await asyncio.sleep(1.0)
+    await Writer(cluster, leader.group_id, 1).write(1)
+    await asyncio.sleep(1.0)
+    assert leader.is_quiesced
+    cluster.network.heal()
+    await asyncio.sleep(1.0)
+    members = leader.configuration.members()
+    assert {leader.match_index(member) for member in members} == {leader.last_index}
 
 
 @pytest.mark.longer
-def test_a_leader_without_a_quorum_does_not_sleep_on() -> None:
+@asleep
+async def test_a_leader_without_a_quorum_does_not_sleep_on(cluster):
     """Nobody asks it for anything; who looks at the partition should see that it has no leader."""
-
-    async def scenario(random: Random) -> None:
-        cluster = await asleep(random)
-        await cluster.nodes[2].crash()
-        await cluster.nodes[3].crash()
-        broker = cluster.brokers()[0]
-        await asyncio.sleep(3.0)
-        assert not broker.replicas.led()
-        await cluster.close()
-
-    run_simulation(scenario, seed=1)
+    await cluster.nodes[2].crash()
+    await cluster.nodes[3].crash()
+    broker = cluster.brokers()[0]
+    await asyncio.sleep(3.0)
+    assert not broker.replicas.led()
