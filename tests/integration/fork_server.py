@@ -28,7 +28,8 @@ def preload():
     if hasattr(importlib.import_module("node.server"), "__path__"):  # It is a package from 0.3.0.
         importlib.import_module("node.server.node")
     for name, _ in root.COMMANDS.values():
-        importlib.import_module(name)
+        # Earlier releases list absolute names.
+        importlib.import_module("node.cli." + name.removeprefix("node.cli."))
 
 
 def preload_protocols(arguments):
