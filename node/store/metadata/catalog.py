@@ -48,6 +48,8 @@ _CREATIONS = t.CreateTopic, o.DeclareQueue
 
 
 class TopicCatalog(MirrorTables, Catalog):
+    """Holds all tables of the broker, and maps each command to the function that applies it."""
+
     handlers: ClassVar[Handlers] = {
         **Catalog.handlers,
         t.CreateTopic: apply_topics.create_topic,
@@ -99,7 +101,8 @@ class TopicCatalog(MirrorTables, Catalog):
 
     @property
     def alterations(self) -> int:
-        """Rises like `edits`, and with every change of a shared topic other than its creation."""
+        """A count by which caches notice changes. It rises with `edits`, which omits shared topics,
+        and with every change of a shared topic other than its creation."""
         return self.edits + self._shared_alterations
 
     def _apply(self, command: CatalogCommand) -> CatalogReply:
@@ -122,13 +125,19 @@ class TopicCatalog(MirrorTables, Catalog):
         return super().is_unused and not any(rows)
 
     def heavy_groups(self) -> list[tuple[int, ...]]:
-        """The transfer of a shared group or a coordinator disturbs many clients, so it must not
-        offset a partition that has come or gone."""
+        """Returns the groups of each internal topic, whose leaders are balanced separately.
+
+        The transfer of a shared group or a coordinator disturbs many clients, so it must not offset
+        a partition that has come or gone.
+        """
         topics = map(self.internal_topic, INTERNAL_TOPICS)
         return [topic.group_ids for topic in topics if topic is not None]
 
     def skip_forgotten_ids(self) -> None:
-        """A new producer or subscription would otherwise inherit the state of a forgotten one."""
+        """Skips the ids that may have been issued by commands which a forced recovery has lost.
+
+        A new producer or subscription would otherwise inherit the state of a forgotten one.
+        """
         self.take_number("next_producer_id", PRODUCER_ID_MARGIN, of=TopicCounters)
         self.take_number("next_subscription", _FORGOTTEN_SUBSCRIPTIONS_MAX, of=TopicCounters)
         if self.counters.machine_version >= features.MIRRORS:

@@ -271,7 +271,10 @@ class CatalogAccess:
     async def _propose_in_turn(
         self, command: c.CatalogCommand, deadline: Deadline
     ) -> c.CatalogReply:
-        """Raises RequestRefused THROTTLED if the command would be proposed too late."""
+        """Waits until few enough commands are in flight, and then proposes this one in a batch.
+
+        Raises RequestRefused THROTTLED if the command would be proposed too late.
+        """
         reserve_s = min(_PROPOSAL_S, deadline.left_s() / 2)
         try:
             async with asyncio.timeout_at(
@@ -310,7 +313,10 @@ def _has_many_filters(value: bytes) -> bool:
 
 
 async def _join_round(rounds: SharedRounds[Q, T], item: Q, deadline: Deadline) -> T:
-    """Tries again if a round has ended at the earlier deadline of another caller."""
+    """Adds an item to the next request that concurrent callers share, and returns its result.
+
+    Tries again if a round has ended at the earlier deadline of another caller.
+    """
     try:
         async with asyncio.timeout_at(deadline.at + _LATE_S):
             while True:

@@ -20,7 +20,10 @@ TopicPlanner = Callable[[str, TopicConfig], CreateTopic]
 
 
 class CoordinatorPlacement:
-    """The coordinators are the partitions of the internal topic `name`, which holds no records."""
+    """Finds the Raft group that coordinates a key.
+
+    The coordinators are the partitions of the internal topic `name`, which holds no records.
+    """
 
     def __init__(
         self, router: PartitionRouter, access: CatalogAccess, plan: TopicPlanner, name: str
@@ -42,7 +45,10 @@ class CoordinatorPlacement:
         return () if (topic := self.known) is None else topic.group_ids
 
     async def group_of(self, key: str, deadline: Deadline) -> int:
-        """Raises RequestRefused, for example FEATURE_NOT_ENABLED while a node is too old."""
+        """Returns the id of the key's coordinator, and creates the coordinators if there are none.
+
+        Raises RequestRefused, for example FEATURE_NOT_ENABLED while a node is too old.
+        """
         return group_among((self.known or await self.create(deadline)).group_ids, key)
 
     async def create(self, deadline: Deadline) -> Topic:

@@ -39,6 +39,7 @@ class History(Protocol):
 
 
 def confines_copies(tables: TopicTables) -> bool:
+    """Returns whether all nodes apply these rules. Older commands are replayed without them."""
     return tables.counters.machine_version >= features.CONFINED_COPIES
 
 
@@ -54,6 +55,7 @@ def history_of(tables: TopicTables, original: History) -> dict[str, Any]:
 
 
 def is_inert(topic: Topic) -> bool:
+    """Also recognizes, by its name, a topic that a release without the field has set aside."""
     return topic.is_inert or (not topic.former_names and topic.name.startswith(_SET_ASIDE_PREFIX))
 
 
@@ -81,8 +83,11 @@ def awaits_promotion(tables: MirrorTables, row: StoredBinding | StoredObject) ->
 
 
 def former_names(name: str, recorded: Sequence[str]) -> tuple[str, ...]:
-    """Earlier releases recorded none, but named a copy `set-aside/NAMESPACE.NAME.NUMBER`. Since a
-    namespace may contain dots, every reading of such a name counts."""
+    """Returns the names that a topic had before it was set aside or restored under this one.
+
+    Earlier releases recorded none, but named a copy `set-aside/NAMESPACE.NAME.NUMBER`. Since a
+    namespace may contain dots, every reading of such a name counts.
+    """
     if recorded or not name.startswith(_SET_ASIDE_PREFIX):
         return tuple(recorded)
     joined = name.removeprefix(_SET_ASIDE_PREFIX).rpartition(".")[0]

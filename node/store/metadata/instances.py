@@ -1,6 +1,11 @@
-"""Gives the services a replica for each instance that they use, and unloads it when it is idle.
+"""Loads the instances that the services use, and unloads them when they are idle.
 
-To its holders, an unloaded instance looks like a replica that has left this node. They look it up
+An *instance* is the partition of a shared topic, which lives within a shared Raft group. A loaded
+one has a LocalReplica and a timer. When the timer finds it unused, it asks the services how long
+they have no work for it. If that is long enough, it is unloaded, and a leader *parks* it with the
+time at which it is due again. Otherwise it is *busy*, and is checked at growing intervals.
+
+To its holders, an unloaded instance is like a replica that has left this node. They look it up
 again, which loads it.
 """
 
@@ -31,6 +36,9 @@ _BUSY_PAUSE_S_MAX = 60.0
 
 @dataclass(slots=True)
 class _Loaded:
+    """Holds a loaded instance. It `is_brief` if only maintenance has asked for it, and
+    `busy_pause_s` is the time between checks while it is busy, or else 0."""
+
     local: LocalReplica
     group: InstanceGroup
     timer: asyncio.Handle
@@ -101,6 +109,7 @@ class Instances:
         return local
 
     def _is_listed(self, group_id: int) -> bool:
+        """Returns whether the catalog has a shared topic with this instance."""
         topic = self._catalog.topic(topic_of_instance(group_id))
         return topic is not None and topic.is_shared and topic.group_ids[0] == group_id
 
@@ -112,6 +121,7 @@ class Instances:
         return asyncio.get_running_loop().call_later(delay_s, self._check, group_id)
 
     def _check(self, group_id: int) -> None:
+        """Unloads the instance if it is idle, and otherwise schedules the next check."""
         loaded = self._loaded[group_id]
         group, pause_s = loaded.group, loaded.busy_pause_s
         self._set_busy(loaded, 0.0)
@@ -138,11 +148,14 @@ class Instances:
         loaded.busy_pause_s = pause_s
 
     def _rest_ms(self, loaded: _Loaded) -> float:
+        """Returns for how long nothing needs the instance, or 0 if it must stay loaded."""
         group, store = loaded.group, loaded.group.store
         # The dispatcher is a listener and the only granter. Any other listener is a waiting reader.
         if group.users or len(store.listeners) > len(store.granters):
             return 0
-        rest_ms, used_at, is_brief = inf, group.used_at, loaded.is_brief
+        rest_ms = inf
+        used_at = group.used_at
+        is_brief = loaded.is_brief
         if store.machine.transactions.open and group.is_leader and self._catalog.mirrors:
             return 0  # A promotion looks for them among the instances that are awake.
         # A passive topic is woken when that ends.

@@ -1,4 +1,9 @@
-"""Keeps the leaders of read-only topics from proposing commands."""
+"""Keeps the leaders of read-only topics from proposing commands.
+
+A mirror's copy accepts only the commands of its mirror. A source that has handed over to its
+standby accepts only those that end earlier work. A partition can also name a version of the
+catalog, which its leader must know before it proposes anything.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +40,8 @@ class WriteGate:
         self._refreshed: dict[int, tuple[int, int]] = {}  # the term and the version, by group
 
     def check(self, topic: int, host: PartitionStore, data: bytes) -> None:
-        """Takes the store of the Raft group. Raises RaftRefused."""
+        """Raises RaftRefused unless the encoded command may be proposed for the topic with this
+        number. `host` is the store of the Raft group, which may be a shared one."""
         if host.machine.mirror.catalog_version > self._catalog.version:
             self._require_refresh(host)
         if not self._catalog.mirrors and not codec.is_mirrored(data):
@@ -53,7 +59,8 @@ class WriteGate:
                 raise ReadOnly(why)
 
     def _require_refresh(self, host: PartitionStore) -> None:
-        """A forced recovery of the controller may have lost that version, so a refresh counts."""
+        """Raises Transferring until this leader has caught up with the controller. That suffices
+        even without the required version, which a forced recovery may have lost."""
         wanted = host.leader_term, host.machine.mirror.catalog_version
         if self._refreshed.get(host.group_id) != wanted:
             self._refreshes.start(host.group_id, self._refresh, host.group_id, wanted)

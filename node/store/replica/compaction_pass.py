@@ -2,6 +2,9 @@
 
 A pass consists of rounds. Each round maps the next keys to their latest offsets, until the map is
 full, and then sweeps the partition from its start for the records that these supersede.
+
+A record that a queue or a redrive still needs is *held*, and a later pass tries again. A tombstone
+is removed only when it has expired and no older record of its key is held.
 """
 
 from __future__ import annotations
@@ -94,6 +97,7 @@ class CompactionPass:
         return max(first, self._end)
 
     async def _sweep(self, end: int) -> None:
+        """Proposes the removal of the superseded records and the expired tombstones below `end`."""
         latest, outcome = self._latest, self._outcome
         async for row, records in self._keyed(0, end):
             base_offset, is_shared = row.base_offset, not row_features(row) & ADDRESSED
@@ -162,6 +166,7 @@ class CompactionPass:
             await asyncio.sleep(0)
 
     def _visible(self, row: RecordRow, first: int, end: int) -> int:
+        """Returns a bit for each record of the batch from `first` to `end` that readers can see."""
         machine, base_offset = self._store.machine, row.base_offset
         skipped = max(0, first - base_offset)
         bits = machine.stored_bits(base_offset, min(end, row.next_offset) - base_offset)

@@ -1,4 +1,8 @@
-"""Lets long reads continue where they miss an offloaded record, instead of beginning again."""
+"""Lets long reads continue where they miss an offloaded record, instead of beginning again.
+
+An *offloaded* record is only in the remote store. Reads are synchronous, so a read that does not
+find it in the node's cache raises NotCached, which is called a *miss* here.
+"""
 
 from __future__ import annotations
 

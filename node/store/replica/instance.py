@@ -1,5 +1,7 @@
 """Stores one partition of a shared group, as a range of the group's pages.
 
+An *instance* is the partition of a shared topic. Its *head* is the page with its saved state.
+
     i  topic number u64                      InstanceHead
     i  topic number u64, s, segment name     a large segment of the machine's checkpoint
     i  topic number u64, r, base offset u64  a row of the record index

@@ -117,6 +117,8 @@ class _Identity(NamedTuple):
 
 
 class LocalReplicas:
+    """Opens, finds and deletes the replicas of this node."""
+
     def __init__(
         self,
         cluster: Cluster,
@@ -251,6 +253,7 @@ class LocalReplicas:
         self._schedule((group_id,))
 
     async def _reconcile(self, group_id: int) -> None:
+        """Deletes or opens the group's replica, so that this node holds the one assigned to it."""
         if group_id == CONTROLLER_GROUP_ID or group_id in self._reserved:
             return
         row, assigned = self._assignment(group_id)

@@ -1,5 +1,8 @@
 """Finds the batches that exceed a partition's local retention, and copies them into a segment.
 
+A *segment* is one object in the remote store. It consists of *blocks*, which readers fetch
+separately. Its *descriptor* summarizes each block, and is replicated by an Offload command.
+
 The last batch always stays local, so that the end of a partition can be read without the store.
 """
 
@@ -133,6 +136,8 @@ class SegmentDraft:
 
 
 class _Block:
+    """Collects the index rows and the commands of consecutive batches."""
+
     def __init__(self) -> None:
         self.rows: list[RecordRow] = []
         self.values: list[bytes] = []

@@ -1,5 +1,9 @@
 """Serves the records of a partition that are only in the remote store.
 
+A *segment* is one remote object, and consists of *blocks* of consecutive batches. Its *descriptor*
+is stored locally. The *boundary* is the offset at which the remote records end, and a *hole* is a
+range of deleted batches.
+
 Rows and commands come from the node's cache, and a miss raises NotCached. Sizes, ages and retention
 must work while the store is down, so they never miss: where the rows of a block are not cached, its
 summary in the descriptor stands for them, as if the block were one batch.

@@ -191,7 +191,9 @@ class SharedStore(PartitionStore):
             sealed=self.sealed,
             seal_terms=self.sealed.values(),
         )
-        self._saving, self._changed, self._loads = self._changed, {}, 0
+        self._saving = self._changed
+        self._changed = {}
+        self._loads = 0
         deleted, self._deleted = self._deleted, []
         frozen = [(store, store.machine.freeze()) for store in self._saving.values()]
         saved = self._save(deleted, frozen, state, self.machine.applied_index)
@@ -204,6 +206,8 @@ class SharedStore(PartitionStore):
         state: SharedGroupState,
         index: int,
     ) -> Iterator[Segment]:
+        """Yields the pages of a checkpoint: deleted instances, changed ones, and the group's
+        state."""
         for number, gone in deleted:
             self._saved_bytes -= gone.saved_bytes
             for name in gone.paged_names:
@@ -229,7 +233,9 @@ class SharedStore(PartitionStore):
         self._saved_bytes = state.saved_bytes
         self.awake, self._recoveries = dict.fromkeys(state.awake), state.recoveries
         self.sealed = dict(zip(state.sealed, state.seal_terms, strict=True))
-        self._loaded, self._changed, self._deleted = OrderedDict(), {}, []
+        self._loaded = OrderedDict()
+        self._changed = {}
+        self._deleted = []
         super()._adopt(meta, machine)
 
     def set_leader_term(self, term: int) -> None:
@@ -304,6 +310,7 @@ class SharedStore(PartitionStore):
         return InstanceIndex(self._engine, self.key_prefix(number), is_new=is_new)
 
     def _follow_recoveries(self, store: InstanceStore, batch: WriteBatch) -> None:
+        """Applies to an instance the forced recoveries of the group that it has not seen yet."""
         if store.number in self.sealed:
             return  # All copies of it must be equal, whenever they are made.
         for _ in range(self._recoveries - store.recoveries):
@@ -356,6 +363,7 @@ class SharedStore(PartitionStore):
         return number in self.awake or self.exists(number) or self.due_at_ms(number) > 0
 
     def _retire(self, number: int) -> None:
+        """Ends the use of a sealed or deleted instance, and removes it from the group's indexes."""
         if number in self.held:
             self.held[number][1]()
         self.awake.pop(number, None)

@@ -201,7 +201,9 @@ class PartitionStore:
 
     def apply(self, entries: Sequence[Entry], batch: WriteBatch) -> list[object]:
         """Applies entries. UnknownCommand must stop the replica, NewerMachineVersion the node."""
-        machine, replies, wakes_readers = self.machine, list[object](), False
+        machine = self.machine
+        replies = list[object]()
+        wakes_readers = False
         for entry in entries:
             if entry.kind != _COMMAND:
                 machine.skip(entry.index)

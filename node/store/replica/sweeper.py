@@ -80,6 +80,8 @@ class CompactionSweeper:
         return self._engine.room_bytes >= _ROOM_BYTES_MIN
 
     async def _sweep(self, local: LocalReplica) -> None:
+        """Reclaims what compaction has removed since the replica's mark, and advances the mark. If
+        a batch is still in the Raft tail or the disk is too full, the mark says where to resume."""
         mark, compacted = local.store.reclaim_mark, local.store.machine.compacted
         mark.load()
         serial = compacted.serial
@@ -147,7 +149,9 @@ class CompactionSweeper:
         return work
 
     async def _sweep_instances(self, local: LocalReplica, shared: SharedStore) -> None:
-        index, begin, is_done = shared.machine.applied_index, UNSWEPT, True
+        index = shared.machine.applied_index
+        begin = UNSWEPT
+        is_done = True
         if self._swept_indexes.get(local.group_id) == index:
             return
         while local.group.failure is None:
@@ -166,7 +170,9 @@ class CompactionSweeper:
     async def _sweep_instance(self, local: LocalReplica, shared: SharedStore, number: int) -> bool:
         """Returns whether nothing is left to do. Between two steps, the instance may be unloaded or
         deleted, and a catch-up may replace all pages."""
-        name, own_machine, is_done = unswept_name(number), shared.machine, True
+        name = unswept_name(number)
+        own_machine = shared.machine
+        is_done = True
 
         def current() -> InstanceStore | None:
             is_same = local.group.failure is None and shared.machine is own_machine
@@ -204,7 +210,9 @@ class CompactionSweeper:
         self, store: InstanceStore, rows: list[RecordRow], *, may_rewrite: bool
     ) -> int:
         """Works like `_reclaim` for an instance."""
-        machine, batch, work = store.machine, self._engine.new_batch(), STORED_BATCH_US
+        machine = store.machine
+        batch = self._engine.new_batch()
+        work = STORED_BATCH_US
         saved_bytes = 0
         for row in rows:
             work += STORED_BATCH_US

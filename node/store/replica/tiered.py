@@ -1,5 +1,8 @@
 """Adds a partition's descriptors to its checkpoints, and then deletes the offloaded index rows.
 
+A *descriptor* locates the records of one remote object. The *boundary* is the offset at which the
+remote records end.
+
 Unlike a trim, an Offload leaves its records live. Its rows and entries therefore stay until a
 checkpoint has its descriptor. Otherwise a replica that restarts from the earlier checkpoint, or
 catches up from it, would lack live records until it had applied the Offload.
@@ -63,6 +66,8 @@ class Tiered:
         return FrozenWithPages(own, self.remote.list.pages.freeze())
 
     def continue_drops(self) -> None:
+        """Requests another checkpoint if obsolete descriptors remain, since each deletes only
+        some."""
         if self.remote.list.has_obsolete and not self.remote.held:
             self.remote.list.pages.request_checkpoint()
 

@@ -1,4 +1,9 @@
-"""Remembers in which instances of a shared group a backup may have missed a transfer of records."""
+"""Remembers which instances of a shared group a running backup must copy again.
+
+A backup copies partitions at different moments. A dead letter that moves between two of them, or a
+transaction that spans several, could therefore be missed. The backup asks where either has occurred
+since it last asked.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +20,7 @@ Marks = tuple[object, object]
 
 
 def marks_of(machine: PartitionMachine) -> Marks:
+    """Returns two values, which change when a dead letter arrives and when a transaction ends."""
     return (machine.letters_end, *copied_transactions(machine)), machine.transactions.last_ended()
 
 
@@ -55,4 +61,5 @@ class RecentTransfers:
 
 
 def above(table: OrderedDict[int, int], index: int) -> Iterator[tuple[int, int]]:
+    """Yields the instances whose last transfer came after this log index, newest first."""
     return takewhile(lambda item: item[1] > index, reversed(table.items()))

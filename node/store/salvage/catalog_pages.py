@@ -44,6 +44,7 @@ def bare_topic(catalog: TopicCatalog, number: int, name: str, slot: int) -> Topi
 
 
 def raise_counter(catalog: TopicCatalog, counter: str, least: int, *, of: type) -> None:
+    """Raises a counter of the row type `of` to at least `least`."""
     if (missing := least - catalog.take_number(counter, 0, of=of)) > 0:
         catalog.take_number(counter, missing, of=of)
 
@@ -70,7 +71,7 @@ class CatalogPages:
         self._listed_copies: set[bytes] = set()
 
     def mend(self) -> bool:
-        """Returns whether the counters were right."""
+        """Repairs all pages and the counters. Returns whether the counters were right."""
         for key, name in self._pages.starting_with(b"#"):
             self._mend_name(int.from_bytes(key), name)
         for name, _ in self._pages.starting_with(b"t"):
@@ -98,12 +99,15 @@ class CatalogPages:
         return None if data is None else self._catalog.decode_page(data)
 
     def _is_outdated(self, number: int, name: str) -> bool:
+        """Returns whether the catalog rules out a shared topic with this number and name."""
         catalog = self._catalog
         if number >= self._end or number in self._dedicated or catalog.dedicated_topic(name):
             return True
         return catalog.was_deleted(identity("t", cluster_id=catalog.cluster_id, number=number))
 
     def _mend_name(self, number: int, name: bytes) -> None:
+        """Checks a page that maps a number to a name. If two topics claim the name, the newer one
+        wins. If the topic's own page is lost, it gets one with the default settings."""
         rows = self._rows(name)
         if self._is_outdated(number, name.decode()) or (rows and rows.topic.number > number):
             self._pages.put(b"#" + number.to_bytes(8), None)
@@ -117,6 +121,7 @@ class CatalogPages:
             self._report(topic.name, "its settings, subscriptions and queue declarations are lost")
 
     def _mend_topic(self, name: bytes) -> None:
+        """Deletes the page of an outdated topic, or else counts it and restores its index pages."""
         rows, pages = self._rows(name), self._pages
         assert rows is not None
         topic, number = rows.topic, rows.topic.number.to_bytes(8)
@@ -160,5 +165,6 @@ class CatalogPages:
 
 
 def _references(rows: SharedRows) -> list[bytes]:
+    """Returns the names of the index pages of a topic's subscriptions and queues."""
     names = [b"s" + row.number.to_bytes(8) for row in rows.subscriptions]
     return names + [b"q" + row.name.encode() for row in rows.objects if row.name != rows.topic.name]

@@ -3,6 +3,9 @@
 Its log consists of the commands that it keeps beside its rows, and of those in the group's log that
 its head does not include. The latter carry no index of the instance. After a gap in the group's
 log, the rows show how many of its commands are lost.
+
+The *head* is the page with the instance's saved state. Commands after it are *unsaved*, and a *run*
+is a series of them without a gap in the group's log.
 """
 
 from __future__ import annotations
@@ -201,7 +204,10 @@ class StoredInstance:
         return batches
 
     def _follows_gap(self) -> bool:
-        """A head is taken to be current, unless the log has a command that it should include."""
+        """Returns whether commands may be lost between the head and the first unsaved one.
+
+        A head is taken to be current, unless the log has a command that it should include.
+        """
         if not self.unsaved:
             return False
         first, saved = self.unsaved[0].group_index, self._log.checkpoint_index
@@ -216,6 +222,9 @@ class StoredInstance:
         return [list(run) for _, run in runs]
 
     def _number_commands(self) -> None:
+        """Gives each unsaved command its index in the instance. A surviving index row fixes the
+        start of a run. Without one, a run after a gap skips an index, so that the replay notices
+        the gap."""
         self._numbered, last = {}, self.head.applied_index
         for at, run in enumerate(self._runs()):
             starts, before = self._place(run, last)
@@ -265,6 +274,8 @@ class StoredInstance:
     def _put_rows(
         self, lone: list[tuple[int, int]], previous: RecordRow | None, saved: PartitionMachine
     ) -> None:
+        """Writes rows for the consecutive batches in `lone`, which follow the row `previous`. Their
+        entry indexes and byte positions are estimated from the neighbouring rows."""
         if not lone:
             return
         scratch, following = PartitionMachine(FIRST_VERSION), self.index.find(lone[-1][0])

@@ -1,4 +1,8 @@
-"""Salvages what mirrors have stored: the commands of a copy, and the pages of the catalog."""
+"""Salvages what mirrors have stored: the commands of a copy, and the pages of the catalog.
+
+A *copy* is a partition that repeats the commands of a mirror's source. Its *lineage* identifies the
+source's log, and the mirror continues only while the two agree.
+"""
 
 from __future__ import annotations
 

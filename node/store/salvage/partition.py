@@ -232,6 +232,7 @@ def _repeat_removals(
 def _remove_lost_records(
     stored: StoredPartition, machine: PartitionMachine, index: RecordIndex, loss: PartitionLoss
 ) -> None:
+    """Removes the unreadable records from the machine and the index, and notes them in `loss`."""
     ranges = sorted(missing_records(stored, machine, index))
     if ranges and ranges[-1][1] > machine.stable_offset:
         abort_transactions(machine)  # Only stable records can be removed.
@@ -373,6 +374,7 @@ class _Replay:
         self._knows_offset = True
 
     def _apply(self, entry: Entry, command: c.Command | None) -> None:
+        """Applies a command other than an append, unless lost entries could change its meaning."""
         if self._has_gap and isinstance(command, c.StageInputs):
             command = replace(command, acks=())
         is_omitted = (self._has_gap and isinstance(command, _NEED_EVERY_ENTRY)) or (

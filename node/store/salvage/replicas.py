@@ -1,4 +1,9 @@
-"""Makes all replicas in a copied database usable, and describes what they have lost."""
+"""Makes all replicas in a copied database usable, and describes what they have lost.
+
+The catalog comes first, and says which node this is. Stored groups that it lacks are *adopted*:
+they get new topics. Each replica is then checked, and rebuilt unless it is *whole*, which means
+that an ordinary start could read all its records.
+"""
 
 from __future__ import annotations
 
@@ -94,7 +99,8 @@ class Replicas:
         return FolderIdentity(me.node_id, me.incarnation, catalog.cluster_id, ready=True)
 
     def _identify(self, salvaged: SalvagedCatalog) -> Member:
-        """Prefers the database to the identity file, which has no checksum."""
+        """Returns the member that this node is, and starts an empty catalog if it is not listed. It
+        prefers the database to the identity file, which has no checksum."""
         known, members = self._known, salvaged.catalog.members()
         cluster_id, replica_id = known.cluster_id, 0
         if (row := self._engine.get(MEMBERSHIP_KEY)) is not None:
@@ -189,6 +195,7 @@ class Replicas:
     def _repair_shared(
         self, salvaged: SalvagedCatalog, group: CatalogGroup, replica_id: int
     ) -> StoredSharedGroup:
+        """Rebuilds a shared group if it is damaged, and notes where its latest topics end."""
         catalog, engine = salvaged.catalog, self._engine
         shared = StoredSharedGroup(engine, group.group_id, group.machine_version)
         if (is_damaged := not shared.is_whole()) and self._spare:

@@ -1,8 +1,11 @@
 """Makes the replica of a shared group usable, so that damage costs only the instances that it hit.
 
-A replica that is whole is left as it is. In any other, each instance is replayed by itself from
-its head, and a checkpoint at the end of the log replaces the log. Only one instance is in memory at
-a time.
+An *instance* is the partition of a shared topic, and its *head* is the page with its saved state.
+replica/shared_store.py lists the other pages.
+
+A replica that is whole is left as it is. In any other, each instance is replayed by itself from its
+head, and a checkpoint at the end of the log replaces the log. Only one instance is in memory at a
+time.
 """
 
 from __future__ import annotations
@@ -50,7 +53,8 @@ class StoredSharedGroup:
         self._machine = restored(stored, machine_version)
         data = pages.page(STATE)
         self._state = SharedGroupState.FromString(data or b"")
-        self._checkpoint_index, saved_bytes = stored.checkpoint.index if stored.checkpoint else 0, 0
+        self._checkpoint_index = stored.checkpoint.index if stored.checkpoint else 0
+        saved_bytes = 0
         for number in self._stored_numbers():
             head = InstanceHead.FromString(pages.page(head_name(number)) or b"")
             self._checkpoint_index = max(self._checkpoint_index, head.group_index)
@@ -66,7 +70,14 @@ class StoredSharedGroup:
         self._log = self._read_log()
 
     def _read_log(self) -> GroupLog:
-        stored, saved, gaps = self.stored, self._checkpoint_index, list[int]()
+        """Assigns the surviving commands to their instances, and finds the gaps.
+
+        Each command is tagged with the number of forced recoveries before it. The log may not reach
+        back to the first of these, so its count is aligned with that of the checkpoint.
+        """
+        stored = self.stored
+        saved = self._checkpoint_index
+        gaps = list[int]()
         last = term = recoveries = saved_recoveries = 0
         for entry in stored.entries():
             if entry.index > last + 1:

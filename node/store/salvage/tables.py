@@ -178,7 +178,9 @@ def _entries_end(content: bytes) -> int:
 
 
 def _pairs(content: bytes) -> Iterator[tuple[bytes, bytes]]:
-    at, end, key = 0, _entries_end(content), b""
+    at = 0
+    end = _entries_end(content)
+    key = b""
     while at < end:
         shared, at = varint(content, at)
         (own, value_bytes), at = _handle(content, at)

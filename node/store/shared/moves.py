@@ -4,6 +4,9 @@
 
 A move only goes forward, and each step follows from replicated state. To the services, it looks
 like a change of leader.
+
+The leader of the shared group *seals* the topic's instance, which ends its writes. The *founders*
+are the first replicas of the new group, and each copies the instance from its own node.
 """
 
 from __future__ import annotations
@@ -55,6 +58,7 @@ class Moves:
         return topic if topic is not None and topic.founders else None
 
     def _prepares(self, row: CatalogGroup, replica_id: int) -> bool:
+        """Starts to fill a new replica if it is a founder, and returns whether it is one."""
         if (topic := self._moving(row.owner)) is None or replica_id not in topic.founders:
             return False
         self._replicas.reserve(row.group_id, replica_id)
@@ -62,8 +66,11 @@ class Moves:
         return True
 
     async def _found(self, topic: Topic, replica_id: int) -> None:
-        """A founder that the others have outrun starts empty, and catches up with them."""
-        group_id, last_batch, attempts = topic.group_ids[0], None, count(1)
+        """Copies the instance until that succeeds. If the move ends first, the replica starts empty
+        and catches up with the others."""
+        group_id = topic.group_ids[0]
+        last_batch = None
+        attempts = count(1)
         while last_batch is None and self._moving(topic.number):
             if (source := self._source(topic)) is None:
                 await asyncio.sleep(backoff_s(next(attempts), _FIRST_PAUSE_S, _PAUSE_S_MAX))
@@ -124,7 +131,10 @@ class Moves:
             self._finishing.start(group_id, self._finish, local)
 
     async def _finish(self, local: LocalReplica) -> None:
-        """A leader has committed an entry, so a majority has everything before it on disk."""
+        """Tells the catalog that the move is complete.
+
+        A leader has committed an entry, so a majority has everything before it on disk.
+        """
         while local.raft.is_leader and (topic := self._moving(local.topic)):
             with suppress(ControllerUnavailable):
                 await self._cluster.controller.propose(FinishMove(topic_id=topic.topic_id))

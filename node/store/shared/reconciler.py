@@ -1,5 +1,8 @@
 """Makes the leader of a shared group act for the instances that no client is using.
 
+An *instance* is the partition of a shared topic; replica/shared_store.py defines its states. A
+*notice* is a page of the catalog that names a topic whose rows have changed.
+
 It handles the catalog's notices, loads the instances that are awake or due, parks those that have
 been unloaded, and seals those that are moving. All of that follows from replicated state, so a new
 leader simply continues.
@@ -106,7 +109,9 @@ class _Reconciler:
         self._cluster = cluster
         self._catalog = catalog
         self._instances = instances
-        self._host, self._store, self._slot = host, host.store, host.partition
+        self._host = host
+        self._store = host.store
+        self._slot = host.partition
         self._term = host.store.leader_term
         self._handled_notices = 0
         self._sizes: dict[int, InstanceSize] = {}  # of those in `parking`
@@ -183,6 +188,7 @@ class _Reconciler:
                     self._store.may_create = True
 
     async def _propose_changes(self) -> None:
+        """Logs in one entry which instances are parked, woken, sealed and deleted."""
         noticed, notices_end = await self._noticed()
         if not self.leads:
             return
@@ -235,7 +241,9 @@ class _Reconciler:
 
     def _unlisted(self, numbers: range) -> Iterator[int]:
         """Yields the stored instances in a range that have no topic, which a salvage may add."""
-        pages, first, end = self._store.pages, numbers.start, head_name(numbers.stop)
+        pages = self._store.pages
+        first = numbers.start
+        end = head_name(numbers.stop)
         while self.leads and (page := next(pages.scan(head_name(first), end), None)):
             number = int.from_bytes(page[0][1:9])
             if page[0] == head_name(number) and self._catalog.topic(number) is None:
@@ -243,7 +251,8 @@ class _Reconciler:
             first = number + 1
 
     def _unsealed(self) -> list[int]:
-        """With an older catalog, it could seal an empty instance in the place of a moved one."""
+        """Returns the moving instances that are not sealed yet. It waits for a current catalog, or
+        it could seal an empty instance in the place of one that has moved."""
         moving = self._catalog.moving_topics() if self._store.may_create else ()
         own = (one.number for one in moving if slot_of_instance(one.group_ids[0]) == self._slot)
         return sorted(number for number in own if number not in self._store.sealed)
@@ -265,7 +274,10 @@ class _Reconciler:
                     await self._cluster.controller.propose(command, timeout_ms=_CONTROLLER_MS)
 
     def _changes_parking(self, number: int, due_at_ms: int) -> bool:
-        """A read loads an instance without waking it, and needs no entry afterwards either."""
+        """Returns whether the parking of an instance has to be logged.
+
+        A read loads an instance without waking it, and needs no entry afterwards either.
+        """
         if number in self._store.awake:
             return True
         stored_ms = self._store.due_at_ms(number)
@@ -299,7 +311,9 @@ class _Reconciler:
 
     def _take_due(self, count: int) -> float | None:
         """Puts up to `count` due instances ahead of those that are merely awake."""
-        now_ms, due, wait_s = self._cluster.time.now_ms(), dict[int, None](), None
+        now_ms = self._cluster.time.now_ms()
+        due = dict[int, None]()
+        wait_s = None
         for due_at_ms, number in self._store.due_from(*self._next_due):
             if due_at_ms > now_ms or len(due) >= count:
                 wait_s = min(max(0.0, (due_at_ms - now_ms) / 1000), _WAIT_S_MAX)

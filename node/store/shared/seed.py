@@ -52,7 +52,9 @@ class Seed:
     def copy(self, founders: tuple[int, ...]) -> Iterator[None]:
         """Writes a batch in each step, and leaves the `last_batch`, which completes the replica, to
         the caller. Raises CorruptRow or ValueError if the instance is damaged."""
-        engine, group_id, size = self._engine, self._group_id, 0
+        engine = self._engine
+        group_id = self._group_id
+        size = 0
         log, checkpoints = RaftLog(engine, group_id), CheckpointStore(engine, group_id)
         head = InstanceHead.FromString(self._page(head_name(self._number)))
         last_index = live_index = head.applied_index + 1  # An empty instance has the index 0.

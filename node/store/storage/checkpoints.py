@@ -254,7 +254,9 @@ class CheckpointStore:
                 batch.put(self._page_prefix + name, row)
         if self._tree:
             self._tree.write(batch)
-        self._staged, self._staged_pages, self._is_fetching = {}, {}, False
+        self._staged = {}
+        self._staged_pages = {}
+        self._is_fetching = False
         self._manifest = _Manifest(generation, meta, dict(sorted(segments.items())))
         batch.put(self._meta_key, _encode(self._manifest))
 
@@ -273,7 +275,9 @@ class CheckpointStore:
         if self._tree:
             self._tree.discard()
         self.usage.deleted_bytes += self._fetched_bytes
-        self._staged_pages, self._is_fetching, self._fetched_bytes = {}, False, 0
+        self._staged_pages = {}
+        self._is_fetching = False
+        self._fetched_bytes = 0
         if self._staged or self._has_leftovers:
             delete_all(self._engine, batch, self._staged_key(b""), self._end)
             self._staged, self._has_leftovers = {}, False

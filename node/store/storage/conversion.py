@@ -46,7 +46,8 @@ class Conversion:
         self._path = path
         self._reserved_bytes = reserved_bytes
         self._cursor: bytes | None = b""
-        self._passed_bytes, self._total_bytes = 0, max(1, engine.stored_bytes())
+        self._passed_bytes = 0
+        self._total_bytes = max(1, engine.stored_bytes())
         self.progress = 0.0
         self.problem = ""
 

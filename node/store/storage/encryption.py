@@ -73,7 +73,8 @@ class Encryption:
         )
         self._reload_problem = ""
         # A thread outlives its cancelled task, and must not write the key of a former database.
-        self._writing, self._is_closed = threading.Lock(), False
+        self._writing = threading.Lock()
+        self._is_closed = False
         self._survey = _Survey([], [], [])
         self._store_keys()
 
@@ -154,7 +155,9 @@ class Encryption:
         with self._writing:
             if self._is_closed:
                 return
-            keyring, problems, clear = self.keyring, list[str](), list[str]()
+            keyring = self.keyring
+            problems = list[str]()
+            clear = list[str]()
             if exposure := self._source.exposure():
                 problems.append(exposure)
                 if exposure not in self._survey.problems:

@@ -111,7 +111,8 @@ class RocksEngine:
         settings: EngineSettings,
     ) -> None:
         self._database = database
-        self._cache, self._cache_bytes = cache, settings.block_cache_bytes
+        self._cache = cache
+        self._cache_bytes = settings.block_cache_bytes
         self._compaction_bytes_max = _COMPACTION_WRITE_BUFFERS * settings.write_buffer_bytes
         self._mark = mark
         self._path = path
@@ -125,7 +126,8 @@ class RocksEngine:
         self._available_bytes, self._space_sampled_at = 0, 0.0
         self.recovered_number = mark.number
         self._compactor = Compactor(database, path)
-        self._write_behind, self._wrote_bulk = WriteBehind(path), False
+        self._write_behind = WriteBehind(path)
+        self._wrote_bulk = False
         sys.setswitchinterval(min(sys.getswitchinterval(), _SWITCH_INTERVAL_S))
         self._flusher = Flusher(lambda: self._database.flush_wal(True), mark, self._attempt)
         self.flushes = self._flusher.statistics

@@ -74,7 +74,10 @@ class SealedEngine(_Reader):
     def seal_clear_values(self, begin: bytes) -> tuple[bytes | None, int]:
         """Seals a few rows from `begin` on. Returns where to continue, or None at the end, and the
         size of the rows that it has passed. Raises CorruptRow or StorageError."""
-        clear, following, passed_bytes, cost_bytes = list[Row](), None, 0, 0
+        clear = list[Row]()
+        following = None
+        passed_bytes = 0
+        cost_bytes = 0
         for key, stored in self._inner.scan(begin, END):
             if self.cipher.needs_sealing(key, stored):
                 clear.append((key, stored))

@@ -1,5 +1,9 @@
 """Tracks the log entries that hold no live records, so that they can be deleted. Once a checkpoint
-covers their effects, only slightly lagging replicas need them."""
+covers their effects, only slightly lagging replicas need them.
+
+Such an entry is *finished*. It either never held records, like an acknowledgement, or has lost them
+to a trim.
+"""
 
 from __future__ import annotations
 

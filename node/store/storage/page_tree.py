@@ -68,7 +68,9 @@ class _Node:
     def split(self) -> list[_Node]:
         """Returns parts of similar size. Those of an inner node have two children or more, so that
         the tree stays shallow even with very long names."""
-        names, values, least = self.names, self.values, 1 if self.is_leaf else 2
+        names = self.names
+        values = self.values
+        least = 1 if self.is_leaf else 2
         size = sum(map(len, names + values)) + len(names) * _ENTRY_OVERHEAD_BYTES
         if size <= NODE_BYTES_MAX or len(names) < 2 * least:
             return [self] if names else []

@@ -162,7 +162,9 @@ class RaftLog:
         )
         if first <= self.last_index:
             self._truncate(batch, first, last)
-        put, prefix, index = batch.put, self._tail_prefix, first
+        put = batch.put
+        prefix = self._tail_prefix
+        index = first
         for entry in entries:
             assert entry.index == index, f"entry {entry.index} where {index} belongs"
             put(prefix + index.to_bytes(8, "big"), entry.encoded)

@@ -1,4 +1,8 @@
-"""Records how far one replica has freed the space of compacted records. It is not replicated."""
+"""Records how far one replica has freed the space of compacted records. It is not replicated.
+
+Key compaction numbers its removals with a *serial*. replica/sweeper.py later deletes or rewrites
+the affected batches, and stores this mark so that a restart does not repeat its work.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,9 @@ class ReclaimMark:
     """
 
     def __init__(self, reader: EngineReader, group_id: int) -> None:
-        self.serial, self.offset, self.blocked_index = 0, OFFSET_MAX, 0
+        self.serial = 0
+        self.offset = OFFSET_MAX
+        self.blocked_index = 0
         self._reader = reader
         self._key = keys.group_key(group_id, keys.RECLAIMED)
         self._is_loaded = False

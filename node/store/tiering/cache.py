@@ -1,5 +1,8 @@
 """Caches the pieces of remote objects for all partitions of a node, and fetches them.
 
+A *piece* holds either the index rows or the commands of one block of an object. A *run* is a series
+of adjacent pieces, which one request reads.
+
 Reads are synchronous: they find a piece here or raise NotCached. A piece is fetched once, however
 many readers wait for it. Fetches in progress count toward the size limit, and may take half of it.
 """

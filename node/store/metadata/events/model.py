@@ -1,4 +1,8 @@
-"""Defines the rows and the command of the event log."""
+"""Defines the rows and the command of the event log.
+
+An event records an operation on a resource, such as a purge or a deletion. Repetitions by the same
+caller are merged into one event with a count. The log has at most EVENTS_MAX events.
+"""
 
 from __future__ import annotations
 
@@ -99,6 +103,7 @@ class StoredEvent:
         return self.plus(later) if is_recent and self._traits() == later._traits() else None
 
     def plus(self, later: StoredEvent) -> StoredEvent:
+        """Merges a later event into this one."""
         counted = [one.messages for one in (self, later) if one.messages != NOT_COUNTED]
         keys = tuple(dict.fromkeys(later.recent_keys + self.recent_keys))
         return replace(

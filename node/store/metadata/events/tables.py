@@ -73,6 +73,8 @@ class EventTables(Tables):
                 self._event_writers.drop(writer)
 
     def _add_event(self, event: StoredEvent) -> None:
+        """Merges the event into the previous one of its series, or else adds it. If the log is
+        full, the kind with the most events gives up some."""
         deletions = self._deletions_by_name.get(event.resource.name)
         if deletions and event.repeats_deletion(next(reversed(deletions.values()))):
             return

@@ -1,4 +1,7 @@
-"""Applies the commands on mirrors, and keeps other commands from changing read-only topics."""
+"""Applies the commands on mirrors, and keeps other commands from changing read-only topics.
+
+The terms are defined in model.py, and the pages of a mirror in tables.py.
+"""
 
 from __future__ import annotations
 
@@ -60,6 +63,7 @@ _ENDED_PAGES = COPIED, PRODUCER, PROBLEM
 
 
 def put_mirror(tables: MirrorTables, command: m.PutMirror) -> CatalogReply:
+    """Creates a mirror, or changes its settings and its phase."""
     new = command.mirror
     old = tables.mirror_by_name.get(new.name)
     if (new.number, new.revision) != ((old.number, old.revision) if old else (0, 0)):
@@ -108,6 +112,7 @@ def set_topics_aside(tables: MirrorTables, command: m.SetAside) -> CatalogReply:
 
 
 def note_leftovers(tables: MirrorTables, command: m.NoteLeftovers) -> CatalogReply:
+    """Reports the local rows that a source which has taken over from this cluster lacks."""
     for key in command.keys if command.mirror in tables.mirrors else ():
         if (row := keys.find(tables, keys.parts_of(key))) is not None:
             topic_id = row.topic_id if isinstance(row, Topic) else ""
@@ -117,6 +122,7 @@ def note_leftovers(tables: MirrorTables, command: m.NoteLeftovers) -> CatalogRep
 
 
 def settle_conflicts(tables: MirrorTables, command: m.SettleConflicts) -> CatalogReply:
+    """Gives up the local rows and topics that an operator has chosen to replace."""
     if (mirror := command.mirror) not in tables.mirrors:
         return Done()
     for key in command.dropped_keys:
@@ -145,6 +151,11 @@ def release_topics(tables: MirrorTables, command: m.ReleaseTopics) -> CatalogRep
 
 
 def tidy_mirror(tables: MirrorTables, command: m.TidyMirror) -> CatalogReply:
+    """Does a bounded part of a mirror's cleanup. It is repeated while `needs_tidying` holds.
+
+    Unwanted topics go first. A mirror that has ended then loses its definitions and its pages, and
+    a deleted one finally its row. `tables.changed` shows that this command has found work.
+    """
     if (row := tables.mirrors.get(command.mirror)) is None:
         return Done()
     for topic in map(tables.topic, _unwanted_topics(tables, row, tables.counters.wall_ms)):
@@ -167,6 +178,7 @@ def tidy_mirror(tables: MirrorTables, command: m.TidyMirror) -> CatalogReply:
 
 
 def _conclude_rows(tables: MirrorTables, row: StoredMirror) -> None:
+    """Removes or adopts some of the definitions that an ended mirror has copied."""
     concluded = 0
     for name, _ in tables.mirror_pages(row.number, COPIED, _TIDIED_PAGES):
         if not name.startswith(_KEYS_OF_TOPICS):
@@ -185,6 +197,8 @@ def needs_tidying(tables: MirrorTables, row: StoredMirror, now_ms: int) -> bool:
 
 
 def _unwanted_topics(tables: MirrorTables, row: StoredMirror, now_ms: int) -> list[int]:
+    """Returns some topics to delete: the set-aside ones that have expired or are too many, and all
+    copies of a deleted mirror."""
     kept = tables.set_aside_until(row.number, _TIDIED_TOPICS) if row.set_aside_topics else []
     if row.phase is not MirrorPhase.DELETING:
         excess = row.set_aside_topics - SET_ASIDE_TOPICS_MAX

@@ -45,7 +45,8 @@ _Handler = Callable[[Any, Any], CatalogReply]
 
 
 def origin_of(tables: MirrorTables, mirror: StoredMirror, row: object) -> Origin:
-    """Takes the local definition, if any, that has the key of one of the source's."""
+    """Returns the origin to record for a definition of the source. `row` is the local one with the
+    same key, or None."""
     if row is None:
         return Origin.MIRRORED
     if (recorded := tables.origin(mirror, row)) is not None:
@@ -95,6 +96,7 @@ def _topics_of_group(row: StoredObject) -> list[str]:
 
 
 def _is_own_binding(tables: MirrorTables, mirror: StoredMirror, row: StoredBinding) -> bool:
+    """Returns whether the binding was made in this cluster, or leads to a queue that was."""
     if not row.queue_key:
         return tables.origin(mirror, row) in (None, Origin.LOCAL)
     queue = tables.subscription_by_id(row.subscription_id)
@@ -140,7 +142,8 @@ def _content(row: StoredObject) -> object:
 
 
 def record_older_origins(tables: MirrorTables) -> None:
-    """Precedes every change of a mirror, which could alter what `unrecorded_origin` infers."""
+    """Stores the origin that is inferred for what earlier releases have copied. It must precede
+    every change of a mirror, which could alter the inference."""
     for number, mirror in sorted(tables.mirrors.items()):
         if mirror.phase not in OUTGOING_PHASES:
             origin = tables.unrecorded_origin(mirror)
@@ -195,6 +198,7 @@ def conclude(tables: MirrorTables, mirror: StoredMirror, key: str) -> None:
 
 
 def _make_own(tables: MirrorTables, row: object, origin: Origin) -> None:
+    """Gives a mirrored definition another origin, so that it applies to the whole cluster."""
     for number, mirror in sorted(tables.mirrors.items()):
         if tables.origin(mirror, row) is Origin.MIRRORED:
             tables.set_origin(number, row, origin)

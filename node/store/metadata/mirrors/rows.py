@@ -1,6 +1,10 @@
 """Applies the rows of a source to this catalog, deterministically.
 
 A local topic, queue or user is never taken over, and definitions.py decides on the other rows.
+
+A row arrives with the ids of the source. It is stored under local ids, mostly through the command
+that a client would use, and a COPIED page maps its key to the copy. A row that cannot be stored
+leaves a PROBLEM page, and does not stop the others.
 """
 
 from __future__ import annotations
@@ -69,8 +73,11 @@ def copy_rows(tables: MirrorTables, command: CopyRows) -> CatalogReply:
 
 
 def _reserve_producer_ids(tables: MirrorTables, mirror: StoredMirror, source_next_id: int) -> None:
-    """Reserves again only if the source has jumped to the ids that this cluster is issuing. Two
-    clusters that mirror each other would otherwise keep overtaking one another."""
+    """Skips the producer ids that the source may issue, so that they stay valid after a promotion.
+
+    Reserves again only if the source has jumped to the ids that this cluster is issuing. Two
+    clusters that mirror each other would otherwise keep overtaking one another.
+    """
     first = tables.numbers.next_producer_id
     if not mirror.end_producer_id or abs(source_next_id - first) < PRODUCER_ID_MARGIN // 2:
         end = max(first, source_next_id + PRODUCER_ID_MARGIN)
@@ -86,6 +93,7 @@ class _RowCopier:
         self._topics = TopicCopier(tables, command)
 
     def apply(self, one: MirroredRow) -> None:
+        """Stores or removes the copy of one row, and records or clears its problem."""
         tables = self._tables
         name = one.key.encode()
         row = None
@@ -126,6 +134,7 @@ class _RowCopier:
         tables.set_origin(self._mirror, source, origin)
 
     def _is_followed(self, local: object, source: object) -> bool:
+        """Returns whether the source's definition may overwrite the local one."""
         mirror = self._tables.mirrors[self._mirror]
         # The drivers of other brokers merge their rows with the local ones themselves.
         if isinstance(local, StoredUser) or not mirror.peer_cluster_id:
@@ -136,6 +145,8 @@ class _RowCopier:
         return definitions.may_change(self._tables, mirror, local)
 
     def _configures_own_group(self, source: object) -> bool:
+        """Returns whether the row is the config of a consumer group that belongs to this
+        cluster."""
         if not isinstance(source, StoredObject) or source.kind != GROUP_CONFIG_KIND:
             return False
         group = self._tables.objects.get((GROUP_KIND, source.name))
@@ -228,6 +239,8 @@ class _RowCopier:
         require(put_object(tables, put))
 
     def _is_foreign(self, row: StoredObject) -> bool:
+        """Returns whether the object belongs to a topic or a queue that is no copy of this
+        mirror."""
         if (topic := self._tables.topic_by_id(row.topic_id)) is None:
             return row.kind == QUEUE_KIND
         return topic.mirror != self._mirror
@@ -281,7 +294,10 @@ class _RowCopier:
             tables.put(copy)
 
     def _has_principal(self, source: StoredToken | StoredAcl | StoredQuota) -> bool:
-        """A local user gains the copied rights of `*`, so it gets the deny entries of its name."""
+        """Returns whether the row's principal is a copied user, or no user at all.
+
+        A local user gains the copied rights of `*`, so it gets the deny entries of its name.
+        """
         name = kinds.principal_of(source)
         if (user := self._tables.users.get(name)) is None:
             return not is_user_principal(name)
@@ -291,6 +307,7 @@ class _RowCopier:
         return self._tables.is_copied(self._mirror, row)
 
     def _drop(self, parts: list[str]) -> None:
+        """Removes the copy of a row that the source has deleted. A topic is only set aside."""
         tables, mirror = self._tables, self._mirror
         if parts[0] == keys.TOPIC:
             set_aside(tables, self._topic(parts[1]), self._keep_ms)

@@ -106,6 +106,8 @@ class MirrorTables(SweepTables, EventTables):
         self._mirror_counters.put(replace(counters, changes=counters.changes + count))
 
     def note_change(self, row: object) -> None:
+        """Remembers the key of a row that is about to change, if any standby copies this
+        cluster."""
         if not self._mirrors_by_phase or not self.is_mirrored:
             return
         rows = [row]
@@ -160,7 +162,10 @@ class MirrorTables(SweepTables, EventTables):
     # --- as a standby ----------------------------------------------------------------------------
 
     def _dependents(self, row: object) -> Iterable[object]:
-        """Only the source knows when an auto-delete exchange has lost its last binding."""
+        """Spares a copied exchange when one of its bindings is dropped.
+
+        Only the source knows when an auto-delete exchange has lost its last binding.
+        """
         found = super()._dependents(row)
         if not isinstance(row, StoredBinding):
             return found
@@ -171,7 +176,7 @@ class MirrorTables(SweepTables, EventTables):
         return any(self.is_copied(one.number, row) for one in mirrors)
 
     def is_copied(self, mirror: int, row: object) -> bool:
-        """Takes a row whose key contains no id."""
+        """Returns whether the mirror has copied a row. Its key must contain no id."""
         return self.mirror_page(mirror, COPIED, keys.page_name(row)) is not None
 
     def origin(self, mirror: StoredMirror, row: object) -> Origin | None:
@@ -186,8 +191,11 @@ class MirrorTables(SweepTables, EventTables):
         return self.unrecorded_origin(mirror)
 
     def unrecorded_origin(self, mirror: StoredMirror) -> Origin:
-        """Earlier releases recorded no origins. What they copied may be this cluster's own if the
-        source has copied it from here, of which a replacement can be the only trace."""
+        """Returns the origin of the definitions whose pages have none.
+
+        Earlier releases recorded no origins. What they copied may be this cluster's own if the
+        source has copied it from here, of which a replacement can be the only trace.
+        """
         if page := self.mirror_page(mirror.number, UNRECORDED, b""):
             return Origin(page[0])
         return Origin.RETURNED if mirror.rescans or self.is_source_of(mirror) else Origin.MIRRORED

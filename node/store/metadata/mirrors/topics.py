@@ -1,4 +1,8 @@
-"""Creates, changes and sets aside the topics of a mirror, deterministically."""
+"""Creates, changes and sets aside the topics of a mirror, deterministically.
+
+A *copy* is the local, read-only topic for a topic of the source. When the source deletes or
+replaces that, the copy is *set aside*: renamed, and deleted only at its `kept_until_ms`.
+"""
 
 from __future__ import annotations
 
@@ -43,14 +47,14 @@ class NotCopied(Exception):
 
 
 def require(reply: object) -> None:
-    """A stale plan is made again by the next listing of the source."""
+    """Raises NotCopied if the reply is a refusal. A stale one is retried by the next listing."""
     if isinstance(reply, CatalogRefused):
         is_stale = reply.reason == CatalogReason.STALE
         raise NotCopied(reply.message + ("; resume the mirror to try again" if is_stale else ""))
 
 
 class TopicCopier:
-    """Serves one command, whose nodes for new partitions it uses up."""
+    """Copies the topics of one command. New partitions take the next nodes of its assignment."""
 
     def __init__(self, tables: MirrorTables, command: CopyRows) -> None:
         self._tables = tables
@@ -105,6 +109,7 @@ class TopicCopier:
         )
 
     def _free_name(self, name: str, topic: Topic | None) -> None:
+        """Renames another copy that has the name. Raises NotCopied if a local topic has it."""
         tables = self._tables
         holder = tables.topic_by_name(name) or tables.hidden_topic(name)
         if holder is None or holder == topic:
@@ -155,6 +160,7 @@ class TopicCopier:
         return 0 if (pool := self._tables.shared_groups()) is None else pool.partitions
 
     def _follow_move(self, topic: Topic, source: Topic) -> Topic:
+        """Moves a shared copy to a Raft group of its own, if the source has moved its topic."""
         if source.is_shared or not topic.is_shared:
             return topic
         self.make_room(lambda: exceeded_limit(self._tables, topic))
@@ -186,7 +192,10 @@ class TopicCopier:
 
 
 def _check(source: Topic) -> None:
-    """A copy takes these values without the checks of the commands that set them."""
+    """Raises NotCopied if the source's topic is invalid.
+
+    A copy takes these values without the checks of the commands that set them.
+    """
     if not is_topic_name(source.name) or namespace_of(source.name) == SET_ASIDE_NAMESPACE:
         raise NotCopied(f"not a topic name: {source.name[:401]!r}")
     if not 1 <= source.partitions <= (most := 1 if source.is_shared else PARTITIONS_PER_TOPIC_MAX):
@@ -251,7 +260,10 @@ def release(tables: MirrorTables, topic: Topic) -> None:
 
 
 def unlist_deleted(tables: MirrorTables, topic: Topic) -> None:
-    """An operator can delete a copy whose replicas are lost. It must then be copied again."""
+    """Removes a deleted copy from the counts and pages of its mirror.
+
+    An operator can delete a copy whose replicas are lost. It must then be copied again.
+    """
     _list(tables, topic, is_listed=False)
     phase = tables.mirrors[topic.mirror].phase
     if not topic.kept_until_ms and phase in FOLLOWING_PHASES:

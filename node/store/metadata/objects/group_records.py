@@ -19,7 +19,9 @@ _PREFIX = "_groups/"
 
 def encode_group(record: GroupRecord) -> bytes:
     """Compresses a group. Members that do not fit are omitted, and rejoin at a new coordinator."""
-    data, compressor, value = record.SerializeToString(), zlib.compressobj(), b""
+    data = record.SerializeToString()
+    compressor = zlib.compressobj()
+    value = b""
     # Compressing all of a record that cannot fit would stall the event loop for nothing.
     for at in range(0, len(data), OBJECT_BYTES_MAX):
         if len(value) <= OBJECT_BYTES_MAX:
@@ -163,6 +165,8 @@ def _partitions(member: GroupMemberRecord, topic: Topic) -> list[int]:
 
 @lru_cache(maxsize=16)
 def _decode(value: bytes, cluster_id: str) -> GroupRecord:
+    """Omits the members of a record from another cluster, since they never connected to this
+    one."""
     record = GroupRecord.FromString(zlib.decompress(value))
     if record.cluster_id != cluster_id:
         record.ClearField("members")

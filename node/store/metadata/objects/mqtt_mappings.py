@@ -1,5 +1,8 @@
 """Finds the MQTT mappings in this node's catalog.
 
+An *inbound* mapping stores the MQTT messages that match a filter in a topic or an exchange, its
+*target*. An *outbound* mapping publishes the messages of its target to MQTT subscribers.
+
 One object holds all filters of a topic or an exchange in one direction, so a message crosses once
 however many of them match. An outbound object belongs to the subscription that feeds it.
 """
@@ -136,7 +139,10 @@ class MappingDirectory:
         if (rows, waiting) == (self._rows, self._waiting):
             return
         self._waiting, self._published = waiting, {}
-        self._rows, self._inbound, self._outbound, self._exchanges = rows, {}, {}, {}
+        self._rows = rows
+        self._inbound = {}
+        self._outbound = {}
+        self._exchanges = {}
         self._all = list(filter(None, map(_decoded, sorted(rows, key=attrgetter("number")))))
         for target in self._all:
             if target.row.number in waiting:
@@ -155,7 +161,7 @@ class MappingDirectory:
 
 
 def _decoded(row: StoredObject) -> TargetMappings | None:
-    """Only a restore can store an unchecked value."""
+    """Returns None for a malformed object, which only a restore can store."""
     try:
         stored = StoredMappings.FromString(row.value)
     except DecodeError:

@@ -1,4 +1,9 @@
-"""Names the coordinators' rows whose outcomes schedules depend on."""
+"""Finds the transaction sessions that a coordinator must keep because a schedule needs them.
+
+A *session* is a row of a transaction coordinator, which remembers how its last transaction ended. A
+schedule publishes through a session of its own. One that was created within a transaction also
+*awaits* the session of that transaction, and takes effect only if it commits.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +20,7 @@ CREATING_PREFIX = "schedules-"
 
 
 def schedule_session(row: StoredObject) -> str:
-    """A schedule that is created again or restored gets another key."""
+    """Returns the key of a schedule's own session. It changes if the schedule is created again."""
     return f"{_PREFIX}{row.name} {row.number} {row.created_at_ms}"
 
 
@@ -30,6 +35,7 @@ def serves_schedule(catalog: TopicTables, key: str) -> bool:
 
 
 def may_be_awaited(key: str) -> bool:
+    """Returns whether the transactions of this session can create schedules."""
     return f"~{CREATING_PREFIX}" in key
 
 

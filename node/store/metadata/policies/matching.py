@@ -1,4 +1,9 @@
-"""Finds the policy and the operator policy that match a resource."""
+"""Finds the policy and the operator policy that match a resource.
+
+Of each of the two kinds, the matching policy with the highest priority applies. Every change of a
+policy yields a new PolicySet, whose *generation* is one higher. A cached result names the
+generation that found it, so a later set tests only the policies that could change it.
+"""
 
 from __future__ import annotations
 
@@ -124,7 +129,10 @@ class PolicySet:
     def _first(
         self, subject: Subject, is_operator: bool, generation: int, former: pb.Policy | None
     ) -> pb.Policy | None:
-        """Skips the rules that `generation` has tried in vain before it found `former`."""
+        """Returns the matching policy of the highest priority.
+
+        Skips the rules that `generation` has tried in vain before it found `former`.
+        """
         ranked = self._ranked.get((subject.namespace, is_operator), [])
         if (added := self._added.get(key := (subject.namespace, is_operator, generation))) is None:
             added = self._added[key] = [rule for rule in ranked if rule.since > generation]

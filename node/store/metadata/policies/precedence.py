@@ -69,6 +69,7 @@ def combine(
 
 
 def _keeps_own(name: str, own: Any, by_policy: Any, is_quorum: bool) -> bool:
+    """Returns whether a resource's own value wins against that of a policy."""
     if name in _LIMITS:
         return bool(own <= by_policy)
     if name == "replication_factor":
@@ -77,6 +78,7 @@ def _keeps_own(name: str, own: Any, by_policy: Any, is_quorum: bool) -> bool:
 
 
 def _is_overruled(name: str, current: Sourced, by_operator: Any, is_quorum: bool) -> bool:
+    """Returns whether the value of an operator policy replaces the current one."""
     if current.source == DEFAULT:
         return True
     if name == "overflow":

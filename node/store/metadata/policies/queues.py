@@ -1,4 +1,9 @@
-"""Applies policies to queue subscriptions and to exclusive queues."""
+"""Applies policies to queue subscriptions and to exclusive queues.
+
+A value comes from a default, from the queue's own declaration, or from a policy or an operator
+policy. precedence.py chooses among them, and exemptions.py lists what a queue skips. A queue never
+expires while a persistent MQTT session belongs to it, or a mirror drains into it.
+"""
 
 from __future__ import annotations
 
@@ -145,6 +150,7 @@ def _completed(
     declared: QueueConfig,
     names: Collection[str],
 ) -> Settings:
+    """Applies the policies, and then adjusts the settings that depend on others."""
     settings = combine(base, matched, names, own=own, is_quorum=declared.shows_delivery_count)
     if "dead_letter_exchange" not in settings:
         settings.pop("dead_letter_routing_key", None)
@@ -165,6 +171,7 @@ def dead_letters_expired(own: QueueSettings, values: Settings) -> bool:
 
 
 def _with_values(settings: QueueSettings, found: Settings, partitions: int) -> QueueSettings:
+    """Converts the effective values into the settings that a queue's leader uses."""
     values = {name: one.value for name, one in found.items()}
     idle_expiry_ms = settings.idle_expiry_ms
     rules = {name: values[name] for name in _RULE_FIELDS if name in values}

@@ -24,7 +24,7 @@ class Provenance(NamedTuple):
 
 
 def provenance_of(catalog: TopicTables, row: object) -> Provenance:
-    """Takes a topic or an exchange."""
+    """Returns where a topic or an exchange is from."""
     mirrors = catalog.mirrors_of(row)
     names = tuple(one.name for one in mirrors)
     if not isinstance(row, Topic):
@@ -34,6 +34,7 @@ def provenance_of(catalog: TopicTables, row: object) -> Provenance:
 
 
 def reaches(policy: Policy, resource: Provenance) -> bool:
+    """Returns whether a policy may apply to a resource from there."""
     if policy.mirrors and not any(name in policy.mirrors for name in resource.mirrors):
         return False
     return all(

@@ -19,7 +19,10 @@ SUBSCRIBER_ATTRIBUTE = "activemq"
 
 
 def named_subject(key: str, kind: ResourceKind, given_name: str = "") -> Subject:
-    """Takes an escaped name with its namespace. Only a hashed one needs the `given_name`."""
+    """Returns the subject for a name in the catalog.
+
+    Takes an escaped name with its namespace. Only a hashed one needs the `given_name`.
+    """
     namespace, _, escaped = key.partition("/")
     return Subject(namespace, unescape(escaped) or given_name or escaped, kind)
 
@@ -31,7 +34,9 @@ def queue_kind(declared: QueueConfig) -> ResourceKind:
 
 
 def queue_subject(catalog: TopicTables, row: Subscription) -> Subject | None:
-    """A queue subscription without a name of its own has that of its topic.
+    """Returns how policies see a queue subscription, or None if none applies to it.
+
+    A queue subscription without a name of its own has that of its topic.
 
     It keeps that when it is named TOPIC::SUBSCRIPTION, which must neither lift nor add a limit.
     """
@@ -55,7 +60,10 @@ def _named_queue(catalog: TopicTables, topic: Topic, row: Subscription) -> Subje
 
 
 def topic_subject(catalog: TopicTables, topic: Topic) -> Subject | None:
-    """A topic that was created for a queue counts as that queue."""
+    """Returns how policies see a topic, or None if none applies to it.
+
+    A topic that was created for a queue counts as that queue.
+    """
     if topic.is_internal:
         return None
     if (row := owning_queue(catalog, topic)) is not None:

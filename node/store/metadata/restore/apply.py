@@ -1,4 +1,9 @@
-"""Applies the catalog commands that restore a backup, deterministically."""
+"""Applies the catalog commands that restore a backup, deterministically.
+
+A restore creates each topic *hidden*, fills its partitions, and then reveals or discards it. Its
+topics and users carry a *mark* with the id of the backup, by which a repeated restore recognizes
+them. It never replaces an existing row.
+"""
 
 from __future__ import annotations
 

@@ -106,7 +106,9 @@ class FilterIndex:
         root = b"f" + namespace.encode() + kind.value
         if not self._counts(root)[_ALL]:
             return
-        levels, start, lookups = name.encode().split(b"/"), len(root) + 1, 0
+        levels = name.encode().split(b"/")
+        start = len(root) + 1
+        lookups = 0
         branches = [(root, 0)]
         while branches:
             path, first = branches.pop()

@@ -1,4 +1,8 @@
-"""Applies the catalog commands that place topics in shared groups, deterministically."""
+"""Applies the catalog commands that place topics in shared groups, deterministically.
+
+The shared groups are the partitions of an internal topic, the *pool*, and the *slot* of a group is
+its partition number.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """Applies the catalog commands that move a shared topic to a Raft group of its own.
 
 The group takes the id of the instance, so receipts, sessions and transactions stay valid.
+
+Its first replicas, the *founders*, are on the nodes of the shared group. That group *seals* the
+instance, which ends its writes, and each founder copies it locally; see store/shared/moves.py.
 """
 
 from __future__ import annotations

@@ -51,7 +51,10 @@ class SweepTables(RoutingTables):
         self.changed = True
 
     def request_sweep(self, policies: Iterable[StoredObject], *, wakes_all: bool = False) -> None:
-        """Leaves the running sweep alone, so that frequent changes cannot keep it from ending."""
+        """Starts a sweep for these changed policies, or adds them to the queued one.
+
+        Leaves the running sweep alone, so that frequent changes cannot keep it from ending.
+        """
         number = QUEUED if self.sweeps else RUNNING
         sweep = self.sweeps.get(number) or Sweep(number=number, version=self.version)
         changed = tuple(dict.fromkeys((*sweep.policies, *policies)))

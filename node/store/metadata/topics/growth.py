@@ -1,4 +1,9 @@
-"""Applies the catalog commands that add partitions to a topic, deterministically."""
+"""Applies the catalog commands that add partitions to a topic, deterministically.
+
+A growth takes two commands. After BeginGrowth, each existing partition is *fenced*: it refuses
+keyed records that were routed by the old slot map, which assigns the hashes of keys to partitions.
+FinishGrowth then adds the partitions, and installs the new map under the next epoch.
+"""
 
 from __future__ import annotations
 
