@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cache, partial
 
 from cluster import features
@@ -39,34 +39,29 @@ class _PassAbandoned(Exception):
     """The pass must not continue. The next one starts from the replicated progress."""
 
 
+@dataclass(eq=False)
 class KeyCompactor:
     """Starts the passes that are due. `damaged` starts the repair of a replica."""
 
-    def __init__(
-        self,
-        replicas: LocalReplicas,
-        catalog: TopicCatalog,
-        *,
-        damaged: Callable[[LocalReplica, StorageError], None],
-        interval_ms: int,
-    ) -> None:
-        self._replicas = replicas
-        self._catalog = catalog
-        self._damaged = damaged
-        self._interval_s = interval_ms / 1000
+    replicas: LocalReplicas
+    catalog: TopicCatalog
+    damaged: Callable[[LocalReplica, StorageError], None]
+    interval_ms: int
+
+    def __post_init__(self) -> None:
         self._queues_seen: dict[int, _QueueStates] = {}  # by group, when its last pass began
 
     async def run(self) -> None:
-        async for _ in every(self._interval_s):
+        async for _ in every(self.interval_ms / 1000):
             is_compacted, seen = cache(self._is_compacted), self._queues_seen
-            led = [local for local in self._replicas.led() if is_compacted(local.topic)]
+            led = [local for local in self.replicas.led() if is_compacted(local.topic)]
             self._queues_seen = {n: seen[n] for one in led if (n := one.group_id) in seen}
             for number, local in enumerate(led, 1):
                 try:
                     await self._compact_if_due(local)
                 except (CorruptEntry, CorruptRow) as error:
                     if local.group.failure is None:
-                        self._damaged(local, error)
+                        self.damaged(local, error)
                 except BatchRefused as error:
                     logger.error("group %d: a batch cannot be compacted: %s", local.group_id, error)
                 except _PassAbandoned as reason:
@@ -75,7 +70,7 @@ class KeyCompactor:
                     await asyncio.sleep(0)
 
     def _is_compacted(self, topic: int) -> bool:
-        settings = settings_of_number(self._catalog, topic)
+        settings = settings_of_number(self.catalog, topic)
         return settings is not None and settings.compaction
 
     async def _compact_if_due(self, local: LocalReplica) -> None:
@@ -107,13 +102,13 @@ class KeyCompactor:
 
     def _settings_in_force(self, local: LocalReplica) -> TopicSettings | None:
         """Returns None unless this node may compact the partition now."""
-        settings, machine = settings_of_number(self._catalog, local.topic), local.store.machine
+        settings, machine = settings_of_number(self.catalog, local.topic), local.store.machine
         if settings is None or not settings.compaction or not local.group.is_leader:
             return None
         if machine.machine_version < features.COMPACTION or not local.store.leader_term:
             return None
         # The machine cannot protect the records of a queue that it does not know yet.
-        queues = self._catalog.queues_of(local.topic)
+        queues = self.catalog.queues_of(local.topic)
         is_known = all(machine.queues.get(row.subscription_id) is not None for row in queues)
         return settings if is_known else None
 

@@ -214,11 +214,6 @@ def _foreign_fields(record: pb.Record, properties: dict[str, PropertyValue]) -> 
     )
 
 
-def is_jms_record(record: pb.Record) -> bool:
-    """Returns whether the record was sent through STOMP or OpenWire."""
-    return _details_in(record.protocol_data) is not None
-
-
 def failure_cause(history: DeathHistory) -> str:
     """Returns the property `FAILURE_CAUSE` of a record that its queue has dead-lettered."""
     is_expired = history.deaths[0].reason == DEATH_REASON_EXPIRED

@@ -1,5 +1,7 @@
-"""The one place where whatever went wrong below becomes an Error, and an Error a gRPC status. What
-each reason means is told by proto/quorumq/v1/errors.proto, and to code by quorumq/errors.py.
+"""Converts every failure of a request to an `Error`, and that to a gRPC status.
+
+proto/quorumq/v1/errors.proto defines the reasons. quorumq/errors.py has the status code of each,
+and its *policy*: whether it is retriable, and whether the outcome is known.
 """
 
 from __future__ import annotations
@@ -52,7 +54,7 @@ class ReadOnly(RaftRefused):
 
 
 class RequestRefused(Exception):
-    """A request is answered with `error`. The policy is the reason's unless told otherwise."""
+    """Ends a request with `error`. `retriable` overrides the policy of the reason."""
 
     def __init__(
         self,
@@ -92,7 +94,7 @@ class RequestRefused(Exception):
 
     @classmethod
     def from_error(cls, error: pb.Error) -> RequestRefused:
-        """Pass on what another node answered."""
+        """Wraps an error that another node has returned."""
         refused = cls.__new__(cls)
         Exception.__init__(refused, f"{reason_of(error)}: {error.message}")
         refused.error = error
@@ -151,7 +153,7 @@ def not_enabled(feature: str) -> RequestRefused:
 
 
 def of_reply(refused: commands.CommandRefused) -> RequestRefused:
-    """What a partition's machine refused."""
+    """Converts the refusal of a partition's state machine."""
     return RequestRefused(
         refused.reason,
         refused.message,
@@ -166,7 +168,7 @@ def of_reply(refused: commands.CommandRefused) -> RequestRefused:
 
 
 def refused_of(failure: BaseException) -> RequestRefused:
-    """Whatever was raised, as what the client is told. A bug is logged here, once."""
+    """Converts any exception to the error for the client. It logs those that are bugs."""
     match failure:
         case RequestRefused():
             return failure
@@ -201,7 +203,7 @@ def refused_of(failure: BaseException) -> RequestRefused:
 
 
 def status_of(failure: Exception) -> CallFailed:
-    """How a call ends that failed: status, one line, trailers. A CallFailed stays what it is."""
+    """Returns the gRPC status, message and trailers with which a failed call ends."""
     if isinstance(failure, CallFailed):
         return failure
     error = refused_of(failure).error
@@ -221,7 +223,7 @@ def status_of(failure: Exception) -> CallFailed:
 
 
 def _details(code: StatusCode, error: pb.Error) -> bytes:
-    """A serialised google.rpc.Status that fits; what is only for people goes first."""
+    """Returns a serialized google.rpc.Status, and drops its texts if it would be too large."""
     for leave_out in (None, "field_violations", "message"):
         if leave_out is not None:
             error = pb.Error.FromString(error.SerializeToString())
@@ -236,7 +238,7 @@ def _details(code: StatusCode, error: pb.Error) -> bytes:
 
 
 def _status_text(message: str) -> str:
-    """What of the message fits into a status."""
+    """Truncates the message so that it fits into a status after percent-encoding."""
     data = message.encode()
     plain = sum(0x20 <= byte < 0x7F and byte != 0x25 for byte in data)
     if plain + 3 * (len(data) - plain) <= STATUS_TEXT_BYTES_MAX:
@@ -245,7 +247,7 @@ def _status_text(message: str) -> str:
 
 
 def _fit(message: str) -> str:
-    """One line of at most MESSAGE_BYTES_MAX bytes."""
+    """Returns the message as one line of at most MESSAGE_BYTES_MAX bytes."""
     line = " ".join(message.split())
     data = line.encode(errors="replace")
     return (

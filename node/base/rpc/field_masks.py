@@ -1,4 +1,4 @@
-"""Settings in requests: which fields are meant, and none that this node does not know."""
+"""Applies update masks to the settings in requests, and compares and checks such settings."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ M = TypeVar("M", bound=Message)
 
 
 def refuse_unknown_fields(message: Message, field: str) -> None:
-    """A setting of a newer contract must not be ignored. Raises RequestRefused
-    FEATURE_NOT_ENABLED."""
+    """Raises FEATURE_NOT_ENABLED for a setting of a newer version, which must not be ignored."""
     if unknown := UnknownFieldSet(message):
         number = unknown[0].field_number
         raise RequestRefused(
@@ -26,9 +25,11 @@ def refuse_unknown_fields(message: Message, field: str) -> None:
 
 
 def merged(old: M, new: M, mask: FieldMask | None) -> M:
-    """`old` with the masked fields of `new`; one that is masked but absent becomes absent. `mask`
-    None or empty: the fields present in `new`. Raises RequestRefused BAD_REQUEST for an unknown
-    path."""
+    """Returns `old` with the masked fields of `new`. A masked field that `new` lacks is cleared.
+
+    Without a mask, the fields that are present in `new` apply. Raises BAD_REQUEST for an unknown
+    path.
+    """
     result = type(old)()
     result.CopyFrom(old)
     paths = list(mask.paths) if mask is not None else []

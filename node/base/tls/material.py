@@ -9,7 +9,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import NoReturn
 
-from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from cluster.peer_tls import NODE_URI_PREFIX
@@ -96,8 +95,9 @@ class TlsMaterial:
         context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_TICKET
         if protocol == ssl.PROTOCOL_TLS_SERVER:
             context.num_tickets = 0
+        authorities = b"".join(one.public_bytes(Encoding.DER) for one in self.authorities)
         try:
-            context.load_verify_locations(cadata=b"".join(map(_der, self.authorities)))
+            context.load_verify_locations(cadata=authorities)
         except ssl.SSLError as error:
             raise TlsFileError(f"cannot use {self._files.authorities}: {describe(error)}") from None
         self._load_key(context)
@@ -138,7 +138,3 @@ class TlsMaterial:
                 f"{self._files.certificate} cannot be verified with the CAs in"
                 f" {self._files.authorities}: {cause}"
             ) from None
-
-
-def _der(certificate: x509.Certificate) -> bytes:
-    return certificate.public_bytes(Encoding.DER)

@@ -72,47 +72,33 @@ class _Disposal:
     wait_ms: float = inf  # until the next grace period ends
 
 
+@dataclass(eq=False)
 class ObjectCollector:
-    """Sweeps and deletes for one node. CONTROLLER_GROUP_ID stands for all deleted partitions.
+    """Sweeps folders for one node. CONTROLLER_GROUP_ID stands for all deleted partitions.
 
     `led` returns a partition that this node leads, and `damaged` starts a repair.
     """
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        catalog: TopicCatalog,
-        replicas: LocalReplicas,
-        store: RemoteStore,
-        agreement: StoreAgreement,
-        ownership: StoreOwnership,
-        problems: StoreProblems,
-        *,
-        grace_ms: int | None,
-        led: Callable[[int], LedPartition | None],
-        damaged: Callable[[LocalReplica, StorageError], None],
-    ) -> None:
-        self.deleted_objects = 0
-        self._cluster = cluster
-        self._catalog = catalog
-        self._replicas = replicas
-        self._store = store
-        self._agreement = agreement
-        self._ownership = ownership
-        self._grace_ms = DEFAULT_GRACE_MS if grace_ms is None else grace_ms
-        self._has_default_grace = grace_ms is None
-        self._problems = problems
-        self._led = led
-        self._damaged = damaged
+    cluster: Cluster
+    catalog: TopicCatalog
+    deleter: ObjectDeleter
+    store: RemoteStore
+    agreement: StoreAgreement
+    ownership: StoreOwnership
+    problems: StoreProblems
+    grace_ms: int | None  # None selects the default grace period.
+    led: Callable[[int], LedPartition | None]
+    damaged: Callable[[LocalReplica, StorageError], None]
+
+    def __post_init__(self) -> None:
+        self._period_ms = DEFAULT_GRACE_MS if self.grace_ms is None else self.grace_ms
         # These have loop times by group.
         self._due: dict[int, float] = {}  # the sweep after an event
         self._due_again: dict[int, float] = {}  # the second sweep, for late puts
         self._expires: dict[int, float] = {}  # the sweep at the end of a grace period
         self._kept_until: dict[int, float] = {}  # Deleted groups need no listing before then.
         self._paused_until: dict[int, float] = {}  # the earliest next sweep
-        self._deletions: list[_Deletion] = []  # a heap
-        self._scheduled_names: set[tuple[str, int]] = set()
-        self._has_sweeps, self._has_deletions = asyncio.Event(), asyncio.Event()
+        self._has_sweeps = asyncio.Event()
 
     def request_sweep(self, group_id: int) -> None:
         now = _now()
@@ -120,13 +106,6 @@ class ObjectCollector:
         self._due.setdefault(group_id, at)
         self._due_again[group_id] = at + LATE_S
         self._has_sweeps.set()
-
-    def abandon(self, name: str) -> None:
-        """Deletes an object that was never proposed or was refused, even if it arrives late."""
-        self._schedule_deletion(name, SWEEP_DELAY_S, _ABANDONED)
-        heapq.heappush(self._deletions, _Deletion(_now() + LATE_S, name, _ABANDONED))
-
-    # --- finding unused objects ------------------------------------------------------------------
 
     async def sweep(self) -> NoReturn:
         failures = 0
@@ -142,15 +121,15 @@ class ObjectCollector:
             try:
                 await self._sweep_all(due)
             except NotOwner:  # Everything is swept again when that changes.
-                self._problems.clear(_LISTING)
+                self.problems.clear(_LISTING)
             except (StoreFailed, ControllerUnavailable) as error:
                 if isinstance(error, StoreFailed):
-                    self._problems.report(_LISTING, f"unused objects cannot be collected: {error}")
+                    self.problems.report(_LISTING, f"unused objects cannot be collected: {error}")
                 self._due.update(dict.fromkeys(due, 0.0))
                 await asyncio.sleep(retry_pause_s(failures := failures + 1))
             else:
                 failures = 0
-                self._problems.clear(_LISTING)
+                self.problems.clear(_LISTING)
 
     def _take_due(self) -> dict[int, None]:
         now, due = _now(), dict[int, None]()
@@ -164,20 +143,20 @@ class ObjectCollector:
 
     async def _sweep_all(self, due: dict[int, None]) -> None:
         """Removes each group from `due` once it is done."""
-        leader = self._cluster.leader_of(CONTROLLER_GROUP_ID)
-        if leader is None or leader[0] != self._cluster.node_id:
+        leader = self.cluster.leader_of(CONTROLLER_GROUP_ID)
+        if leader is None or leader[0] != self.cluster.node_id:
             due.pop(CONTROLLER_GROUP_ID, None)
-        if CONTROLLER_GROUP_ID not in due and not any(map(self._led, due)):
+        if CONTROLLER_GROUP_ID not in due and not any(map(self.led, due)):
             return
-        if not self._catalog.cluster_id:
-            await self._cluster.controller.refresh()
-        await self._agreement.check_own()  # The wrong store would look clean.
-        listed = await self._store.folders(names.cluster_folder(self._catalog.cluster_id))
+        if not self.catalog.cluster_id:
+            await self.cluster.controller.refresh()
+        await self.agreement.check_own()  # The wrong store would look clean.
+        listed = await self.store.folders(names.cluster_folder(self.catalog.cluster_id))
         folders = {one: folder for folder in listed if (one := names.group_of(folder))}
         if folders:
-            await self._ownership.require()
+            await self.ownership.require()
         for group_id in [one for one in due if one != CONTROLLER_GROUP_ID]:
-            if group_id in folders and (led := self._led(group_id)):
+            if group_id in folders and (led := self.led(group_id)):
                 await self._sweep_partition(led, folders[group_id])
             del due[group_id]
         if due:
@@ -185,7 +164,7 @@ class ObjectCollector:
 
     async def _sweep_partition(self, led: LedPartition, folder: str) -> None:
         group_id = led.local.group_id
-        files = await self._store.files(folder)
+        files = await self.store.files(folder)
         pause_s = max(SWEEP_PAUSE_S, len(files) * _PAUSE_PER_OBJECT_S)
         self._paused_until[group_id] = _now() + pause_s
         try:
@@ -194,8 +173,8 @@ class ObjectCollector:
                 async with asyncio.timeout(HOLD_S):
                     await led.local.group.read_index()
                 led.require_current()  # So no later term had begun at the time of the listing.
-                await self._ownership.require_no_later({name: files[name] for name in foreign})
-            expires_at = await self._dispose(group_id, files, unused + foreign, self._grace_ms)
+                await self.ownership.require_no_later({name: files[name] for name in foreign})
+            expires_at = await self._dispose(group_id, files, unused + foreign, self._period_ms)
             if expires_at < inf:
                 self._expires[group_id] = max(expires_at, _now() + pause_s)
         except NotLeader:
@@ -203,22 +182,22 @@ class ObjectCollector:
         except TimeoutError:
             self.request_sweep(group_id)
         except CorruptRow as error:
-            self._damaged(led.local, error)
+            self.damaged(led.local, error)
             self.request_sweep(group_id)
 
     async def _sweep_deleted(self, folders: dict[int, str]) -> None:
         """Asks the controller after each listing, since a salvage can lower the next group id."""
-        catalog = self._catalog
+        catalog = self.catalog
         for group_id, folder in folders.items():
             if catalog.group(group_id) is not None or group_id in self._kept_until:
                 continue
-            files = await self._store.files(folder)
-            await self._cluster.controller.refresh()
+            files = await self.store.files(folder)
+            await self.cluster.controller.refresh()
             if catalog.group(group_id) is not None or self._may_be_salvaged(group_id):
                 continue
             unused = {name: file for name, file in files.items() if names.upload_of(name)}
             if not catalog.is_group_deleted(group_id):
-                await self._ownership.require_no_later(unused)
+                await self.ownership.require_no_later(unused)
             expires_at = await self._dispose_deleted(files, unused)
             if expires_at < inf:
                 self._kept_until[group_id] = expires_at
@@ -228,7 +207,7 @@ class ObjectCollector:
     def _may_be_salvaged(self, group_id: int) -> bool:
         """A catalog that a salvage has rebuilt lacks the groups of other nodes, and has given new
         ids to the partitions that were once shared."""
-        topics = (one for one in self._catalog.topics() if one.name.startswith(_SALVAGED_TOPICS))
+        topics = (one for one in self.catalog.topics() if one.name.startswith(_SALVAGED_TOPICS))
         newest = max((topic.group_ids[0] for topic in topics), default=0)
         return newest > 0 and not newest < group_id < FIRST_INSTANCE_ID
 
@@ -238,12 +217,12 @@ class ObjectCollector:
         """By default, a deleted partition stays no longer than its oldest object had existed. Its
         objects then go together, since deleting the oldest would shorten the time of the rest."""
         dispose = partial(self._dispose, CONTROLLER_GROUP_ID, files, unused)
-        if not (self._has_default_grace and unused):
-            return await dispose(self._grace_ms)
-        end_ms = await in_turns(_default_grace_end_ms(files, unused, self._ownership.epoch))
-        time = self._cluster.time
-        if end_ms is None or end_ms > time.now_ms() + self._grace_ms + _CLOCK_ERROR_MS:
-            await dispose(self._grace_ms)
+        if not (self.grace_ms is None and unused):
+            return await dispose(self._period_ms)
+        end_ms = await in_turns(_default_grace_end_ms(files, unused, self.ownership.epoch))
+        time = self.cluster.time
+        if end_ms is None or end_ms > time.now_ms() + self._period_ms + _CLOCK_ERROR_MS:
+            await dispose(self._period_ms)
             return _now() + SWEEP_DELAY_S
         if end_ms <= time.confirmed_ms():
             return await dispose(0)
@@ -253,8 +232,8 @@ class ObjectCollector:
         self, group_id: int, files: Iterable[str], unused: Iterable[str], grace_ms: int
     ) -> float:
         """Starts and ends grace periods. Returns when the folder needs its next sweep."""
-        epoch = self._ownership.epoch
-        time = self._cluster.time
+        epoch = self.ownership.epoch
+        time = self.cluster.time
         cutoff_ms = time.confirmed_ms() - grace_ms
         plan = await in_turns(
             _plan(files, unused, epoch, now_ms=time.now_ms(), cutoff_ms=cutoff_ms)
@@ -267,10 +246,10 @@ class ObjectCollector:
         is_complete = self._schedule_expired(group_id, plan.expired, epoch)
 
         async def mark(name: str) -> None:
-            await self._ownership.require_recent()
+            await self.ownership.require_recent()
             tombstone = names.Tombstone(name, epoch, time.now_ms())
-            await self._store.put(names.tombstone_name(tombstone), b"")
-            self._ownership.note_change()
+            await self.store.put(names.tombstone_name(tombstone), b"")
+            self.ownership.note_change()
 
         await for_each(plan.unmarked[:_TOMBSTONES_PER_SWEEP], mark, _TOMBSTONES_AT_ONCE)
         if not is_complete or len(plan.unmarked) > _TOMBSTONES_PER_SWEEP:
@@ -280,21 +259,44 @@ class ObjectCollector:
     def _schedule_expired(self, group_id: int, expired: Iterable[str], epoch: int) -> bool:
         """Returns whether there was room for all."""
         for name in expired:
-            if len(self._scheduled_names) >= _DELETIONS_MAX:
+            if self.deleter.is_full:
                 self._paused_until[group_id] = _now() + GRACE_S + SWEEP_PAUSE_S
                 return False
-            self._schedule_deletion(name, GRACE_S, epoch)
+            self.deleter.schedule(name, GRACE_S, epoch)
         return True
 
-    # --- deleting them ---------------------------------------------------------------------------
 
-    def _schedule_deletion(self, name: str, delay_s: float, epoch: int) -> None:
+@dataclass(eq=False)
+class ObjectDeleter:
+    """Deletes objects after a delay, and retries until the store has done so."""
+
+    replicas: LocalReplicas
+    store: RemoteStore
+    ownership: StoreOwnership
+    problems: StoreProblems
+
+    def __post_init__(self) -> None:
+        self.deleted_objects = 0
+        self._deletions: list[_Deletion] = []  # a heap
+        self._scheduled_names: set[tuple[str, int]] = set()  # each with its epoch
+        self._has_deletions = asyncio.Event()
+
+    @property
+    def is_full(self) -> bool:
+        return len(self._scheduled_names) >= _DELETIONS_MAX
+
+    def abandon(self, name: str) -> None:
+        """Deletes an object that was never proposed or was refused, even if it arrives late."""
+        self.schedule(name, SWEEP_DELAY_S, _ABANDONED)
+        heapq.heappush(self._deletions, _Deletion(_now() + LATE_S, name, _ABANDONED))
+
+    def schedule(self, name: str, delay_s: float, epoch: int) -> None:
         if (name, epoch) not in self._scheduled_names:
             self._scheduled_names.add((name, epoch))
             heapq.heappush(self._deletions, _Deletion(_now() + delay_s, name, epoch))
         self._has_deletions.set()
 
-    async def delete(self) -> NoReturn:
+    async def run(self) -> NoReturn:
         """An object never comes into use again, so this goes on after a change of leaders."""
         failures = 0
         while True:
@@ -317,38 +319,38 @@ class ObjectCollector:
                 errors.append(error)
             await for_each(due, partial(self._delete, errors), _DELETES_AT_ONCE)
             if errors:
-                self._problems.report(_DELETING, f"unused objects cannot be deleted: {errors[0]}")
+                self.problems.report(_DELETING, f"unused objects cannot be deleted: {errors[0]}")
                 await asyncio.sleep(retry_pause_s(failures := failures + 1))
             else:
                 failures = 0
-                self._problems.clear(_DELETING)
+                self.problems.clear(_DELETING)
 
     async def _permitted(self, due: list[_Deletion]) -> list[_Deletion]:
         """Leaves out what was found under an ownership that has ended since."""
         epochs = [_ABANDONED]
         if any(one.epoch != _ABANDONED for one in due):
             with suppress(NotOwner):
-                await self._ownership.require()
-                epochs.append(self._ownership.epoch)
+                await self.ownership.require()
+                epochs.append(self.ownership.epoch)
         return [one for one in due if one.epoch in epochs]
 
     async def _delete(self, errors: list[Exception], deletion: _Deletion) -> None:
         _, name, epoch = deletion
-        local = self._replicas.get(names.group_of(name) or 0)
+        local = self.replicas.get(names.group_of(name) or 0)
         if local is not None and local.store.remote is not None and local.store.remote.held:
             # The capture of a backup or a mirror may still read it.
-            self._schedule_deletion(name, GRACE_S, epoch)
+            self.schedule(name, GRACE_S, epoch)
             return
         if not errors:
             try:
-                await self._store.delete(name)
+                await self.store.delete(name)
             except StoreFailed as error:
                 errors.append(error)
             else:
                 if names.upload_of(name):
                     self.deleted_objects += 1
                 return
-        self._schedule_deletion(name, 0.0, epoch)
+        self.schedule(name, 0.0, epoch)
 
 
 def _plan(

@@ -23,7 +23,7 @@ from node.base.background.timing import every
 from node.base.counters import NodeCounters
 from node.base.work.runners import PacedItems
 from node.log.tiering.agreement import NO_STORE, StoreAgreement
-from node.log.tiering.collector import ObjectCollector
+from node.log.tiering.collector import ObjectCollector, ObjectDeleter
 from node.log.tiering.health import DamagedObjects, StoreProblems, retry_pause_s
 from node.log.tiering.led import LedPartition, LocalLimits, local_limits
 from node.log.tiering.ownership import NotOwner, StoreOwnership
@@ -116,10 +116,11 @@ class TieringService:
         grace_ms: int | None,
     ) -> None:
         cluster, agreement, problems = self._cluster, self._agreement, self._problems
-        self._collector = collector = ObjectCollector(
+        self._deleter = ObjectDeleter(self._replicas, store, self._ownership, problems)
+        self._collector = ObjectCollector(
             cluster,
             self._catalog,
-            self._replicas,
+            self._deleter,
             store,
             agreement,
             self._ownership,
@@ -133,7 +134,7 @@ class TieringService:
             store,
             agreement,
             self._ownership,
-            collector,
+            self._deleter,
             problems,
             is_tiered=self._is_tiered,
             repair=repair,
@@ -150,7 +151,7 @@ class TieringService:
         self._tasks.start(self._run(), name="tiering")
         if self._has_store:
             self._tasks.start(self._collector.sweep(), name="sweep objects")
-            self._tasks.start(self._collector.delete(), name="delete objects")
+            self._tasks.start(self._deleter.run(), name="delete objects")
 
     def status(self) -> TieringStatus:
         if not self._has_store:
@@ -166,7 +167,7 @@ class TieringService:
             offloaded_objects=self._uploader.offloaded_objects,
             offloaded_bytes=self._uploader.offloaded_bytes,
             upload_failures=self._uploader.failures,
-            deleted_objects=self._collector.deleted_objects,
+            deleted_objects=self._deleter.deleted_objects,
             reads=self._cache.requests,
             read_bytes=self._cache.fetched_bytes,
             read_failures=self._cache.failures,

@@ -28,7 +28,7 @@ from node.base.background.timing import RETRY_S, SLOW_RETRY_S, poll_until, retry
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.log.tiering.agreement import StoreAgreement
-from node.log.tiering.collector import ObjectCollector
+from node.log.tiering.collector import ObjectDeleter
 from node.log.tiering.health import StoreProblems, retry_pause_s
 from node.log.tiering.led import LedPartition
 from node.log.tiering.names import Upload, group_folder, segment_name
@@ -74,7 +74,7 @@ class Uploader:
     store: RemoteStore
     agreement: StoreAgreement
     ownership: StoreOwnership
-    collector: ObjectCollector
+    deleter: ObjectDeleter
     problems: StoreProblems
     is_tiered: Callable[[LocalReplica], bool]
     repair: Callable[[LocalReplica, StorageError], Awaitable[bool]]
@@ -236,7 +236,7 @@ class Uploader:
                 raise
         finally:
             if not may_commit:
-                self.collector.abandon(segment.name)
+                self.deleter.abandon(segment.name)
         self.problems.clear(led)
         self.ownership.note_change()
         self.offloaded_objects += 1

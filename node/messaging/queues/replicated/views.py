@@ -1,4 +1,8 @@
-"""Runs the operations on a named queue that need the leader of one of its partitions."""
+"""Runs the operations on a named queue that need the leader of one of its partitions.
+
+A queue is *abandoned* if its auto-delete or idle expiry is due. Every operation deletes such a
+queue first, so that no client finds it. `QueueHandle` explains claims and releases.
+"""
 
 from __future__ import annotations
 

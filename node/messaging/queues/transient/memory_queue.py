@@ -31,13 +31,17 @@ from node.delivery.push.source import (
     PushReceiver,
     SourcedMessage,
 )
-from node.messaging.queues.transient.backlog import HeldMessage, ReadyMessages, SpilledRun
+from node.messaging.queues.transient.backlog import (
+    DelayedMessages,
+    HeldMessage,
+    ReadyMessages,
+    SpilledRun,
+)
 from node.messaging.queues.transient.budget import (
     MESSAGE_OVERHEAD_BYTES,
     QUEUE_BYTES_MAX,
     TransientBudget,
 )
-from node.messaging.queues.transient.delayed import DelayedMessages
 from node.messaging.queues.transient.directory import TransientTarget
 from node.messaging.queues.transient.spill import SpillAccount, SpillPage, SpillStore
 from node.messaging.queues.transient.targeted import TargetedConsumers

@@ -11,7 +11,7 @@ from node.base.filters.java_values import JavaByte, JavaChar, JavaFloat, JavaInt
 from node.base.filters.jms_fields import (
     JMS_PROTOCOL,
     JmsFields,
-    is_jms_record,
+    _details_in,
     read_fields,
     selector_lookup,
     write_fields,
@@ -123,7 +123,7 @@ def test_a_record_of_another_protocol_has_jms_fields() -> None:
     pairs = [("type", b"t"), ("correlation-id", b"c"), ("a", b"1"), ("a", b"2"), ("b", b"\xff")]
     headers = [pb.Header(name=name, value=value) for name, value in pairs]
     record = pb.Record(key=b"k\xff", headers=headers, priority=200, timestamp_ms=5, ttl_ms=10)
-    assert not is_jms_record(record)
+    assert not _details_in(record.protocol_data)
     assert read_fields(record) == JmsFields(
         correlation_id="c",
         type="t",

@@ -8,7 +8,7 @@ import pytest
 
 from node.base.filters import selector
 from node.base.filters.java_values import UntypedText
-from node.base.filters.jms_fields import HALVES_MAX, JMS_PROTOCOL, is_jms_record, read_fields
+from node.base.filters.jms_fields import HALVES_MAX, JMS_PROTOCOL, _details_in, read_fields
 from node.base.filters.selector import SelectorError, Values, admit_selector, compile_selector
 from node.base.filters.selector.like import LikePattern
 from node.base.filters.selector.operations import TEXT_CHARACTERS_MAX, compare
@@ -81,5 +81,5 @@ def test_values_that_are_costly_to_decode_stay_binary():
 
 
 def test_protocol_data_with_more_fields_than_any_adapter_writes_is_ignored():
-    assert is_jms_record(Record(protocol_data=JMS_PROTOCOL + b"\x32\x01I" * 20_000))
-    assert not is_jms_record(Record(protocol_data=JMS_PROTOCOL + b"\x32\x01I" * 30_000))
+    assert _details_in(JMS_PROTOCOL + b"\x32\x01I" * 20_000)
+    assert not _details_in(JMS_PROTOCOL + b"\x32\x01I" * 30_000)
