@@ -94,30 +94,26 @@ class _TopicClocks:
         self.poll_at_ms = min(clock.poll_at_ms for clock in self.clocks)
 
 
+@dataclass(eq=False)
 class IdleSubscriptions:
     """Expires the subscriptions of the topics whose partition 0 this node leads."""
 
-    def __init__(
-        self,
-        router: PartitionRouter,
-        access: CatalogAccess,
-        dispatchers: DispatcherRegistry,
-        events: EventLog,
-        tasks: TaskGroup,
-    ) -> None:
-        self._router = router
-        self._access = access
-        self._catalog = access.catalog
-        self._events = events
-        self._tasks = tasks
-        self._probe = SubscriptionUseProbe(router, dispatchers)
+    router: PartitionRouter
+    access: CatalogAccess
+    dispatchers: DispatcherRegistry
+    events: EventLog
+    tasks: TaskGroup
+
+    def __post_init__(self) -> None:
+        self._catalog = self.access.catalog
+        self._probe = SubscriptionUseProbe(self.router, self.dispatchers)
         self._now_ms = 0
         self._instances: dict[int, _TopicClocks] = {}  # the loaded ones that have clocks, by id
         self._changed: dict[int, None] = {}  # Their rows or their leadership may have changed.
-        router.instances.led_watchers.append(self._changed.setdefault)
-        router.instances.rests.append(self._time_to_poll_ms)
-        router.watch_catalog(self._catalog_changed)
-        tasks.start(self._watch(), name="idle subscriptions")
+        self.router.instances.led_watchers.append(self._changed.setdefault)
+        self.router.instances.rests.append(self._time_to_poll_ms)
+        self.router.watch_catalog(self._catalog_changed)
+        self.tasks.start(self._watch(), name="idle subscriptions")
 
     async def _watch(self) -> None:
         """Keeps a clock for each expiring subscription that is led here, and starts the due
@@ -129,7 +125,7 @@ class IdleSubscriptions:
             self._now_ms += elapsed_ms
             if (changes := self._changes()) != seen_changes:
                 seen_changes, expiring = changes, {}
-                self._changed.update((one.group_id, None) for one in self._router.led())
+                self._changed.update((one.group_id, None) for one in self.router.led())
                 subscriptions = list(catalog.subscriptions(with_hidden=True))
                 async for row in PacedItems(subscriptions, MATCHED_PER_TURN):
                     if self._period_ms(row):
@@ -138,7 +134,7 @@ class IdleSubscriptions:
             for number, rows in expiring.items():
                 topic = catalog.topic(number)
                 is_active = topic and not catalog.is_passive(number)
-                if not (topic and is_active and self._router.led_here(topic.group_ids[0])):
+                if not (topic and is_active and self.router.led_here(topic.group_ids[0])):
                     continue
                 clocks = led[number] = known.get(number) or _TopicClocks()
                 if clocks.is_polling:
@@ -153,7 +149,7 @@ class IdleSubscriptions:
 
     def _catalog_changed(self) -> None:
         for group_id in self._catalog.changed_shared:
-            if self._router.led_here(group_id, loads=False):
+            if self.router.led_here(group_id, loads=False):
                 self._changed[group_id] = None
 
     def _follow_instance(self, group_id: int) -> None:
@@ -161,7 +157,7 @@ class IdleSubscriptions:
         if group_id not in self._changed or (clocks and clocks.is_polling):
             return
         del self._changed[group_id]
-        local = self._router.led_here(group_id, loads=False)
+        local = self.router.led_here(group_id, loads=False)
         if local and local.group is not local.raft and not self._catalog.is_passive(local.topic):
             rows = list(filter(self._period_ms, self._catalog.subscriptions_of(local.topic)))
         if rows:
@@ -184,7 +180,7 @@ class IdleSubscriptions:
         is_due = clocks.poll_at_ms <= self._now_ms and not clocks.is_polling
         if is_due and (topic := self._catalog.topic(clocks.rows[0].topic)):
             with suppress(TaskGroupClosing):
-                self._tasks.start(self._poll_due(topic, clocks), name=f"poll {topic.name}")
+                self.tasks.start(self._poll_due(topic, clocks), name=f"poll {topic.name}")
                 clocks.is_polling = True
 
     def _changes(self) -> tuple[object, ...]:
@@ -225,7 +221,7 @@ class IdleSubscriptions:
         """Raises RequestRefused if a partition or the controller does not answer."""
         rows = [clock.row for clock in clocks]
         digests = await self._probe.digests(topic, rows, Deadline(_ASK_S))
-        if (local := self._router.led_here(topic.group_ids[0])) is None:
+        if (local := self.router.led_here(topic.group_ids[0])) is None:
             raise RequestRefused("NO_LEADER", "another node leads partition 0")
         wall_ms = local.store.stamp().wall_time_ms
         has_jumped = local.store.confirmed_ms() < wall_ms
@@ -239,7 +235,7 @@ class IdleSubscriptions:
         await reap("subscription", expired, lambda row: self._delete(topic, row))
         if marks:
             command = t.SetIdleMarks(marks=tuple(marks))
-            await self._access.command(lambda: command, c.Done, Deadline(_ASK_S))
+            await self.access.command(lambda: command, c.Done, Deadline(_ASK_S))
 
     def _observe(self, clock: _Clock, digest: bytes, wall_ms: int) -> IdleMark:
         """Applies the result of a poll. Returns the mark that the catalog should have."""
@@ -303,8 +299,8 @@ class IdleSubscriptions:
             return t.DeleteSubscription(subscription_id=row.subscription_id)
 
         target = Target(catalog, topic, row)
-        async with self._events.deleting(target, target.idle_expiry(self._period_ms(row))):
-            await self._access.command(command, c.Done, Deadline(_ASK_S))
+        async with self.events.deleting(target, target.idle_expiry(self._period_ms(row))):
+            await self.access.command(command, c.Done, Deadline(_ASK_S))
         logger.info("subscription %s of %s was idle and is deleted", row.name, topic.name)
 
 

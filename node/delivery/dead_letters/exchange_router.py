@@ -107,6 +107,7 @@ class _HeldLetters:
         return dict(islice(self.waiting.items(), batch_length(sizes, BATCH_RECORDS, BATCH_BYTES)))
 
 
+@dataclass(eq=False)
 class DeadLetterRouter:
     """Serves all queues of a node.
 
@@ -114,34 +115,24 @@ class DeadLetterRouter:
     `exchanges` is a function because they feed the queues, and are therefore built later.
     """
 
-    def __init__(
-        self,
-        router: PartitionRouter,
-        store: LetterStore,
-        exchanges: Callable[[], Exchanges],
-        *,
-        names_of: Callable[[str], tuple[str, str] | None],
-        tasks: TaskGroup,
-        wall_ms: Callable[[], int],
-        counters: NodeCounters,
-        window: FanOutWindow,
-        unroutable: UnroutableMessages,
-    ) -> None:
-        self._window = window
-        self._unroutable = unroutable
-        self.names_of = names_of
-        self._router = router
-        self._store = store
-        self._exchanges = exchanges
-        self._wall_ms = wall_ms
-        self._counters = counters
+    router: PartitionRouter
+    store: LetterStore
+    exchanges: Callable[[], Exchanges]
+    names_of: Callable[[str], tuple[str, str] | None]
+    tasks: TaskGroup
+    wall_ms: Callable[[], int]
+    counters: NodeCounters
+    window: FanOutWindow
+    unroutable: UnroutableMessages
+
+    def __post_init__(self) -> None:
         self._turn = asyncio.Lock()
         # By namespace and exchange, so that a slow exchange delays no other.
-        self._pending = Coalescer(tasks, "dead letters", self._route_next)
+        self._pending = Coalescer(self.tasks, "dead letters", self._route_next)
         self._pending_bytes = 0
         self._is_full = False
         # Numbers start again with each process, which therefore is an origin of its own.
-        self._process = f"memory of node {router.node_id} since {wall_ms()}"
+        self._process = f"memory of node {self.router.node_id} since {self.wall_ms()}"
         self._next_number = 1
         self._held_turns: WeakValueDictionary[str, _HeldLetters] = WeakValueDictionary()
 
@@ -149,7 +140,7 @@ class DeadLetterRouter:
         """Waits until the node's work budget allows this much."""
         # Concurrent senders take turns, or they would all resume in the same iteration.
         async with self._turn:
-            await self._exchanges().pace(cost_us)
+            await self.exchanges().pace(cost_us)
 
     async def route(
         self, plan: RoutePlan, origin: DeadLetterOrigin, *, uses_publisher: bool, is_upgraded: bool
@@ -160,29 +151,29 @@ class DeadLetterRouter:
         should be repeated. For the last two arguments, see RoutePlanner.
         """
         planner = RoutePlanner(
-            self._router.catalog, plan, uses_publisher=uses_publisher, is_upgraded=is_upgraded
+            self.router.catalog, plan, uses_publisher=uses_publisher, is_upgraded=is_upgraded
         )
-        await planner.resolve(self._exchanges())
+        await planner.resolve(self.exchanges())
         letters = plan.letters
         records = [letter.record.SerializeToString() for letter in letters]
         lost = await self._store_all(plan, origin, records)
         # A queue in memory cannot recognize a repeat, so it is served when the others are done.
         lost += await self._copy_all(plan, records)
         unroutable = len(letters) - plan.routed.bit_count()
-        self._counters.routed_messages += plan.routed.bit_count() - len(plan.copied)
+        self.counters.routed_messages += plan.routed.bit_count() - len(plan.copied)
         if unroutable:
             self._count_unroutable(plan)
-        self._counters.lost_dead_letters += lost + unroutable
+        self.counters.lost_dead_letters += lost + unroutable
         final = offsets_of(0, plan.routed & ~plan.retried)
-        self._counters.routed_dead_letters += sum(not letters[n].has_expired for n in final)
+        self.counters.routed_dead_letters += sum(not letters[n].has_expired for n in final)
 
     def _count_unroutable(self, plan: RoutePlan) -> None:
         missing = StoredExchange(
             namespace=plan.namespace, name=plan.exchange, kind=ExchangeKind.DIRECT
         )
-        exchange = self._router.catalog.exchange(plan.namespace, plan.exchange) or missing
+        exchange = self.router.catalog.exchange(plan.namespace, plan.exchange) or missing
         for place in offsets_of(0, run_bits(0, len(plan.letters)) & ~plan.routed):
-            self._unroutable.at_exchange(exchange, plan.letters[place].record.subject)
+            self.unroutable.at_exchange(exchange, plan.letters[place].record.subject)
 
     async def forward(
         self, topic: Topic, letters: Sequence[RoutedLetter], origin: DeadLetterOrigin
@@ -197,7 +188,7 @@ class DeadLetterRouter:
 
     def is_forwarded(self, origin: DeadLetterOrigin | None) -> bool:
         """Returns whether a batch comes from a holding queue, which repeats it after a refusal."""
-        catalog = self._router.catalog
+        catalog = self.router.catalog
         row = catalog.subscription_by_id(origin.subscription_id) if origin else None
         source = catalog.topic(row.topic) if row else None
         return source is not None and held_for(catalog, source.name) is not None
@@ -209,7 +200,7 @@ class DeadLetterRouter:
         shares: dict[TargetPartition, int] = {}
         prompt: dict[TargetPartition, int] = {}
         for (topic_id, addressee), bits in plan.topics.items():
-            if (topic := self._router.catalog.topic_by_id(topic_id)) is not None:
+            if (topic := self.router.catalog.topic_by_id(topic_id)) is not None:
                 new = bits & ~await self._stored_before_growth(topic, addressee, origin, bits)
                 plan.stored |= bits ^ new
                 parts = split_by_partition(topic, addressee, plan.letters, new, origin.partition)
@@ -230,9 +221,9 @@ class DeadLetterRouter:
                 latest = (bits, delayed), batch_of(copies)
             batch = latest[1]
             await self.spend(_BATCH_US + RECORD_US * bits.bit_count() + len(batch) // BYTES_PER_US)
-            place = self._window.passing(plan.exchange, target.group_id, len(batch))
+            place = self.window.passing(plan.exchange, target.group_id, len(batch))
             async with place if is_paced else nullcontext():
-                response = await self._store.store(target, replace(origin, bits=bits), batch)
+                response = await self.store.store(target, replace(origin, bits=bits), batch)
             plan.stored |= int.from_bytes(response.stored_bits, "little")
             return response.refused_records
 
@@ -240,7 +231,7 @@ class DeadLetterRouter:
         for target, answer in zip(targets, await ask_all(targets, store), strict=True):
             if not isinstance(answer, RequestRefused):
                 refused += answer
-            elif not self._router.is_deleted(target.group_id):
+            elif not self.router.is_deleted(target.group_id):
                 raise answer
         return refused
 
@@ -254,7 +245,7 @@ class DeadLetterRouter:
 
         async def ask(group_id: int) -> int:
             target = TargetPartition(group_id, addressee=addressee)
-            return await self._store.stored(target, replace(origin, bits=bits))
+            return await self.store.stored(target, replace(origin, bits=bits))
 
         stored, older = 0, len(topic.growths[-1].boundary_offsets)
         for answer in await ask_each(topic.group_ids[:older], ask):
@@ -269,7 +260,7 @@ class DeadLetterRouter:
         ]
         if not copies:
             return 0
-        outcomes = await self._exchanges().copy_letters(plan.namespace, plan.exchange, copies)
+        outcomes = await self.exchanges().copy_letters(plan.namespace, plan.exchange, copies)
         for place, outcome in zip(sorted(plan.copied), outcomes, strict=True):
             plan.stored |= (outcome is None) << place
         refusals = [refused for refused in outcomes if refused is not None]
@@ -306,7 +297,7 @@ class DeadLetterRouter:
             pending = self._pending[namespace, exchange]
         except TaskGroupClosing:
             return
-        origin = DeathOrigin(at_ms=self._wall_ms())
+        origin = DeathOrigin(at_ms=self.wall_ms())
         for place, record in enumerate(records):
             data = record.SerializeToString()
             size = len(data) + _RECORD_OVERHEAD_BYTES
@@ -314,7 +305,7 @@ class DeadLetterRouter:
                 if not self._is_full:
                     logger.warning("dead letters of queue %r are dropped: too many wait", queue)
                 self._is_full = True
-                self._counters.lost_dead_letters += len(records) - place
+                self.counters.lost_dead_letters += len(records) - place
                 return
             self._pending_bytes += size
             letter = dead_letter(Record.FromString(data), queue, reason, origin, routing_key)
@@ -351,7 +342,7 @@ class DeadLetterRouter:
             source = f"{self._process} to {exchange}"
             stored = await self._route_numbered(namespace, exchange, source, letters)
         except RequestRefused as refused:
-            self._counters.lost_dead_letters += len(letters)
+            self.counters.lost_dead_letters += len(letters)
             logger.warning("dead letters for exchange %r may be lost: %s", exchange, refused)
         for place, one in enumerate(batch):
             self._pending_bytes -= one.size
@@ -365,7 +356,7 @@ class DeadLetterRouter:
         """Returns `RoutePlan.stored`. Makes several attempts, and raises the last refusal."""
         origin = DeadLetterOrigin(source, 0, "", self._next_number)
         self._next_number += len(letters)
-        is_upgraded = self._router.catalog.counters.machine_version >= features.ROUTED_LETTERS
+        is_upgraded = self.router.catalog.counters.machine_version >= features.ROUTED_LETTERS
         for attempt in range(1, _MEMORY_ATTEMPTS_MAX + 1):
             plan = RoutePlan(namespace, exchange, letters)
             try:

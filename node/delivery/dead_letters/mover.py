@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import chain
 from typing import NamedTuple
@@ -81,6 +82,7 @@ class _Moved(NamedTuple):
     discarded: tuple[int, ...] = ()
 
 
+@dataclass(eq=False)
 class DeadLetterMover:
     """Runs a task for each queue that this node leads and that has dead letters.
 
@@ -88,21 +90,15 @@ class DeadLetterMover:
     while it raises RequestRefused.
     """
 
-    def __init__(
-        self,
-        router: PartitionRouter,
-        store: LetterStore,
-        exchanges: DeadLetterRouter,
-        tasks: TaskGroup,
-        counters: NodeCounters,
-        admit: Callable[[str, str, str], None],
-    ) -> None:
-        self._counters = counters
-        self._router = router
-        self._moving = KeyedTasks(tasks, "dead letters")
-        self._store = store
-        self._admit = admit
-        self._exchanges = exchanges
+    router: PartitionRouter
+    store: LetterStore
+    exchanges: DeadLetterRouter
+    tasks: TaskGroup
+    counters: NodeCounters
+    admit: Callable[[str, str, str], None]
+
+    def __post_init__(self) -> None:
+        self._moving = KeyedTasks(self.tasks, "dead letters")
 
     def move(self, local: LocalReplica, leader: QueueLeader) -> None:
         """Starts moving the queue's dead letters, until none are left or its leader ends."""
@@ -121,7 +117,7 @@ class DeadLetterMover:
                     await fetcher.fetch(miss)
                     failures = 0
             except (CorruptRow, CorruptEntry) as error:
-                await self._router.repair(local, error)
+                await self.router.repair(local, error)
                 failures += 1
             except RequestRefused as refused:
                 if not failures:
@@ -145,41 +141,41 @@ class DeadLetterMover:
         if is_routed or settings.dead_letter_topic:
             self._refuse_if_inert(local, leader)
         if settings.dead_letter_topic and not is_routed:
-            target = await self._router.topic(settings.dead_letter_topic, None, Deadline(_ASK_S))
+            target = await self.router.topic(settings.dead_letter_topic, None, Deadline(_ASK_S))
         # The row is read after the lookup, during which its records may have been trimmed.
         row = next(iter(queue.dead_letters.values()), None)
         if row is None:
             return None
         if target is None and not is_routed:
             below = min(queue.next_dead_letter, row.first_number + DEAD_LETTERS_MAX)
-            self._counters.plain_dead_letters += below - row.first_number
+            self.counters.plain_dead_letters += below - row.first_number
             return _Moved(below, (row.first_number, below))
-        source = self._router.catalog.topic(local.topic)
+        source = self.router.catalog.topic(local.topic)
         if source is None:
             raise RequestRefused("TOPIC_NOT_FOUND", "the topic of the dead letters was deleted")
-        topic_id = numbered_by(self._router, local, source)
+        topic_id = numbered_by(self.router, local, source)
         origin = DeadLetterOrigin(
             topic_id, local.partition, queue.subscription_id, row.first_number
         )
         batch = _next_batch(local, queue)
-        if (served := held_for(self._router.catalog, source.name)) is not None:
+        if (served := held_for(self.router.catalog, source.name)) is not None:
             return _Moved(await self._to_served_topic(served, origin, batch))
         if target is None:
             return await self._through_exchange(local, leader, source, origin, batch)
-        if subscription := self._router.catalog.subscription_by_id(queue.subscription_id):
-            self._admit(subscription.name, source.name, target.name)
+        if subscription := self.router.catalog.subscription_by_id(queue.subscription_id):
+            self.admit(subscription.name, source.name, target.name)
         # A repeat is recognized only by the same partition, so added ones are not used.
         partition = TargetPartition(target.group_ids[local.partition % target.initial_partitions])
         records = self._with_headers(leader, source, local, batch)
-        below = (await self._store.store(partition, origin, batch_of(records))).next_number
-        self._counters.plain_dead_letters += max(0, below - origin.number)
+        below = (await self.store.store(partition, origin, batch_of(records))).next_number
+        self.counters.plain_dead_letters += max(0, below - origin.number)
         return _Moved(below)
 
     async def _to_served_topic(
         self, name: str, origin: DeadLetterOrigin, batch: Sequence[_GivenUp]
     ) -> int:
         """Moves the due records of a holding queue, which arrive as ordinary messages."""
-        topic, letters = await self._router.topic(name, None, Deadline(_ASK_S)), []
+        topic, letters = await self.router.topic(name, None, Deadline(_ASK_S)), []
         for given_up in batch:
             record = Record.FromString(given_up.data)
             record.ClearField("due")
@@ -188,8 +184,8 @@ class DeadLetterMover:
             remove_headers(record, lambda header: header == DEATHS_HEADER)
             letters.append(RoutedLetter(record, frozenset(), has_expired=False))
             if len(letters) % _DEATHS_PER_STEP == 0:
-                await self._exchanges.spend(_DEATH_US * _DEATHS_PER_STEP)
-        await self._exchanges.forward(topic, letters, origin)
+                await self.exchanges.spend(_DEATH_US * _DEATHS_PER_STEP)
+        await self.exchanges.forward(topic, letters, origin)
         return origin.number + len(letters)
 
     async def _through_exchange(
@@ -202,8 +198,8 @@ class DeadLetterMover:
     ) -> _Moved:
         """Adds a death to each record, and routes it through the queue's dead-letter exchange."""
         settings, machine = leader.dead_letters.settings_for_next(), local.store.machine
-        rules, names = settings.rules, self._exchanges.names_of(origin.subscription_id)
-        subscription = self._router.catalog.subscription_by_id(origin.subscription_id)
+        rules, names = settings.rules, self.exchanges.names_of(origin.subscription_id)
+        subscription = self.router.catalog.subscription_by_id(origin.subscription_id)
         if names is None or subscription is None or not rules or rules.dead_letter_exchange is None:
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "the queue was deleted")
         self._check_restored(names[0], source)
@@ -229,16 +225,16 @@ class DeadLetterMover:
                     f"{origin.topic_id}/{origin.partition}/{origin.subscription_id}/{number}"
                 )
             if len(letters) % _DEATHS_PER_STEP == 0:
-                await self._exchanges.spend(_DEATH_US * _DEATHS_PER_STEP)
+                await self.exchanges.spend(_DEATH_US * _DEATHS_PER_STEP)
         plan = RoutePlan(names[0], rules.dead_letter_exchange, letters)
-        await self._exchanges.route(
+        await self.exchanges.route(
             plan, origin, uses_publisher=unnumbered > 0, is_upgraded=is_upgraded
         )
         discarded = ranges_of(origin.number, run_bits(0, len(letters)) & ~plan.stored)
         return _Moved(origin.number + len(letters), tuple(chain.from_iterable(discarded)))
 
     def _refuse_if_inert(self, local: LocalReplica, leader: QueueLeader) -> None:
-        topic = self._router.catalog.topic(local.topic)
+        topic = self.router.catalog.topic(local.topic)
         if topic is not None and is_inert(topic):
             leader.dead_letters.forget_former_exchange()  # It may be removed before the activation.
             text = f"{topic.name} is an inert copy; see `quorumq topic activate`"
@@ -247,9 +243,9 @@ class DeadLetterMover:
     def _check_restored(self, namespace: str, source: Topic) -> None:
         """Raises RequestRefused while a restore is still revealing its topics, because a hidden
         queue is on no route."""
-        if source.restored_by and hidden_shared_count(self._router.catalog, source):
+        if source.restored_by and hidden_shared_count(self.router.catalog, source):
             raise RequestRefused("OPERATION_CONFLICT", "some queues are not restored yet")
-        for other in self._router.catalog.topics_in(namespace) if source.restored_by else ():
+        for other in self.router.catalog.topics_in(namespace) if source.restored_by else ():
             if other.is_hidden and restore_of(other) == restore_of(source):
                 raise RequestRefused("OPERATION_CONFLICT", f"{other.name} is not restored yet")
 
@@ -273,7 +269,7 @@ class DeadLetterMover:
         self, leader: QueueLeader, source: Topic, local: LocalReplica, row: DeadLetters
     ) -> bytes:
         """Returns the headers that all records of the row share."""
-        subscription = self._router.catalog.subscription_by_id(leader.queue.subscription_id)
+        subscription = self.router.catalog.subscription_by_id(leader.queue.subscription_id)
         return encoded(
             [
                 ("reason", row.reason),

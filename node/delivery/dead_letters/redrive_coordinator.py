@@ -77,31 +77,26 @@ class _Progress:
         return _NONE_DELETED if self.wanted.discard else _NONE_MOVED
 
 
+@dataclass(eq=False)
 class RedriveCoordinator:
     """Runs the redrive operations of the dead-letter topics whose partition 0 this node leads."""
 
-    def __init__(
-        self,
-        router: PartitionRouter,
-        access: CatalogAccess,
-        redriver: Redriver,
-        events: EventLog,
-        admit: AdmitRedrive,
-        tasks: TaskGroup,
-    ) -> None:
-        self._router = router
-        self._access = access
-        self._redriver = redriver
-        self._events = events
-        self._admit = admit
-        self._redrives = KeyedTasks(tasks, "redrive")
-        tasks.start(self._watch(), name="redrive operations")
+    router: PartitionRouter
+    access: CatalogAccess
+    redriver: Redriver
+    events: EventLog
+    admit: AdmitRedrive
+    tasks: TaskGroup
+
+    def __post_init__(self) -> None:
+        self._redrives = KeyedTasks(self.tasks, "redrive")
+        self.tasks.start(self._watch(), name="redrive operations")
 
     async def _watch(self) -> None:
         seen_version = 0
         rows: list[Operation] = []
         async for _ in every(_POLL_S):
-            catalog = self._access.catalog
+            catalog = self.access.catalog
             if catalog.version != seen_version:
                 seen_version = catalog.version
                 running = catalog.running_operations()
@@ -113,10 +108,10 @@ class RedriveCoordinator:
 
     def _is_mine(self, row: Operation, topic: Topic) -> bool:
         """Returns whether the operation is still running, and this node coordinates it."""
-        known = self._access.catalog.operation(row.operation_id)
+        known = self.access.catalog.operation(row.operation_id)
         is_running = known is not None and known.state == OperationState.RUNNING
-        is_active = is_running and not self._access.catalog.is_passive(topic.number)
-        return is_active and self._router.led_here(topic.group_ids[0]) is not None
+        is_active = is_running and not self.access.catalog.is_passive(topic.number)
+        return is_active and self.router.led_here(topic.group_ids[0]) is not None
 
     async def _run(self, row: Operation, topic: Topic) -> None:
         wanted = decode_arguments(row.arguments)
@@ -140,7 +135,7 @@ class RedriveCoordinator:
         wanted = progress.wanted
         rate, left = wanted.records_per_s_max, wanted.max_records - progress.moved
         position, failures, is_done = 0, 0, False
-        redriver = self._redriver
+        redriver = self.redriver
         step = redriver.selective_step if wanted.HasField("selection") else redriver.step
         while not is_done and (left > progress.here or not wanted.max_records):
             if not self._is_mine(row, topic) or await self._end_if_denied(row, topic, progress):
@@ -156,7 +151,7 @@ class RedriveCoordinator:
                 count_max=count if wanted.dry_run else progress.here + count,
             )
             try:
-                answer = await self._router.ask(group_id, step, request, Deadline(_ASK_S))
+                answer = await self.router.ask(group_id, step, request, Deadline(_ASK_S))
             except RequestRefused as refused:
                 failures, progress.status = failures + 1, f"waits: {refused}"
                 await self._report(row, progress)
@@ -175,9 +170,9 @@ class RedriveCoordinator:
         return True
 
     async def _end_if_denied(self, row: Operation, topic: Topic, progress: _Progress) -> bool:
-        present = self._access.catalog.topic(topic.number) or topic  # It may have been renamed.
+        present = self.access.catalog.topic(topic.number) or topic  # It may have been renamed.
         try:
-            self._admit(present.name, row.arguments)
+            self.admit(present.name, row.arguments)
         except RequestRefused as refused:
             progress.stuck = refused.error
             text = f"the remaining dead letters stay where they are: {refused.error.message}"
@@ -196,7 +191,7 @@ class RedriveCoordinator:
                 steps_total=progress.count if is_complete else max(row.steps_total, progress.count),
                 progress=progress.status[:200],
             )
-            await self._access.command(lambda: update, c.Done, Deadline(_ASK_S))
+            await self.access.command(lambda: update, c.Done, Deadline(_ASK_S))
 
     async def _end(self, row: Operation, progress: _Progress, message: str) -> None:
         """Finishes the operation, as failed if any letters are stuck, and records an event."""
@@ -207,11 +202,11 @@ class RedriveCoordinator:
             reason="" if progress.stuck is None else reason_of(progress.stuck),
             message=message,
         )
-        await self._access.command(lambda: finish, c.Done, Deadline(_ASK_S))
+        await self.access.command(lambda: finish, c.Done, Deadline(_ASK_S))
         if progress.count and not progress.wanted.dry_run:
             verb = "discarded" if progress.wanted.discard else "moved"
             detail = f"operation {row.operation_id} has {verb} them"
             resource = topic_resource(row.owner_name)
-            self._events.add(
+            self.events.add(
                 StoredEvent("Redrive", resource, messages=progress.count, detail=detail)
             )

@@ -122,53 +122,48 @@ class _Selection:
         self.stuck = self.stuck or refused
 
 
+@dataclass(eq=False)
 class Redriver:
     """Serves `step`, which moves a partition's next dead letters, and stores those that return."""
 
-    def __init__(
-        self,
-        router: PartitionRouter,
-        access: CatalogAccess,
-        tasks: TaskGroup,
-        disk: DiskRoom,
-        counters: NodeCounters,
-    ) -> None:
-        self._counters = counters
-        self._disk = disk
-        self._router = router
-        self._access = access
-        self._tasks = tasks
-        self._rooms = RoomProbe(router)
+    router: PartitionRouter
+    access: CatalogAccess
+    tasks: TaskGroup
+    disk: DiskRoom
+    counters: NodeCounters
+
+    def __post_init__(self) -> None:
+        self._rooms = RoomProbe(self.router)
         self._locks: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()  # by group
         # A leader that predates selections lacks the second name, so the operation waits and
         # reports why.
         self.step, self.selective_step = (
-            router.offer(name, self._step_here, changes=True)
+            self.router.offer(name, self._step_here, changes=True)
             for name in ("redrive.step", "redrive.selective_step")
         )
-        self._return = router.offer(
+        self._return = self.router.offer(
             "redrive.return",
             self._store_here,
             changes=True,
         )
-        tasks.start(self._watch(), name="redrives")
+        self.tasks.start(self._watch(), name="redrives")
 
     # --- on the dead-letter topic's leader -------------------------------------------------------
 
     async def _watch(self) -> None:
         """Finishes departures that no step will, because their operation may have ended."""
         async for _ in every(_POLL_S):
-            for local in self._router.supervised():
+            for local in self.router.supervised():
                 if local.store.machine.redrives.departing and local.group_id not in self._locks:
                     name = f"dead letters leave group {local.group_id}"
-                    self._tasks.start(self._resume(local), name=name)
+                    self.tasks.start(self._resume(local), name=name)
 
     async def _resume(self, local: LocalReplica) -> None:
         try:
             async with self._lock(local):
                 await self._finish(local)
         except (CorruptRow, CorruptEntry) as error:
-            await self._router.repair(local, error)
+            await self.router.repair(local, error)
         except (RequestRefused, RaftRefused, ProposalLost, ProposalOutcomeUnknown) as error:
             logger.info("group %d: its dead letters still wait: %s", local.group_id, error)
 
@@ -180,10 +175,10 @@ class Redriver:
         self, local: LocalReplica, request: pb.RedriveStepRequest
     ) -> pb.RedriveStepResponse:
         """Finishes any earlier departure, and then selects and moves the next letters."""
-        await self._router.ensure_machine_version(local, features.QUEUES)
+        await self.router.ensure_machine_version(local, features.QUEUES)
         wanted = decode_arguments(request.wanted)
         if is_move(wanted):
-            await self._router.ensure_machine_version(local, features.LEASE_OPTIONS)
+            await self.router.ensure_machine_version(local, features.LEASE_OPTIONS)
         async with self._lock(local):
             await self._finish(local)
             if wanted.dry_run:
@@ -245,15 +240,15 @@ class Redriver:
         refused = await self._send(local, letters)
         await self._redrive(local, EndRedrive(UNSTAMPED, letters.first_number, refused is None))
         if refused is None:
-            self._counters.redriven_records += letters.bits.bit_count()
+            self.counters.redriven_records += letters.bits.bit_count()
         return refused
 
     async def _send(self, local: LocalReplica, letters: DepartingLetters) -> RequestRefused | None:
         """Stores the letters at their destination, or returns the error that rules it out."""
-        deadline, catalog = Deadline(_ASK_S), self._router.catalog
+        deadline, catalog = Deadline(_ASK_S), self.router.catalog
         target = catalog.topic_by_id(letters.topic_id)
         if target is None or target.growths or letters.partition >= target.partitions:
-            await self._access.current(deadline)  # The catalog of a restarted node may be behind.
+            await self.access.current(deadline)  # The catalog of a restarted node may be behind.
         target, source = catalog.topic_by_id(letters.topic_id), catalog.topic(local.topic)
         if target is None:
             return _GONE
@@ -263,7 +258,7 @@ class Redriver:
         if not records:
             return None  # Retention has removed them.
         request = pb.DeadLettersRequest(
-            topic_id=numbered_by(self._router, local, source),
+            topic_id=numbered_by(self.router, local, source),
             partition=local.partition,
             subscription_id=letters.subscription_id,
             first_number=letters.first_number,
@@ -275,7 +270,7 @@ class Redriver:
         )
         try:
             group_id = target.group_ids[letters.partition]
-            stored = await self._router.ask(group_id, self._return, request, deadline)
+            stored = await self.router.ask(group_id, self._return, request, deadline)
             await depend_on(catalog, local, group_id, stored.index)
         except RequestRefused as refused:
             if refused.reason == "SUBSCRIPTION_NOT_FOUND":
@@ -296,7 +291,7 @@ class Redriver:
         count_max: int,
     ) -> _Selection:
         """Selects up to `count_max` letters. Raises CorruptRow, CorruptEntry or RequestRefused."""
-        catalog = self._router.catalog
+        catalog = self.router.catalog
         if (topic := catalog.topic(local.topic)) is None:
             raise RequestRefused("TOPIC_NOT_FOUND", "the dead-letter topic was deleted")
         pending = PendingLetters(catalog, local, wanted.subscription, with_settled=wanted.discard)
@@ -377,7 +372,7 @@ class Redriver:
             return RequestRefused("PERMISSION_DENIED", text)
         try:
             within = Deadline(_ASK_S)
-            topic, row = await self._access.subscription(*names, wanted_id or None, within)
+            topic, row = await self.access.subscription(*names, wanted_id or None, within)
         except RequestRefused as refused:
             if refused.error.retriable:
                 raise
@@ -385,7 +380,7 @@ class Redriver:
         if row.kind is not SubscriptionKind.QUEUE:
             text = f"{topic.name} has no queue subscription {row.name}, but one of kind STREAM"
             return RequestRefused("SUBSCRIPTION_NOT_FOUND", text)
-        return _Queue(topic, row, is_mqtt_queue(self._router.catalog, row))
+        return _Queue(topic, row, is_mqtt_queue(self.router.catalog, row))
 
     # --- on the destination's leader -------------------------------------------------------------
 
@@ -393,12 +388,12 @@ class Redriver:
         self, local: LocalReplica, request: pb.DeadLettersRequest
     ) -> pb.DeadLettersResponse:
         subscription_id = request.subscription_id
-        if self._router.catalog.is_deleted(subscription_id):
+        if self.router.catalog.is_deleted(subscription_id):
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"{subscription_id} was deleted")
-        await self._router.ensure_machine_version(local, features.QUEUES)
+        await self.router.ensure_machine_version(local, features.QUEUES)
         if local.store.machine.queues.get(subscription_id) is None:
             raise RequestRefused("NO_LEADER", f"{subscription_id} has not begun here yet")
-        await depend_on_sender(self._router.catalog, local, request)
+        await depend_on_sender(self.router.catalog, local, request)
         append, _ = await in_turns(ingest_steps(request.batch, LIMITS, has_producer=False))
         # The records are delivered at once, regardless of their former delay or time to live.
         columns = command_pb2.Columns.FromString(append.columns)
@@ -415,7 +410,7 @@ class Redriver:
             request.first_number,
         )
         append.partition_epoch = request.partition_epoch
-        return await store_once(self._router, local, append, self._disk)
+        return await store_once(self.router, local, append, self.disk)
 
 
 async def _read_departing(

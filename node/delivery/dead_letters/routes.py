@@ -89,6 +89,7 @@ class RoutePlan:
     stored: int = 0
 
 
+@dataclass(eq=False)
 class RoutePlanner:
     """Fills in the destinations of one plan.
 
@@ -96,17 +97,14 @@ class RoutePlanner:
     so that their dedup ids match. `is_upgraded` exempts those that the publisher cannot store.
     """
 
-    def __init__(
-        self, catalog: TopicCatalog, plan: RoutePlan, *, uses_publisher: bool, is_upgraded: bool
-    ) -> None:
-        self._catalog = catalog
-        self._uses_publisher = uses_publisher
-        self._is_upgraded = is_upgraded
-        self._plan = plan
+    catalog: TopicCatalog
+    plan: RoutePlan
+    uses_publisher: bool
+    is_upgraded: bool
 
     async def resolve(self, exchanges: Exchanges) -> None:
         """Raises RequestRefused."""
-        plan = self._plan
+        plan = self.plan
         # Most letters share a cached route, which is therefore examined only once.
         routes: dict[int, Sequence[ReceivingQueue]] = {}
         shares: dict[tuple[int, frozenset[str], bool], int] = {}
@@ -123,7 +121,7 @@ class RoutePlanner:
         self, queues: Sequence[ReceivingQueue], skipped: frozenset[str], has_key: bool, bits: int
     ) -> None:
         """Adds the queues of one route as destinations of these letters."""
-        plan, catalog, copied = self._plan, self._catalog, []
+        plan, catalog, copied = self.plan, self.catalog, []
         # A copy in the topic of a skipped queue would reach that queue too.
         shared = {address_of(catalog, plan.namespace, name).topic for name in skipped}
         for queue in queues:
@@ -132,7 +130,7 @@ class RoutePlanner:
                 continue
             if topic is not None and topic.name in shared:
                 row = catalog.subscription_by_name(topic.number, queue.subscription or "")
-                if row is not None and self._is_upgraded:
+                if row is not None and self.is_upgraded:
                     self._add_topic(topic, row.subscription_id, bits, queue)
             elif topic is None or self._is_published(topic, has_key):
                 copied.append(queue)
@@ -145,23 +143,23 @@ class RoutePlanner:
             plan.retried |= bits
 
     def _is_delay_queue(self, queue: ReceivingQueue) -> bool:
-        topic = self._catalog.topic_by_id(queue.topic_id)
+        topic = self.catalog.topic_by_id(queue.topic_id)
         if topic is None:
             return False
-        row = self._catalog.subscription_by_name(topic.number, queue.subscription or "")
-        return bool(row and settings_with_policies(self._catalog, row).delay_ms is not None)
+        row = self.catalog.subscription_by_name(topic.number, queue.subscription or "")
+        return bool(row and settings_with_policies(self.catalog, row).delay_ms is not None)
 
     def _add_topic(self, topic: Topic, addressee: str, bits: int, queue: ReceivingQueue) -> None:
         key = topic.topic_id, addressee
-        self._plan.topics[key] = self._plan.topics.get(key, 0) | bits
+        self.plan.topics[key] = self.plan.topics.get(key, 0) | bits
         if not queue.is_delayed:
-            self._plan.prompt[key] = self._plan.prompt.get(key, 0) | bits
-        self._plan.routed |= bits
+            self.plan.prompt[key] = self.plan.prompt.get(key, 0) | bits
+        self.plan.routed |= bits
 
     def _is_published(self, topic: Topic, has_key: bool) -> bool:
         """Returns whether the letters go to this topic as earlier releases sent them."""
-        if not (self._uses_publisher and self._is_upgraded):
-            return self._uses_publisher
+        if not (self.uses_publisher and self.is_upgraded):
+            return self.uses_publisher
         settings = settings_of(topic)
         return settings.machine.dedup_window_count > 0 and (has_key or not settings.compaction)
 

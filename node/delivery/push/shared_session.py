@@ -45,6 +45,7 @@ class _ReadFailure(NamedTuple):
     why: RequestRefused
 
 
+@dataclass(eq=False)
 class SharedSession:
     """Buffers leased records until a consumer takes them, and then keeps only their number.
 
@@ -53,14 +54,12 @@ class SharedSession:
     `changed` is called whenever a leader has answered.
     """
 
-    def __init__(
-        self,
-        session: ConsumeSession,
-        node_bytes: BufferedBytes,
-        changed: Callable[[], None],
-        settings: Callable[[], QueueSettings | None],
-    ) -> None:
-        self.session = session
+    session: ConsumeSession
+    node_bytes: BufferedBytes
+    changed: Callable[[], None]
+    settings: Callable[[], QueueSettings | None]
+
+    def __post_init__(self) -> None:
         self.session_id = ""  # This is known once the session is open.
         self.buffer: deque[SourcedMessage] = deque()
         self.buffered_bytes = 0
@@ -71,13 +70,10 @@ class SharedSession:
         self.waits_until_ms = math.inf  # the wall time at which the buffer must be given back
         self.has_new_read_failure = False  # The owner resets it.
         self.paused: dict[int, PartitionHoldings] = {}
-        self._node_bytes = node_bytes
-        self._changed = changed
         self._partitions: dict[int, PartitionHoldings] = {}
         self._window = 0
         self._may_have_surplus = False  # The window has shrunk since the last `give_back`.
         self._has_room = asyncio.Event()
-        self._settings = settings
         self._waiting_time = WaitingTime()
         self._arrivals: list[tuple[wire.Delivery, list[SourcedMessage]]] = []
         self._read_failures: dict[int, _ReadFailure] = {}  # by partition, until its next delivery
@@ -89,7 +85,7 @@ class SharedSession:
                 self._note_error(event.status)
             return
         self._arrived(event.delivery)
-        self._changed()
+        self.changed()
         while self.buffered_bytes > BUFFER_BYTES_MAX:
             self._has_room.clear()
             await self._has_room.wait()
@@ -105,7 +101,7 @@ class SharedSession:
             now = asyncio.get_running_loop().time()
             self._read_failures[status.partition] = _ReadFailure(now, why)
             self.has_new_read_failure = True
-            self._changed()
+            self.changed()
 
     def pop(self) -> SourcedMessage:
         """Removes the next record from the buffer, for a consumer that will settle it."""
@@ -115,7 +111,7 @@ class SharedSession:
         self.delivered += 1
         self._waiting_time.taken += 1
         self.buffered_bytes -= lease.record_bytes
-        self._node_bytes.total -= lease.record_bytes
+        self.node_bytes.total -= lease.record_bytes
         return message
 
     def settle(self, receipts: Sequence[Any], disposition: Disposition, reason: str = "") -> None:
@@ -169,7 +165,7 @@ class SharedSession:
         """Updates `waits_until_ms` for the new records that no consumer has taken at once."""
         if not self.buffer:
             self.waits_until_ms = math.inf
-        elif self._arrivals and (settings := self._settings()) is not None:
+        elif self._arrivals and (settings := self.settings()) is not None:
             for delivery, messages in self._arrivals:
                 records = [message.record for message in messages]
                 until_ms = waits_until_ms(delivery, records, settings)
@@ -227,7 +223,7 @@ class SharedSession:
 
     @property
     def is_node_full(self) -> bool:
-        return self._node_bytes.total > NODE_BUFFER_BYTES_MAX
+        return self.node_bytes.total > NODE_BUFFER_BYTES_MAX
 
     def end(self) -> None:
         """Forgets all leases. Their records return to the queue with the end of the session."""
@@ -239,7 +235,7 @@ class SharedSession:
             holdings.unsent.clear()
             while holdings.watchers:
                 on_lost = holdings.watchers.popleft()[2]
-                if self._settings() is not None:
+                if self.settings() is not None:
                     on_lost()
 
     def _holdings(self, partition: int) -> PartitionHoldings:
@@ -267,11 +263,11 @@ class SharedSession:
             answered = partial(self._settled, holdings)
             self.session.settle_directly(holdings.partition, request, answered, is_repeat=True)
             return
-        is_lost = bool(holdings.watchers) and self._settings() is not None
+        is_lost = bool(holdings.watchers) and self.settings() is not None
         if is_lost and refused is None:
             is_lost = any(outcome not in _SUCCESSES for outcome in plan.outcomes)
         holdings.confirm(is_lost=is_lost)
-        self._changed()
+        self.changed()
 
     def _return(self, messages: Sequence[SourcedMessage]) -> None:
         action = Disposition.RETURN
@@ -292,4 +288,4 @@ class SharedSession:
 
     def _count(self, size: int) -> None:
         self.buffered_bytes += size
-        self._node_bytes.total += size
+        self.node_bytes.total += size

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, suppress
+from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
 from typing import NamedTuple, Protocol
@@ -72,6 +73,7 @@ class _Kind(NamedTuple):
     role: SessionRole
 
 
+@dataclass(eq=False)
 class ReplicatedSources:
     """Keeps a source for each queue and kind of consumer, until it has been idle for a while.
 
@@ -79,18 +81,13 @@ class ReplicatedSources:
     Consumers share one until a leader reports the first group of their queue.
     """
 
-    def __init__(
-        self,
-        open_session: OpenShared,
-        settings_of: Callable[[str], QueueSettings | None],
-        wall_ms: Callable[[], int],
-        tasks: TaskGroup,
-    ) -> None:
+    open_session: OpenShared
+    settings_of: Callable[[str], QueueSettings | None]
+    wall_ms: Callable[[], int]
+    tasks: TaskGroup
+
+    def __post_init__(self) -> None:
         self.buffered = BufferedBytes()
-        self._open_session = open_session
-        self._settings_of = settings_of
-        self._wall_ms = wall_ms
-        self._tasks = tasks
         self._sources: dict[str, dict[_Kind, list[ReplicatedSource]]] = {}  # by subscription
         self._ungrouped: dict[ReplicatedSource, UngroupedConsumers] = {}
         self._grouped: set[str] = set()  # subscriptions with sources and message groups
@@ -106,7 +103,7 @@ class ReplicatedSources:
         """Returns a source, on which the caller must call `attach` at once, or `take` if it has
         given no options. A `take` finds nothing if the queue turns out to have message groups, for
         which this method then returns another source."""
-        settings = self._settings_of(queue.subscription_id)
+        settings = self.settings_of(queue.subscription_id)
         is_single_active = settings is not None and settings.single_active_consumer
         priority = 0 if is_single_active else max(0, min(priority, PRIORITY_MAX))
         selector = options.selector if options else ""
@@ -124,7 +121,7 @@ class ReplicatedSources:
         shared = find(kind._replace(role=SessionRole.UNGROUPED))
         if (consumers := self._ungrouped.get(shared)) is None:
             on_groups = partial(self._grouped.add, queue.subscription_id)
-            consumers = UngroupedConsumers(shared, partial(find, private), on_groups, self._tasks)
+            consumers = UngroupedConsumers(shared, partial(find, private), on_groups, self.tasks)
             self._ungrouped[shared] = consumers
         return shared if options is None else MovableSource(consumers)
 
@@ -145,12 +142,12 @@ class ReplicatedSources:
             subscription=queue.subscription,
             subscription_id=subscription_id,
         )
-        settings = partial(self._settings_of, subscription_id)
+        settings = partial(self.settings_of, subscription_id)
         source = ReplicatedSource(
             names,
             settings,
             count_ready,
-            self._wall_ms,
+            self.wall_ms,
             priority=kind.priority,
             is_private=is_private,
         )
@@ -167,9 +164,7 @@ class ReplicatedSources:
             priority=kind.priority,
             selector=kind.selector,
         )
-        self._tasks.start(
-            self._run(source, request, kind), name=f"shared session {subscription_id}"
-        )
+        self.tasks.start(self._run(source, request, kind), name=f"shared session {subscription_id}")
         self._sources.setdefault(subscription_id, {}).setdefault(kind, []).append(source)
         return source
 
@@ -207,7 +202,7 @@ class ReplicatedSources:
                 await shared.receive(event)
 
         try:
-            async with self._open_session(request, receive, kind.role) as session:
+            async with self.open_session(request, receive, kind.role) as session:
                 shared = SharedSession(session, self.buffered, source.changed, source.settings)
                 session.on_change = source.changed
                 try:
@@ -220,7 +215,7 @@ class ReplicatedSources:
             logger.info("the shared session of %s has ended: %s", request.topic, refused)
             if refused.reason == "READ_ONLY":
                 return refused
-            if self._settings_of(kind.subscription_id) is not None:
+            if self.settings_of(kind.subscription_id) is not None:
                 # Other partitions would keep its records and its consumers until the timeout.
                 with suppress(RequestRefused):
                     await shared.session.close_everywhere()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from itertools import groupby
 
 from cluster.tasks import TaskGroup
@@ -18,20 +19,19 @@ from quorumq.v1 import messaging_pb2 as pb
 COMMITS_MAX = 1_000  # A consumer with this many unanswered commits is not read further.
 
 
+@dataclass(eq=False)
 class StreamCommits:
     """Answers each commit once, and partitions independently. `commit_one` calls the leader."""
 
-    def __init__(
-        self,
-        stream: ConsumerStream,
-        feed: StreamFeed,
-        tasks: TaskGroup,
-        commit_one: Callable[[pb.CommitPosition], Awaitable[pb.CommitResult]],
-    ) -> None:
-        self._stream = stream
-        self._feed = feed
-        self._commit_one = commit_one
-        self._waiting = Coalescer(tasks, "commit", self._commit_next)  # by partition, unanswered
+    stream: ConsumerStream
+    feed: StreamFeed
+    tasks: TaskGroup
+    commit_one: Callable[[pb.CommitPosition], Awaitable[pb.CommitResult]]
+
+    def __post_init__(self) -> None:
+        self._waiting = Coalescer(
+            self.tasks, "commit", self._commit_next
+        )  # by partition, unanswered
         # By partition: the last one that was refused as retriable, unless a later one is stored.
         self._refused: dict[int, pb.CommitPosition] = {}
         self._unanswered = 0
@@ -41,7 +41,7 @@ class StreamCommits:
         """Queues a commit, and blocks while too many are unanswered."""
         while self._unanswered >= COMMITS_MAX:
             await self._answered.wait()
-        self._feed.commit_requested(commit.partition, _generation(commit), commit.position)
+        self.feed.commit_requested(commit.partition, _generation(commit), commit.position)
         self._unanswered += 1
         self._waiting[commit.partition].append(commit)
 
@@ -56,7 +56,7 @@ class StreamCommits:
             await self._answered.wait()
         last = self._refused.pop(partition, None)
         while last is not None and deadline.left_s():
-            if not (await self._commit_one(last)).error.retriable:
+            if not (await self.commit_one(last)).error.retriable:
                 return
             await asyncio.sleep(RETRY_S)
 
@@ -66,7 +66,7 @@ class StreamCommits:
         generation, same = next(groupby(waiting, _generation))
         count = len(list(same))
         last = waiting[count - 1]
-        result = await self._commit_one(last)
+        result = await self.commit_one(last)
         if result.HasField("error") and not result.error.retriable:
             del waiting[count - 1]
             count = 1
@@ -74,16 +74,16 @@ class StreamCommits:
             for _ in range(count):
                 waiting.popleft()
         if not result.HasField("error"):
-            self._feed.committed(partition, generation, result.position)
+            self.feed.committed(partition, generation, result.position)
             self._refused.pop(partition, None)
         elif result.error.retriable:
-            if generation is None and (owned := self._feed.owned.get(partition)):
+            if generation is None and (owned := self.feed.owned.get(partition)):
                 last.generation = owned.generation
             if last.HasField("generation"):  # Or a retry could undo a later owner's commit.
                 self._refused[partition] = last
         for _ in range(count):
-            self._stream.send(committed=pb.Committed(result=result))
-        await self._stream.until_responses_drain()
+            self.stream.send(committed=pb.Committed(result=result))
+        await self.stream.until_responses_drain()
         self._unanswered -= count
         self._answered.set()
         self._answered.clear()

@@ -81,26 +81,19 @@ def _take_below(position: int, batches: _Batches) -> tuple[int, int]:
     return records, size
 
 
+@dataclass(eq=False)
 class StreamFeed:
     """Delivers records. `read` opens a following Read at an offset for each partition."""
 
-    def __init__(
-        self,
-        stream: ConsumerStream,
-        read: Callable[[dict[int, int]], AsyncGenerator[wire.ReadResponse, None]],
-        *,
-        count_sent: Callable[[wire.Delivery], object],
-        limits: ReceiveLimits,
-        window_records: int,
-        window_bytes: int,
-    ) -> None:
+    stream: ConsumerStream
+    read: Callable[[dict[int, int]], AsyncGenerator[wire.ReadResponse, None]]
+    count_sent: Callable[[wire.Delivery], object]
+    limits: ReceiveLimits
+    window_records: int
+    window_bytes: int
+
+    def __post_init__(self) -> None:
         self.owned: dict[int, OwnedPartition] = {}  # by partition
-        self.window_records = window_records
-        self.window_bytes = window_bytes
-        self._stream = stream
-        self._read = read
-        self._count_sent = count_sent
-        self._limits = limits
         self._paused: set[int] = set()
         self._held_records = self._held_bytes = 0
         self._changed = asyncio.Event()  # restarts the Read
@@ -190,7 +183,7 @@ class StreamFeed:
         starts = {partition: owned.next_offset for partition, owned in partitions.items()}
         loop = asyncio.get_running_loop()
         try:
-            async with aclosing(self._read(starts)) as responses:
+            async with aclosing(self.read(starts)) as responses:
                 async for response in responses:
                     event = response.WhichOneof("event")
                     if event == "delivery":
@@ -216,14 +209,14 @@ class StreamFeed:
         """Sends the status of a partition. None means that it has recovered."""
         if error is not None or owned.is_error_reported:
             owned.is_error_reported = error is not None
-            self._stream.send_status(owned.partition, error)
+            self.stream.send_status(owned.partition, error)
 
     async def _deliver(self, owned: OwnedPartition, delivery: wire.Delivery) -> None:
         """Sends the batch unchanged if it fits into the window, and otherwise in pieces."""
         self._send_status(owned, None)
         offsets, size, done = delivered_offsets(delivery), len(delivery.batch), 0
         while done < len(offsets):
-            await self._stream.until_deliveries_drain()
+            await self.stream.until_deliveries_drain()
             if 0 < owned.unstored >= self.window_records:
                 await self._commits_stored(owned)
             # This wait comes last, so that nothing is sent after the window has closed.
@@ -238,7 +231,7 @@ class StreamFeed:
             if count == len(offsets):
                 self._send(owned, delivery)
             else:
-                for piece in cut_delivery(delivery, first=first, end=end, limits=self._limits):
+                for piece in cut_delivery(delivery, first=first, end=end, limits=self.limits):
                     if piece.HasField("delivery"):
                         self._send(owned, piece.delivery)
                     else:
@@ -253,13 +246,13 @@ class StreamFeed:
         owned.next_offset = delivery.next_offset
         self._held_records += len(offsets)
         self._held_bytes += size
-        self._count_sent(delivery)
-        self._stream.send(delivery=delivery)
+        self.count_sent(delivery)
+        self.stream.send(delivery=delivery)
 
     def _skip(self, owned: OwnedPartition, skipped: wire.RecordSkipped) -> None:
         if not owned.is_ending:
             owned.next_offset = skipped.next_offset
-            self._stream.send(record_skipped=skipped)
+            self.stream.send(record_skipped=skipped)
 
     async def _commits_stored(self, owned: OwnedPartition) -> None:
         """Returns when less than a window of records awaits a stored commit. If that takes long,

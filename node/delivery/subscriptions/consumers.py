@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, ignoring
 from node.base.rpc.fan_out import ask_all, ask_each
@@ -30,25 +32,18 @@ Asked = (
 )
 
 
+@dataclass(eq=False)
 class AdminConsumers:
     """Asks the leaders of all partitions (consumer_views.py), and merges their answers."""
 
-    def __init__(
-        self,
-        *,
-        access: CatalogAccess,
-        router: PartitionRouter,
-        views: ConsumerViews,
-        groups: CoordinatorLocator,
-    ) -> None:
-        self._access = access
-        self._router = router
-        self.views = views
-        self.groups = groups
+    access: CatalogAccess
+    router: PartitionRouter
+    views: ConsumerViews
+    groups: CoordinatorLocator
 
     async def list_leases(self, request: pb.ListLeasesRequest, call: Call) -> pb.ListLeasesResponse:
         deadline, size = Deadline.of(call), page_size(request.page_size)
-        topic, row = await queue_subscription(self._access, request, deadline)
+        topic, row = await queue_subscription(self.access, request, deadline)
 
         async def ask(group_id: int, token: str) -> tuple[list[pb.LeaseInfo], str]:
             wanted = pb.ListLeasesRequest(
@@ -57,7 +52,7 @@ class AdminConsumers:
                 page_size=size,
                 page_token=token,
             )
-            answer = await self._router.ask(group_id, self.views.leases, wanted, deadline)
+            answer = await self.router.ask(group_id, self.views.leases, wanted, deadline)
             return list(answer.leases), answer.next_page_token
 
         found, token = await partition_page(topic, request, ask, lambda one: one.lease_id)
@@ -81,11 +76,11 @@ class AdminConsumers:
             raise bad_request(
                 "leases", f"{len(request.leases)} given, {RELEASES_MAX} at most are allowed"
             )
-        topic, row = await queue_subscription(self._access, request, deadline)
+        topic, row = await queue_subscription(self.access, request, deadline)
         asked: dict[int, pb.ReleaseLeasesRequest] = {}
         partitions = range(topic.partitions) if request.session_id else ()
         for partition in (*partitions, *(lease.partition for lease in request.leases)):
-            self._router.group_id(topic, partition)  # raises RequestRefused
+            self.router.group_id(topic, partition)  # raises RequestRefused
             asked[partition] = pb.ReleaseLeasesRequest(
                 subscription=row.subscription_id, session_id=request.session_id
             )
@@ -94,7 +89,7 @@ class AdminConsumers:
 
         async def ask(partition: int) -> pb.ReleaseLeasesResponse:
             group_id = topic.group_ids[partition]
-            return await self._router.ask(group_id, self.views.release, asked[partition], deadline)
+            return await self.router.ask(group_id, self.views.release, asked[partition], deadline)
 
         answers = await ask_each(list(asked), ask)
         return pb.ReleaseLeasesResponse(released_records=sum(a.released_records for a in answers))
@@ -105,14 +100,14 @@ class AdminConsumers:
         """Merges what the partitions report about each session into one item."""
         deadline, size = Deadline.of(call), page_size(request.page_size)
         after = after_of(request.page_token) or ""
-        topic, row = await subscription_of(self._access, request, deadline)
+        topic, row = await subscription_of(self.access, request, deadline)
         # The extra item shows whether another page follows.
         wanted = pb.ListSessionsRequest(
             subscription=row.subscription_id, page_size=size + 1, page_token=after
         )
 
         async def ask(group_id: int) -> pb.ListSessionsResponse:
-            return await self._router.ask(group_id, self.views.sessions, wanted, deadline)
+            return await self.router.ask(group_id, self.views.sessions, wanted, deadline)
 
         known = {
             member.member_id: pb.SessionInfo(
@@ -122,7 +117,7 @@ class AdminConsumers:
                 partitions=partitions,
                 session_timeout_ms=member.session_timeout_ms,
             )
-            for member, partitions in await subscription_members(self._router, topic, row)
+            for member, partitions in await subscription_members(self.router, topic, row)
             if member.member_id > after
         }
         for answer in await ask_each(topic.group_ids, ask):
@@ -130,7 +125,7 @@ class AdminConsumers:
                 merge_session(known.setdefault(session.session_id, session), session)
         chosen = sorted(known)[:size]
         for session in map(known.__getitem__, chosen):
-            session.node_id = self._access.catalog.machine_of(session.node_id)
+            session.node_id = self.access.catalog.machine_of(session.node_id)
         return pb.ListSessionsResponse(
             sessions=[known[session_id] for session_id in chosen],
             next_page_token=token_of(chosen[-1]) if len(known) > size else "",
@@ -142,8 +137,8 @@ class AdminConsumers:
         """Ends a session in all partitions. Raises RequestRefused with SESSION_NOT_FOUND, or
         with OUTCOME_UNKNOWN if it may have survived in some."""
         deadline = Deadline.of(call)
-        topic, row = await subscription_of(self._access, request, deadline)
-        members = await subscription_members(self._router, topic, row)
+        topic, row = await subscription_of(self.access, request, deadline)
+        members = await subscription_members(self.router, topic, row)
         if any(member.member_id == request.session_id for member, _ in members):
             await self.groups.remove_member(row.name, request.session_id)
             return pb.KickSessionResponse()
@@ -154,9 +149,9 @@ class AdminConsumers:
         kick.MergeFrom(lookup)
 
         async def ask(group_id: int) -> pb.KickSessionResponse:
-            there = await self._router.ask(group_id, self.views.kick, lookup, deadline)
+            there = await self.router.ask(group_id, self.views.kick, lookup, deadline)
             with ignoring("SESSION_NOT_FOUND"):  # An attempt whose answer was lost has ended it.
-                return await self._router.ask(group_id, self.views.kick, kick, deadline)
+                return await self.router.ask(group_id, self.views.kick, kick, deadline)
             return there
 
         answers = await ask_all(topic.group_ids, ask)

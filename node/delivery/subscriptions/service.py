@@ -7,6 +7,7 @@ changes the catalog first, and then asks the leader of each partition (views.py)
 from __future__ import annotations
 
 import logging
+from dataclasses import dataclass
 
 from cluster import features
 from cluster.controller import commands as c
@@ -39,19 +40,12 @@ DESCRIBE_S = 2.0  # as with topics: one partition without a leader must not hide
 FORGET_S = 2.0
 
 
+@dataclass(eq=False)
 class AdminSubscriptions:
-    def __init__(
-        self,
-        *,
-        access: CatalogAccess,
-        router: PartitionRouter,
-        offsets: Offsets,
-        views: SubscriptionViews,
-    ) -> None:
-        self._access = access
-        self._router = router
-        self._offsets = offsets
-        self._views = views
+    access: CatalogAccess
+    router: PartitionRouter
+    offsets: Offsets
+    views: SubscriptionViews
 
     # --- create ----------------------------------------------------------------------------------
 
@@ -67,11 +61,11 @@ class AdminSubscriptions:
         await self._ensure_version(request.config)
         if request.HasField("start"):
             check_start("start", request.start)
-        topic = await self._access.topic(request.topic, None, deadline)
-        row = self._access.catalog.subscription_by_name(topic.number, request.name)
+        topic = await self.access.topic(request.topic, None, deadline)
+        row = self.access.catalog.subscription_by_name(topic.number, request.name)
         config = settings.with_stored_filter(request.config, row.settings if row else b"")
         reply = await self._create(topic, request, config, deadline)
-        row = self._access.catalog.subscription_by_name(topic.number, request.name)
+        row = self.access.catalog.subscription_by_name(topic.number, request.name)
         if row is None:
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"{request.name} was deleted meanwhile")
         _refuse_other_settings(row, config)
@@ -82,12 +76,12 @@ class AdminSubscriptions:
 
     async def begin(self, topic: Topic, row: Subscription, deadline: Deadline) -> None:
         """Sets a subscription's first position in every partition that has none yet."""
-        topic = self._access.catalog.topic(topic.number) or topic  # It may have grown meanwhile.
+        topic = self.access.catalog.topic(topic.number) or topic  # It may have grown meanwhile.
         # The start comes from the catalog, so that a repeat cannot choose another.
         start = StartPosition.FromString(row.start)
         kind = pb.SubscriptionConfig(kind=pb.SubscriptionKind.Name(row.kind))
         begin = pb.CreateSubscriptionRequest(name=row.subscription_id, config=kind, start=start)
-        answers = await self._router.ask_all(topic.group_ids, self._views.begin, begin, deadline)
+        answers = await self.router.ask_all(topic.group_ids, self.views.begin, begin, deadline)
         for answer in answers:
             if isinstance(answer, RequestRefused):
                 raise RequestRefused(
@@ -104,7 +98,7 @@ class AdminSubscriptions:
         deadline: Deadline,
     ) -> t.SubscriptionCreated | None:
         """Adds the row to the catalog. Returns None if it exists already, with any settings."""
-        if self._access.catalog.subscription_by_name(topic.number, request.name) is not None:
+        if self.access.catalog.subscription_by_name(topic.number, request.name) is not None:
             return None
         await self._check_offset(topic, request.start, deadline)
         command = t.CreateSubscription(
@@ -115,7 +109,7 @@ class AdminSubscriptions:
             start=request.start.SerializeToString(),
         )
         try:
-            reply = await self._access.command(lambda: command, t.SubscriptionCreated, deadline)
+            reply = await self.access.command(lambda: command, t.SubscriptionCreated, deadline)
         except RequestRefused as refused:
             if refused.reason == "ALREADY_EXISTS":
                 return None
@@ -128,17 +122,17 @@ class AdminSubscriptions:
         if not start.offset:
             return
         queries = [pb.OffsetQuery(partition=n, start=start) for n in range(topic.partitions)]
-        await self._offsets.resolve(topic, queries, deadline)
+        await self.offsets.resolve(topic, queries, deadline)
 
     async def _ensure_version(self, config: pb.SubscriptionConfig) -> None:
         """Raises RequestRefused if nodes of an earlier release would ignore some of the
         settings."""
         if config.dead_letter_expired or config.idle_expiry_ms:
-            await self._router.ensure_cluster_version(features.EXPIRY)
+            await self.router.ensure_cluster_version(features.EXPIRY)
         if settings.uses_selection(config):
-            await self._router.ensure_cluster_version(features.MESSAGE_GROUPS)
+            await self.router.ensure_cluster_version(features.MESSAGE_GROUPS)
         if settings.uses_lease_options(config):
-            await self._router.ensure_cluster_version(features.LEASE_OPTIONS)
+            await self.router.ensure_cluster_version(features.LEASE_OPTIONS)
 
     # --- alter, delete ---------------------------------------------------------------------------
 
@@ -152,7 +146,7 @@ class AdminSubscriptions:
         current = settings.with_defaults(row.kind, row.settings)
         altered = merged(current, request.config, request.update_mask)
         settings.refuse_declared_fields(altered, current)
-        await self._access.command(
+        await self.access.command(
             lambda: self.alter_command(row.subscription_id, request),
             t.SubscriptionAltered,
             deadline,
@@ -190,12 +184,12 @@ class AdminSubscriptions:
     ) -> tuple[Topic, Subscription]:
         """Returns the subscription that the request names. Raises RequestRefused."""
         subscription_id = request.subscription_id if request.HasField("subscription_id") else None
-        return await self._access.subscription(
+        return await self.access.subscription(
             request.topic, request.name, subscription_id, deadline
         )
 
     def _row(self, subscription_id: str) -> Subscription:
-        row = self._access.catalog.subscription_by_id(subscription_id)
+        row = self.access.catalog.subscription_by_id(subscription_id)
         if row is None:
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"{subscription_id} was deleted")
         return row
@@ -210,10 +204,10 @@ class AdminSubscriptions:
         command = t.DeleteSubscription(subscription_id=row.subscription_id)
         # It existed just now, so an attempt whose answer was lost has deleted it.
         with ignoring("SUBSCRIPTION_NOT_FOUND"):
-            await self._access.command(lambda: command, c.Done, deadline)
+            await self.access.command(lambda: command, c.Done, deadline)
         forget = pb.DeleteSubscriptionRequest(name=row.subscription_id)
         within = Deadline(min(FORGET_S, deadline.left_s()))
-        answers = await self._router.ask_all(topic.group_ids, self._views.forget, forget, within)
+        answers = await self.router.ask_all(topic.group_ids, self.views.forget, forget, within)
         for answer in answers:
             if isinstance(answer, RequestRefused):
                 logger.info(
@@ -229,19 +223,19 @@ class AdminSubscriptions:
         """Resolves the target of every partition, and then moves them. Raises RequestRefused,
         with OUTCOME_UNKNOWN if only some were moved. A repeat then moves the others."""
         deadline = Deadline.of(call)
-        topic, row = await subscription_of(self._access, request, deadline)
-        await refuse_active_group(self._access, topic, row, or_share_group=True)
+        topic, row = await subscription_of(self.access, request, deadline)
+        await refuse_active_group(self.access, topic, row, or_share_group=True)
         queries = _seek_queries(request, topic)
-        results = await self._offsets.resolve(topic, queries, deadline)
+        results = await self.offsets.resolve(topic, queries, deadline)
         last = max(query.partition for query in queries)
-        topic = await self._router.with_partition(topic, last, deadline)
+        topic = await self.router.with_partition(topic, last, deadline)
 
         async def ask(result: pb.OffsetResult) -> PartitionPosition:
             seek = pb.SeekRequest(
                 subscription=row.subscription_id, start=StartPosition(offset=result.offset)
             )
             group_id = topic.group_ids[result.partition]
-            return await self._router.ask(group_id, self._views.seek, seek, deadline)
+            return await self.router.ask(group_id, self.views.seek, seek, deadline)
 
         # Added partitions wait for the older ones, which must therefore have moved back first.
         answers: dict[int, PartitionPosition | RequestRefused] = {}
@@ -256,21 +250,19 @@ class AdminSubscriptions:
     async def purge(self, request: pb.PurgeRequest, call: Call) -> pb.PurgeResponse:
         """Moves the subscription past all records that are stored now. It fails as `seek` does."""
         deadline = Deadline.of(call)
-        topic, row = await subscription_of(self._access, request, deadline)
+        topic, row = await subscription_of(self.access, request, deadline)
         # A caller that keeps the sessions, as SQS does, means to purge a queue that is in use.
-        await refuse_active_group(
-            self._access, topic, row, or_share_group=not request.keep_sessions
-        )
+        await refuse_active_group(self.access, topic, row, or_share_group=not request.keep_sessions)
         chosen = list(dict.fromkeys(request.partitions)) or range(topic.partitions)
-        group_ids = [self._router.group_id(topic, partition) for partition in chosen]
+        group_ids = [self.router.group_id(topic, partition) for partition in chosen]
         purge = pb.PurgeRequest(
             subscription=row.subscription_id, keep_sessions=request.keep_sessions
         )
         if request.keep_sessions:
-            await self._router.ensure_cluster_version(features.LEASE_OPTIONS)
+            await self.router.ensure_cluster_version(features.LEASE_OPTIONS)
 
         async def ask(group_id: int) -> pb.PurgeResponse:
-            return await self._router.ask(group_id, self._views.purge, purge, deadline)
+            return await self.router.ask(group_id, self.views.purge, purge, deadline)
 
         purged = _moved(row, await ask_all(group_ids, ask))
         return pb.PurgeResponse(purged_records=sum(answer.purged_records for answer in purged))
@@ -286,15 +278,15 @@ class AdminSubscriptions:
         wanted = pb.DescribeSubscriptionRequest(name=row.subscription_id, refresh=request.refresh)
         chosen = chosen_partitions(topic, request.partitions)
         group_ids = [topic.group_ids[partition] for partition in chosen]
-        answers = await self._router.ask_all(group_ids, self._views.describe, wanted, within)
+        answers = await self.router.ask_all(group_ids, self.views.describe, wanted, within)
         for at, local in enumerate(
-            map(self._router.local, group_ids) if request.accept_stale else ()
+            map(self.router.local, group_ids) if request.accept_stale else ()
         ):
             if local is not None and isinstance(answers[at], RequestRefused):
                 known_id = id_in(local.store.machine, row)
                 if local.store.machine.queues.get(known_id):
                     answers[at] = progress_of(local, known_id)
-        members = await subscription_members(self._router, topic, row)
+        members = await subscription_members(self.router, topic, row)
         owners = {n: member.member_id for member, partitions in members for n in partitions}
         for answer in answers:
             if not isinstance(answer, RequestRefused) and answer.partition in owners:

@@ -378,9 +378,4 @@ async def test_random_turns_keep_the_rules_and_strand_nothing(tmp_path, monkeypa
     await queue.serve()
     if (state := queue.scheduler.backlog.groups) is not None:
         index = state.diverted
-        assert (state._groups, index.lanes, index.bits, index.size_bytes) == (
-            {},
-            {},
-            {},
-            0,
-        )
+        assert (state._groups, index.lanes, index.bits, index.size_bytes) == ({}, {}, {}, 0)

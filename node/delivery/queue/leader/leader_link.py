@@ -272,7 +272,7 @@ class LeaderLink:
             return pb.ConsumeLinkResponse(record_skipped=skipped)
         while consumer.unsent:
             if (response := await attached.next_response(self._repair)) is not None:
-                consumer.sent_at = asyncio.get_running_loop().time()
+                consumer.pace.sent_at = asyncio.get_running_loop().time()
                 return response
         # The state counts the deliveries above, so it must follow them.
         state = consumer.next_state()

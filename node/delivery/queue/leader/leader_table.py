@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from math import inf
@@ -27,6 +28,7 @@ _IDLE_POLLS_PER_TICK = 32
 _UNPACED_QUEUES, _ADD_US = 100, 150  # Further leaders are created within the work budget.
 
 
+@dataclass(eq=False)
 class LeaderTable:
     """Holds the leaders of one partition. All tables are by queue number.
 
@@ -34,15 +36,14 @@ class LeaderTable:
     and can continue.
     """
 
-    def __init__(
-        self,
-        local: LocalReplica,
-        topic_id: str,
-        reader: BatchReader,
-        node: DispatcherContext,
-        request_turn: Callable[..., None],
-        resume: Callable[[], None],
-    ) -> None:
+    local: LocalReplica
+    topic_id: str
+    reader: BatchReader
+    node: DispatcherContext
+    request_turn: Callable[..., None]
+    resume: Callable[[], None]
+
+    def __post_init__(self) -> None:
         self.by_number: dict[int, QueueLeader] = {}
         self.with_rules: dict[int, QueueLeader] = {}  # those that have QueueRules
         self.busy: dict[int, QueueLeader] = {}
@@ -50,15 +51,9 @@ class LeaderTable:
         self.unpolled = 0  # how many idle queues are still to be polled
         self.is_adding = False  # Some queues still wait for their leaders.
         self.has_ended = False
-        self.ticks = TickRequests(node.tick_due, local.group_id)
-        self._local = local
-        self._topic_id = topic_id
-        self._reader = reader
-        self._node = node
-        self._request_turn = request_turn
-        self._resume = resume
+        self.ticks = TickRequests(self.node.tick_due, self.local.group_id)
         self._settings: dict[int, QueueSettings] = {}  # as of `_catalog_version`
-        self._catalog_version = node.catalog_version()
+        self._catalog_version = self.node.catalog_version()
         self._synced_changes = -1  # the state machine's count of added and removed queues
         self._polled_state = (0, 0)  # the applied index and the alarms when the polls began
 
@@ -67,11 +62,11 @@ class LeaderTable:
         if self.has_ended and not self.by_number:
             return
         self.follow_settings()
-        queues = self._local.store.machine.queues
-        budget = self._reader.budget
+        queues = self.local.store.machine.queues
+        budget = self.reader.budget
         if queues.changes == self._synced_changes:
             if self.is_adding and budget.is_exhausted:
-                budget.defer(self._resume)
+                budget.defer(self.resume)
                 return
             if not self.is_adding and len(queues) == len(self.by_number):
                 return
@@ -88,40 +83,40 @@ class LeaderTable:
             if len(self.by_number) >= _UNPACED_QUEUES:
                 if budget.is_exhausted:
                     self.is_adding = True
-                    budget.defer(self._resume)
+                    budget.defer(self.resume)
                     return
                 budget.spend(_ADD_US)
             self.add(queue)
 
     def add(self, queue: Queue) -> None:
         """Creates the queue's leader, and requests its first turn."""
-        if (settings := self._node.settings_of(queue.subscription_id)) is None:
+        if (settings := self.node.settings_of(queue.subscription_id)) is None:
             return  # It was deleted, and node/log/maintenance.py will drop it.
         known = settings
 
         def current_settings() -> QueueSettings:
             nonlocal known
-            known = self._node.settings_of(queue.subscription_id) or known
+            known = self.node.settings_of(queue.subscription_id) or known
             return known
 
         leader = self.by_number[queue.number] = QueueLeader(
             queue,
-            self._local,
-            self._reader,
-            self._node,
-            topic_id=self._topic_id,
+            self.local,
+            self.reader,
+            self.node,
+            topic_id=self.topic_id,
             settings=current_settings,
             # Consumers keep `wake`, and may have to wait for the garbage collector.
-            wake=partial(weakly(self._request_turn), queue.number),
-            wake_later=partial(self._request_turn, queue.number, later=True),
+            wake=partial(weakly(self.request_turn), queue.number),
+            wake_later=partial(self.request_turn, queue.number, later=True),
         )
         self._configure(queue.number, settings)
-        if below := self._node.interruptions.sessions_below(self._local.group_id, queue):
+        if below := self.node.interruptions.sessions_below(self.local.group_id, queue):
             leader.close_interrupted(below)
 
     def follow_settings(self) -> None:
         """Gives a turn to each queue whose settings have changed, even if it is idle."""
-        if self._catalog_version != (version := self._node.catalog_version()):
+        if self._catalog_version != (version := self.node.catalog_version()):
             self._catalog_version = version
             for number, leader in self.by_number.items():
                 settings, known = leader.settings(), self._settings[number]
@@ -134,24 +129,24 @@ class LeaderTable:
             self.with_rules.pop(number, None)
         else:
             self.with_rules[number] = self.by_number[number]
-        self._request_turn(number)
+        self.request_turn(number)
 
     def poll_idle(self, end_if_deposed: Callable[[], bool]) -> None:
         """Checks every idle queue once after each change of the partition, and when it is due."""
-        machine = self._local.store.machine
+        machine = self.local.store.machine
         if (state := (machine.applied_index, self.ticks.alarms)) != self._polled_state:
             self._polled_state, self.unpolled = state, len(self.idle)
         count = min(self.unpolled, _IDLE_POLLS_PER_TICK)
         self.unpolled -= count
         if not count or end_if_deposed():
             return
-        now = self._local.store.stamp()
+        now = self.local.store.stamp()
         for number, seen_offset in list(islice(self.idle.items(), count)):
             del self.idle[number]
             self.idle[number] = seen_offset  # moves it behind the others
             due_ms = self.by_number[number].next_due_ms(now)
             if seen_offset != machine.stable_offset or (due_ms is not None and due_ms <= 0):
-                self._request_turn(number)
+                self.request_turn(number)
             elif due_ms is not None:
                 self.ticks.request_in(min(due_ms, TIMER_S_MAX * 1000))
 
@@ -160,7 +155,7 @@ class LeaderTable:
         for table in (self.by_number, self.with_rules, self.busy, self._settings, self.idle):
             table.clear()
         self.is_adding = False
-        self._request_turn = self._resume = ignore
+        self.request_turn = self.resume = ignore
 
 
 class TickRequests:

@@ -65,9 +65,10 @@ class LeaseReserves(LeaderPart):
                 return False
             reserve = consumer.reserve = self._reserve_of(consumer.number)
         reserve.ahead.acks += len(settled) // 3
-        is_prompt = not reserve.ahead.records and self._loop.time() < consumer.sent_at + PROMPT_S
-        consumer.prompt_acks = consumer.prompt_acks + 1 if is_prompt else 0
-        if consumer.prompt_acks >= PROMPT_STREAK and self._is_wanted(consumer):
+        pace = consumer.pace
+        is_prompt = not reserve.ahead.records and self._loop.time() < pace.sent_at + PROMPT_S
+        pace.prompt_acks = pace.prompt_acks + 1 if is_prompt else 0
+        if pace.prompt_acks >= PROMPT_STREAK and self._is_wanted(consumer):
             reserve.ahead.start()
         return self.renew(consumer, settled)
 

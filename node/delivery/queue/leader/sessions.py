@@ -107,7 +107,7 @@ class QueueSessions(LeaderPart):
         self._lifetime.renew()
         self._wake()
         if is_admitted := self._consumers.presence.report(consumer.session.session_id, presence):
-            consumer.weight = max(1, presence.consumers)
+            consumer.rotation.weight = max(1, presence.consumers)
             self._consumers.selector.update(consumer)
         return is_admitted
 

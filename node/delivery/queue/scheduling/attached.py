@@ -66,6 +66,21 @@ class _Isolation:
     awaits_suspect: bool = False
 
 
+class _Rotation:
+    """Holds a consumer's place in the weighted round robin of its queue."""
+
+    weight = 1  # the consumers that share its session
+    turn_shares = 0  # granted since it last yielded to another consumer
+    served_at = 0  # the queue's count of granted records after its latest grant
+
+
+class _Pace:
+    """Tracks how promptly a consumer acknowledges."""
+
+    sent_at = 0.0  # the loop time of its latest delivery
+    prompt_acks = 0  # in a row
+
+
 def limits_of(session: pb.OpenConsumer) -> ReceiveLimits:
     pulls = not session.session_timeout_ms  # its records come with receipts
     receipt_bytes = RECEIPT_BYTES_MAX if pulls else 0
@@ -120,15 +135,12 @@ class AttachedConsumer:
         self._renewal = _Renewal()
 
         # ConsumerSelector and Targeting choose the next consumer by these.
-        self.weight = 1  # the consumers that share its session
-        self.turn_shares = 0  # granted since it last yielded to another consumer
-        self.served_at = 0  # the queue's count of granted records after its latest grant
+        self.rotation = _Rotation()
         self.has_spare_credit = False  # in any partition
         self.has_offer = False  # Records wait that only it, or others with its selector, may get.
 
         # LeaseReserves leases ahead for a consumer that acknowledges promptly.
-        self.sent_at = 0.0  # the loop time of its latest delivery
-        self.prompt_acks = 0  # in a row
+        self.pace = _Pace()
         self.reserve: Reserve | None = None
 
         self.isolation = _Isolation()

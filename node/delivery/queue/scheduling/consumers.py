@@ -83,7 +83,7 @@ class ConsumerSelector:
     @property
     def weight(self) -> int:
         """The sum of the consumers' weights."""
-        return sum(consumer.weight for consumer in self) if self._weighted else len(self)
+        return sum(consumer.rotation.weight for consumer in self) if self._weighted else len(self)
 
     @property
     def all_accept_zstd(self) -> bool:
@@ -106,9 +106,10 @@ class ConsumerSelector:
         self._skipped = 0
         self.granted_records += records
         self.in_flight[consumer] = None
-        consumer.turn_shares += shares
-        if consumer.turn_shares >= consumer.weight:
-            consumer.turn_shares, consumer.served_at = 0, self.granted_records
+        consumer.rotation.turn_shares += shares
+        if consumer.rotation.turn_shares >= consumer.rotation.weight:
+            consumer.rotation.turn_shares = 0
+            consumer.rotation.served_at = self.granted_records
             if not consumer.selector:
                 self._ranks[consumer.priority].move_to_end(consumer)
         consumer.propose(index, records, size)
@@ -127,7 +128,7 @@ class ConsumerSelector:
             self._ranks[priority][consumer] = None
             if not consumer.limits.accepts_zstd:
                 self._without_zstd.add(consumer)
-            if consumer.weight > 1:
+            if consumer.rotation.weight > 1:
                 self._weighted.add(consumer)
         else:
             self.remove(consumer)

@@ -72,7 +72,7 @@ class LeaseBuilder:
     def records_max(self, consumer: AttachedConsumer, batch_bytes: int, batch_records: int) -> int:
         """Returns how many records of such a batch the consumer may receive."""
         by_bytes = max(1, consumer.bytes_left * batch_records // max(1, batch_bytes))
-        records = min(consumer.records_left, self.capacity, self._share * consumer.weight)
+        records = min(consumer.records_left, self.capacity, self._share * consumer.rotation.weight)
         if records > 0 and batch_records <= consumer.batch_records_max:
             records = batch_records
         return min(records, by_bytes)

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol, Self
 
@@ -26,22 +27,17 @@ class LinkStream(Protocol):
     def cancel(self) -> None: ...
 
 
+@dataclass(eq=False)
 class NodeLink:
     """Passes each response to `received`, and calls `ended` once, however the link ends. While
     `received` blocks, the leader stops sending, and soon stops leasing."""
 
-    def __init__(
-        self,
-        node_id: int,
-        stream: LinkStream,
-        *,
-        received: Callable[[NodeLink, pb.ConsumeLinkResponse], Awaitable[None]],
-        ended: Callable[[NodeLink], None],
-    ) -> None:
-        self.node_id = node_id
-        self._stream = stream
-        self._received = received
-        self._ended = ended
+    node_id: int
+    stream: LinkStream
+    received: Callable[[NodeLink, pb.ConsumeLinkResponse], Awaitable[None]]
+    ended: Callable[[NodeLink], None]
+
+    def __post_init__(self) -> None:
         self._requests: deque[pb.ConsumeLinkRequest] = deque()
         self._woken = asyncio.Event()
         self._local: LeaderLink | None = None  # While it runs, it is called without a writer.
@@ -86,22 +82,22 @@ class NodeLink:
         try:
             async with TaskGroup(f"link to node {self.node_id}") as tasks:
                 writer = tasks.start(self._write_all(), name="writer")
-                async for response in self._stream:
-                    await self._received(self, response)
+                async for response in self.stream:
+                    await self.received(self, response)
                 writer.cancel()
         except CallFailed as failure:
             logger.info("consuming from node %d: %s", self.node_id, failure)
         finally:
             self._local = None
-            self._stream.cancel()
-            self._ended(self)
+            self.stream.cancel()
+            self.ended(self)
 
     async def _write_all(self) -> None:
         while True:
             while self._requests:
-                await self._stream.write(self._requests.popleft())
-            if isinstance(self._stream, LeaderLink):
-                self._local = self._stream
+                await self.stream.write(self._requests.popleft())
+            if isinstance(self.stream, LeaderLink):
+                self._local = self.stream
                 return
             self._woken.clear()
             await self._woken.wait()

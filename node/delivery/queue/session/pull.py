@@ -99,51 +99,49 @@ class _Search:
         return self.has_idle_expiry or self.is_selective
 
 
+@dataclass(eq=False)
 class PullService:
     """Serves Pull requests by leasing records from the leaders of the requested partitions."""
 
-    def __init__(
-        self,
-        router: PartitionRouter,
-        dispatchers: DispatcherRegistry,
-        pools: DemandPools,
-        tasks: TaskGroup,
-    ) -> None:
-        self._tasks = tasks
-        self._pools = pools
-        self._router = router
-        self._dispatchers = dispatchers
-        self._probe = router.offer(
+    router: PartitionRouter
+    dispatchers: DispatcherRegistry
+    pools: DemandPools
+    tasks: TaskGroup
+
+    def __post_init__(self) -> None:
+        self._probe = self.router.offer(
             "queue.pull_look",
             self._probe_here,
             relays=True,
         )
         # It is a separate operation, so that releases without session timeouts reject it.
-        self._renew = router.offer(
+        self._renew = self.router.offer(
             "queue.pull_renew",
             self._renew_here,
             relays=True,
         )
-        self._pull = router.offer(
+        self._pull = self.router.offer(
             "queue.pull",
             self._pull_here,
             changes=True,
             relays=True,
         )
-        self._abandon = router.offer(
+        self._abandon = self.router.offer(
             "queue.pull_abandon",
             self._abandon_here,
             changes=True,
             relays=True,
         )
-        self._take_over = router.offer("queue.pull_take_over", self._take_over_here, relays=True)
+        self._take_over = self.router.offer(
+            "queue.pull_take_over", self._take_over_here, relays=True
+        )
 
     async def lease(
         self, group_id: int, request: own.PullPartitionRequest, deadline: Deadline
     ) -> own.PullPartitionResponse:
         """Pulls from one partition, for a caller that does not repeat the request."""
         try:
-            return await self._router.ask(group_id, self._pull, request, deadline)
+            return await self.router.ask(group_id, self._pull, request, deadline)
         except (asyncio.CancelledError, RequestRefused):
             self._start_release(group_id, request.consumer)
             raise
@@ -152,7 +150,7 @@ class PullService:
         self, group_id: int, request: own.PullLookRequest, deadline: Deadline
     ) -> own.PullLookResponse:
         """Releases the other leases of the request's caller, if it names one, and then probes."""
-        return await self._router.ask(group_id, self._take_over, request, deadline)
+        return await self.router.ask(group_id, self._take_over, request, deadline)
 
     async def pull(
         self,
@@ -164,12 +162,12 @@ class PullService:
     ) -> wire.PullResponse:
         """Returns records of one partition, or none if the wait ends first. Raises RequestRefused
         if the request is invalid or no partition answers."""
-        settings = settings_with_policies(self._router.catalog, subscription)
+        settings = settings_with_policies(self.router.catalog, subscription)
         request = _leader_request(pull, subscription.subscription_id, session_id, settings)
         partitions = requested_partitions(pull.partitions, topic)
         if pull.selector:
             check_selector("selector", pull.selector)
-            await self._router.ensure_cluster_version(features.SELECTORS)
+            await self.router.ensure_cluster_version(features.SELECTORS)
         deadline = Deadline.of(call, wait_ms=pull.wait_ms)
         # Leaders answer when the wait is over. Without time for that they would seem to be gone.
         answer_by = deadline.at - min(_LATE_S, deadline.left_s() / 2)
@@ -219,19 +217,19 @@ class PullService:
         request.is_direct = (
             search.relies_on_reports
             and len(search.partitions) == 1
-            and self._router.catalog.counters.machine_version >= features.LEASE_OPTIONS
+            and self.router.catalog.counters.machine_version >= features.LEASE_OPTIONS
         )
         loop, subscription_id = asyncio.get_running_loop(), search.probe.subscription_id
         # A report on a record that was just stored must have time to arrive.
         may_rely = search.relies_on_reports and wait_until - loop.time() > 2 * _LATE_S
-        if not may_rely or self._pools.take_probe(subscription_id, search.partitions):
+        if not may_rely or self.pools.take_probe(subscription_id, search.partitions):
             leased = await self._try_once(search, request)
             if leased.deliveries or leased.records_skipped or loop.time() >= wait_until:
                 return leased
         request.is_direct = False
-        with self._pools.join(search.topic, subscription_id, search.partitions) as pool:
+        with self.pools.join(search.topic, subscription_id, search.partitions) as pool:
             registrar = (
-                self._pools.registrar(subscription_id) if self._may_register(request) else None
+                self.pools.registrar(subscription_id) if self._may_register(request) else None
             )
             poll = LongPoll(pool, request, search.partitions, registrar)
             try:
@@ -243,7 +241,7 @@ class PullService:
     def _may_register(self, request: own.PullPartitionRequest) -> bool:
         """Returns whether the pull may also wait at the leader. A short lease could expire
         there, and count as an attempt, before the leader releases it."""
-        consumer, version = request.consumer, self._router.catalog.counters.machine_version
+        consumer, version = request.consumer, self.router.catalog.counters.machine_version
         is_long = consumer.lease_ms >= 2_000 * COLLECT_S
         return is_long and not consumer.selector and version >= features.GRANT_TERMS
 
@@ -267,7 +265,7 @@ class PullService:
         self, search: _Search, partition: int, request: own.PullPartitionRequest
     ) -> own.PullPartitionResponse:
         group_id = search.leasing_group_id = search.topic.group_ids[partition]
-        leased = await self._router.ask(group_id, self._pull, request, search.deadline)
+        leased = await self.router.ask(group_id, self._pull, request, search.deadline)
         if not leased.deliveries:
             search.leasing_group_id = 0
         return leased
@@ -282,12 +280,12 @@ class PullService:
             subscription_id=pull.subscription_id, session_id=pull.session_id
         )
         with contextlib.suppress(TaskGroupClosing):
-            self._tasks.start(self._release_abandoned(group_id, request), name="abandoned pull")
+            self.tasks.start(self._release_abandoned(group_id, request), name="abandoned pull")
 
     async def _release_abandoned(self, group_id: int, request: own.CloseSessionRequest) -> None:
         """Returns the records of a pull that nobody will receive. If it fails, they expire."""
         with contextlib.suppress(RequestRefused):
-            await self._router.ask(group_id, self._abandon, request, Deadline(HOLD_S))
+            await self.router.ask(group_id, self._abandon, request, Deadline(HOLD_S))
 
     async def _wait(
         self, search: _Search, poll: LongPoll, until: float
@@ -313,7 +311,7 @@ class PullService:
     async def _follow_growth(
         self, search: _Search, poll: LongPoll, tasks: TaskGroup, until: float
     ) -> None:
-        async for topic, added in self._router.growths(search.topic):
+        async for topic, added in self.router.growths(search.topic):
             search.topic, search.partitions = topic, [*search.partitions, *added]
             poll.add_partitions(added)
             for partition in added if search.waits_at_leaders else ():
@@ -348,7 +346,7 @@ class PullService:
             probe.wait_ms = max(0, int(1000 * min(_PROBE_S, until - loop.time())))
             with contextlib.suppress(RequestRefused):  # the periodic probe reports it
                 within = Deadline(_PROBE_S + _LATE_S)
-                answer = await self._router.ask(group_id, self._probe, probe, within)
+                answer = await self.router.ask(group_id, self._probe, probe, within)
                 if answer.holds or answer.has_records:
                     poll.wake(partition)
             await asyncio.sleep(_PAUSE_S)
@@ -362,7 +360,7 @@ class PullService:
         while True:
             # The records of the others do not wait long for a partition that has no leader.
             within = Deadline(min(_PATIENCE_S, deadline.left_s() / 2))
-            answers = await self._router.ask_all(group_ids, operation, search.probe, within)
+            answers = await self.router.ask_all(group_ids, operation, search.probe, within)
             pairs = list(zip(partitions, answers, strict=True))
             search.errors = {p: one for p, one in pairs if isinstance(one, RequestRefused)}
             found = {p: one for p, one in pairs if isinstance(one, own.PullLookResponse)}
@@ -383,7 +381,7 @@ class PullService:
     async def _probe_here(
         self, local: LocalReplica, request: own.PullLookRequest
     ) -> own.PullLookResponse:
-        _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
+        _, leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
         leader.lifetime.pull_count += 1
         local.note_pull(request.subscription_id)
         if leader.idle_mark.is_set:
@@ -410,7 +408,7 @@ class PullService:
         self, local: LocalReplica, request: own.PullLookRequest
     ) -> own.PullLookResponse:
         """Durably extends the leases of the caller's sessions, and then serves the probe."""
-        _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
+        _, leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
         queue, settle = leader.queue, own.SettleRequest()
         until_ms = local.store.stamp().log_time_ms + request.lease_ms
         for number in leader.consumers.sessions_of(request.caller):
@@ -432,7 +430,7 @@ class PullService:
     ) -> own.PullLookResponse:
         """Releases the leases of the caller's other sessions, and then serves the probe. The
         consumer has survived whatever ended them, so no attempt fails."""
-        _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
+        _, leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
         queue, settle = leader.queue, own.SettleRequest(is_interrupted=True)
         for number in leader.consumers.sessions_of(request.caller):
             if not queue.sessions[number].session_id.startswith(request.session_id):
@@ -447,7 +445,7 @@ class PullService:
     ) -> own.PullPartitionResponse:
         """Attaches the pull as a consumer for as long as it takes to lease it records."""
         session_id = request.consumer.session_id
-        _, leader = self._dispatchers.queue_leader(local.group_id, request.consumer.subscription_id)
+        _, leader = self.dispatchers.queue_leader(local.group_id, request.consumer.subscription_id)
         leader.lifetime.pull_count += 1
         local.note_pull(request.consumer.subscription_id)
         if leader.idle_mark.is_set:
@@ -490,7 +488,7 @@ class PullService:
     async def _abandon_here(
         self, local: LocalReplica, request: own.CloseSessionRequest
     ) -> own.CloseSessionResponse:
-        _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
+        _, leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
         leader.sessions.dismiss(request.session_id, "the pull was cancelled")
         return own.CloseSessionResponse(
             was_open=await leader.registered_pulls.release(request.session_id)
@@ -504,7 +502,7 @@ class PullService:
         leader, consumer = attached.leader, attached.consumer
         bytes_left = consumer.limits.message_bytes_max
         while consumer.unsent:
-            if (response := await attached.next_response(self._router.repair)) is None:
+            if (response := await attached.next_response(self.router.repair)) is None:
                 continue
             delivery = response.delivery
             if has_receipts:

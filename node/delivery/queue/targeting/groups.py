@@ -75,28 +75,24 @@ class _BlockedGroups(NamedTuple):
     early: list[Group]  # It must wait until the topic's older partitions are finished.
 
 
+@dataclass(eq=False)
 class DivertedRecords:
     """Holds the diverted records of a queue, and shows them in the lanes of their sessions.
 
     A group whose last diverted record leaves a row is added to `changed`.
     """
 
-    def __init__(
-        self,
-        available: AvailableRows,
-        budget: WorkBudget,
-        selected: Callable[[int, int], int],
-        changed: dict[Group, None],
-    ) -> None:
+    available: AvailableRows
+    budget: WorkBudget
+    selected: Callable[[int, int], int]
+    changed: dict[Group, None]
+
+    def __post_init__(self) -> None:
         self.lanes: dict[int, Lane] = {}  # by session
         self.bits: dict[int, int] = {}  # by row
         self.groups_in: dict[int, dict[Group, None]] = {}  # by row
         self.size_bytes = 0  # the estimated memory of this index
         self.additions = 0  # the calls of `add`
-        self._available = available
-        self._budget = budget
-        self._selected = selected
-        self._changed = changed
 
     def row_changed(self, row_id: int, gained: int) -> None:
         """Shows diverted records again that a rejected turn was to remove."""
@@ -109,7 +105,7 @@ class DivertedRecords:
         """Moves the group's diverted records to a session's lane, or hides them if it is 0."""
         if group.shown_to == session:
             return
-        self._budget.spend(RECORD_US * len(group.diverted))
+        self.budget.spend(RECORD_US * len(group.diverted))
         for row_id, bits in group.diverted.items():
             if group.shown_to:
                 self._lane(group.shown_to).discard(row_id, bits)
@@ -119,7 +115,7 @@ class DivertedRecords:
 
     def _lane(self, session: int) -> Lane:
         if (lane := self.lanes.get(session)) is None:
-            lane = self.lanes[session] = Lane(self._available, partial(self._selected, session))
+            lane = self.lanes[session] = Lane(self.available, partial(self.selected, session))
         return lane
 
     def add(self, group: Group, row_id: int, bits: int) -> None:
@@ -145,7 +141,7 @@ class DivertedRecords:
             group.diverted[row_id] = before ^ bits
             return
         del group.diverted[row_id], self.groups_in[row_id][group]
-        self._changed[group] = None
+        self.changed[group] = None
         if not self.groups_in[row_id]:
             del self.groups_in[row_id], self.bits[row_id]
 

@@ -299,7 +299,7 @@ class Targeting:
         diversions = 0 if groups is None else groups.diverted.additions
         priority_min = selector.priority_min if ready else 0
         turns = [
-            (-one.priority, one.served_at, one.number, one)
+            (-one.priority, one.rotation.served_at, one.number, one)
             for one in self._candidates()
             if one.is_active and one.records_left > 0 and one.priority >= priority_min
         ]
@@ -312,10 +312,12 @@ class Targeting:
             if not has_time():
                 self.is_searching = True
                 return False
-            if other is None or (turns and turns[0][:2] <= (-other.priority, other.served_at)):
+            if other is None or (
+                turns and turns[0][:2] <= (-other.priority, other.rotation.served_at)
+            ):
                 one = heappop(turns)[-1]
                 if one.is_active and one.records_left > 0 and self._serve(one, leases, shares):
-                    heappush(turns, (-one.priority, one.served_at, one.number, one))
+                    heappush(turns, (-one.priority, one.rotation.served_at, one.number, one))
             elif groups is None:
                 before = len(leases.taken)
                 serves_others = lease_ready()
@@ -393,7 +395,7 @@ class Targeting:
         in_batch = run_bits(0, stored.next_offset - row.base_offset)
         offered = self._offer(consumer, head, row) & in_batch
         if scan is not None and len(scan.consumers) > 1:
-            offered = lowest(offered, _share_of(scan, shares) * consumer.weight)
+            offered = lowest(offered, _share_of(scan, shares) * consumer.rotation.weight)
         if groups is not None:
             owner = consumer
 
@@ -486,6 +488,6 @@ class Targeting:
 def _share_of(scan: SelectorScan, shares: dict[SelectorScan, int]) -> int:
     """Returns how many of a scan's matches each of its consumers may take at a time."""
     if scan not in shares:
-        weight = sum(one.weight for one in scan.consumers if one.records_left > 0)
+        weight = sum(one.rotation.weight for one in scan.consumers if one.records_left > 0)
         shares[scan] = max(1, -(-scan.matches.count() // weight))
     return shares[scan]
