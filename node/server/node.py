@@ -1,7 +1,7 @@
-"""The composition root: one node on a real disk, real ports and real time.
+"""Runs one node on a real disk, real ports and real time.
 
-data folder -> engine -> Broker -> Services -> metrics and health -> peer server
--> Broker.start (finds its cluster) -> optional listeners -> client server
+It opens the data folder, builds the Broker and the Services, and serves metrics and peers. When the
+Broker has found its cluster, it opens the ports for clients.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Protocol
 
-import grpc
 from prometheus_client.core import Metric
 
 from cluster import worker_names
@@ -62,15 +61,8 @@ from node.partition.commands import NewerMachineVersion
 from node.protocols.connection.descriptors import client_connections_max, raise_open_files_limit
 from node.protocols.connection.proxy_stream import ProxyPolicy
 from node.protocols.connection.server import ServerParts
-from node.protocols.connection.trusted_proxies import TrustedProxies
-from node.protocols.grpc.adapter import GrpcAdapter
-from node.protocols.grpc.binding import PrivateSocket, bind
-from node.protocols.grpc.connections import GrpcConnections
-from node.protocols.grpc.ending import note_starters
-from node.protocols.grpc.options import server_options
-from node.protocols.grpc.origins import behind, direct_origin
-from node.protocols.grpc.relay import DESCRIPTORS_PER_CONNECTION, ClientRelay
-from node.protocols.grpc.sockets import DirectSockets, RelayedSockets
+from node.protocols.grpc.relay import DESCRIPTORS_PER_CONNECTION
+from node.protocols.grpc.server import GrpcServer
 from node.protocols.http.monitoring import MonitoringPort
 from node.server import huge_pages, idle_memory
 from node.server.broker import Broker, BrokerOptions
@@ -78,12 +70,12 @@ from node.server.listeners import OptionalListeners
 from node.server.observability import logs
 from node.server.observability.exposition import Sources, metrics_port, read_metrics
 from node.server.observability.health import Health
-from node.server.remote_setup import remote_store_of
 from node.server.services import ServiceOptions, Services
 from node.server.tls_setup import load_tls
 from node.store.metadata.catalog_access import shown
 from node.store.metadata.objects.endpoints import await_advertised
 from node.store.metadata.topics.topic_settings import FEATURE_LEVEL
+from node.store.objects.locations import open_remote_store
 from node.store.replica import collector
 from node.store.salvage import directory as salvage
 from node.store.storage import set_aside
@@ -100,6 +92,7 @@ from node.store.storage.folder import (
 )
 from node.store.storage.reclaim import ReclaimOptions
 from node.store.storage.spill_files import SpillFolder
+from node.store.tiering.remote import RemoteStore, ThreadedStore
 
 logger = logging.getLogger(__name__)
 
@@ -155,7 +148,7 @@ class Node:
         self.failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self.folder: DataFolder | None = None
         self._encryption: Encryption | None = None
-        self._unreplaced: Path | None = None  # where the node's data was set aside
+        self._set_aside_path: Path | None = None  # of damaged data that is not replaced yet
         self.broker: Broker | None = None
         self._spill: SpillFolder | None = None
         self.services: Services | None = None
@@ -170,7 +163,6 @@ class Node:
         if self._tls is not None and not config.worker:
             for warning in host_warnings(config, hosts_of(self._tls.material.certificate)):
                 logger.warning("%s", warning)
-        self._proxy = ProxyPolicy.of(config, "grpc")
         open_files_max = raise_open_files_limit()
         self._listeners = OptionalListeners(
             config, open_files_max, is_worker=self._is_worker, is_retiring=self._is_retiring
@@ -178,18 +170,14 @@ class Node:
         self._connections_max = client_connections_max(
             open_files_max,
             config.connections_max,
-            DESCRIPTORS_PER_CONNECTION if self._tls or self._proxy else 1,
+            DESCRIPTORS_PER_CONNECTION if self._tls or ProxyPolicy.of(config, "grpc") else 1,
             taken=self._listeners.connections_max,
         )
         self._turns = InputTurns(time.perf_counter)
-        self._grpc_adapter = GrpcAdapter(
-            self.counters, calls_max=config.calls_max, turns=self._turns
-        )
+        self._cluster_id = ""  # as clients see it
         self._metrics: MonitoringPort | None = None
         self._tasks = TaskGroup("node", on_failure=self._task_failed)
-        self._server: grpc.aio.Server | None = None  # of clients
-        self._relay: ClientRelay | None = None
-        self._grpc_socket: PrivateSocket | None = None
+        self._grpc: GrpcServer | None = None
 
     async def start(self) -> None:
         """Raises StartupError."""
@@ -204,23 +192,7 @@ class Node:
         broker = self.broker = self._broker(folder, identity)
         _name_from_catalog(config, broker)
         watch = self._disk_watch(folder, broker)
-        self._spill = SpillFolder(
-            folder.path / SPILL,
-            watch,
-            disk_free_bytes_min=config.disk_free_bytes_min,
-            is_encrypted=folder.engine.is_encrypted,
-        )
-        services = self.services = Services(
-            broker.cluster,
-            broker.router,
-            channels=lambda node_id: PeerChannel(self.transport, node_id),
-            disk=watch,
-            spill_files=self._spill,
-            counters=self.counters,
-            options=_service_options(config, self._connections_max),
-            pace=self._turns.start,
-            has_remote_store=broker.remote is not None,
-        )
+        services = self.services = self._services(folder, broker, watch)
         peer_server = PeerServer(
             broker.cluster,
             identity,
@@ -234,10 +206,12 @@ class Node:
         self._watch_process(folder, broker)
         # Finding the cluster can take long, and liveness probes must succeed meanwhile.
         await self._show_metrics(broker, folder, watch, services)
-        self._listeners.prepare(self._server_parts(broker, services), self._tls)
+        parts = self._server_parts(broker, services)
+        self._listeners.prepare(parts, self._tls)
         self.peer_server = peer_server
         if not self._is_worker:  # A supervisor accepts the connections of its workers.
-            await _listen_to_peers(peer_server, config.peer_listen)
+            with startup.listening("peer_listen", config.peer_listen):
+                await peer_server.listen(config.peer_listen)
         try:
             await self._find_cluster(broker)
         except (StorageError, OSError, UnknownMachineVersion, NotAMember) as error:
@@ -245,12 +219,35 @@ class Node:
             return
         if self._supervision is not None:
             await self._supervision.await_catalog(self)
-        await self._serve_clients(services)
+        await self._serve_clients(parts)
         self._tasks.start(watch.run(), name="disk watch")
         if self._encryption is not None:
             self._tasks.start(self._encryption.convert(), name="conversion")
-        self._report_health(broker)
+        advertised = partial(
+            await_advertised, broker.catalog, config.node_id, config.protocol_endpoints
+        )
+        self._tasks.start(self.health.follow(broker.cluster, advertised), name="health")
         logger.info("this node serves clients at %s", config.listen)
+
+    def _services(self, folder: DataFolder, broker: Broker, watch: DiskWatch) -> Services:
+        config = self.config
+        self._spill = SpillFolder(
+            folder.path / SPILL,
+            watch,
+            disk_free_bytes_min=config.disk_free_bytes_min,
+            is_encrypted=folder.engine.is_encrypted,
+        )
+        return Services(
+            broker.cluster,
+            broker.router,
+            channels=lambda node_id: PeerChannel(self.transport, node_id),
+            disk=watch,
+            spill_files=self._spill,
+            counters=self.counters,
+            options=_service_options(config, self._connections_max),
+            pace=self._turns.start,
+            has_remote_store=broker.remote is not None,
+        )
 
     async def _open_data(self) -> DataFolder:
         config = self.config
@@ -258,7 +255,7 @@ class Node:
         if reason := folder.lost_durable_data:
             text = "durable data was lost, this node rejoins as a new incarnation: %s"
             logger.critical(text, reason)
-        self._unreplaced = set_aside.unreplaced(folder.path)
+        self._set_aside_path = set_aside.unreplaced(folder.path)
         if source := _key_source(config):
             self._encryption = Encryption(folder, source, reserved_bytes=config.disk_free_bytes_min)
             self._tasks.start(self._encryption.watch_keys(), name="encryption keys")
@@ -289,8 +286,8 @@ class Node:
                 logger.critical("%s", error)
 
         async with TaskGroup("bootstrap") as tasks:
-            if self._unreplaced is not None:
-                tasks.start(salvage_if_stranded(self._unreplaced), name="salvage")
+            if self._set_aside_path is not None:
+                tasks.start(salvage_if_stranded(self._set_aside_path), name="salvage")
             try:
                 await broker.start()
             finally:
@@ -309,11 +306,6 @@ class Node:
             encryption=self._encryption,
         )
 
-    def _report_health(self, broker: Broker) -> None:
-        node_id, endpoints = self.config.node_id, self.config.protocol_endpoints
-        advertised = partial(await_advertised, broker.router.catalog, node_id, endpoints)
-        self._tasks.start(self.health.follow(broker.cluster, advertised), name="health")
-
     def _broker(self, folder: DataFolder, identity: Identity) -> Broker:
         config = self.config
 
@@ -331,7 +323,7 @@ class Node:
         def bind_cluster(cluster_id: str) -> None:
             folder.bind_cluster(cluster_id)
             identity.cluster_id = cluster_id
-            self._grpc_adapter.cluster_id = shown(cluster_id)
+            self._cluster_id = shown(cluster_id)
 
         platform = Platform(
             engine=folder.engine,
@@ -343,7 +335,7 @@ class Node:
         bootstrap = Bootstrap(
             me=_announcement(config, folder.incarnation, is_retiring=self._is_retiring),
             initial_peers=dict(config.peers),
-            may_found=not (folder.former_cluster_id or self._unreplaced or config.worker),
+            may_found=not (folder.former_cluster_id or self._set_aside_path or config.worker),
             new_cluster_id=lambda: secrets.token_hex(16),
             bind_cluster=bind_cluster,
         )
@@ -356,36 +348,13 @@ class Node:
             folder.fingerprint(),
         )
 
-    async def _serve_clients(self, services: Services) -> None:
+    async def _serve_clients(self, parts: ServerParts) -> None:
         await self._listeners.start()
-        if self._is_retiring:
-            return
-        note_starters(asyncio.get_running_loop())
-        options = server_options(
-            calls_max=self.config.calls_max,
-            connections_max=self._connections_max,
-            is_shared=self._is_worker,
-        )
-        server = grpc.aio.server(options=options)
-        if self._tls or self._proxy:
-            self._relay = ClientRelay(
-                self._tls,
-                self._proxy,
-                connections_max=self._connections_max,
-                on_failure=self._task_failed,
+        if not self._is_retiring:
+            self._grpc = GrpcServer(
+                parts, self._tls, self._connections_max, is_shared=self._is_worker
             )
-        connection_of = self._relay.origin_of if self._relay else direct_origin
-        origin_of = behind(TrustedProxies.of(self.config), connection_of)
-        port = int(self.config.listen.rpartition(":")[2])
-        sockets = RelayedSockets(self._relay.transport_of) if self._relay else DirectSockets(port)
-        clients = GrpcConnections(
-            services.connections, sockets, origin_of, self.clock.wall_ms, self._connections_max
-        )
-        self._tasks.start(clients.run(), name="gRPC connections")
-        handlers = services.handlers(origin_of, clients.client_of)
-        server.add_generic_rpc_handlers(self._grpc_adapter.generic_handlers(handlers))
-        self.health.add_to(server)
-        await self._serve(server)
+            await self._grpc.start(self.health.add_to, self._tasks, self.clock.wall_ms)
 
     def _server_parts(self, broker: Broker, services: Services) -> ServerParts:
         return ServerParts(
@@ -394,7 +363,7 @@ class Node:
             api=services.api,
             counters=self.counters,
             registry=services.connections,
-            cluster_id=lambda: self._grpc_adapter.cluster_id,
+            cluster_id=lambda: self._cluster_id,
             wall_ms=broker.cluster.time.now_ms,
             random_bytes=secrets.token_bytes,
             on_failure=self._task_failed,
@@ -411,22 +380,7 @@ class Node:
         self, broker: Broker, folder: DataFolder, watch: DiskWatch, services: Services
     ) -> None:
         sources = self._sources = Sources(
-            node_id=self.config.machine_id,
-            cluster=broker.cluster,
-            catalog=broker.catalog,
-            counters=self.counters,
-            engine=folder.database,
-            replicas=broker.replicas.all,
-            instances=services.instances,
-            tiering=broker.tiering.status,
-            is_ready=lambda: self.health.is_ready,
-            disk_full=lambda: watch.full,
-            inflight_bytes=lambda: services.inflight_bytes,
-            held_requests=lambda: services.held_requests,
-            mirrors=services.mirrors.tools.board,
-            tls=self._tls,
-            set_aside_bytes=lambda: sum(one.size_bytes for one in watch.set_aside),
-            encryption=self._encryption,
+            self.config.machine_id, broker, services, folder.database, watch, self.health, self._tls
         )
         if self._is_worker or not self.config.metrics_listen:
             return
@@ -444,17 +398,18 @@ class Node:
     async def stop(self) -> None:
         """Transfers leaderships, ends calls and closes the database, also after a failed start."""
         grace_s = 0.0 if self.failure.done() else self.config.grace_ms / 1000
+        step_s = min(grace_s, _SERVER_GRACE_S)
         if self.services is not None and self.broker is not None:
             await self.health.drain(delay_s=self.config.shutdown_delay_ms / 1000 if grace_s else 0)
             self.services.start_draining()
             self._listeners.start_draining()
             self.broker.cluster.start_draining()
             await self.broker.hand_over_leaderships(within_s=grace_s)
-            await self._listeners.stop_serving(grace_s=min(grace_s, _SERVER_GRACE_S))
-            await self.services.stop(grace_s=min(grace_s, _SERVER_GRACE_S))
-            await self._grpc_adapter.fall_quiet(within_s=min(grace_s, _SERVER_GRACE_S))
-            await self._close_client_port(_SERVER_GRACE_S if grace_s else 0.0)
-        await self._listeners.close(grace_s=min(grace_s, _SERVER_GRACE_S))
+            await self._listeners.stop_serving(grace_s=step_s)
+            await self.services.stop(grace_s=step_s)
+        if self._grpc is not None:
+            await self._grpc.close(quiet_within_s=step_s, grace_s=_SERVER_GRACE_S if grace_s else 0)
+        await self._listeners.close(grace_s=step_s)
         await self._tasks.cancel_and_wait()
         if self._spill is not None:
             await self._spill.close()
@@ -471,32 +426,6 @@ class Node:
         if self.folder is not None:
             self.folder.close()
 
-    async def _close_client_port(self, grace_s: float) -> None:
-        if self._relay is not None:
-            self._relay.stop_listening()
-        if self._server is not None:
-            await self._server.stop(grace_s or None)
-        if self._relay is not None:
-            await self._relay.close(grace_s=grace_s)
-        if self._grpc_socket is not None:
-            self._grpc_socket.close()
-            self._grpc_socket = None
-
-    async def _serve(self, server: grpc.aio.Server) -> None:
-        for setting in ("listen", "worker_listen"):
-            if endpoint := getattr(self.config, setting):
-                with startup.listening(setting, endpoint):
-                    await self._listen_to_clients(server, endpoint)
-        await server.start()
-        self._server = server
-
-    async def _listen_to_clients(self, server: grpc.aio.Server, endpoint: str) -> None:
-        if self._relay is None:
-            await bind(server, endpoint)
-            return
-        self._grpc_socket = self._grpc_socket or PrivateSocket(server, self.config.data_dir)
-        await self._relay.listen(endpoint, self._grpc_socket.path, is_shared=self._is_worker)
-
     def _frame_damaged(self) -> None:
         self.counters.damaged_frames += 1
 
@@ -507,11 +436,6 @@ class Node:
     def _failed(self, error: BaseException) -> None:
         if not self.failure.done():
             self.failure.set_result(error)
-
-
-async def _listen_to_peers(peer_server: PeerServer, endpoint: str) -> None:
-    with startup.listening("peer_listen", endpoint):
-        await peer_server.listen(endpoint)
 
 
 async def run(config: NodeConfig, supervision: Supervision | None = None) -> int:
@@ -702,3 +626,11 @@ async def _open_folder(config: NodeConfig, supervision: Supervision | None) -> D
             block_cache_bytes=config.block_cache_bytes,
         ),
     )
+
+
+def remote_store_of(config: NodeConfig) -> RemoteStore | None:
+    """Returns None without the setting `remote_store`. It sends no request."""
+    if not (location := config.remote_store):
+        return None
+    endpoint, ca_file = config.remote_store_endpoint or None, config.remote_store_ca_file
+    return ThreadedStore(location, partial(open_remote_store, location, endpoint, ca_file))

@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 
 from cluster.api import Cluster
@@ -48,7 +49,8 @@ from node.api.exchanges.calls import RoutingApi
 from node.api.mirrors.calls import MirrorApi
 from node.api.mqtt.access import admit_will
 from node.api.mqtt.client import MqttApi
-from node.api.mqtt.parts import SubscriptionLimits
+from node.api.mqtt.parts import MqttParts, SubscriptionLimits
+from node.api.mqtt.system_topics import SystemTopics
 from node.api.policies import PolicyApi
 from node.api.queues.ack_timeouts import AckTimeouts
 from node.api.queues.calls import QueueApi
@@ -68,8 +70,10 @@ from node.base.config import default_of
 from node.base.counters import NodeCounters
 from node.base.rpc import methods as own
 from node.base.rpc.call import Deadline, Handler
+from node.base.rpc.errors import RequestRefused
 from node.base.rpc.feed_methods import FORWARDED_FOLLOW
 from node.base.rpc.peer_channel import NodeChannels, SharedChannels
+from node.base.shares import UserShares
 from node.base.work.steps import completed
 from node.delivery.dead_letters.exchange_router import DeadLetterRouter
 from node.delivery.dead_letters.mover import DeadLetterMover
@@ -104,10 +108,20 @@ from node.messaging.backup.importer import BackupImporter
 from node.messaging.live.counts import SubscriptionCounts
 from node.messaging.live.service import LiveFanOut
 from node.messaging.mirrors.context import MirrorContext
+from node.messaging.mirrors.run import SourceDriver
 from node.messaging.mirrors.secret_files import SecretFiles
 from node.messaging.mirrors.service import MirrorService
 from node.messaging.mirrors.standby.link import Connect, connect_grpc
+from node.messaging.mqtt.mappings.outbound import OutboundContext, OutboundMappings
 from node.messaging.mqtt.mappings.service import MappingService
+from node.messaging.mqtt.owners.service import SessionOwners
+from node.messaging.mqtt.publisher import MqttPublisher, MqttRouter
+from node.messaging.mqtt.retained.service import RetainedMessages
+from node.messaging.mqtt.routing.shares import SharedSubscriptions
+from node.messaging.mqtt.routing.subscriptions import SessionSubscriptions
+from node.messaging.mqtt.sessions.service import PersistentSessions
+from node.messaging.mqtt.topic_copies import TopicCopies
+from node.messaging.mqtt.wills import publish_will
 from node.messaging.policies.arrivals import ArrivalEstimator
 from node.messaging.policies.impact import ImpactEstimator
 from node.messaging.policies.service import PolicyService
@@ -128,10 +142,8 @@ from node.messaging.schedules.service import ScheduleService
 from node.messaging.schedules.timer import ScheduleTimer
 from node.messaging.transactions.service import TransactionService
 from node.protocols.connection.registry import ConnectionRegistry
-from node.protocols.grpc.handlers import ClientOf, grpc_handlers, unlisted_client
-from node.protocols.grpc.origins import OriginOf, direct_origin
-from node.server.mirror_sources import source_drivers
-from node.server.mqtt_services import build_mqtt, start_outbound_mappings
+from node.protocols.grpc.handlers import grpc_handlers, unlisted_client
+from node.protocols.grpc.origins import direct_origin
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.endpoints import advertise
@@ -139,6 +151,16 @@ from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.producer_ids import ProducerIds
 from node.store.storage.disk_watch import DiskRoom
 from node.store.storage.spill_files import SpillFiles
+
+# A mirror can copy from these brokers. Each has a module of node/protocols/sources/, and a class.
+_DRIVERS = {
+    "kafka": ("kafka.driver", "KafkaSource"),
+    "redis": ("redis.driver", "RedisSource"),
+    "amqp": ("drains.amqp", "AmqpSource"),
+    "stomp": ("drains.stomp", "StompSource"),
+    "openwire": ("drains.openwire", "OpenWireSource"),
+    "sqs": ("drains.sqs", "SqsSource"),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,7 +222,9 @@ class Services:
         self._build_mqtt()
         self._build_mirrors()
         self.api = self._new_api()
-        self.mirrors.drivers |= source_drivers(self.api)
+        self.mirrors.drivers |= {
+            scheme: partial(_new_driver, self.api, scheme) for scheme in _DRIVERS
+        }
 
     def _build_mirrors(self) -> None:
         cluster, router, options = self._cluster, self._router, self._options
@@ -380,26 +404,62 @@ class Services:
         )
 
     def _build_mqtt(self) -> None:
-        self.mqtt = build_mqtt(
-            self._cluster,
-            self._router,
-            self._access,
-            routing=self._routing,
-            queues=self._queues,
+        """Every node runs these, even without an MQTT port, since it may lead their partitions."""
+        cluster, router, tasks = self._cluster, self._router, self._tasks
+        plan_topic = self._admin.topics.create_command
+        admit = partial(admit_will, self._admission, self._usage)
+        now_ms = cluster.time.now_ms
+        retained = RetainedMessages(
+            router, self._access, self._routing, plan_topic=plan_topic, now_ms=now_ms, tasks=tasks
+        )
+        mqtt_router = MqttRouter(
+            self._routing, TopicCopies(self._routing, retained), self._live, tasks
+        )
+        sessions = PersistentSessions(
+            cluster,
+            router,
+            declarations=self._queues.declarations,
             publisher=self._publisher,
+            copies=self._routing.copies,
             steps=self._transactions.steps,
-            live=self._live,
-            plan_topic=self._admin.topics.create_command,
+            delete_unbound=self._routing.topology.delete_queue,
             events=self._events,
-            limits=self._options.mqtt,
-            admit_will=partial(admit_will, self._admission, self._usage),
+            tasks=tasks,
+        )
+        owners = SessionOwners(
+            cluster,
+            router,
+            self._access,
+            plan_topic=plan_topic,
+            publish_will=partial(publish_will, mqtt_router, now_ms, admit),
+            on_abandoned=sessions.abandon,
+            tasks=tasks,
+        )
+        self.mqtt = MqttParts(
+            owners=owners,
+            sessions=sessions,
+            router=mqtt_router,
+            subscriptions=SessionSubscriptions(
+                self._queues.declarations, self._routing, self._options.mqtt.count_max
+            ),
+            shares=SharedSubscriptions(self._queues),
+            retained=retained,
+            live=self._live,
+            system=SystemTopics(cluster, router.catalog, retained, tasks),
+            filter_memory=UserShares(self._options.mqtt.user_bytes_max),
             counters=self._counters,
-            tasks=self._tasks,
+            tasks=tasks,
         )
-        order = self._consuming.dispatchers.growth_order
-        self._mqtt_outbound = start_outbound_mappings(
-            self.mqtt, self._router, self._admin.subscriptions, order, self._wall_ms
+        context = OutboundContext(
+            router=self._router,
+            subscriptions=self._admin.subscriptions,
+            order=self._consuming.dispatchers.growth_order,
+            barrier=self.mqtt.router.routing.barrier,
+            new_publisher=partial(MqttPublisher, self.mqtt.router, reaches_topics=False),
+            now_ms=self._wall_ms,
+            counters=self.mqtt.counters,
         )
+        self._mqtt_outbound = OutboundMappings(context, self.mqtt.tasks)
 
     def _build_access_control(self) -> None:
         cluster, access, options = self._cluster, self._access, self._options.security
@@ -569,12 +629,9 @@ class Services:
         )
         return ConnectionApi(AdminConnections(cluster, router.catalog, local), self._admission)
 
-    def handlers(
-        self, origin_of: OriginOf = direct_origin, client_of: ClientOf = unlisted_client
-    ) -> dict[str, Handler]:
-        """Returns the handlers of the public gRPC methods, by path. `origin_of` describes the
-        client of a call, and `client_of` finds the record of its connection."""
-        return grpc_handlers(self.api, origin_of, client_of)
+    def handlers(self) -> dict[str, Handler]:
+        """Returns the handlers of the public gRPC methods, for a transport without sockets."""
+        return grpc_handlers(self.api, direct_origin, unlisted_client)
 
     def peer_handlers(self) -> dict[str, Handler]:
         """Returns the handlers of the streams that other nodes forward, by path."""
@@ -626,3 +683,16 @@ class Services:
             self.mqtt.retained.close()
             await self._tasks.cancel_and_wait()
             self._audit.close()
+
+
+def _new_driver(api: BrokerApi, scheme: str) -> SourceDriver:
+    """Imports the driver only now, so that an unused one costs nothing."""
+    module, name = _DRIVERS[scheme]
+    try:
+        driver: SourceDriver = getattr(import_module(f"node.protocols.sources.{module}"), name)(api)
+    except ModuleNotFoundError as error:
+        text = (
+            f"{scheme}:// needs the package {error.name}; install the extra `mirrors` on all nodes"
+        )
+        raise RequestRefused("FEATURE_NOT_ENABLED", text, feature="mirrors") from error
+    return driver

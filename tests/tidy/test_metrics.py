@@ -45,8 +45,7 @@ def families() -> list[Metric]:
         applied_index=1,
     )
     certificate = CertificateAuthority.create().certificate
-    sources: Any = SimpleNamespace(
-        node_id=1,
+    broker = SimpleNamespace(
         cluster=SimpleNamespace(
             node_id=1,
             peers=(),
@@ -57,6 +56,13 @@ def families() -> list[Metric]:
         ),
         catalog=TopicCatalog(),
         counters=NodeCounters(),
+        tiering=SimpleNamespace(status=TieringStatus),
+    )
+    encryption = SimpleNamespace(status=lambda: EncryptionStatus(True, ["key"], 100, [], []))
+    mirrors = SimpleNamespace(tools=SimpleNamespace(board=None))
+    sources: Any = SimpleNamespace(
+        node_id=1,
+        broker=broker,
         engine=SimpleNamespace(
             disk_free_bytes=lambda: 0,
             pressure=0.0,
@@ -64,15 +70,9 @@ def families() -> list[Metric]:
             flushes=SimpleNamespace(seconds=Histogram(FLUSH_BOUNDS)),
             figure=lambda _name: 0,
         ),
-        replicas=lambda: (),
-        is_ready=lambda: True,
-        disk_full=lambda: False,
-        set_aside_bytes=lambda: 0,
-        inflight_bytes=lambda: 0,
-        held_requests=lambda: 0,
-        mirrors=None,
-        tiering=TieringStatus,
-        encryption=SimpleNamespace(status=lambda: EncryptionStatus(True, ["key"], 100, [], [])),
+        health=SimpleNamespace(is_ready=True),
+        disk=SimpleNamespace(full=False, set_aside=(), encryption=encryption),
+        services=SimpleNamespace(inflight_bytes=0, held_requests=0, mirrors=mirrors),
         tls=SimpleNamespace(
             material=SimpleNamespace(certificate=certificate, authorities=[certificate]),
             reload_error="",
@@ -80,7 +80,7 @@ def families() -> list[Metric]:
             failures=0,
         ),
     )
-    of_replicas = asyncio.run(replica_metrics(sources.cluster, sources.catalog, ()))
+    of_replicas = asyncio.run(replica_metrics(broker.cluster, broker.catalog, ()))
     return [*NodeCollector(sources, of_replicas).collect(), *worker_metrics({})]
 
 

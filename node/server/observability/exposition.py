@@ -1,15 +1,11 @@
-"""Prometheus metrics of a node, and the pages of its monitoring port.
+"""Collects a node's Prometheus metrics, which are read from its parts at each scrape.
 
-    GET /metrics   all of them, read from the parts of the node at this moment
-    GET /healthz   200 while the process answers
-    GET /readyz    200 while it follows a controller's leader and holds no drain, else 503
-
-The number of time series is bounded, see replica_metrics.py and subscription_metrics.py.
+This module has those of the node as a whole. replica_metrics.py has those of its partitions.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, fields
 from functools import partial
 from importlib.metadata import version
@@ -22,13 +18,10 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from cluster.api import Cluster
 from node.base.counters import Histogram, NodeCounters, ScheduleGauges
 from node.base.tls.terminator import TlsTerminator
-from node.delivery.subscriptions.readings import InstanceReader
-from node.log.tiering.status import TieringStatus
-from node.messaging.mirrors.progress import ProgressBoard
 from node.protocols.http.monitoring import MonitoringPort, node_page
+from node.server.broker import Broker
 from node.server.observability.families import counter, gauge
 from node.server.observability.feature_metrics import (
     encryption_metrics,
@@ -37,35 +30,26 @@ from node.server.observability.feature_metrics import (
     tls_metrics,
     transfer_metrics,
 )
+from node.server.observability.health import Health
 from node.server.observability.replica_metrics import replica_metrics
-from node.store.metadata.catalog import TopicCatalog
+from node.server.services import Services
 from node.store.metadata.topics.replication import fragile_topics
-from node.store.replica.local import LocalReplica
-from node.store.storage.encryption import Encryption
+from node.store.storage.disk_watch import DiskWatch
 from node.store.storage.engine import RocksEngine
 from quorumq.v1 import errors_pb2
 
 
 @dataclass(frozen=True, slots=True)
 class Sources:
-    """Holds the parts of a node that metrics are read from. `is_ready` also answers /readyz."""
+    """Holds the parts of a node that metrics are read from."""
 
     node_id: int  # A worker has a different id as a member of the cluster.
-    cluster: Cluster
-    catalog: TopicCatalog
-    counters: NodeCounters
+    broker: Broker
+    services: Services
     engine: RocksEngine
-    replicas: Callable[[], Iterable[LocalReplica]]
-    is_ready: Callable[[], bool]
-    disk_full: Callable[[], bool]
-    inflight_bytes: Callable[[], int]
-    held_requests: Callable[[], int]
-    mirrors: ProgressBoard
-    tls: TlsTerminator | None = None
-    set_aside_bytes: Callable[[], int] = lambda: 0
-    instances: InstanceReader | None = None
-    tiering: Callable[[], TieringStatus] = TieringStatus
-    encryption: Encryption | None = None
+    disk: DiskWatch
+    health: Health
+    tls: TlsTerminator | None
 
 
 class NodeCollector(Collector):
@@ -76,33 +60,34 @@ class NodeCollector(Collector):
         self._of_replicas = of_replicas
 
     def collect(self) -> Iterator[Metric]:
+        broker, services = self._sources.broker, self._sources.services
         yield from self._node()
-        yield from _requests(self._sources.counters)
-        yield from _events(self._sources.counters)
-        yield from _http_requests(self._sources.counters)
-        yield from _protocols(self._sources.counters)
-        yield from _schedules(self._sources.counters.schedules)
-        yield from mirror_metrics(self._sources.catalog, self._sources.mirrors)
+        yield from _requests(broker.counters)
+        yield from _events(broker.counters)
+        yield from _http_requests(broker.counters)
+        yield from _protocols(broker.counters)
+        yield from _schedules(broker.counters.schedules)
+        yield from mirror_metrics(broker.catalog, services.mirrors.tools.board)
         yield gauge(
             "inflight_bytes",
             "Bytes that this node took from producers and has not answered yet.",
-            self._sources.inflight_bytes(),
+            services.inflight_bytes,
         )
         yield gauge(
             "waiting_requests",
             "Requests that wait on this node for a leader or for room.",
-            self._sources.held_requests(),
+            services.held_requests,
         )
         yield from self._of_replicas
-        yield from tiering_metrics(self._sources.tiering())
+        yield from tiering_metrics(broker.tiering.status())
         yield from self._disk()
-        yield from transfer_metrics(self._sources.cluster.host.transfers)
-        yield from encryption_metrics(self._sources.encryption)
+        yield from transfer_metrics(broker.cluster.host.transfers)
+        yield from encryption_metrics(self._sources.disk.encryption)
         if self._sources.tls is not None:
             yield from tls_metrics(self._sources.tls)
 
     def _node(self) -> Iterator[Metric]:
-        sources, cluster = self._sources, self._sources.cluster
+        sources, cluster = self._sources, self._sources.broker.cluster
         info = {(sources.node_id, version("quorumq-server")): 1}
         yield gauge(
             "node_info",
@@ -114,9 +99,9 @@ class NodeCollector(Collector):
         yield gauge(
             "ready",
             "1 while this node follows the controller's leader and is not stopping, else 0.",
-            sources.is_ready(),
+            sources.health.is_ready,
         )
-        gaps = sources.counters.loop_gap_seconds
+        gaps = sources.broker.counters.loop_gap_seconds
         yield _histogram(
             "loop_gap_seconds", "Time that everything on this node waited for its event loop.", gaps
         )
@@ -128,7 +113,7 @@ class NodeCollector(Collector):
         yield gauge(
             "loop_busy_max_seconds",
             "The same, less what the event loop waited for a processor that others used.",
-            sources.counters.loop_busy_max_seconds,
+            sources.broker.counters.loop_busy_max_seconds,
         )
         alive = {n: any(map(cluster.is_alive, ids)) for n, ids in _other_nodes(sources).items()}
         yield gauge(
@@ -156,12 +141,12 @@ class NodeCollector(Collector):
         yield gauge(
             "disk_full",
             "1 while this node refuses records because its disk has too little room, else 0.",
-            self._sources.disk_full(),
+            self._sources.disk.full,
         )
         yield gauge(
             "set_aside_bytes",
             "Size of the damaged data that this node has set aside.",
-            self._sources.set_aside_bytes(),
+            sum(one.size_bytes for one in self._sources.disk.set_aside),
         )
         yield gauge(
             "storage_pressure_ratio",
@@ -215,8 +200,8 @@ _ROCKSDB = (
 def _other_nodes(sources: Sources) -> dict[int, list[int]]:
     """Returns the member ids of each other node's workers."""
     nodes: dict[int, list[int]] = {}
-    for member_id in sources.cluster.peers:
-        node_id = sources.catalog.machine_of(member_id)
+    for member_id in sources.broker.cluster.peers:
+        node_id = sources.broker.catalog.machine_of(member_id)
         if node_id != sources.node_id:
             nodes.setdefault(node_id, []).append(member_id)
     return nodes
@@ -224,7 +209,9 @@ def _other_nodes(sources: Sources) -> dict[int, list[int]]:
 
 def _membership(sources: Sources) -> Iterator[Metric]:
     foreign = {
-        node_id: any(one and one.has_cluster for one in map(sources.cluster.occupant, members))
+        node_id: any(
+            one and one.has_cluster for one in map(sources.broker.cluster.occupant, members)
+        )
         for node_id, members in _other_nodes(sources).items()
     }
     yield gauge(
@@ -236,7 +223,7 @@ def _membership(sources: Sources) -> Iterator[Metric]:
     yield gauge(
         "fragile_topics",
         "Topics with fewer than three replicas, in a cluster of more than one node.",
-        len(fragile_topics(sources.catalog)),
+        len(fragile_topics(sources.broker.catalog)),
     )
 
 
@@ -390,14 +377,15 @@ def metrics_port(sources: Sources, tls: TlsTerminator | None = None) -> Monitori
     async def metrics() -> bytes:
         return generate_latest(await read_metrics(sources))
 
-    pages = partial(node_page, is_ready=lambda: sources.is_ready(), metrics=metrics)
+    pages = partial(node_page, is_ready=lambda: sources.health.is_ready, metrics=metrics)
     return MonitoringPort(pages, None if tls is None else tls.accept_http)
 
 
 async def read_metrics(sources: Sources) -> CollectorRegistry:
     """Returns the metrics of this process. They must be collected at once."""
+    broker = sources.broker
     of_replicas = await replica_metrics(
-        sources.cluster, sources.catalog, sources.replicas(), sources.instances
+        broker.cluster, broker.catalog, broker.replicas.all(), sources.services.instances
     )
     registry = CollectorRegistry(auto_describe=False)  # Registering must not read any metric.
     registry.register(NodeCollector(sources, of_replicas))

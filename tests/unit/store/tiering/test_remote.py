@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from node.base import config
-from node.server.remote_setup import remote_store_of
+from node.server.node import remote_store_of
 from node.store.objects.folder import FolderStore
 from node.store.objects.store import StoreFailed
 from node.store.tiering import remote
