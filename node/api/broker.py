@@ -14,9 +14,9 @@ from node.api.access.rules import (
     CONSUME,
     DESCRIBE_SUBSCRIPTION,
     READ_TOPIC,
+    own_session,
     receipt_rule,
 )
-from node.api.access.sessions import own_session
 from node.api.access.ticket import Ticket
 from node.api.admin.calls import AdminApi
 from node.api.admin.mqtt.calls import MqttAdminApi

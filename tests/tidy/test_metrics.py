@@ -19,7 +19,7 @@ from node.base.tls.authority import CertificateAuthority
 from node.log.tiering.status import TieringStatus
 from node.server.observability.exposition import NodeCollector
 from node.server.observability.replica_metrics import replica_metrics
-from node.server.workers.monitoring import worker_metrics
+from node.server.workers.metrics import worker_metrics
 from node.store.metadata.catalog import TopicCatalog
 from node.store.storage.encryption import EncryptionStatus
 from tests.tidy.source import ROOT

@@ -1,4 +1,8 @@
-"""Authenticates, authorizes and audits every call, before any service sees it."""
+"""Authenticates, authorizes and audits every call, before any service sees it.
+
+An admitted call holds a Ticket. A *review* checks a ticket again after rights or credentials have
+changed, and revokes it if they no longer suffice.
+"""
 
 from __future__ import annotations
 
@@ -114,10 +118,6 @@ class Admission:
         self._track(ticket)
         return ticket
 
-    async def catch_up(self) -> None:
-        """Learns of the latest changes of rights and names, if the controller answers in time."""
-        await self._access.fresh(Deadline(FRESH_S))
-
     def replace_principal(self, connection_id: str, principal: Principal) -> None:
         """Gives the running calls of a connection newer credentials of the same principal."""
         for ticket in self._tickets:
@@ -155,7 +155,7 @@ class Admission:
             raise
 
     async def refresh_rights(self) -> bool:
-        """Catches up with a right that another node may have granted a moment ago. Returns whether
+        """Catches up with the rights and names that other nodes have just changed. Returns whether
         the controller has answered."""
         return await self._access.fresh(Deadline(FRESH_S))
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
+import re
+import secrets
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any
@@ -12,9 +15,12 @@ from node.api.auth.permissions import ALL_TOPICS, Action, Permission
 from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused
 from node.messaging.queues.replicated.directory import SUBSCRIPTION
+from quorumq.v1 import messaging_pb2 as pb
 
 # A rule returns the permissions that a request needs, or raises RequestRefused to deny it.
 Rule = Callable[[Any, RequestContext], Iterable[Permission]]
+
+_OWNER_PREFIX = re.compile(r"~[0-9a-f]{24}~")
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,3 +149,16 @@ def _locate(message: Message, path: str) -> tuple[Message, str]:
     for parent in parents:
         message = getattr(message, parent)
     return message, field
+
+
+def own_session(request: pb.OpenSession | pb.PullRequest, context: RequestContext) -> tuple[()]:
+    """Acts as a rule that adds the caller's prefix to the session id, and denies any other.
+
+    The prefix needs no replicated state, so it holds on every node and after a failover.
+    """
+    prefix = f"~{hashlib.sha256(context.principal.name.encode()).hexdigest()[:24]}~"
+    if not request.session_id.startswith(prefix):
+        if _OWNER_PREFIX.match(request.session_id):
+            raise denied("the session belongs to another principal")
+        request.session_id = prefix + (request.session_id or secrets.token_hex(16))
+    return ()

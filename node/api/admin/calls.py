@@ -29,7 +29,7 @@ from node.api.access.rules import (
 )
 from node.api.access.trace_access import redact, trace_rule
 from node.api.admin.connections.calls import ConnectionApi
-from node.api.admin.moves import sources_of
+from node.api.admin.redrives import sources_of
 from node.api.admin.service import AdminService
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
@@ -193,10 +193,10 @@ class AdminApi:
         self.drain_node = change("DrainNode", operations.drain_node, ADMIN_CLUSTER)
         self.remove_node = change("RemoveNode", operations.remove_node, ADMIN_CLUSTER)
         self.delete_set_aside = change(
-            "DeleteSetAside", service.cluster.set_aside.delete_set_aside, ADMIN_CLUSTER
+            "DeleteSetAside", service.cluster.delete_set_aside, ADMIN_CLUSTER
         )
         self.own_remote_store = change(
-            "OwnRemoteStore", service.cluster.remote_store.own_remote_store, ADMIN_CLUSTER
+            "OwnRemoteStore", service.cluster.own_remote_store, ADMIN_CLUSTER
         )
         self.set_transfer_limit = change(
             "SetTransferLimit", service.cluster.transfers.set_transfer_limit, ADMIN_CLUSTER
@@ -260,7 +260,7 @@ class AdminApi:
 async def _start_redrive(
     service: AdminService, request: pb.RedriveRequest, context: RequestContext
 ) -> pb.RedriveResponse:
-    return await service.operations.redrive(request, context, authorship_of(context.principal))
+    return await service.redrives.start(request, context, authorship_of(context.principal))
 
 
 def _is_open(request: pb.RedriveRequest) -> bool:

@@ -1,30 +1,32 @@
-"""Implements GetCluster, which shows the cluster as the controller's leader sees it.
+"""Implements GetCluster, and the two calls that resolve the storage problems which it reports.
 
-One node judges liveness and clock skew, so that the answer does not depend on which node a client
-asks. It briefly asks every node for the facts that only that node knows, such as its disk space.
+The controller's leader judges liveness and clock skew, so that the answer does not depend on which
+node a client asks. It asks every node for the facts that only that node knows, such as its disk
+space and the damaged data that it has set aside.
 """
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from itertools import islice
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster.api import Cluster, peer_method
+from cluster import features
+from cluster.api import Cluster, PeerError, peer_method
 from cluster.controller.model import CONTROLLER_GROUP_ID, Member, MemberState
 from cluster.worker_names import name_workers
-from node.api.admin.remote_store import AdminRemoteStore
-from node.api.admin.set_aside import AdminSetAside, may_see
 from node.api.admin.transfers import AdminTransfers
 from node.api.admin.worker_totals import node_info
 from node.base.records import ingest
-from node.base.rpc.call import Call, Deadline
+from node.base.rpc.call import HOLD_S, Call, Deadline
+from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each
 from node.base.work.runners import PacedItems
-from node.log.tiering.service import REPORT
+from node.log.tiering.service import CHECK_OWNERSHIP, REPORT, TAKE_OWNERSHIP
 from node.store.metadata.catalog_access import CatalogAccess, shown
 from node.store.metadata.objects.endpoints import endpoints_of
 from node.store.metadata.partition_router import PartitionRouter
@@ -40,7 +42,14 @@ _DISK = peer_method("admin.disk", Empty, pb.NodeInfo)
 _CLUSTER_TIMEOUT_S = 3.0
 _NODE_TIMEOUT_S = 0.5
 _FRAGILE_NAMES_MAX = 10
-_GROUPS_AT_ONCE = 1_000  # looked at before the loop gets its turn
+_GROUPS_PER_TURN = 1_000
+
+logger = logging.getLogger(__name__)
+
+_DELETE = peer_method("admin.delete_set_aside", pb.SetAsideDirectory, pb.SetAsideDirectory)
+_FINDINGS_MAX = 20
+
+_CHECK_TIMEOUT_S = 2.0
 
 
 class AdminCluster:
@@ -60,9 +69,8 @@ class AdminCluster:
         self._access = access
         self._disk = disk
         self._limits = limits
-        self.set_aside = AdminSetAside(cluster, disk, seen=self.seen)
-        self.remote_store = AdminRemoteStore(cluster, router)
         self.transfers = AdminTransfers(cluster, router, access)
+        cluster.calls.serve(_DELETE, self._delete_here)
         cluster.calls.serve(_SEEN, lambda _: self._view())
         cluster.calls.serve(_DISK, lambda _: self._own_report())
 
@@ -75,7 +83,7 @@ class AdminCluster:
         response.fragile_topic_count = len(names)
         response.fragile_topics.extend(islice(filter(call.may_list, names), _FRAGILE_NAMES_MAX))
         for aside in (one for node in response.nodes for one in node.set_aside):
-            aside.findings[:] = [one for one in aside.findings if may_see(call, one)]
+            aside.findings[:] = [one for one in aside.findings if _may_see(call, one)]
         self.transfers.complete(response, call)
         return response
 
@@ -162,7 +170,7 @@ class AdminCluster:
     async def _own_report(self) -> pb.NodeInfo:
         catalog = self._access.catalog
         short, missing, salvaged = 0, set[int](), 0
-        async for group in PacedItems(self._cluster.groups(), _GROUPS_AT_ONCE):
+        async for group in PacedItems(self._cluster.groups(), _GROUPS_PER_TURN):
             salvaged += group.is_salvaged
             row = catalog.group(group.group_id) if group.is_leader else None
             topic = catalog.topic(row.owner) if row is not None else None
@@ -179,7 +187,7 @@ class AdminCluster:
             lists_no_peers=self._cluster.lists_no_peers,
             salvaged_replicas=salvaged,
             has_current_catalog=self._cluster.controller.has_refreshed,
-            set_aside=self.set_aside.local(),
+            set_aside=self._set_aside_here(),
             transfers=await self.transfers.own_report(),
             encryption=pb.EncryptionInfo(**asdict(encryption.status())) if encryption else None,
         )
@@ -194,7 +202,7 @@ class AdminCluster:
         alive = {m.node_id: self._cluster.is_alive(m.node_id) for m in catalog.members()}
         leaders = Counter[int]()
         leaderless, under_replicated = 0, sum(reported.values())
-        async for group in PacedItems(catalog.groups(), _GROUPS_AT_ONCE):
+        async for group in PacedItems(catalog.groups(), _GROUPS_PER_TURN):
             topic = catalog.topic(group.owner)
             if topic is None:
                 continue  # the controller's, or deleted meanwhile
@@ -215,6 +223,73 @@ class AdminCluster:
             running_operations=len(catalog.running_operations()),
         )
 
+    def _set_aside_here(self) -> Iterator[pb.SetAsideDirectory]:
+        for aside in self._disk.set_aside:
+            findings = aside.findings or []
+            if (more := len(findings) - _FINDINGS_MAX) > 0:
+                findings = [*findings[:_FINDINGS_MAX], f"and {more:,} more in salvage.txt"]
+            yield pb.SetAsideDirectory(
+                path=str(aside.path),
+                member_id=self._cluster.node_id,
+                size_bytes=aside.size_bytes,
+                reason=aside.reason,
+                is_salvaged=aside.findings is not None,
+                findings=findings,
+            )
+
+    async def delete_set_aside(
+        self, request: pb.DeleteSetAsideRequest, call: Call
+    ) -> pb.DeleteSetAsideResponse:
+        deadline = Deadline.of(call)
+        cluster = await self.seen(deadline)
+        node = next((one for one in cluster.nodes if one.node_id == request.node_id), None)
+        if node is None:
+            raise RequestRefused("NODE_NOT_FOUND", f"the cluster has no node {request.node_id}")
+        if why := _why_needed(cluster, node):
+            text = f"the data that node {node.node_id} has set aside may still be needed: {why}"
+            raise RequestRefused("OPERATION_CONFLICT", text)
+        try:
+            for aside in node.set_aside:
+                await self._cluster.calls.ask_member(
+                    aside.member_id, _DELETE, aside, deadline.left_s()
+                )
+                aside.ClearField("findings")
+        except PeerError as error:
+            text = f"node {node.node_id} has not finished the deletion: {error}"
+            raise RequestRefused("OPERATION_CONFLICT", text) from error
+        return pb.DeleteSetAsideResponse(deleted=node.set_aside)
+
+    async def _delete_here(self, wanted: pb.SetAsideDirectory) -> pb.SetAsideDirectory:
+        """Raises PeerError."""
+        for aside in list(self._disk.set_aside):
+            if str(aside.path) == wanted.path:
+                try:
+                    await self._disk.set_aside.delete(aside.path)
+                except OSError as error:
+                    raise PeerError("FAILED", str(error)) from error
+                logger.warning("%s was deleted on request", aside.path)
+        return wanted
+
+    async def own_remote_store(
+        self, request: pb.OwnRemoteStoreRequest, call: Call
+    ) -> pb.OwnRemoteStoreResponse:
+        await self._router.ensure_cluster_version(features.REMOTE_OWNERS)
+        calls = self._cluster.calls
+        try:
+            response = await calls.ask_member(
+                self._cluster.node_id, TAKE_OWNERSHIP, request, HOLD_S
+            )
+        except PeerError as error:
+            raise RequestRefused(error.code, error.message) from error
+        # A health check right after the call must not show the former state.
+        await ask_each(
+            self._cluster.catalog.members(),
+            lambda member: calls.try_ask(
+                member.node_id, CHECK_OWNERSHIP, Empty(), _CHECK_TIMEOUT_S
+            ),
+        )
+        return response
+
 
 def _features() -> list[pb.FeatureInfo]:
     """Lists the features in the order of their bits. An unsupported one has level 0."""
@@ -227,3 +302,20 @@ def _features() -> list[pb.FeatureInfo]:
         )
         for name, _ in sorted(ingest.FEATURES.items(), key=lambda item: item[1])
     ]
+
+
+def _may_see(call: Call, finding: str) -> bool:
+    """A finding about a partition begins with the full name of its topic."""
+    subject = finding.partition(" ")[0]
+    return "/" not in subject or call.may_list(subject)
+
+
+def _why_needed(cluster: pb.GetClusterResponse, node: pb.NodeInfo) -> str:
+    """A group with a leader has every committed entry, so no older copy can add to it."""
+    if not cluster.HasField("controller"):
+        return "the controller has no leader"
+    if count := cluster.counts.leaderless_partitions:
+        return f"{count:,} partitions have no leader"
+    if not node.has_current_catalog:
+        return "it has not rejoined the cluster"
+    return ""

@@ -1,4 +1,4 @@
-"""AdminService.TransferLeader: hand a leadership over, and see that it has arrived."""
+"""Implements TransferLeader, which moves a leadership and waits until it has moved."""
 
 from __future__ import annotations
 
@@ -45,24 +45,24 @@ class AdminLeaders:
         within = Deadline(min(TRANSFER_S, deadline.left_s()))
         first = known = await self._router.hold(group_id, deadline)
         machine_of = self._access.catalog.machine_of
-        trouble = "nobody took over in time"
+        problem = "nobody took over in time"
         while within.left_s() > 0:
-            # Who led may have been elected again, after an heir that lost.
+            # The former leader may be elected again if its successor loses the election.
             there = machine_of(known[0])
             arrived = known[0] != first[0] if to_node is None else there == machine_of(to_node)
             if arrived:
                 return pb.TransferLeaderResponse(leader=self._router.leader(group_id))
             try:
-                await self._try(group_id, known, to_node, within)
+                await self._request_transfer(group_id, known, to_node, within)
                 arrival = Deadline(min(_ARRIVAL_S, within.left_s()))
                 known = await self._router.hold(group_id, arrival, not_this=known)
             except (PeerError, RequestRefused) as error:
                 if isinstance(error, RequestRefused) and error.reason != "NO_LEADER":
                     raise
-                trouble = str(error)
+                problem = str(error)
                 await asyncio.sleep(min(QUICK_RETRY_S, within.left_s()))
                 known = self._router.leadership(group_id) or known
-        raise RequestRefused("OPERATION_CONFLICT", f"the leadership stays where it is: {trouble}")
+        raise RequestRefused("OPERATION_CONFLICT", f"the leadership stays where it is: {problem}")
 
     async def _group_id(self, request: pb.TransferLeaderRequest, deadline: Deadline) -> int:
         if request.topic:
@@ -73,15 +73,17 @@ class AdminLeaders:
             raise RequestRefused("PARTITION_NOT_FOUND", "the controller has partition 0 only")
         return CONTROLLER_GROUP_ID
 
-    async def _try(
+    async def _request_transfer(
         self, group_id: int, known: Leadership, to_node: int | None, within: Deadline
     ) -> None:
-        """Returns when a replica was told to take over. Raises PeerError when none could be just
-        now, RequestRefused when none ever will."""
-        targets = [to_node] if to_node is not None else await self._heirs(group_id, known, within)
+        """Returns when a replica was asked to take over. Raises PeerError if a retry may succeed,
+        and RequestRefused otherwise."""
+        targets = (
+            [to_node] if to_node is not None else await self._candidates(group_id, known, within)
+        )
         if not targets:
             raise RequestRefused("OPERATION_CONFLICT", "no other live replica could take over")
-        trouble: PeerError | None = None
+        problem: PeerError | None = None
         for target in targets:
             try:
                 await self._cluster.transfer_leadership(
@@ -89,11 +91,11 @@ class AdminLeaders:
                 )
                 return
             except PeerError as error:
-                trouble = error
-        assert trouble is not None
-        if to_node is not None and trouble.code == "NOT_FOUND":
+                problem = error
+        assert problem is not None
+        if to_node is not None and problem.code == "NOT_FOUND":
             raise bad_request("to_node_id", f"node {to_node} has no voting replica of it")
-        raise trouble
+        raise problem
 
     def _voter_on(self, group_id: int, node_id: int) -> int:
         """Returns the worker of a node that has a voter of the group, or else `node_id`."""
@@ -102,19 +104,19 @@ class AdminLeaders:
         voters = [] if group is None else [group.node_of(r) for r in group.observed.voters]
         return next((n for n in voters if catalog.machine_of(n) == node_id), node_id)
 
-    async def _heirs(self, group_id: int, known: Leadership, within: Deadline) -> list[int]:
-        """Nodes that could lead instead, the one furthest along first. What the controller's
-        leader knows of its followers is not asked for: it refuses those that are behind."""
+    async def _candidates(self, group_id: int, known: Leadership, within: Deadline) -> list[int]:
+        """Returns the nodes that could take over, the most up-to-date first. The controller's
+        progress is not queried, because its leader refuses a follower that is behind."""
         group = self._access.catalog.group(group_id)
         if group is None:
             raise RequestRefused("PARTITION_NOT_FOUND", "the topic was deleted")
         progress = {group.node_of(voter): 0 for voter in group.observed.voters}
         if group_id != CONTROLLER_GROUP_ID:
             nothing = pb.DescribeTopicRequest()
-            told = await self._router.ask(group_id, self._views.describe, nothing, within)
+            described = await self._router.ask(group_id, self._views.describe, nothing, within)
             progress = {
                 replica.node_id: replica.match_index
-                for replica in told.replicas
+                for replica in described.replicas
                 if replica.role == pb.REPLICA_ROLE_VOTER
             }
         progress = {self._voter_on(group_id, n): index for n, index in progress.items()}

@@ -1,5 +1,4 @@
-"""The limits that GetCluster tells, by name: what every node decides alike, whatever its own
-configuration. The node's page says what happens at each of them."""
+"""Lists the fixed limits that GetCluster reports. A node adds those that its settings decide."""
 
 from __future__ import annotations
 

@@ -6,9 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from google.protobuf.empty_pb2 import Empty
-
-from cluster.api import Cluster, PeerError, RecoveryRefused, peer_method
+from cluster.api import Cluster, PeerError, RecoveryRefused
 from cluster.controller import commands as c
 from cluster.controller.model import (
     CONTROLLER_GROUP_ID,
@@ -20,34 +18,24 @@ from cluster.controller.model import (
     OperationKind,
     OperationState,
 )
-from node.api.admin.moves import MoveChecks
-from node.api.admin.scans import OFFSET_MAX
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
-from node.base.rpc.fan_out import ask_each
-from node.base.rpc.field_masks import refuse_unknown_fields
 from node.base.rpc.paging import after_of, page_size, token_of
-from node.delivery.dead_letters.selection import SELECTED_RECORDS_MAX, encode_arguments
 from node.log.placement.dedication import dedicate
 from node.log.placement.pending_replication import PendingReplication
 from node.store.metadata.catalog_access import CatalogAccess, found, public_reason
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.public_rows import operation_message
-from node.store.metadata.read_only import require_writable
 from node.store.metadata.shared.moving import refuse_replica_change
-from node.store.metadata.topics.model import Topic
 from quorumq.v1 import admin_pb2 as pb
 
 WAIT_MS_MAX = 60_000
 _HELLO_TIMEOUT_S = 2.0
 _CANCELLABLE = (*EMPTYING, OperationKind.REDRIVE)
-REDRIVE_BYTES_MAX = 16_384  # of a request: the catalog keeps it for a day
-_KNOWS_SELECTIONS = peer_method("redrive.knows_selections", Empty, Empty)
-_PROBE_TIMEOUT_S = 0.5
 
 
 class AdminOperations:
-    """`seen`: the cluster as the controller's leader sees it (cluster.py)."""
+    """`seen` returns the cluster as the controller's leader sees it."""
 
     def __init__(
         self,
@@ -56,16 +44,13 @@ class AdminOperations:
         access: CatalogAccess,
         *,
         seen: Callable[[Deadline], Awaitable[pb.GetClusterResponse]],
-        moves: MoveChecks,
         replication: PendingReplication,
     ) -> None:
         self._replication = replication
-        self._moves = moves
         self._cluster = cluster
         self._router = router
         self._access = access
         self._seen = seen
-        cluster.calls.serve(_KNOWS_SELECTIONS, _confirm)
 
     # --- nodes -----------------------------------------------------------------------------------
 
@@ -84,13 +69,13 @@ class AdminOperations:
         # The operation waits only for the replicas that topics are known to lack.
         await self._replication.raise_due(deadline)
         start = c.StartOperation(kind=OperationKind.ADD_NODE, node_id=request.node_id)
-        return pb.AddNodeResponse(operation=await self._start(start, deadline))
+        return pb.AddNodeResponse(operation=await self.start(start, deadline))
 
     async def _hello(
         self, request: pb.AddNodeRequest, member: Member | None, deadline: Deadline
     ) -> c.Announcement | None:
-        """Who is at the endpoint; None if nobody answers and a member is known to be there. Raises
-        RequestRefused BAD_REQUEST."""
+        """Returns the identity of the node at the endpoint, or None if that is a member which does
+        not answer. Raises RequestRefused BAD_REQUEST."""
         endpoint = request.peer_endpoint
         if not endpoint:
             raise bad_request("peer_endpoint", "is empty")
@@ -112,8 +97,8 @@ class AdminOperations:
         return announced
 
     def _refuse_another(self, member: Member) -> None:
-        """A member that is silent may have lost its disk and come back; one that is heard of is
-        another node. Raises RequestRefused ALREADY_EXISTS."""
+        """Raises ALREADY_EXISTS if the member is alive, because the new node then has a duplicate
+        id. A silent member may be the same node with a new disk."""
         workers = self._access.catalog.workers_of(member.node_id)
         if any(self._cluster.is_alive(worker.node_id) for worker in workers):
             raise RequestRefused(
@@ -126,11 +111,11 @@ class AdminOperations:
         if request.cancel:
             return pb.DrainNodeResponse(operation=await self._cancel(request.node_id, deadline))
         start = c.StartOperation(kind=OperationKind.DRAIN_NODE, node_id=request.node_id)
-        return pb.DrainNodeResponse(operation=await self._start(start, deadline))
+        return pb.DrainNodeResponse(operation=await self.start(start, deadline))
 
     async def _cancel(self, node_id: int, deadline: Deadline) -> pb.Operation:
-        """The node takes part again. Of one that is removed already, only the operation ends.
-        Raises RequestRefused NODE_NOT_FOUND, OPERATION_CONFLICT."""
+        """Returns a node to service. If it was removed already, only the operation ends. Raises
+        RequestRefused NODE_NOT_FOUND or OPERATION_CONFLICT."""
         await self._access.current(deadline)
         await self._access.command(lambda: self._cancel_command(node_id), c.Done, deadline)
         last = self._last_emptying(node_id)
@@ -155,9 +140,11 @@ class AdminOperations:
         return next((row for row in rows if row.kind in EMPTYING and row.node_id == node_id), None)
 
     async def remove_node(self, request: pb.RemoveNodeRequest, call: Call) -> pb.RemoveNodeResponse:
-        """A drained node goes when it is seen to hold nothing, a dead or forced one at once: its
-        replicas are then made anew elsewhere, which the operation waits for. Without force only a
-        node goes that was silent for long, and with which nothing is lost."""
+        """Removes a drained node once it holds nothing, and a dead or forced one at once.
+
+        The operation waits until its replicas are rebuilt elsewhere. Without `force`, a node counts
+        as dead only after a long silence, and if no partition loses its majority.
+        """
         deadline = Deadline.of(call)
         node_id, force = request.node_id, request.force
         check_within("node_id", node_id, 1, NODE_ID_MAX)
@@ -178,10 +165,10 @@ class AdminOperations:
             force=force,
             incarnation=member.incarnation if member is not None else "",
         )
-        return pb.RemoveNodeResponse(operation=await self._start(start, deadline))
+        return pb.RemoveNodeResponse(operation=await self.start(start, deadline))
 
     async def _check_removable(self, member: Member, deadline: Deadline) -> None:
-        """Of a node that is not drained. Raises RequestRefused NO_LEADER, OPERATION_CONFLICT."""
+        """Raises NO_LEADER or OPERATION_CONFLICT unless an undrained node can be removed safely."""
         seen = await self._seen(deadline)
         if not seen.HasField("controller"):
             raise RequestRefused("NO_LEADER", "the controller's leader does not answer")
@@ -229,91 +216,13 @@ class AdminOperations:
             owner=topic.number,
             partition=request.partition,
         )
-        return pb.MoveReplicaResponse(operation=await self._start(start, deadline))
-
-    async def redrive(
-        self, request: pb.RedriveRequest, call: Call, authorship: bytes
-    ) -> pb.RedriveResponse:
-        """Carried out by RedriveCoordinator. Raises RequestRefused: also when the source
-        that is named is no more, unless its dead letters are to be deleted."""
-        deadline = Deadline.of(call)
-        # A filter that this node does not know would widen the redrive.
-        refuse_unknown_fields(request, "request")
-        if request.HasField("selection"):
-            topic = await self._selected_topic(request, deadline)
-        else:
-            topic = await self._access.topic(request.dead_letter_topic, None, deadline)
-        require_writable(self._access.catalog, topic.number)
-        wanted = pb.RedriveRequest()
-        wanted.CopyFrom(request)
-        wanted.dead_letter_topic = topic.name
-        if request.source_topic:
-            wanted.source_topic = full_name(request.source_topic)
-        elif request.source_subscription:
-            raise bad_request("source_topic", "is required with source_subscription")
-        # A redrive that does not write to the source needs no right on it, and must not reveal
-        # whether it exists.
-        is_hidden = not call.may_list(wanted.source_topic, request.source_subscription or None)
-        is_checked = not (request.discard or is_hidden)
-        if request.source_subscription and is_checked:
-            wanted_id = request.source_subscription_id or None
-            await self._access.subscription(
-                request.source_topic, request.source_subscription, wanted_id, deadline
-            )
-        elif request.source_topic and is_checked:
-            await self._access.topic(request.source_topic, None, deadline)
-        steps_total = await self._moves.prepare(topic, wanted, deadline)
-        if wanted.ByteSize() > REDRIVE_BYTES_MAX:
-            text = (
-                f"has {wanted.ByteSize()} bytes with all filters, {REDRIVE_BYTES_MAX} are allowed"
-            )
-            raise bad_request("key", text)
-        start = c.StartOperation(
-            kind=OperationKind.REDRIVE,
-            owner=topic.number,
-            arguments=encode_arguments(wanted) + authorship,
-            steps_total=steps_total,
-        )
-        return pb.RedriveResponse(operation=await self._start(start, deadline))
-
-    async def _selected_topic(self, request: pb.RedriveRequest, deadline: Deadline) -> Topic:
-        """Validates a selection and returns its dead-letter topic."""
-        selection = request.selection
-        refuse_unknown_fields(selection, "selection")
-        if request.dead_letter_topic:
-            raise bad_request("dead_letter_topic", "must be empty: name the topic in the selection")
-        if not selection.records and not selection.HasField("reason"):
-            raise bad_request("selection", "needs records or a reason")
-        check_within("selection.records", len(selection.records), 0, SELECTED_RECORDS_MAX)
-        topic = await self._access.topic(selection.dead_letter_topic, None, deadline)
-        for record in selection.records:
-            self._router.group_id(topic, record.partition)
-            check_within("selection.records.offset", record.offset, 0, OFFSET_MAX)
-        await ask_each(self._access.catalog.members(), self._check_knows_selections)
-        return topic
-
-    async def _check_knows_selections(self, member: Member) -> None:
-        """Rejects a selection during an upgrade. For nodes that are down, see selection.py."""
-        node_id = member.node_id
-        if node_id == self._cluster.node_id or not self._cluster.is_alive(node_id):
-            return
-        try:
-            await self._cluster.calls.ask(
-                node_id, _KNOWS_SELECTIONS, Empty(), timeout_s=_PROBE_TIMEOUT_S
-            )
-        except PeerError as error:
-            if error.code == "UNIMPLEMENTED":
-                raise RequestRefused(
-                    "FEATURE_NOT_ENABLED",
-                    f"node {node_id} runs an older version that cannot redrive a selection:"
-                    " upgrade it, then try again",
-                    feature="redrive_selection",
-                ) from error
+        return pb.MoveReplicaResponse(operation=await self.start(start, deadline))
 
     async def recover_partition(
         self, request: pb.RecoverPartitionRequest, call: Call
     ) -> pb.RecoverPartitionResponse:
-        """What may be lost is noted first; of the controller's group when it can note it again."""
+        """Records the possible loss in the catalog before it recovers a partition. For the
+        controller, that is possible only afterwards."""
         deadline = Deadline.of(call)
         lost_nodes = tuple(request.lost_node_ids)
         group_id = CONTROLLER_GROUP_ID
@@ -349,7 +258,7 @@ class AdminOperations:
             raise RequestRefused("NODE_NOT_FOUND", f"the cluster has no node {node_id}")
         return member
 
-    async def _start(self, start: c.StartOperation, deadline: Deadline) -> pb.Operation:
+    async def start(self, start: c.StartOperation, deadline: Deadline) -> pb.Operation:
         reply = await self._access.command(lambda: start, c.OperationStarted, deadline)
         return operation_message(self._operation(reply.operation_id))
 
@@ -426,7 +335,3 @@ class AdminOperations:
         return pb.ListOperationsResponse(
             operations=map(operation_message, rest[:size]), next_page_token=token
         )
-
-
-async def _confirm(request: Empty) -> Empty:
-    return request

@@ -16,10 +16,16 @@ from node.api.access.rules import (
     admin_or,
     denied,
 )
-from node.api.auth.messages import ENTRIES_MAX, acl_entries, acl_entry, acl_rules, quota_change
+from node.api.auth.messages import (
+    ENTRIES_MAX,
+    acl_entries,
+    acl_entry,
+    acl_rules,
+    quota_change,
+    scram_iterations,
+)
 from node.api.auth.permissions import ALL_TOPICS, Action, AuthMethod, Permission
 from node.api.auth.scram import SHA_256, SHA_512, SaltedPassword
-from node.api.auth.scram_admin import scram_iterations
 from node.api.auth.service import SecurityAdmin
 from node.api.context import RequestContext
 from node.base.rpc.errors import ignoring

@@ -13,11 +13,11 @@ from node.api.admin.definitions import TopicDefinitions
 from node.api.admin.history.service import AdminHistory
 from node.api.admin.leaders import AdminLeaders
 from node.api.admin.listings import AdminListings
-from node.api.admin.moves import MoveChecks
 from node.api.admin.operations import AdminOperations
 from node.api.admin.partitions import AdminPartitions
 from node.api.admin.placement import AdminPlacement
 from node.api.admin.ranking import Ranking
+from node.api.admin.redrives import AdminRedrives
 from node.api.admin.statistics import AdminStatistics
 from node.api.admin.trace.operations import TraceOperations
 from node.api.admin.trace.service import AdminTraces
@@ -76,10 +76,10 @@ class AdminService:
         self.metadata = MetadataService(cluster, router, access)
         self.topology = Topology(cluster, router, access)
         self.cluster = AdminCluster(cluster, router, access, disk=disk, limits=limits)
-        moves = MoveChecks(router, access, subscription_views)
         self.operations = AdminOperations(
-            cluster, router, access, seen=self.cluster.seen, moves=moves, replication=replication
+            cluster, router, access, seen=self.cluster.seen, replication=replication
         )
+        self.redrives = AdminRedrives(cluster, router, access, subscription_views, self.operations)
         self.partitions = AdminPartitions(cluster, router, access, offsets=offsets, views=views)
         self.placement = AdminPlacement(cluster, router, access, topics=self.topics, disk=disk)
         self.definitions = TopicDefinitions(

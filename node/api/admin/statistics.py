@@ -10,12 +10,11 @@ import asyncio
 import logging
 from collections.abc import Callable, Container, Sequence
 from dataclasses import fields
-from functools import partial
 from typing import NamedTuple, TypeVar
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster.api import Cluster, PeerError, peer_method
+from cluster.api import Cluster, PeerError, PeerMethod, peer_method
 from cluster.tasks import TaskGroup
 from node.api.admin.cluster_sample import (
     ITEMS_PER_TURN,
@@ -42,6 +41,7 @@ from node.store.replica.instance_sizes import Figure
 from node.store.shared.largest import LargestInstances
 from node.store.storage.disk_watch import DiskRoom
 from node.v1 import monitoring_pb2 as own
+from quorumq.channel import Q
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import queues_pb2
 
@@ -168,9 +168,8 @@ class AdminStatistics:
         parts = [sample, await self._sample_omitted(names, sample, node_ids, call)]
         if not by_rate:
             request = own.LargestTopics(by_backlog=order == queues_pb2.LIST_ORDER_BACKLOG)
-            ask = partial(self._cluster.calls.try_ask, method=_LARGEST, request=request)
-            answers = await ask_each(node_ids, lambda one: ask(one, timeout_s=deadline.left_s()))
-            parts.append(await merge_samples(self._router, filter(None, answers), only=()))
+            answers = await self._gather(node_ids, _LARGEST, request, deadline.left_s())
+            parts.append(await merge_samples(self._router, answers, only=()))
         return ClusterSample(
             topics=[one for part in parts for one in part.topics],
             subscriptions=[one for part in parts for one in part.subscriptions],
@@ -216,9 +215,8 @@ class AdminStatistics:
         if not (topics := [topic for topic in found if topic is not None]):
             return ClusterSample()
         request = own.SampledTopics(numbers=[topic.number for topic in topics])
-        ask = partial(self._cluster.calls.try_ask, method=_SAMPLE_OF, request=request)
-        samples = await ask_each(node_ids, lambda one: ask(one, timeout_s=_SAMPLE_TIMEOUT_S))
-        return await merge_samples(self._router, filter(None, samples), topics)
+        samples = await self._gather(node_ids, _SAMPLE_OF, request)
+        return await merge_samples(self._router, samples, topics)
 
     def _sampler(self) -> LeaderSampler:
         return LeaderSampler(self._cluster, self.instances)
@@ -306,6 +304,7 @@ class AdminStatistics:
         return self._cached
 
     def _shape(self, node_ids: Sequence[int]) -> tuple[int, ...]:
+        """Returns a value that changes when topics, subscriptions or live nodes come or go."""
         catalog = self._router.catalog
         return (
             *(catalog.numbers.next_topic, catalog.numbers.next_subscription),
@@ -323,7 +322,7 @@ class AdminStatistics:
         shape = self._shape(node_ids)
         taken_at = asyncio.get_running_loop().time()
         try:
-            samples = await ask_each(node_ids, self._sample_of)
+            samples = await self._gather(node_ids, _SAMPLE, Empty())
             sample = await merge_samples(self._router, samples)
             if previous is not None and 0 < taken_at - previous.taken_at <= _RATE_SPAN_S_MAX:
                 await add_rates(sample, previous.sample, taken_at - previous.taken_at)
@@ -332,10 +331,19 @@ class AdminStatistics:
         except Exception:  # A failed task would stop the node, which statistics must never do.
             logger.exception("sampling the partitions for GetStatistics failed")
 
-    async def _sample_of(self, node_id: int) -> own.LeaderSample:
+    async def _gather(
+        self,
+        node_ids: Sequence[int],
+        method: PeerMethod[Q, own.LeaderSample],
+        request: Q,
+        timeout_s: float = _SAMPLE_TIMEOUT_S,
+    ) -> list[own.LeaderSample]:
         """The partitions of a node that does not answer are missing from `reported_partitions`."""
-        sample = await self._cluster.calls.try_ask(node_id, _SAMPLE, Empty(), _SAMPLE_TIMEOUT_S)
-        return sample or own.LeaderSample()
+        calls = self._cluster.calls
+        answers = await ask_each(
+            node_ids, lambda one: calls.try_ask(one, method, request, timeout_s)
+        )
+        return [sample for sample in answers if sample is not None]
 
 
 async def _kept(items: Sequence[T], is_kept: Callable[[T], bool]) -> list[T]:

@@ -131,6 +131,7 @@ class Authenticator:
         """
         begun_before = self._refreshes_begun
         async with self._refreshing:
+            # Only a refresh that began after this call shows all earlier changes.
             if self._last_refresh <= begun_before:
                 self._refreshes_begun += 1
                 self._is_fresh = await self._access.fresh(Deadline(FRESH_S))

@@ -83,7 +83,16 @@ def exchange_place(resource: str) -> Place:
 
 
 class ForwardIndex:
-    """Does its work in short turns. `changes` rises whenever an answer may have changed."""
+    """Maps each place to the forwards that lead to it, and keeps that up to date in short turns.
+
+    A place is *covered* if a deny pattern names it, or if it was *reached* by a route from a
+    covered one. Two kinds of work visit covered places. An *update* follows one changed catalog
+    row. A *scan* visits all places of one pattern, or all that the catalog has in memory, after a
+    new deny entry or policy. Until the first scans after a start have ended, the index is
+    incomplete and `is_loading` is true.
+
+    `changes` rises whenever an answer may have changed.
+    """
 
     def __init__(self, catalog: TopicCatalog) -> None:
         self.changes = 0
@@ -115,6 +124,7 @@ class ForwardIndex:
         return bool(scans) and not scans.isdisjoint((_ENTRIES, _IN_MEMORY, *rules.unreadable))
 
     def may_lack_sources(self, rules: DenyRules, target: Place) -> bool:
+        """Returns whether a new policy forwards to the target, and its scan has not ended."""
         if target not in self._new_targets:
             return False
         return any(name in self._scans for name in (_IN_MEMORY, *rules.unreadable))

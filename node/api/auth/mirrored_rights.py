@@ -103,7 +103,8 @@ class StandbyAuthorizer(Authorizer):
         return self._for_row(self._catalog.object_by_name(GROUP_KIND, object_name(key)))
 
     def _for_row(self, row: object) -> Authorizer:
-        """Takes None for a resource of this cluster's own that has no row."""
+        """Returns an authorizer with the entries that apply to a catalog row. None stands for a
+        resource of this cluster that has no row."""
         if not self._is_confining():
             return self._all
         mirrors = frozenset(one.number for one in self._catalog.mirrors_of(row))
@@ -114,7 +115,8 @@ class StandbyAuthorizer(Authorizer):
 
 
 def _applies(catalog: TopicCatalog, mirrors: frozenset[int], entry: StoredAcl) -> bool:
-    """One of several mirrors of a source may copy the rights for all of them."""
+    """Returns whether an entry applies to a resource that these mirrors copy. One of several
+    mirrors of a source may copy the rights for all of them."""
     sources = {one.peer_cluster_id for one in catalog.mirrors_of(entry)}
     if not sources or any(catalog.mirrors[one].peer_cluster_id in sources for one in mirrors):
         return True

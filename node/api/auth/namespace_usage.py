@@ -91,11 +91,10 @@ class NamespaceUsage:
             return 0
         try:
             store = local.store
-            size = (
-                store.sizes.total(namespace)
-                if isinstance(store, SharedStore)
-                else store.stored_bytes()
-            )
+            if isinstance(store, SharedStore):
+                size = store.sizes.total(namespace)
+            else:
+                size = store.stored_bytes()
             return size // max(1, len(group.replicas))
         except StorageError:
             return 0  # Reads report and repair the damaged index row.

@@ -6,19 +6,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
-from node.store.metadata.security.model import Action
-
-__all__ = [
-    "ALL_SUBSCRIPTIONS",
-    "ALL_TOPICS",
-    "ANONYMOUS",
-    "ROOT_NAME",
-    "Action",
-    "AuthMethod",
-    "Channel",
-    "Permission",
-    "Principal",
-]
+from node.store.metadata.security.model import Action as Action
 
 ROOT_NAME = "root"
 ALL_TOPICS = "*/*"

@@ -82,7 +82,8 @@ class RoutedDenies:
                 yield topic_filter
 
     def _search(self, rules: DenyRules, resource: str, is_outbound: bool) -> bool:
-        """Walks against the routes. It assumes the worst of too many sources."""
+        """Searches breadth-first from the resource back to its sources, for one that is denied.
+        With more than FORWARDING_BINDINGS_MAX sources, it assumes that one is."""
         catalog, forwards = self._catalog, forwards_of(self._catalog)
         # Mirrored routes feed nothing but copies.
         is_copy = is_standing_by(catalog, catalog.topic_by_name(resource))
@@ -131,6 +132,7 @@ class RoutedDenies:
     def _forwarded(
         self, step: _Step, keys: Iterable[str | None], seen: set[object]
     ) -> Iterator[_Step]:
+        """Yields the queues and exchanges that forward to a place with one of these keys."""
         by_key = forwards_of(self._catalog).leading_to(step.place)
         binding = step.route if isinstance(step.route, StoredBinding) else None
         for key in keys:
@@ -173,6 +175,7 @@ class RoutedDenies:
         return by_place.get(place, ())
 
     def _lets_in(self, inbound: _Inbound, binding: StoredBinding | None, is_copy: bool) -> bool:
+        """Returns whether a denied MQTT topic passes both the mapping and the binding."""
         target, (mapped, denied) = inbound
         if target.exchange and not is_copy and awaits_promotion(self._catalog, target.row):
             return False

@@ -11,8 +11,8 @@ from cluster.controller.commands import CatalogCommand, Done
 from node.api.auth import messages, scram
 from node.api.auth.access_keys import new_access_key
 from node.api.auth.imported_hashes import SaltedHash
+from node.api.auth.messages import verifier_change
 from node.api.auth.namespace_usage import NamespaceUsage
-from node.api.auth.scram_admin import verifier_change
 from node.api.auth.tokens import digest_of, new_token
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, check_within

@@ -2,34 +2,69 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
+from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
 from node.api.context import RequestContext
-from node.api.events.administration import administrative_events
 from node.api.events.requests import find_target, named_in, part_of_topic
-from node.api.events.settings import describe_difference, own_limits
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each
 from node.log.events.service import EventLog
 from node.log.events.writer import WAIT_S
 from node.store.metadata.catalog_access import CatalogAccess
-from node.store.metadata.events.model import NOT_COUNTED, EventCaller, EventResource, StoredEvent
+from node.store.metadata.events.model import (
+    NOT_COUNTED,
+    EventCaller,
+    EventResource,
+    Scope,
+    StoredEvent,
+)
+from node.store.metadata.events.names import topic_resource
 from node.store.metadata.events.resources import Target
 from node.store.metadata.objects.model import QUEUE_KIND
+from node.store.metadata.policies.precedence import QUEUE_FIELDS, TOPIC_LIMITS
+from node.store.metadata.public_rows import topic_config
+from node.store.metadata.topics.model import RETAINED_TOPIC, SHARED_TOPIC
+from node.store.metadata.topics.subscription_settings import with_defaults
+from node.v1.definitions_pb2 import RenameStreamRequest
 from node.v1.event_log_pb2 import MessageCount
 from node.v1.objects_pb2 import AuditedObject
-from quorumq.v1 import admin_pb2, queues_pb2
+from quorumq.v1 import (
+    admin_pb2,
+    mirrors_pb2,
+    mqtt_pb2,
+    policies_pb2,
+    queues_pb2,
+    routing_pb2,
+    schedules_pb2,
+    security_pb2,
+    transactions_pb2,
+)
 from quorumq.v1.messaging_pb2 import SETTLEMENT_OUTCOME_SETTLED
 
 R = TypeVar("R")
+
+_LIMITS = frozenset(
+    (
+        *QUEUE_FIELDS,
+        *TOPIC_LIMITS,
+        *("retention_consumed", "retention_keeps_backlog", "replication_factor"),
+        *("compaction", "compaction_lag_ms", "tombstone_retention_ms"),
+        *("record_bytes_max", "batch_bytes_max", "dedup_window_count", "dedup_window_ms"),
+        *("failed_attempts_max", "dead_letter_topic", "dead_letter_expired", "lease_ms"),
+        *("subject_filter", "filter", "selector"),
+    )
+)
+
+_CLUSTER = EventResource(Scope.CLUSTER)
 
 
 class _Effect(Enum):
@@ -107,7 +142,7 @@ class ChangeEvents:
                     self.log.add(replace(event, caller=caller))
             raise
         events = [await self._after(before, response) for before in resources]
-        events += administrative_events(operation, request, response, context)
+        events += _administrative_events(operation, request, response, context)
         deadline = Deadline(min(WAIT_S, Deadline.of(context).left_s()))
         for event in filter(None, events):
             await self.log.record(replace(event, caller=caller), deadline.left_s())
@@ -145,7 +180,7 @@ class ChangeEvents:
                     return event
                 return replace(event, messages=max(0, after.passed - before.count.passed))
             case _Effect.ALTERS if target and current and current != target:
-                detail = describe_difference(own_limits(target), own_limits(current))
+                detail = describe_difference(_own_limits(target), _own_limits(current))
                 return replace(event, detail=detail) if detail else None
         return None
 
@@ -199,3 +234,83 @@ def _removed(response: object) -> int | None:
         case admin_pb2.CancelRecordsResponse():
             return sum(one.outcome == SETTLEMENT_OUTCOME_SETTLED for one in response.results)
     return None
+
+
+def _own_limits(target: Target) -> dict[str, object]:
+    """Returns the limits of the target and its topic, without those of the cluster's policies."""
+    values = _values(topic_config(target.topic))
+    if (row := target.subscription) is not None:
+        config = with_defaults(row.kind, row.settings)
+        values |= _values(config) | _values(config.declared) | _values(config.policy)
+    return {name: value for name, value in values.items() if name in _LIMITS}
+
+
+def describe_difference(old: Mapping[str, object], new: Mapping[str, object]) -> str:
+    changed = [name for name in sorted({*old, *new}) if old.get(name) != new.get(name)]
+    return ", ".join(f"{n}: {old.get(n, 'unset')} -> {new.get(n, 'unset')}" for n in changed)
+
+
+def _describe_fields(message: Message) -> str:
+    return ", ".join(f"{name}={value}" for name, value in _values(message).items())
+
+
+def _values(message: Message) -> dict[str, object]:
+    return MessageToDict(message, preserving_proto_field_name=True)
+
+
+def _administrative_events(
+    operation: str, request: Message, response: Any, context: RequestContext
+) -> Iterator[StoredEvent]:
+    """Yields the events of a successful change that concerns no single queue or topic."""
+    match request:
+        case policies_pb2.SetPolicyRequest(validate_only=False, policy=policy):
+            detail = f"pattern={policy.pattern}, {_describe_fields(policy.settings)}"
+            yield _policy_event(operation, policy, detail)
+        case policies_pb2.DeletePolicyRequest(validate_only=False) if response.existed:
+            yield _policy_event(operation, request, "its limits no longer apply")
+        case routing_pb2.DeleteExchangeRequest() if response.existed:
+            namespace = context.resolve_namespace(request.namespace)
+            exchange = EventResource(Scope.EXCHANGE, namespace, request.name)
+            yield StoredEvent(operation, exchange, deleted=True)
+        case mqtt_pb2.DeleteRetainedMessagesRequest() if response.deleted_count:
+            topic = topic_resource(f"{request.namespace}/{RETAINED_TOPIC}")
+            yield StoredEvent(operation, topic, messages=response.deleted_count)
+        case mqtt_pb2.DeleteMqttMappingRequest(mapping=mapping) if response.existed:
+            resource = EventResource(Scope.NAMESPACE, mapping.namespace)
+            yield StoredEvent(operation, resource, detail=_describe_fields(mapping))
+        case schedules_pb2.CancelScheduleRequest() if response.existed:
+            resource = EventResource(Scope.NAMESPACE, context.resolve_namespace(request.namespace))
+            yield StoredEvent(operation, resource, detail=f"schedule {request.schedule_id}")
+        case RenameStreamRequest() if response and request.name != request.new_name:
+            yield StoredEvent(operation, topic_resource(request.name), detail="it got another name")
+        case admin_pb2.RedriveRequest(dry_run=False):
+            verb = "discards" if request.discard else "moves"
+            detail = f"operation {response.operation.operation_id} {verb} dead letters"
+            yield StoredEvent(operation, topic_resource(response.operation.topic), detail=detail)
+        case admin_pb2.RecoverPartitionRequest():
+            detail = f"partition {request.partition} may have lost its latest records"
+            topic = topic_resource(context.qualify(request.topic)) if request.topic else _CLUSTER
+            yield StoredEvent(operation, topic, detail=detail)
+        case admin_pb2.DeleteTopicRequest() if request.name == SHARED_TOPIC:
+            yield StoredEvent(operation, _CLUSTER, detail="all topics of the lost shared groups")
+        case security_pb2.DeleteUserRequest() if response.deleted_mqtt_sessions:
+            detail = f"user {request.name}, with its MQTT sessions"
+            yield StoredEvent(operation, _CLUSTER, detail=detail)
+        case security_pb2.SetQuotaRequest():
+            yield StoredEvent(operation, _CLUSTER, detail=_describe_fields(request.quota))
+        case (
+            admin_pb2.DeleteSetAsideRequest()
+            | admin_pb2.RemoveNodeRequest(force=True)
+            | mirrors_pb2.PromoteMirrorRequest()
+            | mirrors_pb2.DeleteMirrorRequest()
+            | transactions_pb2.AbortTransactionRequest()
+        ):
+            yield StoredEvent(operation, _CLUSTER, detail=_describe_fields(request))
+
+
+def _policy_event(
+    operation: str, named: policies_pb2.Policy | policies_pb2.DeletePolicyRequest, detail: str
+) -> StoredEvent:
+    resource = EventResource(Scope.POLICY, named.namespace, named.name)
+    prefix = "operator policy; " if named.is_operator else ""
+    return StoredEvent(operation, resource, policy=named.name, detail=prefix + detail)

@@ -98,7 +98,7 @@ class EventReader:
             return
         error = Error()
         error.CopyFrom(refused.error)
-        error.message += f"; {_story(event)}"
+        error.message += f"; {_describe_deletion(event)}"
         raise RequestRefused.from_error(error) from None
 
     def _deletion(self, request: Message, context: RequestContext) -> StoredEvent | None:
@@ -216,7 +216,7 @@ def _shown(event: StoredEvent, context: RequestContext) -> pb.Event:
     )
 
 
-def _story(event: StoredEvent) -> str:
+def _describe_deletion(event: StoredEvent) -> str:
     at = datetime.fromtimestamp(event.at_ms / 1000, UTC)
     who = event.caller.principal or "the broker"
     text = f"{who} deleted it at {at:%Y-%m-%d %H:%M:%S} UTC"

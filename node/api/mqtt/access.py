@@ -185,7 +185,9 @@ async def admit_will(
             return
         stored.author.name = will.owner
         stored.author.method = AuthMethod.PASSWORD
-    await admission.catch_up()  # The revocation that ended the connection may not be here yet.
+    await (
+        admission.refresh_rights()
+    )  # The revocation that ended the connection may not be here yet.
     context = author_context(admission, stored.author, stored.user_number)
     context.namespace = will.namespace
     access = MqttAccess(admission, usage, router, context, will.client_id)

@@ -45,7 +45,7 @@ class StreamRenamingApi:
         return is_renamed
 
     async def _check_rights(self, request: RenameStreamRequest, context: RequestContext) -> None:
-        await self._admission.catch_up()
+        await self._admission.refresh_rights()
         topic = require_topic(self._admission.catalog, request.name, None)
         pace = WorkPace()
         for cost_us in check_renaming(self._admission, topic, request.new_name, context):

@@ -10,8 +10,7 @@ from node.api.access.authors import author_of
 from node.api.access.rules import denied, missing_right
 from node.api.auth.permissions import ALL_TOPICS, Action, Permission
 from node.api.context import RequestContext
-from node.api.events.changes import caller_of
-from node.api.events.settings import describe_difference
+from node.api.events.changes import caller_of, describe_difference
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import PacedItems

@@ -10,8 +10,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from node.api.access.admission import AS_REFUSALS, Admission
-from node.api.access.rules import CONSUME
-from node.api.access.sessions import own_session
+from node.api.access.rules import CONSUME, own_session
 from node.api.access.ticket import Ticket
 from node.api.auth.permissions import Action, Permission
 from node.api.auth.quotas import Traffic

@@ -1,5 +1,7 @@
-"""Handlers of services as handlers of a grpc.aio server: codecs, statuses, and how many calls there
-may be at a time."""
+"""Adapts the handlers of the broker API to grpc.aio.
+
+It decodes requests within limits, turns errors into statuses, and bounds the concurrent calls.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +45,7 @@ class GrpcAdapter:
         self.cluster_id = ""  # as GetMetadata reports it; set before the server starts
 
     def generic_handlers(self, handlers: Mapping[str, Handler]) -> list[grpc.GenericRpcHandler]:
-        """One of each service in `handlers`, which are by path."""
+        """Groups the handlers, which are given by path, into one for each service."""
         services: dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]] = {}
         for path, handler in with_legacy_clients(handlers).items():
             _, service, name = path.split("/")
@@ -69,9 +71,8 @@ class GrpcAdapter:
             return grpc.stream_stream_rpc_method_handler(self._server_stream(handler), None, encode)
         return grpc.unary_stream_rpc_method_handler(self._server_stream(handler), None, encode)
 
-    # A call is aborted when its handler's exception is forgotten, and so is the request. gRPC keeps
-    # what `abort` raises in a cycle, with all that can be reached from there: refused requests of
-    # many megabytes waited for the garbage collector like that.
+    # Each wrapper aborts only after it has dropped the exception and the request. gRPC keeps what
+    # `abort` raises in a reference cycle, so a large request would stay until the next collection.
 
     def _unary(self, handler: Handler) -> Callable[..., Any]:
         function = handler.function
@@ -152,9 +153,9 @@ class GrpcAdapter:
             raise RequestRefused("BAD_REQUEST", text) from error
 
     async def fall_quiet(self, *, within_s: float) -> None:
-        """Returns when no call has begun for a moment, or the time is up. A gRPC server that is
-        stopped cancels the calls that it has not looked at yet: their callers would not know that
-        nothing was done."""
+        """Returns when no call has begun for a moment, or the time is up. A stopping gRPC server
+        cancels the calls that it has not dispatched, whose callers cannot tell that nothing was
+        done."""
         loop = asyncio.get_running_loop()
         until, seen = loop.time() + within_s, -1
         while seen != self._begun and loop.time() < until:
@@ -208,7 +209,7 @@ def _decoding(method: Method[Any, Any], request: bytes) -> Steps[Any]:
 
 
 def _longest_list(message: Message) -> tuple[int, str]:
-    """How many items it has, and its field's name. Lists within lists are not looked at."""
+    """Returns the length and the name of the longest list, ignoring lists within lists."""
     longest = 0, ""
     for field, value in message.ListFields():
         if isinstance(value, Message):

@@ -1,9 +1,9 @@
-"""How a node ends a call whose client does not read.
+"""Ends a gRPC call whose client has stopped reading.
 
-gRPC has no way to do so: a status waits behind the data that the client does not take, and so does
-all their memory. But a call is reset when nobody refers to it any more. Two tasks of grpc.aio do:
-the one that runs the handler, and the one that started it and waits for the client's end. (And
-the server refers to the latest call, until another one comes.)
+gRPC offers no way to do so, because a status waits behind the unread data. It does reset a call to
+which nothing refers any more. Two tasks of grpc.aio hold a reference: the handler's, and its
+*starter*, which waits for the client's end. This module cancels both. The server also refers to its
+latest call until another one arrives.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ _starters: WeakKeyDictionary[Task, ref[Task]] = WeakKeyDictionary()
 
 
 def note_starters(loop: asyncio.AbstractEventLoop) -> None:
-    """From now on it is known which task started the handler of a gRPC call."""
+    """Installs a task factory that records the starter of each handler."""
     loop.set_task_factory(_new_task)  # type: ignore[arg-type] # its stub asks for other generics
 
 
 def end_call(handler: Task) -> None:
-    """Its client sees CANCELLED, after what it was sent before. Nobody may keep `handler`: a task
-    that has ended still refers to its call."""
+    """Makes the client see CANCELLED after the data sent so far. The caller must not keep
+    `handler`, because a finished task still refers to its call."""
     handler.cancel()
     starter = _starters.get(handler)
     task = starter() if starter is not None else None

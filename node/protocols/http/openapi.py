@@ -9,7 +9,7 @@ from node.protocols.http.data_schemas import COUNT, DATA_SCHEMAS, ENCODING, PART
 from node.protocols.http.exchange import BODY_BYTES_MAX, PREFIX, Exchange, JsonEndpoint, JsonReply
 from node.protocols.http.json_input import JsonObject
 from node.protocols.http.proto_schemas import ProtoSchemas, integer_schema, schema_reference
-from node.protocols.http.read_query import (
+from node.protocols.http.reading import (
     PAGE_BYTES,
     PAGE_BYTES_MAX,
     PAGE_RECORDS,

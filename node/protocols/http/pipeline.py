@@ -38,10 +38,10 @@ class RequestPipeline:
     """Guards, serves, answers and counts requests."""
 
     def __init__(
-        self, server: HttpServer, sessions: BrowserSessions, foreign: ManagementApi
+        self, server: HttpServer, sessions: BrowserSessions, management: ManagementApi
     ) -> None:
-        self._foreign = foreign
-        self._foreign_route: object = None
+        self._management = management
+        self._management_route: object = None
         self._server = server
         self._sessions = sessions
         self._counters = server.node.counters
@@ -62,8 +62,8 @@ class RequestPipeline:
                 endpoint.method, PREFIX + endpoint.path, _unreached, expect_handler=_expect_later
             )
             self._endpoints[route] = endpoint
-        self._foreign_route = application.router.add_route(
-            "*", self._foreign.route, _unreached, expect_handler=_expect_later
+        self._management_route = application.router.add_route(
+            "*", self._management.route, _unreached, expect_handler=_expect_later
         )
         files = StaticFiles(static_root)
         application.router.add_get("/{path:(?!api/).*}", files.respond)
@@ -80,8 +80,8 @@ class RequestPipeline:
         context = request_context(request, transport)
         transfer = BodyTransfer(self._server.budget, transport)
         await client_of(request).note_request(request, context)
-        if is_foreign := request.match_info.route is self._foreign_route:
-            endpoint = self._foreign.endpoint_of(request)
+        if is_management := request.match_info.route is self._management_route:
+            endpoint = self._management.endpoint_of(request)
         if endpoint is not None and (reinterpret := endpoint.credentials) is not None:
             given = context.credentials
             context.credentials = lambda: reinterpret(given())
@@ -96,7 +96,7 @@ class RequestPipeline:
             except ConnectionError:
                 raise asyncio.CancelledError from None
             except Exception as failure:  # Bugs are logged by refused_of.
-                response = self._error_response(failure, request if is_foreign else None)
+                response = self._error_response(failure, request if is_management else None)
             operation = endpoint.operation if endpoint else "other"
             self._counters.count_http(operation, response.status, loop.time() - begun_at)
             if await self._send(exchange, response):
@@ -156,7 +156,7 @@ class RequestPipeline:
             exchange.transfer.hold(len(body))
             return body
 
-    def _error_response(self, failure: Exception, foreign: web.Request | None) -> web.Response:
+    def _error_response(self, failure: Exception, management: web.Request | None) -> web.Response:
         headers = dict(_JSON_HEADERS)
         if isinstance(failure, web.HTTPMethodNotAllowed):
             headers["Allow"] = ", ".join(sorted(failure.allowed_methods))
@@ -165,8 +165,8 @@ class RequestPipeline:
             failure = HttpRefused(404, f"there is no such path; see {PREFIX}/openapi.json")
         refused = refused_of(failure)
         self._counters.count_error(refused.reason)
-        if foreign is not None:
-            reply = self._foreign.error_reply(foreign, refused)
+        if management is not None:
+            reply = self._management.error_reply(management, refused)
         else:
             document = {"error": to_json(refused.error)}
             reply = JsonReply(lambda: document, status=http_status(refused))

@@ -16,7 +16,7 @@ from node.protocols.http import json_input
 from node.protocols.http.exchange import Exchange, JsonEndpoint, JsonReply
 from node.protocols.http.json_input import UINT32_MAX, JsonObject
 from node.protocols.http.proto_json import LIST_ITEMS_MAX, to_json
-from node.protocols.http.read_query import (
+from node.protocols.http.reading import (
     MESSAGE_BYTES_MAX,
     PAGE_BYTES,
     PAGE_BYTES_MAX,

@@ -1,4 +1,4 @@
-"""Starts one worker process and follows it to its end."""
+"""Starts a worker process, follows it to its end, and keeps count of its restarts."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
 
 from prometheus_client.core import Metric
 
@@ -29,6 +30,13 @@ from node.server.workers.channel import (
 from node.server.workers.parent import CHANNEL_VARIABLE, PARENT_VARIABLE, WORKER_MODULE
 
 _METRICS_TIMEOUT_S = 4.0
+
+TICK_S = 1.0
+# Silence is counted in the supervisor's ticks, so that a pause of the whole machine is not silence.
+UNREADY_AFTER_TICKS = 5
+HUNG_AFTER_TICKS = 60
+_BACKOFF_S_MIN, _BACKOFF_S_MAX = 0.1, 10.0
+_STABLE_AFTER_S = 30.0
 
 
 def reap_orphans(worker_pids: Collection[int]) -> None:
@@ -137,3 +145,28 @@ class WorkerProcess:
             self._reported.set()
         elif isinstance(message, Failure):
             self.failure = message.error
+
+
+@dataclass(slots=True)
+class Slot:
+    """Holds a worker's state across its restarts. `process` is None while it waits to start."""
+
+    config: NodeConfig
+    is_retiring: bool
+    process: WorkerProcess | None = None
+    restarts: int = 0
+    _backoff_s: float = 0.0
+
+    @property
+    def is_ready(self) -> bool:
+        process = self.process
+        if process is None or (process.silent_ticks or 0) >= UNREADY_AFTER_TICKS:
+            return False
+        return process.status.is_ready
+
+    def next_backoff_s(self, ran_for_s: float) -> float:
+        """Counts a restart and returns its delay, which doubles while the runs are short."""
+        self.restarts += 1
+        doubled = 0.0 if ran_for_s >= _STABLE_AFTER_S else 2 * self._backoff_s
+        self._backoff_s = min(max(doubled, _BACKOFF_S_MIN), _BACKOFF_S_MAX)
+        return self._backoff_s

@@ -28,10 +28,8 @@ from node.protocols.http.monitoring import MonitoringPort
 from node.server.tls_setup import load_tls
 from node.server.workers import directories, ports
 from node.server.workers.channel import NodeReadiness, Roster
-from node.server.workers.metrics import combine, cumulative
-from node.server.workers.monitoring import NodePages
-from node.server.workers.process import WorkerProcess, reap_orphans
-from node.server.workers.slot import HUNG_AFTER_TICKS, TICK_S, Slot
+from node.server.workers.metrics import NodePages, combine, cumulative
+from node.server.workers.process import HUNG_AFTER_TICKS, TICK_S, Slot, WorkerProcess, reap_orphans
 from node.store.storage.folder import lock_folder, read_identity
 from node.store.storage.set_aside import find_set_aside
 

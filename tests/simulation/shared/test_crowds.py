@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from node.api.admin import moves
+from node.api.admin import redrives
 from node.messaging.queues.replicated.directory import QueueDirectory
 from node.store.metadata import catalog_access, survey
 from quorumq.v1 import admin_pb2 as pb
@@ -90,8 +90,8 @@ async def test_a_move_task_needs_no_right_on_the_cluster(s):
 
 @pytest.fixture
 def room_for_one_source(monkeypatch):
-    monkeypatch.setattr(moves, "SOURCES_BYTES_MAX", 20)
-    monkeypatch.setattr("node.api.admin.operations.REDRIVE_BYTES_MAX", 50)
+    monkeypatch.setattr(redrives, "SOURCES_BYTES_MAX", 20)
+    monkeypatch.setattr("node.api.admin.redrives.REDRIVE_BYTES_MAX", 50)
 
 
 @pytest.mark.longer

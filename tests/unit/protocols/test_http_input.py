@@ -16,7 +16,7 @@ from node.protocols.http.browser_guard import BrowserGuard
 from node.protocols.http.errors import http_status
 from node.protocols.http.json_input import DEPTH_MAX, VALUES_MAX, parse_body
 from node.protocols.http.proto_json import fill_message, to_json
-from node.protocols.http.read_query import parse_query
+from node.protocols.http.reading import parse_query
 from node.protocols.http.record_format import parse_record
 from quorumq.v1 import admin_pb2
 

@@ -13,8 +13,7 @@ from node.api.admin.trace.causes import (
     is_covered,
     outcome,
 )
-from node.api.admin.trace.transactions import prepared_waits, transaction_waits
-from node.api.admin.trace.waits import Subject, queue_waits
+from node.api.admin.trace.waits import Subject, prepared_waits, queue_waits, transaction_waits
 from node.base.records.batches import records_of
 from node.base.records.ingest import BYTES_LIMIT
 from node.delivery.dead_letters.provenance import (
@@ -76,7 +75,6 @@ class Inspection:
         local: LocalReplica,
         router: PartitionRouter,
         offset: int,
-        *,
         now_ms: int,
         find_leader: Callable[[str], QueueLeader | None],
     ) -> None:
@@ -321,10 +319,8 @@ class Inspection:
     async def _inspect_unsettled(
         self, delivery: pb.DeliveryTrace, subscription: Subscription, queue: Queue, stored: _Stored
     ) -> None:
-        settings, sessions = (
-            settings_with_policies(self._catalog, subscription),
-            dict(queue.sessions),
-        )
+        settings = settings_with_policies(self._catalog, subscription)
+        sessions = dict(queue.sessions)
         row_id, row = await _find_row(queue, self._offset)
         machine = self._local.store.machine
         if not row_id and not stored.addressee and is_excluded(settings, stored.record):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 
 from cluster.api import NotLeader
@@ -11,8 +12,7 @@ from cluster.interfaces import CorruptEntry, CorruptRow
 from cluster.worker_names import name_workers
 from node.api.admin.scans import STEP_S, ask_briefly
 from node.api.admin.trace.inspection import Inspection
-from node.api.admin.trace.links import find_copy, find_letter
-from node.api.admin.trace.search import search
+from node.api.admin.trace.search import find_copy, find_letter, search
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.leader_link import FindQueue
@@ -63,16 +63,10 @@ class TraceOperations:
         response = own.InspectResponse()
         if (local := self.router.local(group_id)) is not None:
             inspection = Inspection(
-                local,
-                self.router,
-                request.offset,
-                now_ms=self._wall_ms(),
-                find_leader=lambda _: None,
+                local, self.router, request.offset, self._wall_ms(), lambda _: None
             )
-            try:
+            with suppress(CorruptEntry, CorruptRow):
                 response = await inspection.run(list(request.subscription_ids))
-            except (CorruptEntry, CorruptRow):
-                response = own.InspectResponse()
         if response.presence == pb.RECORD_PRESENCE_NOT_WRITTEN:  # The replica may just lag.
             response = own.InspectResponse()
         holder = name_workers(f"node {self.router.node_id}")
@@ -102,13 +96,8 @@ class TraceOperations:
             except (RequestRefused, NotLeader):
                 return None
 
-        inspection = Inspection(
-            local,
-            self.router,
-            request.offset,
-            now_ms=local.store.stamp().wall_time_ms,
-            find_leader=find_leader,
-        )
+        now_ms = local.store.stamp().wall_time_ms
+        inspection = Inspection(local, self.router, request.offset, now_ms, find_leader)
         return await inspection.run(list(request.subscription_ids))
 
 

@@ -48,7 +48,7 @@ async def test_a_leader_that_is_elected_again_has_handed_nothing_over(
     async def heirs(*_: Any) -> list[int]:
         return [2]
 
-    monkeypatch.setattr(AdminLeaders, "_heirs", heirs)
+    monkeypatch.setattr(AdminLeaders, "_candidates", heirs)
     elections: Any = Elections((1, 5), (1, 7), (2, 8))
     leaders = AdminLeaders(elections, elections, elections, views=elections)
     answer = await leaders.transfer_leader(pb.TransferLeaderRequest(), WithoutDeadline())

@@ -16,7 +16,7 @@ from cluster.worker_address import PREAMBLE_START
 from node.base import config
 from node.local_node import free_ports
 from node.server.workers import directories, metrics, ports
-from node.server.workers.slot import Slot
+from node.server.workers.process import Slot
 from node.store.storage.folder import DataFolder, FolderLimits
 from node.store.storage.set_aside import find_set_aside
 from tests.tidy.test_metrics import families

@@ -1,0 +1,221 @@
+"""Validates a Redrive request and starts its operation, which RedriveCoordinator carries out.
+
+A *move* is a redrive that empties a queue, or has another destination than the sources of its
+records. A *selection* names the records by position or by their exact reason.
+"""
+
+from __future__ import annotations
+
+from google.protobuf.empty_pb2 import Empty
+
+from cluster import features
+from cluster.api import Cluster, PeerError, peer_method
+from cluster.controller import commands as c
+from cluster.controller.model import (
+    Member,
+    OperationKind,
+)
+from node.api.admin.dead_letter_summary import DeadLetterSummaries
+from node.api.admin.operations import AdminOperations
+from node.api.admin.scans import OFFSET_MAX
+from node.base.rpc.call import Call, Deadline
+from node.base.rpc.errors import RequestRefused, bad_request, check_within
+from node.base.rpc.fan_out import ask_each
+from node.base.rpc.field_masks import refuse_unknown_fields
+from node.base.work.runners import PacedItems
+from node.delivery.dead_letters.selection import SELECTED_RECORDS_MAX, encode_arguments, is_move
+from node.delivery.dead_letters.targets import TargetFinder
+from node.delivery.subscriptions.views import SubscriptionViews
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.partition_router import PartitionRouter, full_name
+from node.store.metadata.read_only import require_writable
+from node.store.metadata.survey import is_surveyed, surveyed_topics
+from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from quorumq.v1 import admin_pb2 as pb
+
+REDRIVE_BYTES_MAX = 16_384  # of a request: the catalog keeps it for a day
+_KNOWS_SELECTIONS = peer_method("redrive.knows_selections", Empty, Empty)
+_PROBE_TIMEOUT_S = 0.5
+_COUNT_S = 2.0
+_TOPICS_PER_TURN = 50
+SOURCES_BYTES_MAX = 12_000  # The operation stores their names.
+_SEARCH_S = 5.0
+
+
+class AdminRedrives:
+    """Serves Redrive for a caller that is authorized already."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        views: SubscriptionViews,
+        operations: AdminOperations,
+    ) -> None:
+        self._cluster = cluster
+        self._router = router
+        self._access = access
+        self._views = views
+        self._operations = operations
+        cluster.calls.serve(_KNOWS_SELECTIONS, _confirm)
+
+    async def start(
+        self, request: pb.RedriveRequest, call: Call, authorship: bytes
+    ) -> pb.RedriveResponse:
+        """Raises RequestRefused, also if the named source is gone, unless the request discards."""
+        deadline = Deadline.of(call)
+        # A filter that this node does not know would widen the redrive.
+        refuse_unknown_fields(request, "request")
+        if request.HasField("selection"):
+            topic = await self._selected_topic(request, deadline)
+        else:
+            topic = await self._access.topic(request.dead_letter_topic, None, deadline)
+        require_writable(self._access.catalog, topic.number)
+        wanted = pb.RedriveRequest()
+        wanted.CopyFrom(request)
+        wanted.dead_letter_topic = topic.name
+        if request.source_topic:
+            wanted.source_topic = full_name(request.source_topic)
+        elif request.source_subscription:
+            raise bad_request("source_topic", "is required with source_subscription")
+        # A redrive that does not write to the source needs no right on it, and must not reveal
+        # whether it exists.
+        is_hidden = not call.may_list(wanted.source_topic, request.source_subscription or None)
+        is_checked = not (request.discard or is_hidden)
+        if request.source_subscription and is_checked:
+            wanted_id = request.source_subscription_id or None
+            await self._access.subscription(
+                request.source_topic, request.source_subscription, wanted_id, deadline
+            )
+        elif request.source_topic and is_checked:
+            await self._access.topic(request.source_topic, None, deadline)
+        steps_total = await self._prepare_move(topic, wanted, deadline)
+        if wanted.ByteSize() > REDRIVE_BYTES_MAX:
+            text = (
+                f"has {wanted.ByteSize()} bytes with all filters, {REDRIVE_BYTES_MAX} are allowed"
+            )
+            raise bad_request("key", text)
+        start = c.StartOperation(
+            kind=OperationKind.REDRIVE,
+            owner=topic.number,
+            arguments=encode_arguments(wanted) + authorship,
+            steps_total=steps_total,
+        )
+        return pb.RedriveResponse(operation=await self._operations.start(start, deadline))
+
+    async def _selected_topic(self, request: pb.RedriveRequest, deadline: Deadline) -> Topic:
+        """Validates a selection and returns its dead-letter topic."""
+        selection = request.selection
+        refuse_unknown_fields(selection, "selection")
+        if request.dead_letter_topic:
+            raise bad_request("dead_letter_topic", "must be empty: name the topic in the selection")
+        if not selection.records and not selection.HasField("reason"):
+            raise bad_request("selection", "needs records or a reason")
+        check_within("selection.records", len(selection.records), 0, SELECTED_RECORDS_MAX)
+        topic = await self._access.topic(selection.dead_letter_topic, None, deadline)
+        for record in selection.records:
+            self._router.group_id(topic, record.partition)
+            check_within("selection.records.offset", record.offset, 0, OFFSET_MAX)
+        await ask_each(self._access.catalog.members(), self._check_knows_selections)
+        return topic
+
+    async def _check_knows_selections(self, member: Member) -> None:
+        """Rejects a selection during an upgrade. For nodes that are down, see selection.py."""
+        node_id = member.node_id
+        if node_id == self._cluster.node_id or not self._cluster.is_alive(node_id):
+            return
+        try:
+            await self._cluster.calls.ask(
+                node_id, _KNOWS_SELECTIONS, Empty(), timeout_s=_PROBE_TIMEOUT_S
+            )
+        except PeerError as error:
+            if error.code == "UNIMPLEMENTED":
+                raise RequestRefused(
+                    "FEATURE_NOT_ENABLED",
+                    f"node {node_id} runs an older version that cannot redrive a selection:"
+                    " upgrade it, then try again",
+                    feature="redrive_selection",
+                ) from error
+
+    async def _prepare_move(
+        self, topic: Topic, wanted: pb.RedriveRequest, deadline: Deadline
+    ) -> int:
+        """Completes the names in `wanted`, and returns how many records it is expected to move, or
+        0 if that is not known. Raises RequestRefused."""
+        if bool(wanted.destination_topic) != bool(wanted.destination_subscription):
+            raise bad_request("destination_topic", "and destination_subscription go together")
+        if not is_move(wanted):
+            return 0
+        await self._router.ensure_cluster_version(features.LEASE_OPTIONS)
+        wanted.allowed_topics[:] = map(full_name, list(wanted.allowed_topics))
+        if wanted.destination_topic:
+            wanted.destination_topic = full_name(wanted.destination_topic)
+            if wanted.discard:
+                raise bad_request("destination_topic", "cannot be combined with discard")
+            if wanted.destination_topic == topic.name:
+                raise bad_request("destination_topic", "is the dead-letter topic itself")
+            await self._queue(wanted.destination_topic, wanted.destination_subscription, deadline)
+        if not wanted.subscription:
+            return 0
+        row = await self._queue(topic.name, wanted.subscription, deadline)
+        for running in self._access.catalog.running_operations():
+            if running.kind == OperationKind.REDRIVE and running.owner == topic.number:
+                text = f"{running.operation_id} is moving records of {topic.name}"
+                raise RequestRefused("OPERATION_CONFLICT", f"{text}: wait for it, or cancel it")
+        describe = pb.DescribeSubscriptionRequest(name=row.subscription_id)
+        within = Deadline(min(_COUNT_S, deadline.left_s() / 2))
+        answers = await self._router.ask_all(
+            topic.group_ids, self._views.describe, describe, within
+        )
+        found = (one for one in answers if not isinstance(one, RequestRefused))
+        count = sum(one.backlog_records + one.leased_records for one in found)
+        return min(count, wanted.max_records or count)
+
+    async def _queue(self, topic: str, name: str, deadline: Deadline) -> Subscription:
+        _, row = await self._access.subscription(topic, name, None, deadline)
+        if row.kind is not SubscriptionKind.QUEUE:
+            raise bad_request("subscription", f"{name} of {topic} is of kind STREAM, not QUEUE")
+        return row
+
+
+async def sources_of(
+    catalog: TopicCatalog, summaries: DeadLetterSummaries, dead_letter_topic: str, call: Call
+) -> list[str]:
+    """Returns the topics with a queue whose dead letters can reach this one. All names are full.
+
+    If there are too many topics to search or to return, it returns those that the oldest dead
+    letters have come from. Raises RequestRefused.
+    """
+    finder = TargetFinder(catalog)
+
+    def is_source(topic: Topic | None) -> bool:
+        rows = catalog.queues_of(topic.number) if topic else []
+        return any(dead_letter_topic in finder.targets_of(row) for row in rows)
+
+    if is_surveyed(catalog):
+        topics = PacedItems(await surveyed_topics(catalog), _TOPICS_PER_TURN)
+        names = [topic.name async for topic in topics if is_source(topic)]
+        if sum(map(_stored_bytes, names)) <= SOURCES_BYTES_MAX:
+            return names
+    found, room = dict[str, None](), SOURCES_BYTES_MAX
+    request = pb.SummarizeDeadLettersRequest(dead_letter_topic=dead_letter_topic)
+    within = Deadline(min(_SEARCH_S, Deadline.of(call).left_s() / 4))
+    while True:
+        page = await summaries.summarize(request, call)
+        async for name in PacedItems([one.source_topic for one in page.groups], _TOPICS_PER_TURN):
+            is_new = name not in found and is_source(catalog.topic_by_name(name))
+            if is_new and (room := room - _stored_bytes(name)) >= 0:
+                found[name] = None
+        if room < 0 or not (page.next_page_token and within.left_s()):
+            return list(found) or [dead_letter_topic]  # An empty list would allow any topic.
+        request.page_token = page.next_page_token
+
+
+def _stored_bytes(name: str) -> int:
+    return len(name) + 3
+
+
+async def _confirm(request: Empty) -> Empty:
+    return request
