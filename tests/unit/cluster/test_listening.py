@@ -10,7 +10,7 @@ import pytest
 
 from node.base.config import NodeConfig
 from node.local_node import free_ports
-from node.server.node import Node
+from node.protocols.grpc.binding import bind
 from node.server.observability.exposition import metrics_port
 
 EVERYWHERE = ["0.0.0.0", "[::]", "*", ""]
@@ -35,7 +35,8 @@ async def test_clients_are_served_on_every_address(host: str, tmp_path: Path) ->
     (port,) = free_ports(1)
     server = grpc.aio.server()
     config = NodeConfig(node_id=1, data_dir=tmp_path, listen=f"{host}:{port}", advertise="a:1")
-    await Node(config)._serve(server)
+    await bind(server, config.listen)
+    await server.start()
     try:
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
             await channel.channel_ready()

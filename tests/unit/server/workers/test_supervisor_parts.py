@@ -26,7 +26,7 @@ SMALL = FolderLimits(disk_free_bytes_min=0, ballast_bytes=0)
 
 def test_figures_are_added_up_unless_a_sum_means_nothing() -> None:
     def report(value: float) -> list:
-        names = ("calls", "disk_free_bytes", "flush_max_seconds")
+        names = ("calls", "disk_free_bytes", "flush_max_seconds", "shared_topics")
         return [
             *(GaugeMetricFamily(f"quorumq_{name}", "", value) for name in names),
             GaugeMetricFamily("quorumq_clock_skew_seconds", "", 2 - value),
@@ -36,7 +36,7 @@ def test_figures_are_added_up_unless_a_sum_means_nothing() -> None:
     combined = metrics.combine([*report(3), *report(5)])
     assert {s.name.removeprefix("quorumq_"): s.value for f in combined for s in f.samples} == {
         **{"calls": 8, "disk_free_bytes": 3, "flush_max_seconds": 5, "clock_skew_seconds": -3},
-        **{"h_bucket": 8, "h_count": 8, "h_sum": 8},
+        **{"shared_topics": 5, "h_bucket": 8, "h_count": 8, "h_sum": 8},
     }
     assert [family.name for family in metrics.cumulative(combined)] == ["quorumq_h"]
 
